@@ -1,6 +1,8 @@
-"""Trace the operations and waits of a torch.distributed.pipelining schedule, and open copy windows in the waits.
+"""Instrument a torch.distributed.pipelining schedule so that snapshots are copied during pipeline bubbles.
 
-No user code changes. The observer patches the stages' methods and the schedule's `step` on the instances. It also
+The observer times each operation and communication wait, and opens a copy window for the duration of each wait.
+
+User code needs no changes: the observer patches the stages' methods and the schedule's `step` on the instances. It also
 patches `_batch_p2p` and `_wait_batch_p2p`, which every point-to-point wait passes through, in the modules whose
 schedules call them. These two functions are private to torch. If they are missing, or a schedule waits in another way,
 only operations are traced, and each gap between two operations counts as a wait (`PipelineObserver.infers_waits`).

@@ -166,11 +166,11 @@ class InProcessCoordinator:
 
     # ------------------------------------------------------------------ every step
 
-    async def report(self, job: str, said: Sequence[RankMessage]) -> Sequence[CoordinatorReply]:
+    async def report(self, job: str, messages: Sequence[RankMessage]) -> Sequence[CoordinatorReply]:
         """See `Coordinator.report`."""
         return [
             _first_of(await self._apply(job, lambda machine: machine.handle(message, self._clock())), CoordinatorReply)  # noqa: B023
-            for message in said
+            for message in messages
         ]
 
     async def tick(self) -> float | None:

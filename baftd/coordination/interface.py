@@ -107,7 +107,7 @@ class Coordinator(Protocol):
 
     # ------------------------------------------------------------------ every step
 
-    async def report(self, job: str, said: Sequence[RankMessage]) -> Sequence[CoordinatorReply]:
+    async def report(self, job: str, messages: Sequence[RankMessage]) -> Sequence[CoordinatorReply]:
         """Submit messages from this node's ranks in order, and return one answer for each.
 
         A message reports a shard verified at a tier, a skipped snapshot, or that a rank has loaded the checkpoint from

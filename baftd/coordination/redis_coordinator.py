@@ -194,18 +194,18 @@ class RedisCoordinator:
 
     # ------------------------------------------------------------------ every step
 
-    async def report(self, job: str, said: Sequence[RankMessage]) -> Sequence[CoordinatorReply]:
+    async def report(self, job: str, messages: Sequence[RankMessage]) -> Sequence[CoordinatorReply]:
         """See `Coordinator.report`."""
         answers: list[CoordinatorReply] = []
-        self._waiting += len(said)
+        self._waiting += len(messages)
         try:
-            for count, group in wire.pack_reports(said):
+            for count, group in wire.pack_reports(messages):
                 decided = await self._decide(job, "report", **group)
                 # Use this reply's view, not the latest: there may be a new store by now that never saw these reports.
-                for message, (verdict, detail) in zip(said[len(answers) :][:count], decided.result, strict=True):
+                for message, (verdict, detail) in zip(messages[len(answers) :][:count], decided.result, strict=True):
                     answers.append(_answer(message, Verdict(verdict.decode()), decided.view, detail.decode()))
         finally:
-            self._waiting -= len(said)
+            self._waiting -= len(messages)
         return answers
 
     async def adopt(self, job: str, records: Sequence[Record]) -> None:

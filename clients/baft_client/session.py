@@ -422,7 +422,7 @@ class Session:
         if self._phase != "training":
             raise UsageError("a step ended before resume() and restored() were called, or after finish().")
         if force:
-            self._skips.reopen(step)
+            self._skips.withdraw_retryable_skip(step)
         self._skips.abort_retryable_step()
         self._skips.raise_pending()
 
@@ -600,7 +600,7 @@ class Session:
     def cancel(self, reason: str) -> None:
         """Drop the snapshot in progress, if any, and report it as skipped with `reason`."""
         if self._snapshots.snapshot is not None and (snapshot := self._snapshots.drop()) is not None:
-            self._skips.skip(snapshot.step, "cancelled", reason, begun=snapshot)
+            self._skips.skip(snapshot.step, "cancelled", reason, slot_owner=snapshot)
 
     @contextmanager
     def paused(self) -> Iterator[None]:

@@ -35,11 +35,11 @@ class AuxStateReplicator(Replicator):
     def __init__(self, context: DaemonContext, job: LocalJob) -> None:
         super().__init__(context, job)
         self._token: FencingToken | None = None
-        """Token of the last command."""
+        """Fencing token of the attempt that last started a replication."""
         job.apply(job.machine.set_aux_interval(1))
 
     def start(self, order: StartReplication) -> None:
-        """Start replicating, unless a command of the same attempt is still running."""
+        """Start replicating, unless a replication for the same attempt is in progress."""
         if self._task is not None and not self._task.done():
             if order.token == self._token:
                 return
@@ -64,12 +64,13 @@ class AuxStateReplicator(Replicator):
         every = job.view.cadence.every if job.view is not None else 1
         self._set_stride(command, replication_stride(every * job.progress.median_step))
 
-    def _set_stride(self, command: StartReplication, every: int) -> None:
-        """Replicate every `every`-th snapshot, unless a newer attempt has started; the result may not apply to that
-        one.
+    def _set_stride(self, command: StartReplication, stride: int) -> None:
+        """Replicate the auxiliary state of one in `stride` snapshots, or of none if it is 0.
+
+        Do nothing if a newer attempt has started since `command`, because the stride was chosen for the old one.
         """
         if command.token == self._job.token:
-            self._job.apply(self._job.machine.set_aux_interval(every))
+            self._job.apply(self._job.machine.set_aux_interval(stride))
 
     def _min_shared_chunks(self, chunks: int) -> int:
         return chunks

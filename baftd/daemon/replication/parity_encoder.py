@@ -72,7 +72,7 @@ class ParityEncoder:
         A node belongs to one group per step of an attempt, because that group's members rely on its parity. The
         restored checkpoint is encoded again, since nodes of the earlier attempt's groups may be gone and their ranks
         may have moved. The old parity stays valid until all groups have the new one, and the next step then overwrites
-        it (`baftd.checkpoint.redundancy.parity.counting`).
+        it (`baftd.checkpoint.redundancy.parity.relevant_parity`).
         """
         context, node, group = self._context, message.node, tuple(message.group)
         shards = await validate_shards(context, job, message)

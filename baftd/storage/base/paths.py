@@ -88,7 +88,10 @@ def fence_epoch(name: str) -> int | None:
 
 
 def writer_marker_name(epoch: int) -> str:
-    """Return the name of the marker that a later epoch puts in a checkpoint to protect its writes from a sweep."""
+    """Return the name of the file that marks an older epoch's checkpoint as being written by `epoch`.
+
+    Without the marker, cleanup (`sweep`) would delete the unfinished files as leftovers of the older, fenced epoch.
+    """
     return f"BY-{epoch}"
 
 

@@ -177,13 +177,13 @@ class SnapshotController:
         """
         token, skip = self._state.token, self._skips.skip
         if token is None or (self._link.state is not LinkState.UP and self._state.granted == 0):
-            return skip(step, "no_daemon", self._link.last_error, Unreachable, final=False)
+            return skip(step, "no_daemon", self._link.last_error, Unreachable, retryable=True)
         encoded = state_tree.encode(small)
         if self._state.must_register or not self._layout.fits(sources, len(encoded)):
             until = self._clock() + (FORCE_WAIT if force else 0.0)
             while isinstance(problem := self._register(token, sources, len(encoded)), TryAgain):
                 if self._clock() >= until:
-                    return skip(step, "not_divided", problem.message, final=False)
+                    return skip(step, "not_divided", problem.message, retryable=True)
                 self._state.wait_for_change(0.05)
             if problem is not None:
                 kind = "no_daemon" if isinstance(problem, Unreachable) else problem.code
@@ -203,7 +203,7 @@ class SnapshotController:
         if grant is None:
             self._backoff.record_miss()
             why = self._state.no_grant_reason or "no snapshot buffer was free for this step; training continues"
-            return skip(step, "no_slot", why, Degraded, final=False, warn=not self._is_awaiting_first_slots())
+            return skip(step, "no_slot", why, Degraded, retryable=True, warn=not self._is_awaiting_first_slots())
         if not writer.owns(grant.slot):
             return skip(
                 step,
@@ -408,7 +408,9 @@ class SnapshotController:
             self._layout.publish(fence=snapshot.step)
             self.last_started = -1
             # An audit that the user did not ask for must not stop a script whose snapshot was correct.
-            return self._skips.torn(snapshot, result, fatal=not (result.intact and self._audit.automatic))
+            return self._skips.record_invalid_snapshot(
+                snapshot, result, fatal=not (result.intact and self._audit.automatic)
+            )
         stall = snapshot.stall_seconds + now - began
         self.last_sealed = snapshot.step
         self._counters.sealed += 1
@@ -473,11 +475,11 @@ class SnapshotController:
         try:
             return work()
         except Exception as error:  # noqa: BLE001 - logged, and raised later in strict mode
-            begun = self.snapshot or self._grant
+            slot_owner = self.snapshot or self._grant
             self._grant = None
             with contextlib.suppress(BaftError):
                 self.drop()
-            return self._skips.record_failure(step, error, begun)
+            return self._skips.record_failure(step, error, slot_owner)
 
     def abandon_in_child(self) -> None:
         """Discard the snapshot in a forked child, which has no engine thread. Takes no lock."""

@@ -44,9 +44,9 @@ class SkipReporter:
         reason: str,
         error: type[BaftError] | BaftError | None = None,
         *,
-        torn: bool = False,
-        begun: Snapshot | Grant | None = None,
-        final: bool = True,
+        state_changed: bool = False,
+        slot_owner: Snapshot | Grant | None = None,
+        retryable: bool = False,
         notify: bool = True,
         expected: bool = False,
         warn: bool = True,
@@ -58,10 +58,11 @@ class SkipReporter:
             kind: One-word code under which the skip is counted.
             reason: Human-readable explanation.
             error: What a strict session raises at its next call. A class is instantiated with the reason.
-            torn: The state changed during the copy.
-            begun: The snapshot that was in progress, or the grant that it consumed.
-            final: If False, the step can be retried until the state changes. `abort_retryable_step` then notifies the
-                daemon.
+            state_changed: The training state changed during the copy, so the snapshot is inconsistent.
+            slot_owner: The snapshot in progress, or the slot grant taken for it if the copy has not started. The skip
+                message names its slot, so that the daemon can release it.
+            retryable: If True, the step can be retried until the state changes. `abort_retryable_step` then notifies
+                the daemon.
             notify: If False, the daemon infers the skip from this rank's next message.
             expected: The skip is part of normal training and does not count toward a stall.
             warn: If False, log at debug level only. A later skip of this kind still warns.
@@ -89,14 +90,18 @@ class SkipReporter:
         token = self._state.token
         if notify and token is not None and not self._state.fenced:
             message = Skip(
-                token=token, rank=self._state.identity.rank, step=step, reason=f"{kind}: {reason}"[:4096], torn=torn
+                token=token,
+                rank=self._state.identity.rank,
+                step=step,
+                reason=f"{kind}: {reason}"[:4096],
+                torn=state_changed,
             )
-            if begun is not None:
-                message.slot, message.generation = begun.slot, begun.generation
-            if final:
-                self._send(message)
-            else:
+            if slot_owner is not None:
+                message.slot, message.generation = slot_owner.slot, slot_owner.generation
+            if retryable:
                 self._retryable = (message, kind)
+            else:
+                self._send(message)
         if self._strict and error is not None and self._pending is None:
             identity = self._state.identity
             if isinstance(error, type):
@@ -104,17 +109,22 @@ class SkipReporter:
             self._pending = error
         return Outcome(OutcomeKind.SKIPPED, step, f"{kind}: {reason}", code=kind)
 
-    def torn(self, snapshot: Snapshot, torn: Torn, *, fatal: bool = True) -> Outcome:
-        """Report a snapshot that failed a mutation check or was copied too late. `fatal`: raise it under strict."""
+    def record_invalid_snapshot(self, snapshot: Snapshot, failure: Torn, *, fatal: bool = True) -> Outcome:
+        """Record a snapshot that failed a mutation check or was copied too late.
+
+        A strict session raises the error at its next call. `fatal=False` suppresses that for a failed mutation check.
+        """
         step = snapshot.step
-        if torn.check == "late":
-            self.skip(step, "late", torn.detail, Degraded, begun=snapshot)
-            return Outcome(OutcomeKind.TORN, step, f"late: {torn.detail}", code="late")
+        if failure.check == "late":
+            self.skip(step, "late", failure.detail, Degraded, slot_owner=snapshot)
+            return Outcome(OutcomeKind.TORN, step, f"late: {failure.detail}", code="late")
         self._counters.torn += 1
-        where = f" in tensor {torn.name!r}" if torn.name else ""
-        reason = f"{torn.check}: the state changed during the snapshot copy{where}: {torn.detail}. {MUTATION_HINT}"
-        self.skip(step, "torn", reason, TornSnapshot if fatal else None, torn=True, begun=snapshot)
-        return Outcome(OutcomeKind.TORN, step, reason, torn.name, code="torn")
+        where = f" in tensor {failure.name!r}" if failure.name else ""
+        reason = (
+            f"{failure.check}: the state changed during the snapshot copy{where}: {failure.detail}. {MUTATION_HINT}"
+        )
+        self.skip(step, "torn", reason, TornSnapshot if fatal else None, state_changed=True, slot_owner=snapshot)
+        return Outcome(OutcomeKind.TORN, step, reason, failure.name, code="torn")
 
     def abort_retryable_step(self) -> None:
         """Report the pending retryable skip to the daemon, because the state is about to change."""
@@ -126,7 +136,7 @@ class SkipReporter:
         self._state.last_skipped_step = max(self._state.last_skipped_step, message.step)
         self._post(message)
 
-    def reopen(self, step: int) -> None:
+    def withdraw_retryable_skip(self, step: int) -> None:
         """Withdraw the skip of `step` for a retry, unless it has already been reported."""
         if self._retryable is not None and self._retryable[0].step == step:
             kind, self._retryable = self._retryable[1], None
@@ -135,15 +145,15 @@ class SkipReporter:
             if not self._counters.skipped[kind]:
                 del self._counters.skipped[kind]
 
-    def record_failure(self, step: int, error: Exception, begun: Snapshot | Grant | None) -> Outcome:
+    def record_failure(self, step: int, error: Exception, slot_owner: Snapshot | Grant | None) -> Outcome:
         """Record an exception at a step boundary or staging barrier as a skipped snapshot."""
         if isinstance(error, BaftError):
-            return self.skip(step, error.code, str(error), error, begun=begun)
+            return self.skip(step, error.code, str(error), error, slot_owner=slot_owner)
         reason = f"{type(error).__name__}: {error}"
         if "error" not in self._warned:
             self._log.exception("session_failed", step=step)
         wrapped = BaftError(f"job {self._state.identity.job}, step {step}: no snapshot: {reason}")
-        return self.skip(step, "error", reason, wrapped, begun=begun)
+        return self.skip(step, "error", reason, wrapped, slot_owner=slot_owner)
 
     def defer_error(self, error: BaftError) -> None:
         """Keep an error that did not cost a snapshot, for a strict session to raise at its next call."""
