@@ -32,8 +32,9 @@ def wait_for_device() -> None:
 
 @cache
 def _on_device() -> bool:
-    """Return True unless the target is CPU. Cached: it is fixed once computation starts, and the query takes 0.25
-    ms.
+    """Return True unless the target is CPU.
+
+    Cached: it is fixed once computation starts, and the query takes 0.25 ms.
     """
     return bool(ms.get_context("device_target") != "CPU")
 

@@ -53,8 +53,9 @@ class Transport:
 
 
 class MindSporeComputeStream:
-    """Implements `ComputeStream` for MindSpore. With `graph` it has no handle, since a graph may use several
-    streams.
+    """Implements `ComputeStream` for MindSpore.
+
+    With `graph` it has no handle, since a graph may use several streams.
     """
 
     def __init__(self, *, graph: bool) -> None:

@@ -26,8 +26,9 @@ class OptimizerUpdates:
     def __init__(
         self, optimizers: Sequence[Any], fence: Callable[[], None], *, hooks: bool, device: bool = False
     ) -> None:
-        """Install forward hooks if `hooks` is True (PYNATIVE mode). `device` is True if the counters are on a
-        device.
+        """Install forward hooks if `hooks` is True (PYNATIVE mode).
+
+        `device` is True if the counters are on a device.
         """
         self.hooked = False
         self.fired_twice = False

@@ -90,8 +90,9 @@ class OptimizerTree:
         return type(self.optimizer.optim if self._zero else self.optimizer).__name__
 
     def owns(self, param: torch.Tensor) -> bool:
-        """Return True if this rank updates `param`. With ZeroRedundancyOptimizer, only one rank does and has its
-        state.
+        """Return True if this rank updates `param`.
+
+        With ZeroRedundancyOptimizer, only one rank does and has its state.
         """
         return not self._zero or bool(self.optimizer._param_to_rank[param] == self.optimizer.rank)
 

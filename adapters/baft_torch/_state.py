@@ -308,9 +308,7 @@ class TrainingState:
         return metadata
 
     def rank_local_warnings(self) -> list[tuple[str, str, int]]:
-        """Return (first tensor name, reason, tensor count) for tensors that look sharded but are saved as
-        rank-local.
-        """
+        """Return (first name, reason, count) for tensors that look sharded but are saved as rank-local."""
         found: dict[str, list[str]] = {}
         for item in self.items:
             if item.spec.remark and item is item.siblings[0]:

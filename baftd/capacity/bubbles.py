@@ -49,8 +49,9 @@ NO_PIPELINE = "no pipeline"
 
 @dataclass(frozen=True)
 class StageBubbles:
-    """The estimate for one pipeline rank under one schedule. Times are seconds per step, and sizes bytes per
-    snapshot.
+    """The estimate for one pipeline rank under one schedule.
+
+    Times are seconds per step, and sizes bytes per snapshot.
     """
 
     stages: tuple[int, ...]

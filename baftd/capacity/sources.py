@@ -114,8 +114,9 @@ def _missing_ranks_hint(reply: LayoutReply) -> str:
 
 
 def layout_file(path: Path) -> LayoutSource:
-    """Load a layout declaration or a saved layout. Raise `UsageError`, `LayoutError` or `FormatError` if it is
-    invalid.
+    """Load a layout declaration or a saved layout.
+
+    Raise `UsageError`, `LayoutError` or `FormatError` if it is invalid.
     """
     from baftd.checkpoint.sharding.layout import Layout
     from baftd.errors import FormatError

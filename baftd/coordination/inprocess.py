@@ -305,8 +305,7 @@ class InProcessCoordinator:
         """Persist the pending records.
 
         Records from a failed write stay pending and are retried first, because the state machine has already advanced
-        and
-        a decision must not be announced before it is stored.
+        and a decision must not be announced before it is stored.
         """
         records = tuple(job.unsaved)
         sync = any(needs_fsync(record) for record in records)

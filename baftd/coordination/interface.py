@@ -68,8 +68,7 @@ class Coordinator(Protocol):
         """Return the registered nodes sorted by name, including those lost within the last day.
 
         After an outage or data loss, the store may treat live nodes as lost or unknown. With `sure`, wait until they
-        have
-        had time to register again.
+        have had time to register again.
         """
         ...
 
@@ -125,12 +124,9 @@ class Coordinator(Protocol):
         """Propose the snapshot interval that this node can afford, and return the updated view.
 
         The longest interval proposed by a live node applies to the job, from a step that no rank has reached. The
-        view's
-        `cadence_by` names that proposal. A node's new proposal replaces its previous one, and repeating one has no
-        effect.
-        A proposal is dropped when its node is lost, the attempt ends or the store loses its state, so propose again
-        when
-        the view's store ID changes. Proposals are ignored if the settings fix the interval.
+        view's `cadence_by` names that proposal. A node's new proposal replaces its previous one, and repeating one has
+        no effect. A proposal is dropped when its node is lost, the attempt ends or the store loses its state, so
+        propose again when the view's store ID changes. Proposals are ignored if the settings fix the interval.
 
         Raises:
             Fenced: The token is outdated.
@@ -155,8 +151,9 @@ class Coordinator(Protocol):
         ...
 
     async def durable_failed(self, job: str, token: FencingToken, step: int, rank: int, reason: str) -> None:
-        """Report that a shard cannot be written. The durable write of this step is aborted; the next due step is
-        used.
+        """Report that a shard cannot be written.
+
+        The durable write of this step is aborted; the next due step is used.
         """
         ...
 
@@ -170,8 +167,9 @@ class Coordinator(Protocol):
         ...
 
     async def finish(self, job: str, token: FencingToken, rank: int, step: int) -> None:
-        """Report that a rank has finished. `JobFinished` follows once all have. Raise `Fenced` for an outdated
-        token.
+        """Report that a rank has finished.
+
+        `JobFinished` follows once all have. Raise `Fenced` for an outdated token.
         """
         ...
 

@@ -212,8 +212,7 @@ class RedisCoordinator:
         """Import a job's records from another coordinator (`JobCoordinator.to_records`).
 
         Repeating the import is harmless, even if the job has since advanced here. Raises `UsageError` if the two
-        histories
-        have diverged.
+        histories have diverged.
         """
 
         def change(history: History) -> tuple[Record, ...]:

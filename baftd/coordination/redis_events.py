@@ -121,8 +121,7 @@ async def _cancel_and_wait(*tasks: asyncio.Future[Any]) -> None:
     """Cancel tasks and wait for them.
 
     Cancels repeatedly, because `asyncio.wait_for` in Python 3.11 and earlier can lose a cancellation that arrives just
-    as
-    a send completes.
+    as a send completes.
     """
     running = set(tasks)
     while running:

@@ -88,8 +88,9 @@ class RedisJobs:
     def update_cache(
         self, job: str, previous: CachedJob, store: str, packed_view: Any, lineage: int, records: Any, highest: int
     ) -> JobView:
-        """Cache the state from a reply or stream entry unless a newer one is cached. Return the view that it
-        carries.
+        """Cache the state from a reply or stream entry unless a newer one is cached.
+
+        Return the view that it carries.
         """
         history = previous.history if records is False else wire.unpack_history(records, highest)
         assert history is not None

@@ -113,9 +113,8 @@ class Cut:
         """Return this sharding for a tensor of global `shape`, or None if the shape is incompatible.
 
         When two `dev_matrix` dimensions shard one tensor dimension, MindSpore splits that dimension in two (16 rows
-        become
-        2 x 8) and describes the tensor in the split shape. This method merges them again. All but the last of the split
-        dimensions must have local size 1, or the slice would not be a single block.
+        become 2 x 8) and describes the tensor in the split shape. This method merges them again. All but the last of
+        the split dimensions must have local size 1, or the slice would not be a single block.
         """
         if self.shape is None or self.shape == shape:
             return replace(self, shape=shape) if len(shape) == len(self.tensor_map) else None

@@ -55,8 +55,7 @@ class Peer:
     """The source of a transfer.
 
     `what` describes the data in errors, such as "the shard of rank 3, step 120 of job x". `tls` comes from
-    `tls.context`,
-    or is None for an unencrypted transfer.
+    `tls.context`, or is None for an unencrypted transfer.
     """
 
     node: str

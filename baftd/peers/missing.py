@@ -27,8 +27,7 @@ class MissingChunks:
     """The chunks that a transfer still needs.
 
     `lengths` and `digests` (16 bytes each) describe all chunks, in order and without gaps. `present` holds the indices
-    of
-    chunks that are already available locally. Raises `ProtocolError` if the lengths and digests do not match.
+    of chunks that are already available locally. Raises `ProtocolError` if the lengths and digests do not match.
     """
 
     def __init__(self, lengths: Sequence[int], digests: bytes, present: Container[int] = ()) -> None:

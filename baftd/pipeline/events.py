@@ -86,8 +86,9 @@ _KINDS = {int(kind): kind for kind in EventKind}
 
 
 class Event(NamedTuple):
-    """One event. `micro` is the micro-batch, `begin` and `end` are CLOCK_MONOTONIC ns, and `amount` depends on
-    `kind`.
+    """One event.
+
+    `micro` is the micro-batch, `begin` and `end` are CLOCK_MONOTONIC ns, and `amount` depends on `kind`.
     """
 
     kind: EventKind

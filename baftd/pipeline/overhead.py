@@ -71,8 +71,9 @@ class OverheadEstimator:
         self._estimate: Estimate | None = None
 
     def add(self, step: int, seconds: float, copied: bool) -> None:
-        """Record one step. A gap in step numbers, or a time that is not positive and finite, restarts the current
-        pair.
+        """Record one step.
+
+        A gap in step numbers, or a time that is not positive and finite, restarts the current pair.
         """
         recent = self._recent
         if recent and step != recent[-1][0] + 1:

@@ -43,8 +43,9 @@ RESERVE = 1.25
 
 @dataclass(frozen=True)
 class RankStats:
-    """The measurements from which a rank's plan is made. Sizes are bytes per snapshot, and times are seconds per
-    step.
+    """The measurements from which a rank's plan is made.
+
+    Sizes are bytes per snapshot, and times are seconds per step.
     """
 
     rank: int
@@ -99,8 +100,7 @@ class RankPlan:
     """A rank's copy plan, sent as `wire.messages.CopyPlan`.
 
     `windows` is the byte limit of each window, and `further` the limit of any additional one. `outside` is the copy
-    rate
-    outside windows in bytes per second. `rung` is the copy strategy and `why` explains it.
+    rate outside windows in bytes per second. `rung` is the copy strategy and `why` explains it.
     """
 
     windows: tuple[int, ...] = ()

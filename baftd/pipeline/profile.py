@@ -67,8 +67,9 @@ class Basis:
     """Windows per step."""
 
     def drifted(self, now: Basis, by: float = 0.1) -> bool:
-        """Return True if step time, windows or rate changed by more than the fraction `by` and three standard
-        errors.
+        """Return True if the step time, windows or rate changed significantly.
+
+        A change must exceed both the fraction `by` and three standard errors.
         """
         return abs(now.count - self.count) > by * max(now.count, self.count) or any(
             abs(new.value - old.value) > max(by * old.value, 3 * hypot(old.error, new.error), 1e-12)

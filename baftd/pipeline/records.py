@@ -16,9 +16,8 @@ class StepRecord(NamedTuple):
     """One step of one rank, from `wire.messages.Timings`. Times are in ns and sizes in bytes.
 
     `events` may be empty to save time, but then it must be empty for all ranks of the step, because interference
-    between
-    ranks can be measured only with the events of both. `plan` is the plan generation in use, `fence_ns` the wait at the
-    staging barrier, and `held_ns` the total stall of the training thread.
+    between ranks can be measured only with the events of both. `plan` is the plan generation in use, `fence_ns` the
+    wait at the staging barrier, and `held_ns` the total stall of the training thread.
     """
 
     rank: int

@@ -18,8 +18,9 @@ _F, _B, _I, _W = EventKind.FORWARD, EventKind.BACKWARD, EventKind.INPUT_GRAD, Ev
 
 
 def looped_bfs(rank: int, ranks: int, micro: int, chunks: int) -> Iterator[Operation]:
-    """Yield the breadth-first order: all micro-batches pass one stage before the next, then the reverse for
-    backward.
+    """Yield the breadth-first order.
+
+    All micro-batches pass one stage before the next. The backward pass visits the stages in reverse.
     """
     for chunk in range(chunks):
         yield from (Operation(_F, chunk * ranks + rank, number) for number in range(micro))

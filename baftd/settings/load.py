@@ -141,8 +141,9 @@ def _read_file(path: Path, display_name: str) -> Iterator[tuple[str, object, str
 
 
 def _flatten(tree: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, object]]:
-    """Yield dotted keys. `[durable] every = ...` becomes `durable.every`, an alternative spelling of
-    `durable_every`.
+    """Yield dotted keys.
+
+    `[durable] every = ...` becomes `durable.every`, an alternative spelling of `durable_every`.
     """
     for key, value in tree.items():
         if isinstance(value, dict):

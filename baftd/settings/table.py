@@ -185,8 +185,9 @@ def _probe(value: object) -> int:
 
 
 def _interval(value: object) -> Every | None:
-    """Parse the snapshot interval, with None for "auto". A unit is required: a bare number could be steps or
-    seconds.
+    """Parse the snapshot interval, with None for "auto".
+
+    A unit is required: a bare number could be steps or seconds.
     """
     if _keyword(value) in ("auto", None):
         return None

@@ -69,8 +69,9 @@ class Incoming:
 
 @dataclass
 class WireCounters:
-    """Message counts. `refused` is keyed by the offending field: size, frames, depth, protocol, type, uid, hello,
-    ...
+    """Message counts.
+
+    `refused` is keyed by the offending field: size, frames, depth, protocol, type, uid, hello, ...
     """
 
     received: int = 0

@@ -310,8 +310,9 @@ class ArrayCheckpointer:
         self._updates += 1
 
     def fence(self) -> Outcome:
-        """Wait for the snapshot in progress to be copied. Call this before modifying the arrays if `update` is
-        unsuitable.
+        """Wait for the snapshot in progress to be copied.
+
+        Call this before modifying the arrays if `update` is unsuitable.
 
         Returns:
             Whether the snapshot was sealed or torn, or that none was in progress.
@@ -400,8 +401,9 @@ class ArrayCheckpointer:
         return self.session.finish(timeout)
 
     def _force_snapshot(self, timeout: float | None) -> None:
-        """Snapshot the current step if it was not due or had no slot or daemon. All ranks call this at the same
-        step.
+        """Snapshot the current step if it was not due or had no slot or daemon.
+
+        All ranks call this at the same step.
         """
         step, session = self._step, self.session
         if not step or session.taken(step) or session.gone(step):

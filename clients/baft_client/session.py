@@ -895,8 +895,9 @@ class Session:
             self._log.info("safe", step=reply.step if isinstance(reply, Saved) else step, **kept)
 
     def _on_rank_lost(self) -> None:
-        """Seal the snapshot after another rank died, since this process will be killed or hang. Runs in the I/O
-        thread.
+        """Seal the snapshot after another rank died, since this process will be killed or hang.
+
+        Runs in the I/O thread.
         """
         self._lost_at = self._step
         self._hurry_in_background()

@@ -82,8 +82,9 @@ class Outcome:
 
 @dataclass
 class Counters:
-    """Snapshot statistics of a session. `skipped` is keyed by the kind of reason; `declares` counts layout
-    registrations.
+    """Snapshot statistics of a session.
+
+    `skipped` is keyed by the kind of reason; `declares` counts layout registrations.
     """
 
     boundaries: int = 0

@@ -126,8 +126,9 @@ class Rank:
             dist.barrier()
 
     def _begin(self, method: Method, number: int, mode: str) -> None:
-        """Start another method's checkpoint with baftd paused, so that the daemon does not use this slow step as a
-        control.
+        """Start another method's checkpoint with baftd paused.
+
+        The pause keeps the daemon from using this slow step as a control.
         """
         if self.ckpt is None or mode == "none":
             method.begin(number)

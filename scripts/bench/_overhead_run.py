@@ -163,8 +163,9 @@ def _run(job: Job, services: Sequence[Service], scratch: Path) -> Record:
 
 
 def _poll_daemon(record: Record, service: Service, name: str, *, first: bool) -> None:
-    """Add a daemon's spans to `record` and, for the first daemon, its status and events. Skip jobs it does not know
-    yet.
+    """Add a daemon's spans to `record` and, for the first daemon, its status and events.
+
+    Skip jobs it does not know yet.
     """
     with Connection(service.socket, connect_timeout=5.0) as connection:
         status = connection.request(StatusRequest(job=name), 10.0)

@@ -153,9 +153,7 @@ class Report:
         self.notes.append(text)
 
     def warn_if_noisy(self, name: str, baseline: Sequence[float], *, max_spread: float = 0.25) -> None:
-        """Note that result `name` is inconclusive if its baseline's relative interquartile range exceeds
-        `max_spread`.
-        """
+        """Mark result `name` inconclusive if its baseline's relative interquartile range exceeds `max_spread`."""
         if len(baseline) < 4:
             return
         low, middle, high = statistics.quantiles(baseline, n=4)

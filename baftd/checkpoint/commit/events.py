@@ -31,8 +31,9 @@ __all__ = [
 
 @dataclass(frozen=True)
 class CommitPolicy:
-    """The coordinator's configuration. If both `durable_steps` and `durable_seconds` are set, either triggers a
-    write.
+    """The coordinator's configuration.
+
+    If both `durable_steps` and `durable_seconds` are set, either triggers a write.
     """
 
     interval: int = 1

@@ -117,8 +117,7 @@ class JobCoordinator:
     """The coordinator of one job. Times (`now`) are seconds on one monotonic clock, and only differences matter.
 
     `store` identifies this coordinator instance. Whenever its unjournaled state is lost, the caller passes a new ID
-    that
-    sorts after the last one (`next_incarnation`). Nodes that see a new ID report everything again.
+    that sorts after the last one (`next_incarnation`). Nodes that see a new ID report everything again.
     """
 
     agreement_class: type[CadenceAgreement] = CadenceAgreement
@@ -414,8 +413,7 @@ class JobCoordinator:
         """Open an epoch for the attempt `incarnation` that resumes from `plan`, by compare-and-set on the epoch number.
 
         This fences all older tokens. `baftd restore` opens an epoch under an attempt ID that no process has, and the
-        next
-        attempt resumes from that epoch. Repeating the call changes nothing: the first plan stays
+        next attempt resumes from that epoch. Repeating the call changes nothing: the first plan stays
         (`history.head.parent`).
 
         Raises:
@@ -531,10 +529,8 @@ class JobCoordinator:
         """Handle a report that a rank has loaded the resume checkpoint.
 
         The checkpoint is committed in memory again once all ranks have loaded it and each of its shards is in some
-        node's
-        memory. Its shards are those of the ranks that saved it, regardless of how many ranks load it. If a rank has
-        moved, its
-        previous node may also hold its shard, but the current node is responsible for it.
+        node's memory. Its shards are those of the ranks that saved it, regardless of how many ranks load it. If a rank
+        has moved, its previous node may also hold its shard, but the current node is responsible for it.
         """
         head = self.history.head
         refusal = self._validate_message(restored, restored.token, restored.rank, None)
@@ -795,8 +791,9 @@ class JobCoordinator:
         return self._intact and self._committed_shard_nodes == self._loaded
 
     def _checkpoint_of(self, report: ShardReport) -> CheckpointId:
-        """Return the checkpoint that was replicated or persisted. It may be the resume checkpoint, under the current
-        token.
+        """Return the checkpoint that was replicated or persisted.
+
+        It may be the resume checkpoint, under the current token.
         """
         head = self.history.head
         return head.checkpoint_at(report.shard.step) if head is not None else report.shard.checkpoint
@@ -903,8 +900,9 @@ class JobCoordinator:
         return tuple(sorted(pin for pin in pins if pin is not None))
 
     def _select_for_persist(self, now: float) -> bool:
-        """Select the newest committed step for a durable write if it is due. If True, the caller must publish the
-        view.
+        """Select the newest committed step for a durable write if it is due.
+
+        If True, the caller must publish the view.
         """
         candidate = self._durable.candidate(self._committed, self._ranks_own_shards)
         if candidate is None or not self._durable.start_if_due(candidate, now):
@@ -929,8 +927,7 @@ class JobCoordinator:
         """Record that a rank has finished. Once all have, the newest commit is persisted and the slots are released.
 
         Steps that can still be committed are awaited first. `JobFinished` is emitted now or later, and again if the
-        call is
-        repeated.
+        call is repeated.
 
         Raises:
             Fenced: The token is stale.

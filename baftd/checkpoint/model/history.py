@@ -45,8 +45,7 @@ class History:
     """The epochs, lineage, quarantine and highest step of one job.
 
     Mutating methods return the records to persist, with fsync, before the change is published. An empty tuple means
-    that
-    nothing changed. `History.replay(records)` rebuilds the same history.
+    that nothing changed. `History.replay(records)` rebuilds the same history.
     """
 
     def __init__(self) -> None:
@@ -247,12 +246,9 @@ class History:
         """Merge epochs from a node manifest or a durable manifest. Known information takes precedence.
 
         An unknown epoch is added even if it is newer than the head, which is how a wiped coordinator recovers its head.
-        An
-        epoch that is known under another token is left unchanged, and the other token's shards are never restored. If
-        one token
-        has two parents, the later revision wins, and otherwise the older parent, as the conservative choice.
-        Annotations
-        accumulate.
+        An epoch that is known under another token is left unchanged, and the other token's shards are never restored.
+        If one token has two parents, the later revision wins, and otherwise the older parent, as the conservative
+        choice. Annotations accumulate.
         """
         records: list[Record] = []
         for epoch in sorted(epochs, key=lambda e: e.token.epoch):
@@ -302,8 +298,9 @@ class History:
 
     @classmethod
     def replay(cls, records: Iterable[Record]) -> History:
-        """Rebuild a history from journal records, ignoring other record kinds. Raise `FormatError` for a malformed
-        one.
+        """Rebuild a history from journal records, ignoring other record kinds.
+
+        Raise `FormatError` for a malformed one.
         """
         history = cls()
         for record in records:

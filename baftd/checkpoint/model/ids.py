@@ -103,8 +103,7 @@ class ReplicatedCheckpoint:
         """Return True if this replication happened after `known`.
 
         A new attempt first replicates its resume checkpoint again, for the new placement of its ranks. That checkpoint
-        may be
-        older than the one replicated before, so attempts are compared first, and then checkpoints.
+        may be older than the one replicated before, so attempts are compared first, and then checkpoints.
         """
         return known is None or (self.attempt_epoch, self.checkpoint) > (known.attempt_epoch, known.checkpoint)
 

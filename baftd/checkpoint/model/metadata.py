@@ -95,8 +95,7 @@ def next_incarnation(previous: str | None, random_bits: int) -> str:
     """Return the instance ID for a node whose memory is new: 32 hexadecimal digits that sort after `previous`.
 
     The first 16 digits are a counter. The last 16 are `random_bits`, so that a node that lost its state directory is
-    not
-    mistaken for its earlier instance. A daemon that restarts with its slots intact keeps its ID.
+    not mistaken for its earlier instance. A daemon that restarts with its slots intact keeps its ID.
     """
     count = int(previous[:16], 16) + 1 if previous else 1
     return f"{count:016x}{random_bits & (1 << 64) - 1:016x}"
@@ -258,8 +257,7 @@ class ShardReport:
     """Reports that a shard is verified in a tier. It is idempotent, and is resent until it is acknowledged.
 
     `passed` and `held` make a lost skip harmless. A step up to `passed` that is not in `held` can never reappear, so
-    the
-    coordinator may abort it however late the message arrives.
+    the coordinator may abort it however late the message arrives.
 
     Attributes:
         store: The coordinator instance that the node has joined. Other instances ignore the report, because a late one
@@ -300,8 +298,7 @@ class RestoreReport:
     """Reports that a rank has loaded `checkpoint`. It is resent until it is acknowledged.
 
     `held` lists the saving ranks whose verified shards are on this node. They differ from the loading ranks if the
-    world
-    size has changed.
+    world size has changed.
     """
 
     store: str
@@ -370,9 +367,7 @@ class EpochMetadata:
         return replace(self, has_committed=max(known, default=None), divergences=divergences)
 
     def checkpoint_at(self, step: int) -> CheckpointId:
-        """Return the checkpoint that `step` refers to in this epoch: the parent, or one of the epoch's own later
-        steps.
-        """
+        """Return the checkpoint at `step` in this epoch: its parent, or one of its own later steps."""
         parent = self.parent
         return parent if parent is not None and step == parent.step else CheckpointId(self.token.epoch, step)
 

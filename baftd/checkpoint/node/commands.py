@@ -152,8 +152,9 @@ class NotifyCadence:
 
 @dataclass(frozen=True)
 class FenceWriter:
-    """Fence a trainer whose token is stale: it must stop staging permanently. Also set its control page's fence
-    word.
+    """Fence a trainer whose token is stale: it must stop staging permanently.
+
+    Also set its control page's fence word.
     """
 
     rank: int
@@ -234,9 +235,7 @@ class SalvageSlot:
 
 @dataclass(frozen=True)
 class DropShard:
-    """Log and count a discarded shard, for example after a digest mismatch or for a step already reported as
-    skipped.
-    """
+    """Log and count a discarded shard, such as one with a digest mismatch or of a skipped step."""
 
     rank: int
     checkpoint: CheckpointId

@@ -103,8 +103,7 @@ class NodeStateMachine:
     """The state of one job on one node. `history` mirrors the coordinator's epoch history.
 
     Records of kind `epoch`, `quarantine` and `highest` go to the node manifest, which survives a reboot and can rebuild
-    a
-    wiped coordinator. The others go to the job's journal, next to the slots. See `is_manifest_record`.
+    a wiped coordinator. The others go to the job's journal, next to the slots. See `is_manifest_record`.
     """
 
     table_class: Callable[[int], SlotTable] = SlotTable
@@ -145,8 +144,7 @@ class NodeStateMachine:
         """Rebuild the state after a daemon restart that preserved the slots.
 
         The caller must then call `writer_dead` for each writer that has exited. Until the first coordinator view
-        arrives,
-        nothing is freed or overwritten and only free slots are granted.
+        arrives, nothing is freed or overwritten and only free slots are granted.
 
         Args:
             records: The job's journal.
@@ -427,8 +425,9 @@ class NodeStateMachine:
         return self._reconcile(out)
 
     def discard_slot(self, rank: int, writer: WriterId, slot: int, generation: int) -> Effects[NodeCommand]:
-        """Free a slot that the trainer has stopped filling. No skip is reported, because its step number is not
-        trusted.
+        """Free a slot that the trainer has stopped filling.
+
+        No skip is reported, because its step number is not trusted.
         """
         out = EffectsBuilder()
         granted = self._granted_slot(rank, writer, slot, generation)
@@ -453,8 +452,7 @@ class NodeStateMachine:
         """Handle the exit of a trainer.
 
         A slot that it sealed but did not report is verified as usual. A slot that it was filling is dropped, unless it
-        holds
-        all data that is unique to the rank. In that case it can be completed from replicas (`SalvageSlot`).
+        holds all data that is unique to the rank. In that case it can be completed from replicas (`SalvageSlot`).
 
         Args:
             headers: The header of each slot in `granted_to(writer)`, read after the process exited.
@@ -512,8 +510,7 @@ class NodeStateMachine:
         """Stop freeing and overwriting slots until `release`, while a restore is planned from this node's inventory.
 
         Otherwise a commit could supersede the selected step before the new epoch pins it. That commit can come from a
-        previous
-        attempt that is still running, or from a sealed slot that a restarted daemon has just verified.
+        previous attempt that is still running, or from a sealed slot that a restarted daemon has just verified.
         """
         self._restore_holds += 1
 
@@ -530,8 +527,9 @@ class NodeStateMachine:
     def receive(
         self, rank: int, fitting: Collection[int] | None = None, *, created: Collection[int] = ()
     ) -> Effects[NodeCommand]:
-        """Request a slot for a shard to be fetched. The result is `ReceiveSlot`, or `RefuseGrant` addressed to
-        `DAEMON`.
+        """Request a slot for a shard to be fetched.
+
+        The result is `ReceiveSlot`, or `RefuseGrant` addressed to `DAEMON`.
 
         Args:
             rank: The rank that saved the shard. It need not exist in the current attempt.
@@ -553,8 +551,9 @@ class NodeStateMachine:
         return out.build()
 
     def received(self, rank: int, slot: int, generation: int, shard: ShardMetadata) -> Effects[NodeCommand]:
-        """Accept a fetched and verified shard. It is dropped unless it belongs to the current epoch's resume
-        checkpoint.
+        """Accept a fetched and verified shard.
+
+        It is dropped unless it belongs to the current epoch's resume checkpoint.
         """
         out = EffectsBuilder()
         granted = self._granted_slot(rank, DAEMON, slot, generation)
@@ -880,8 +879,9 @@ class NodeStateMachine:
             )
 
     def _record_loaded(self, rank: int, token: FencingToken, out: EffectsBuilder) -> None:
-        """Record and report that a rank has loaded the resume checkpoint, unless the epoch has committed its own
-        step.
+        """Record and report that a rank has loaded the resume checkpoint.
+
+        Do nothing if the epoch has committed a step of its own.
         """
         head, view = self.history.head, self._view
         if head is None or head.token != token or head.parent is None or (view is not None and view.has_own_commit):
@@ -940,8 +940,9 @@ class NodeStateMachine:
         return self._reconcile(out)
 
     def replicated_record(self) -> Record:
-        """Return the journal record of the last replicated checkpoint. A wiped coordinator relearns it from the
-        nodes.
+        """Return the journal record of the last replicated checkpoint.
+
+        A wiped coordinator relearns it from the nodes.
         """
         return self._replication.record()
 
@@ -949,8 +950,7 @@ class NodeStateMachine:
         """Replicate the auxiliary state of each snapshot whose number is a multiple of `every`.
 
         0 disables it until the next attempt, which starts at 1. Use powers of two, so that nodes with different values
-        still
-        have all steps of the slower node in common.
+        still have all steps of the slower node in common.
         """
         self._replication.set_aux_interval(every)
         return self._reconcile(EffectsBuilder())
@@ -1183,8 +1183,7 @@ class NodeStateMachine:
         """Grant the trainer its next slot.
 
         While another slot is being filled, grant only one that is free or kept only for auxiliary-state replicas,
-        because
-        overwriting any other slot would cost a snapshot.
+        because overwriting any other slot would cost a snapshot.
         """
         if trainer.finished or trainer.token != self.token or (self._view is not None and self._view.finished):
             return

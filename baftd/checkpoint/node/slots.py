@@ -174,8 +174,9 @@ class SlotTable:
     # ------------------------------------------------------------ layout
 
     def set_active(self, indices: Iterable[int]) -> list[Slot]:
-        """Make `indices` the active slots, creating missing ones and retiring the rest. Return the newly retired
-        slots.
+        """Make `indices` the active slots, creating missing ones and retiring the rest.
+
+        Return the newly retired slots.
         """
         wanted = set(indices)
         self.rank_removed = False
@@ -369,8 +370,9 @@ def slot_record(kind: str, rank: int, slot: Slot) -> Record:
 
 
 def table_records(table: SlotTable) -> list[Record]:
-    """Return the minimal records that describe the table, for journal compaction. Sealed slots rely on their
-    headers.
+    """Return the minimal records that describe the table, for journal compaction.
+
+    Sealed slots rely on their headers.
     """
     kinds = {SlotState.FREE: "free", SlotState.FILLING: "grant", SlotState.VERIFIED: "verified"}
     removed = [Slot(index, generation) for index, generation in table.removed.items()]
@@ -383,10 +385,8 @@ def rebuild_table(
     """Fill an empty table from the journal and from newer information in the slot headers. Return new journal records.
 
     The journal decides who may write to a slot, and a header counts only under the generation that the journal granted.
-    If
-    records were lost (the journal does not know the slot or its generation), the header alone is used and the contents
-    are
-    verified again.
+    If records were lost (the journal does not know the slot or its generation), the header alone is used and the
+    contents are verified again.
 
     Raises:
         FormatError: A record is malformed.

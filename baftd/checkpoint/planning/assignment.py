@@ -66,8 +66,9 @@ class SavedRange(NamedTuple):
 
 
 class CellPiece(NamedTuple):
-    """Elements `[start, stop)`, in row-major order, of a cell with several holders. `cell` indexes the tensor's
-    cells.
+    """Elements `[start, stop)`, in row-major order, of a cell with several holders.
+
+    `cell` indexes the tensor's cells.
     """
 
     tensor: int
@@ -226,9 +227,7 @@ class Assignment:
 
     @cached_property
     def held(self) -> tuple[tuple[int, int], ...]:
-        """For each rank, the number of ranges that it holds, whether or not it saves them, and the size of their
-        names.
-        """
+        """The number of ranges that each rank holds (saved or not), and the size of their names."""
         entries, names = [0] * len(self.loads), [0] * len(self.loads)
         for group in self._groups:
             _add_held(group, [0] * len(self.loads), entries, names)
@@ -379,8 +378,7 @@ def first_gap(layout: Layout, assignment: Assignment) -> CoverageGap | None:
 
     With deduplication, each element of a replicated tensor must be saved by exactly one rank that holds it. A valid
     layout's cells are disjoint and cover its tensors, and a cell with one holder is always saved by it, so only the
-    pieces
-    of cells with several holders are checked.
+    pieces of cells with several holders are checked.
 
     Raises:
         UsageError: The assignment was made for another layout.
@@ -512,8 +510,7 @@ def _assign_cells(
     """Assign the cells of one class, largest first, each to the rank with the largest remaining quota.
 
     The remaining quotas always sum to the unassigned bytes, so some rank can always accept more. A rank exceeds its
-    quota
-    at most once, by its slack or by one element.
+    quota at most once, by its slack or by one element.
 
     Args:
         members: (bytes, group index, cell index) for each cell.
@@ -560,8 +557,7 @@ def _split_unit(box: Box, limit: int) -> int:
     """Return the granularity, in elements, at which to split a box.
 
     It is the largest power-of-two number of rows with at most `limit` elements. If one row is too large, rows of the
-    next
-    dimension are used. The minimum is one element.
+    next dimension are used. The minimum is one element.
     """
     inner = prod(stop - start for start, stop in box)
     for start, stop in box:

@@ -29,8 +29,9 @@ def boundary_digest(digests: BytesLike, image_length: int) -> bytes:
 
 
 def _replica_key(entry: TensorEntry) -> tuple[object, ...] | None:
-    """Return a key that is equal on ranks that hold the same stable range, or None if the tensor is unique to its
-    rank.
+    """Return a key that is equal on ranks that hold the same stable range.
+
+    Return None if the tensor is unique to its rank.
     """
     if entry.kind != "stable" or entry.global_shape is None or entry.ranges is None:
         return None

@@ -170,8 +170,9 @@ class ParityBlock:
         )
 
     def overlapping_runs(self, part: ChunkRun) -> Mapping[str, tuple[ChunkRun, ...]]:
-        """Return the chunks of the other nodes' pieces that overlap `part`. XORing them out of the parity yields
-        `part`.
+        """Return the chunks of the other nodes' pieces that overlap `part`.
+
+        XORing them out of the parity yields `part`.
         """
         lost = self.find(part.rank)
         assert lost is not None
@@ -220,8 +221,7 @@ def relevant_parity(
 
     If several attempts resumed from one checkpoint, both buffers may hold it. Only the block of the attempt named by
     `last_replicated` then counts, because it is the last that is complete on all nodes. The other is either unfinished,
-    or
-    older and computed for groups that have since changed.
+    or older and computed for groups that have since changed.
     """
     return {
         buffer: parity.checkpoint

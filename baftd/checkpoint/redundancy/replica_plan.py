@@ -57,8 +57,9 @@ class NodeRanges:
                 self._shared[node].update(dict.fromkeys(nodes_, nbytes[node]))
 
     def overlap(self, node: str, other: str) -> int:
-        """Return the share of the bytes of `node` that `other` also holds, in 64ths. Daemons sample 64 chunks
-        instead.
+        """Return the share of the bytes of `node` that `other` also holds, in 64ths.
+
+        Daemons sample 64 chunks instead.
         """
         return 64 * self._shared[node][other] // max(1, self.total_bytes(node))
 

@@ -217,8 +217,7 @@ def _render_head(
     """Return a `%` template for the header's 8-byte length, its auxiliary state entry and its metadata.
 
     The placeholders are the auxiliary state's length and end offset, and `_STEP_FIELDS`. The rank and world size also
-    have
-    a fixed width. Shards with the same tree digest then have headers of equal length and can share one `ShardMap`.
+    have a fixed width. Shards with the same tree digest then have headers of equal length and can share one `ShardMap`.
     """
     table = {p.stored_name: extra for p in placements if (extra := _extra_attributes(p))}
     fixed = {

@@ -307,8 +307,7 @@ class Layout:
         """Build a layout from the entries that each rank registered.
 
         A tensor without ranges is local to its rank. Entries with the same name on one rank are that tensor's ranges in
-        storage
-        order. Flat ranges are converted to boxes. A tensor is volatile if any rank marks it so.
+        storage order. Flat ranges are converted to boxes. A tensor is volatile if any rank marks it so.
 
         Args:
             world: The world size, needed if some ranks have no entries.

@@ -16,8 +16,9 @@ __all__ = ["EntrySlice", "slice_entry"]
 
 
 class EntrySlice(NamedTuple):
-    """The part of one entry that a rank saves. `entry` is its registration index, and `ranges` is None for all of
-    it.
+    """The part of one entry that a rank saves.
+
+    `entry` is its registration index, and `ranges` is None for all of it.
     """
 
     entry: int

@@ -159,8 +159,7 @@ class ShardingSpec:
     """Assigns the parts of a pattern to ranks. Create it with `ShardingSpec.of` or `ShardingSpec.of_groups`.
 
     `ranks[i]` lists the holders of part i in ascending order. No rank holds two parts, and parts are sorted by their
-    first
-    rank.
+    first rank.
     """
 
     pattern: ShardingPattern
@@ -226,8 +225,9 @@ class ShardingSpec:
 
     @cached_property
     def cells(self) -> tuple[Cell, ...]:
-        """The disjoint cells that cover the tensor, sorted by box. Each is contained in one box of each of its
-        holders.
+        """The disjoint cells that cover the tensor, sorted by box.
+
+        Each is contained in one box of each of its holders.
         """
         merged_holders: dict[tuple[int, ...], tuple[int, ...]] = {}
         cells = []

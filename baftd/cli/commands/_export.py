@@ -138,8 +138,9 @@ def _planned_shards(plan: RestoreReply, job: str, settings: Settings) -> list[Sh
 
 
 def _memory_shard(source: RestoreSource, plan: RestoreReply) -> ShardLocation:
-    """Locate a shard in a local slot. The slot can be reused during the read, so the export verifies it before and
-    after.
+    """Locate a shard in a local slot.
+
+    The slot can be reused during the read, so the export verifies it before and after.
     """
     from baftd.convert.shard_files import ShardLocation
     from baftd.memory.slot_file import IMAGE_OFFSET, SlotFile

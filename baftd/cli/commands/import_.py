@@ -193,8 +193,9 @@ class _JobProgress:
 
     @classmethod
     def of(cls, job: str, settings: Settings, status: StatusReply | None, tier: Tier) -> _JobProgress:
-        """Read the progress from the daemon, state directory and durable tier. Raise `TryAgain` if the job is
-        running.
+        """Read the progress from the daemon, state directory and durable tier.
+
+        Raise `TryAgain` if the job is running.
         """
         from baftd.memory.arena import ArenaRoot
 

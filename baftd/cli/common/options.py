@@ -193,8 +193,9 @@ class ProgressLine:
 
 
 def print_json(kind: str, fields: Mapping[str, Any]) -> None:
-    """Print `{"version": 1, "kind": kind, ...}`. A "version" in `fields` is the daemon's and becomes
-    "daemon_version".
+    """Print `{"version": 1, "kind": kind, ...}`.
+
+    A "version" in `fields` is the daemon's and becomes "daemon_version".
     """
     renamed = {"daemon_version" if name == "version" else name: value for name, value in fields.items()}
     document = {"version": JSON_VERSION, "kind": kind, **renamed}

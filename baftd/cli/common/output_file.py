@@ -71,8 +71,9 @@ def _stat(name: str) -> os.stat_result | None:
 
 
 def _is_proc_link(name: str) -> bool:
-    """Return True if `name` resolves through `/proc/PID/fd`. It then means an open file, whose path may have been
-    reused.
+    """Return True if `name` resolves through `/proc/PID/fd`.
+
+    It then means an open file, whose path may have been reused.
     """
     for _ in range(_MAX_SYMLINKS):
         folder = os.path.realpath(os.path.dirname(name) or ".")

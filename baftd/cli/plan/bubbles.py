@@ -277,8 +277,9 @@ def _format_range(values: Sequence[float]) -> str:
 
 
 def bubbles_document(bubbles: BubbleEstimate) -> dict[str, Any]:
-    """Return the estimate as JSON values: times in seconds, sizes in bytes, rates in bytes/s, and fractions in [0,
-    1].
+    """Return the estimate as JSON values.
+
+    Times are in seconds, sizes in bytes, rates in bytes/s, and fractions in [0, 1].
     """
     return {
         "micro": bubbles.micro,

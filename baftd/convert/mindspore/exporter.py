@@ -152,8 +152,9 @@ class _ExportPlanner:
         return cuts, ranks
 
     def reshard(self, target: StrategyFiles) -> tuple[JobCuts, _TensorsByRank]:
-        """Return the sharding of `target` and each of its ranks' tensors. Raise `LayoutError` if a tensor is
-        missing.
+        """Return the sharding of `target` and each of its ranks' tensors.
+
+        Raise `LayoutError` if a tensor is missing.
         """
         global_tensors = {name: self._global_tensor(name) for name in self._names}
         reasons = dict.fromkeys(target.names - global_tensors.keys(), "no rank saved it")
@@ -246,8 +247,9 @@ class _ExportPlanner:
 
     @cached_property
     def _sharding(self) -> JobCuts:
-        """The job's sharding: its saved MindSpore strategy if that matches the ranks' ranges, else deduced from
-        them.
+        """The job's sharding.
+
+        This is the saved MindSpore strategy if it matches the ranks' ranges. Otherwise it is deduced from them.
         """
         held: dict[str, dict[int, Box]] = {}
         irregular: set[str] = set()

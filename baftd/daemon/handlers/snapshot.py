@@ -257,8 +257,9 @@ class SnapshotHandler:
             job.files.remove(rank, slot)
 
     def restore_registration(self, job: LocalJob, client: Client) -> bool:
-        """Reinstate a rank's registration after a reconnect or daemon restart. Return False if it is no longer
-        valid.
+        """Reinstate a rank's registration after a reconnect or daemon restart.
+
+        Return False if it is no longer valid.
         """
         record = job.layouts.get(client.rank)
         if record is None or client.token is None or token_from_record(record["token"]) != client.token:
@@ -444,8 +445,9 @@ class SnapshotHandler:
         self._dedup.maybe_rebalance(job)
 
     def _check_cadence(self, job: LocalJob, client: Client, token: FencingToken, known: tuple[int, int, int]) -> None:
-        """Resend the snapshot schedule to a rank that keeps following an old one. Nothing else detects a lost
-        update.
+        """Resend the snapshot schedule to a rank that keeps following an old one.
+
+        Nothing else detects a lost update.
         """
         view, now = job.view, self._context.clock()
         if view is None or view.token != token or not known[1]:

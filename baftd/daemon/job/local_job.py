@@ -208,8 +208,9 @@ class LocalJob:
     # ------------------------------------------------------------------ commands
 
     def apply(self, ready: Effects[NodeCommand], *, keep_grants: list[Grant] | None = None) -> None:
-        """Write the records, then execute the commands. If given, `keep_grants` collects grants instead of sending
-        them.
+        """Write the records, then execute the commands.
+
+        If given, `keep_grants` collects grants instead of sending them.
         """
         if self.closed:
             return

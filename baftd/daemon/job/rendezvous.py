@@ -304,8 +304,9 @@ class Rendezvous:
     # ------------------------------------------------------------------ decisions
 
     def check(self, now: float, predecessor: Predecessor | None) -> tuple[RendezvousResult, ...]:
-        """Apply timeouts and return the attempts that can be restored now. Each is returned once, unless `retry` is
-        called.
+        """Apply timeouts and return the attempts that can be restored now.
+
+        Each is returned once, unless `retry` is called.
         """
         found: list[RendezvousResult] = []
         for attempt in self._attempts.values():
@@ -339,9 +340,7 @@ class Rendezvous:
 
     @staticmethod
     def _has_lost_ranks(attempt: _Attempt, now: float) -> bool:
-        """Return True if ranks were lost together with the previous leader, so that this one never got a report of
-        them.
-        """
+        """Return True if ranks were lost along with the previous leader, and so never reported to this one."""
         if attempt.stage != "gathering" or not attempt.all_arrived or not attempt.unreported():
             attempt.gone_since = None
             return False

@@ -109,8 +109,9 @@ class ThrottledWork:
         limit: Callable[[int], float] | None = None,
         on_done: Callable[[ThrottledWork], None] = lambda work: None,
     ) -> None:
-        """Create the task. `total` is in bytes, `within` in seconds to the deadline (or None); `on_done` runs on
-        exit.
+        """Create the task.
+
+        `total` is in bytes, `within` in seconds to the deadline (or None); `on_done` runs on exit.
         """
         self.kind = kind
         self.total = total
@@ -146,8 +147,9 @@ class ThrottledWork:
         return self._expedited.is_set()
 
     def expedite(self) -> None:
-        """Stop throttling, and wake and raise the worker threads. Call when the result is awaited or on
-        cancellation.
+        """Stop throttling, and wake and raise the worker threads.
+
+        Call when the result is awaited or on cancellation.
         """
         self._expedited.set()
         self._restore_threads()

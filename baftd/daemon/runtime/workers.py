@@ -140,8 +140,9 @@ class WorkerPools:
         return await self._run_lowered(self._durable, work, *args, throttle=throttle)
 
     async def finalize(self, work: Callable[..., T], *args: Any) -> T:
-        """Run `work(*args)`, which finalizes a durable checkpoint, at the daemon's priority. It is short and
-        awaited.
+        """Run `work(*args)`, which finalizes a durable checkpoint, at the daemon's priority.
+
+        It is short and awaited.
         """
         return await self._run(self._durable, self.priorities.restore, work, *args)
 
@@ -150,8 +151,9 @@ class WorkerPools:
         return await self._run(self._replication_pool, self.priorities.restore, work, *args)
 
     async def prefault(self, work: Callable[..., T], *args: Any, throttle: ThrottledWork | None = None) -> T:
-        """Run `work(*args)`, which prefaults pages, in a low-priority thread. If given, `throttle` controls the
-        priority.
+        """Run `work(*args)`, which prefaults pages, in a low-priority thread.
+
+        If given, `throttle` controls the priority.
         """
         return await self._run_lowered(self._prefault_pool, work, *args, throttle=throttle)
 

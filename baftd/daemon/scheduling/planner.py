@@ -398,8 +398,9 @@ class SnapshotPlanner:
             add("bytes_at_fence", message.at_fence)
 
     def _count_step_without_snapshot(self, step: int) -> None:
-        """Count a step that had no snapshot because of the schedule. Failed snapshots are counted as skips
-        elsewhere.
+        """Count a step that had no snapshot because of the schedule.
+
+        Failed snapshots are counted as skips elsewhere.
         """
         view = self._view
         if view is None:

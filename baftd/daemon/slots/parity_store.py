@@ -110,8 +110,9 @@ class ParityStore:
         return index
 
     def prepare_buffer(self, index: int, length: int) -> XorAccumulator:
-        """Return a zeroed XOR accumulator of `length` bytes in a reserved buffer. Blocks. Raises `NoRoom`,
-        `OSError`.
+        """Return a zeroed XOR accumulator of `length` bytes in a reserved buffer.
+
+        Blocks. Raises `NoRoom`, `OSError`.
         """
         self._files.begin(index)
         capacity = -(-max(1, length) // BUFFER_ALIGNMENT) * BUFFER_ALIGNMENT

@@ -122,8 +122,9 @@ class ReplicaStore:
             self.files.remove(rank, index)
 
     def prune(self) -> None:
-        """Free replicas of ranks that now replicate to other nodes, and auxiliary-state replicas whose tensors are
-        gone.
+        """Free obsolete replicas.
+
+        These are replicas of ranks that now replicate elsewhere, and auxiliary-state replicas whose tensors are gone.
         """
         view = self._machine.last_view
         for (_, index), copy in list(self._replicas.items()):

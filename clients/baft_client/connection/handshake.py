@@ -104,8 +104,9 @@ class Handshake:
         return max(wait, self._settings.restore_wait, self._settings.rendezvous_timeout)
 
     def _wait_for_daemon(self, wait: float) -> bool:
-        """Wait for a daemon and return whether one connected. Raises immediately if it rejects this process for
-        good.
+        """Wait for a daemon and return whether one connected.
+
+        Raises immediately if it rejects this process for good.
         """
         began = self._clock()
         deadline = began + wait
@@ -215,8 +216,9 @@ def request_reply(link: IoThread, message: Message, timeout: float, kind: type[_
 
 
 class ProgressLogger:
-    """Logs the daemon's progress reports. Warns once per phase about a long wait, so that a stuck start is
-    explained.
+    """Logs the daemon's progress reports.
+
+    Warns once per phase about a long wait, so that a stuck start is explained.
     """
 
     def __init__(self, log: Logger) -> None:

@@ -148,8 +148,9 @@ class SessionState(ConnectionHandler):
         return (0, 0, 0) if known is None else (known.from_step, known.every, known.probe)
 
     def enter_step(self, step: int, *, force: bool = False) -> bool:
-        """Record that the rank reached `step` and return whether to snapshot it. Unlike with `due`, the decision is
-        final.
+        """Record that the rank reached `step` and return whether to snapshot it.
+
+        Unlike with `due`, the decision is final.
         """
         with self.changed:
             missed = 0 if force and self._retryable_step == step else self._retryable_step
@@ -195,8 +196,9 @@ class SessionState(ConnectionHandler):
             self._stale_plan, self._plan_generation = self.plan, 0
 
     def end_registration(self, reply: Declared) -> None:
-        """Apply the reply to a layout registration. Older grants are discarded, because their slots are being
-        replaced.
+        """Apply the reply to a layout registration.
+
+        Older grants are discarded, because their slots are being replaced.
         """
         with self.changed:
             self._grants.clear()
@@ -362,8 +364,9 @@ class SessionState(ConnectionHandler):
             self.link.acknowledge(lambda message: _step_of(message) <= step)
 
     def _apply_cadence(self, message: Cadence) -> int | None:
-        """Install a schedule. Return the newest step in it that this rank has already passed without a snapshot, if
-        any.
+        """Install a schedule.
+
+        Return the newest step in it that this rank has already passed without a snapshot, if any.
         """
         cadence = model.SnapshotCadence(
             message.from_step,

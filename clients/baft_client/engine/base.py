@@ -208,8 +208,9 @@ class CopyEngine(Protocol):
         """Total number of spans dropped because the buffer was full."""
 
     def chunk_digests(self) -> bytes:
-        """Return the 16-byte xxh3-128 digest of each chunk, in segment order. Raises `UsageError` until the copy is
-        done.
+        """Return the 16-byte xxh3-128 digest of each chunk, in segment order.
+
+        Raises `UsageError` until the copy is done.
         """
 
     def canary(self, table: SegmentTable) -> bytes:

@@ -353,7 +353,8 @@ def _gaps(done: npt.NDArray[np.bool_]) -> Iterator[tuple[int, int]]:
 
 
 def _as_units(array: npt.NDArray[Any]) -> npt.NDArray[Any]:
-    """View an array as a numeric type of the same item size, which NumPy copies quickly and exactly with any
-    strides.
+    """View an array as a numeric type of the same item size.
+
+    NumPy copies such types quickly and exactly with any strides.
     """
     return array.view(_UNITS.get(array.itemsize, array.dtype))

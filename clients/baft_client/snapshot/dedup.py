@@ -20,8 +20,9 @@ Recheck: TypeAlias = "Callable[[], Iterable[tuple[int, ...]]]"
 
 @dataclass
 class _Piece:
-    """A byte range of the rank's source number `index`. `source` describes the range, or is None for the full
-    tensor.
+    """A byte range of the rank's source number `index`.
+
+    `source` describes the range, or is None for the full tensor.
     """
 
     index: int
@@ -33,8 +34,9 @@ class DedupFilter:
     """Maps a rank's sources to the ranges that it saves. Only addresses and identities are refreshed at each step."""
 
     def __init__(self, held: Sequence[TensorEntry], shares: Sequence[Share]) -> None:
-        """Match the registered entries (`held`) with the daemon's assignment. Raises `ProtocolError` if it is
-        invalid.
+        """Match the registered entries (`held`) with the daemon's assignment.
+
+        Raises `ProtocolError` if it is invalid.
         """
         self._held = list(held)
         self._pieces: list[_Piece] = []

@@ -48,8 +48,9 @@ class DeviceCopier(Protocol):
         """Register the (address, size) of every mapped slot. Called again on changes, and with [] before unmapping."""
 
     def start(self, jobs: Sequence[tuple[Source, int]], *, gated: bool = False) -> None:
-        """Start copying (source, destination address) pairs without blocking. If `gated`, stable ones wait for
-        windows.
+        """Start copying (source, destination address) pairs without blocking.
+
+        If `gated`, stable ones wait for windows.
         """
 
     def anchor(self, ordinal: int, budget: int) -> None:
@@ -62,17 +63,16 @@ class DeviceCopier(Protocol):
         """Close window `ordinal`: on the device, its gap ends with the work launched since it opened. Never raises."""
 
     def rest(self) -> None:
-        """Enqueue the remaining copies at the staging barrier and order later device work after them. Does not
-        block.
+        """Enqueue the remaining copies at the staging barrier and order later device work after them.
+
+        Does not block.
         """
 
     def flush(self, deadline: float) -> bool:
         """Wait for the enqueued copies. Return False if that takes more than `deadline` seconds."""
 
     def copied(self) -> tuple[int, int, int]:
-        """Return the bytes of the latest copy that were enqueued inside windows, outside windows, and at the
-        barrier.
-        """
+        """Return the latest copy's bytes enqueued inside windows, outside windows, and at the barrier."""
 
     def cancel(self) -> None:
         """Abort the copies. No slot memory is accessed after this returns."""

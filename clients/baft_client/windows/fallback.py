@@ -61,8 +61,9 @@ class PythonRecorder:
         return batch, lost
 
     def windows(self, from_outside: Callable[[], bool], /) -> PythonWindowState:
-        """Create a window state that records here. `is_native_thread` returns whether the caller is a non-Python
-        thread.
+        """Create a window state that records here.
+
+        `is_native_thread` returns whether the caller is a non-Python thread.
         """
         return PythonWindowState(self, from_outside)
 
