@@ -875,8 +875,7 @@ class Session:
             self._snapshots.guard(self._step, lambda: self._snapshots.hurry(self.exit_wait))
 
     def wait_safe(self, timeout: float) -> None:
-        """Wait up to `timeout` seconds for the daemon to secure the last sealed snapshot (see the `TerminationRequest`
-        message).
+        """Wait up to `timeout` seconds for the daemon to secure the last sealed snapshot (`TerminationRequest`).
 
         Returns immediately if the daemon is unreachable, because the slot headers already record what was sealed. Safe
         to call from any thread, and never raises.

@@ -302,8 +302,9 @@ class SlotTable:
         return f"step {slot.shard.step} of epoch {slot.shard.token.epoch}: {reason.words}"
 
     def choose(self, lineage: Lineage, view: JobView | None, fitting: Collection[int] | None = None) -> Slot | None:
-        """Return the slot to grant next, or None: a free slot, else abandoned contents, else the oldest unreported
-        step.
+        """Return the slot to grant next, or None.
+
+        Prefer a free slot, then one with abandoned contents, then the one with the oldest unreported step.
 
         Retired slots are never chosen. If `fitting` is given, only those slots are considered. The newest step is never
         overwritten before it is reported: a caller may be waiting for it, and its replacement would be overwritten in

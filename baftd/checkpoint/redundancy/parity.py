@@ -152,8 +152,7 @@ class ParityBlock:
         return None
 
     def rebuildable_run(self, rank: int, chunk: int = 0, max_bytes: int | None = None) -> ChunkRun | None:
-        """Return the run of the rank's shard that this block can rebuild, starting at `chunk`, or None if there is
-        none.
+        """Return the run of the rank's shard that this block can rebuild, starting at `chunk`, or None.
 
         The run has at most `max_bytes` bytes, but always at least one chunk.
         """
