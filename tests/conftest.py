@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import random
 import signal
@@ -73,6 +74,12 @@ def _is_selected(config: pytest.Config, item: pytest.Item) -> bool:
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     config.hook.pytest_deselected(items=[item for item in items if not _is_selected(config, item)])
     items[:] = [item for item in items if _is_selected(config, item)]
+
+
+def pytest_collection_finish() -> None:
+    """Exempt the imported modules from garbage collection, whose pauses could otherwise trip short timeouts."""
+    gc.collect()
+    gc.freeze()
 
 
 def pytest_sessionstart(session: pytest.Session) -> None:

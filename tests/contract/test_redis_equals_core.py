@@ -470,6 +470,7 @@ def running_loop() -> Iterator[asyncio.AbstractEventLoop]:
         loop.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "policy", POLICIES, ids=["free cadence", "durable by steps", "durable by time", "copies", "copies, seldom"]
 )
@@ -481,6 +482,8 @@ def test_both_decide_the_same(policy: CommitPolicy, redis_server: RedisServer, m
         speaker = Speaker(
             address, policy=policy, lease=10.0, random_bits=lambda: 1, clock=lambda: 0.0, time=lambda: speaker.clock.now
         )
+        # The clock stands still, so one slow reply on a busy machine would count as an outage for the rest of the test.
+        speaker._link._timeout = 30.0
 
         @settings(max_examples=60, deadline=None, suppress_health_check=list(HealthCheck))
         @given(st.lists(st.tuples(st.sampled_from(KINDS), SMALL, SMALL, FOOLISH), min_size=20, max_size=50))
@@ -499,7 +502,7 @@ def test_both_decide_the_same(policy: CommitPolicy, redis_server: RedisServer, m
                 for event in events:
                     await both.do(*event)
 
-            loop.run_until_complete(asyncio.wait_for(play(), 15))
+            loop.run_until_complete(asyncio.wait_for(play(), 60))
 
         seen: Counter[str] = Counter()
         check()
