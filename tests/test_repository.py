@@ -72,6 +72,7 @@ def test_no_paths_of_one_machine() -> None:
     assert wrong == []
 
 
+@pytest.mark.slow
 def test_nothing_that_is_sent_or_stored_is_executed() -> None:
     wrong = {}
     for path in python_files("baftd", "clients", "adapters"):
@@ -177,6 +178,7 @@ def test_help_is_fast(run_dirs: RunDirs) -> None:
     assert modules.isdisjoint({*FRAMEWORKS, "numpy", "zmq", "msgspec", "rich", "asyncio"})
 
 
+@pytest.mark.slow
 def test_no_framework_is_loaded_by_daemon_or_client(run_dirs: RunDirs) -> None:
     statement = "import baftd.daemon.service, baft_client.session, baftd.cli.commands.start, baftd.cli.commands.status"
     assert loaded_by(statement, run_dirs)[1].isdisjoint(FRAMEWORKS)

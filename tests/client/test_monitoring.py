@@ -85,6 +85,7 @@ def short_delays(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(health, "FIRST_REPEAT", 0.1)
 
 
+@pytest.mark.slow
 def test_a_stalled_job_is_reported_until_it_commits(daemon: Daemon, caplog: pytest.LogCaptureFixture) -> None:
     with started(daemon.dirs) as run:
         run.commit()
@@ -134,6 +135,7 @@ def test_repeated_durable_failures_are_reported_until_a_write_succeeds(daemon: D
         assert not daemon.status().jobs[0].problems
 
 
+@pytest.mark.slow
 def test_a_fenced_durable_directory_is_reported_at_once(daemon: Daemon) -> None:
     with started(daemon.dirs, strict=True) as run, closing(RunDirs()) as other:
         run.commit()

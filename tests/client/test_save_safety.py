@@ -40,6 +40,7 @@ def train(daemon: Daemon, losses: list[float], before: str, label: str = "best")
             assert ckpt.session.settle(10)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("before", ["save", "fence"])
 def test_best_checkpoint_with_a_stale_metric_stays_pinned(
     daemon: Daemon, before: str, caplog: pytest.LogCaptureFixture
@@ -52,6 +53,7 @@ def test_best_checkpoint_with_a_stale_metric_stays_pinned(
     assert pins(daemon) == {2: {"best-run1"}, 3: {"best", "best-run2"}}
 
 
+@pytest.mark.slow
 def test_pinning_before_other_saves_needs_no_backup(daemon: Daemon, caplog: pytest.LogCaptureFixture) -> None:
     train(daemon, [5.0, 1.0], "")
     train(daemon, [5.0, 1.0, 3.0], "")
@@ -59,6 +61,7 @@ def test_pinning_before_other_saves_needs_no_backup(daemon: Daemon, caplog: pyte
     assert "stale_state" not in caplog.text
 
 
+@pytest.mark.slow
 def test_longest_label_gets_a_backup(daemon: Daemon) -> None:
     train(daemon, [1.0], "save", label="x" * 64)
     assert len(pins(daemon)[1]) == 2
@@ -115,6 +118,7 @@ def test_late_slots_warn_only_after_startup(
     assert [each for each in caplog.records if each.levelname == "WARNING" and "no_slot" in each.getMessage()]
 
 
+@pytest.mark.slow
 def test_rerunning_a_finished_job_skips_nothing(daemon: Daemon, caplog: pytest.LogCaptureFixture) -> None:
     for _ in range(2):
         with attach_arrays("job", {"w": np.zeros(8)}, settings=daemon.dirs.settings(), strict=True) as ckpt:

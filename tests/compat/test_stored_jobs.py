@@ -12,6 +12,7 @@ from tests.compat.node import GOLDEN, LAST_STEP, SCENARIOS, Node, read_golden
 pytestmark = pytest.mark.timeout(600)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", SCENARIOS)
 def test_job_resumes_and_trains_as_it_did_in_the_release(name: str) -> None:
     scenario, expected = SCENARIOS[name], read_golden(name)

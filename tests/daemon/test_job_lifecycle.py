@@ -22,6 +22,8 @@ from baftd.wire.messages import (
 from scripts.harness.daemon import Daemon, RunDirs, look_for, wait_until
 from scripts.harness.numpy_trainer import TrainerProcess, state_digest
 
+pytestmark = pytest.mark.slow
+
 INCARNATIONS = ["1" * 32, "2" * 32, "3" * 32]
 
 

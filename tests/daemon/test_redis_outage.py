@@ -17,6 +17,8 @@ from tests.support.cli import Cli
 from tests.support.fakes.wire_rank import start_of, train
 from tests.support.own_daemon import own_daemon
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def server() -> Iterator[RedisServer]:

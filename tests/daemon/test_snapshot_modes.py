@@ -4,8 +4,12 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from scripts.harness.daemon import Daemon, RunDirs, wait_until
 from scripts.harness.numpy_trainer import TrainerProcess, state_digest
+
+pytestmark = pytest.mark.slow
 
 
 def test_fresh_begins_without_a_daemon_and_joins_one_later(run_dirs: RunDirs) -> None:

@@ -73,6 +73,7 @@ def test_the_pytorch_example_resumes_after_a_kill_with_the_same_losses(shell):
     assert re.findall(r"^step \d+ loss .*", output, re.M) == expected[step:]
 
 
+@pytest.mark.slow
 def test_the_mindspore_example_trains_and_resumes(shell):
     if importlib.util.find_spec("mindspore") is None:
         pytest.skip("MindSpore is not installed")

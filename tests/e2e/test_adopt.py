@@ -10,6 +10,8 @@ from scripts.harness.cluster import Cluster
 from scripts.harness.daemon import wait_until
 from scripts.harness.zygote import Zygote
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("lost", [False, True], ids=["ranks live on", "all memory is lost"])
 def test_a_cluster_goes_on_with_a_job_of_one_daemon(node_zygote: Zygote, lost: bool) -> None:

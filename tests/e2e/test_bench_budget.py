@@ -20,6 +20,8 @@ import _overhead_run  # noqa: E402
 import _peers  # noqa: E402
 import _training  # noqa: E402
 
+pytestmark = pytest.mark.slow
+
 
 class Started(Exception):
     """Carries the seconds that a benchmark asked for."""

@@ -17,6 +17,8 @@ sys.path.append(str(BENCH))
 
 import _restores  # noqa: E402
 
+pytestmark = pytest.mark.slow
+
 
 def test_quick_moves_a_shard_between_processes() -> None:
     said = quick("cluster", "--only", "bulk", timeout=60)

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.support.bench import quick
+
+pytestmark = pytest.mark.slow
 
 
 def test_quick_plans_for_thousands_of_ranks() -> None:

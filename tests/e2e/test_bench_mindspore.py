@@ -9,7 +9,10 @@ import pytest
 
 from tests.support.bench import quick
 
-pytestmark = pytest.mark.skipif(not [*distributions(name="mindspore")], reason="MindSpore is not installed")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(not [*distributions(name="mindspore")], reason="MindSpore is not installed"),
+]
 PEERS = ("baftd", "save_checkpoint", "async_save_thread", "async_save_process", "model_checkpoint")
 
 

@@ -6,6 +6,8 @@ import pytest
 
 from tests.support.bench import quick
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.timeout(150)
 def test_quick_counts_and_measures() -> None:

@@ -20,6 +20,8 @@ sys.path.append(str(ROOT / "scripts/bench"))
 import _overhead_analysis as analysis  # noqa: E402
 import _overhead_run  # noqa: E402
 
+pytestmark = pytest.mark.slow
+
 
 def series(costs: dict[str, float], after: float, *, interval: int = 1, steps: int = 4000, seed: int = 3) -> Any:
     """Two ranks' records: steps of some 100 ms that drift and scatter, with what each contestant adds, and what baftd

@@ -6,6 +6,8 @@ import pytest
 
 from tests.support.bench import quick
 
+pytestmark = pytest.mark.slow
+
 
 def test_quick_makes_parity_and_rebuilds_from_it() -> None:
     said = quick("peers", "--only", "xor", timeout=60)

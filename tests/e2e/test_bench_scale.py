@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
+
 from scripts.harness.redis_server import needs_server
 from tests.support.bench import quick
+
+pytestmark = pytest.mark.slow
 
 
 def test_quick_commits_in_a_real_redis() -> None:

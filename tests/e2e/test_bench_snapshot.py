@@ -9,6 +9,8 @@ import pytest
 from scripts.harness.daemon import ROOT
 from tests.support.bench import quick
 
+pytestmark = pytest.mark.slow
+
 FIGURES = {
     "copy_ratio", "digest_gbps", "held_ms_per_gb", "durable_ratio", "restore_ratio", "daemon_rss_mb",
     "daemon_idle_cpu_percent",

@@ -10,6 +10,8 @@ from scripts.harness.cluster import Cluster
 from scripts.harness.daemon import look_for, wait_until
 from scripts.harness.zygote import Zygote
 
+pytestmark = pytest.mark.slow
+
 FOREVER = 1_000_000
 """Step count for runs that will be killed."""
 

@@ -23,6 +23,8 @@ from scripts.harness.cluster import Attempt, Cluster
 from scripts.harness.daemon import wait_until
 from scripts.harness.zygote import Zygote
 
+pytestmark = pytest.mark.slow
+
 T = TypeVar("T")
 
 FOREVER = 1_000_000

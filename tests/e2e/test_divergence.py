@@ -6,6 +6,8 @@ import pytest
 
 from tests.support.deployment import deploy
 
+pytestmark = pytest.mark.slow
+
 LARGE = 1 << 20
 """Elements of a tensor that is only sampled at each snapshot."""
 

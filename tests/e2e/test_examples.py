@@ -11,6 +11,8 @@ import pytest
 
 from scripts.harness.daemon import ROOT, Daemon, look_for
 
+pytestmark = pytest.mark.slow
+
 EXAMPLES = ROOT / "scripts" / "examples"
 
 

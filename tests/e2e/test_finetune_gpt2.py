@@ -12,6 +12,8 @@ import pytest
 
 from scripts.harness.daemon import ROOT, Daemon, RunDirs, wait_until
 
+pytestmark = pytest.mark.slow
+
 TEXT = """Four score and seven years ago our fathers brought forth on this continent, a new nation,
 conceived in Liberty, and dedicated to the proposition that all men are created equal.
 """

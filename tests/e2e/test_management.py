@@ -21,6 +21,8 @@ from tests.support.cli import Cli
 from tests.support.deployment import deploy
 from tests.support.object_server import ObjectServer
 
+pytestmark = pytest.mark.slow
+
 every_layout = pytest.mark.parametrize("site", ["directory", "s3", "shared", "own disks"], indirect=True)
 
 

@@ -18,7 +18,10 @@ from scripts.harness.daemon import ROOT
 from scripts.harness.zygote import Zygote, as_subprocess
 
 EXAMPLES = ROOT / "scripts" / "examples"
-pytestmark = pytest.mark.skipif(not [*distributions(name="mindspore")], reason="MindSpore is not installed")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(not [*distributions(name="mindspore")], reason="MindSpore is not installed"),
+]
 
 
 @pytest.fixture(scope="module")

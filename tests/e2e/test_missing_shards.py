@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
+
 from scripts.harness.cluster import Cluster
 from scripts.harness.daemon import wait_until
 from scripts.harness.zygote import Zygote
+
+pytestmark = pytest.mark.slow
 
 
 def test_a_daemon_does_not_wait_for_shards_that_were_lost(node_zygote: Zygote) -> None:

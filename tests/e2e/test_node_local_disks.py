@@ -7,10 +7,14 @@ import re
 import signal
 from pathlib import Path
 
+import pytest
+
 from scripts.harness.cluster import Cluster
 from scripts.harness.daemon import look_for, wait_until
 from scripts.harness.zygote import Zygote
 from tests.support.tmpfs import small_tmpfs
+
+pytestmark = pytest.mark.slow
 
 FOREVER = 1_000_000
 PLACES = ["node-a", "node-b"]

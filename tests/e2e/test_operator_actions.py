@@ -12,6 +12,8 @@ import pytest
 
 from tests.support.deployment import deploy
 
+pytestmark = pytest.mark.slow
+
 MILESTONE = 4
 ACTIONS = ("train", "crash", "diverge", "restore", "fresh", "fork", "pin", "gc", "second_job", "restart")
 

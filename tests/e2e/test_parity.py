@@ -8,6 +8,8 @@ from scripts.harness.cluster import Cluster
 from scripts.harness.daemon import look_for, wait_until
 from scripts.harness.zygote import Zygote
 
+pytestmark = pytest.mark.slow
+
 FOREVER = 1_000_000
 """Steps of a run that is ended."""
 

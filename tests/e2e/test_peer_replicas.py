@@ -15,6 +15,8 @@ from scripts.harness.daemon import look_for, wait_until
 from scripts.harness.zygote import Zygote
 from tests.support.rank_launch import Ended, Launcher, losses
 
+pytestmark = pytest.mark.slow
+
 FOREVER = 1_000_000
 """Steps of a run that is ended."""
 LARGE = 300_000

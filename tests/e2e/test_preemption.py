@@ -12,6 +12,8 @@ from scripts.harness.cluster import Attempt, Cluster
 from scripts.harness.daemon import wait_until
 from scripts.harness.zygote import Zygote
 
+pytestmark = pytest.mark.slow
+
 LAST = 12
 """Step behind which the ranks wait, as in a collective."""
 LARGE = 200_000

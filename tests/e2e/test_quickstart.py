@@ -16,6 +16,8 @@ import pytest
 from scripts.harness.daemon import ROOT
 from scripts.harness.zygote import Zygote, as_subprocess
 
+pytestmark = pytest.mark.slow
+
 
 def run(*arguments: str) -> subprocess.CompletedProcess[str]:
     """Run the demo in a subprocess."""

@@ -5,10 +5,14 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+import pytest
+
 from scripts.harness.cluster import Cluster
 from scripts.harness.daemon import look_for, wait_until
 from scripts.harness.zygote import Zygote
 from tests.support.deployment import job_status
+
+pytestmark = pytest.mark.slow
 
 
 def flip(path: Path, offset: int) -> None:

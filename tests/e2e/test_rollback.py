@@ -8,6 +8,8 @@ from safetensors.numpy import load_file
 from scripts.harness.daemon import wait_until
 from tests.support.deployment import deploy
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("kind", ["single", "cluster", "own_disks"])
 def test_rollback_is_undone_after_training_on(node_zygote, kind):

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
+
 from scripts.harness.cluster import Cluster
 from scripts.harness.zygote import Zygote
+
+pytestmark = pytest.mark.slow
 
 
 def test_a_node_with_another_interval_is_told(node_zygote: Zygote) -> None:

@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import re
 
+import pytest
+
 from scripts.harness.cluster import Cluster
 from scripts.harness.daemon import wait_until
 from scripts.harness.zygote import Zygote
 from tests.support.object_server import ObjectServer
+
+pytestmark = pytest.mark.slow
 
 FOREVER = 1_000_000
 PLACES = ["node-a", "node-b"]

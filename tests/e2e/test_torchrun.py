@@ -16,6 +16,8 @@ from scripts.harness.daemon import Daemon, RunDirs, look_for, wait_until
 from scripts.harness.redis_server import free_port
 from scripts.harness.zygote import Zygote
 
+pytestmark = pytest.mark.slow
+
 pytest.importorskip("torch")
 
 STEPS = 30

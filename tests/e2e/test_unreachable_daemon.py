@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import re
 
+import pytest
+
 from scripts.harness.cluster import Cluster
 from scripts.harness.daemon import wait_until
 from scripts.harness.zygote import Zygote
 from tests.support.deployment import job_status
+
+pytestmark = pytest.mark.slow
 
 MISSING = r"node-b \(.*\)"
 

@@ -5,9 +5,13 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+import pytest
+
 from scripts.harness.cluster import Cluster
 from scripts.harness.daemon import wait_until
 from scripts.harness.zygote import Zygote
+
+pytestmark = pytest.mark.slow
 
 
 def test_memory_is_read_and_other_nodes_are_named(node_zygote: Zygote) -> None:

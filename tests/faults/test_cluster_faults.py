@@ -33,6 +33,8 @@ from tests.support.fakes.wire_rank import WireRank
 from tests.support.fault_table import Row
 from tests.support.tmpfs import small_tmpfs
 
+pytestmark = pytest.mark.slow
+
 LEASE = 1.0
 """Seconds of silence after which a node of `cluster` is taken for lost."""
 

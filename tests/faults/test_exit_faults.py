@@ -9,6 +9,8 @@ import signal
 import time
 from functools import partial
 
+import pytest
+
 from baftd.memory.control import ControlPage
 from scripts.harness.cluster import Cluster
 from scripts.harness.daemon import look_for, wait_until
@@ -16,6 +18,8 @@ from scripts.harness.zygote import Zygote
 from tests.faults.injection import NODE_NAMES
 from tests.faults.matrix import DEATHS, EXIT_PHASES, EXIT_ROWS, EXIT_STEP, STUCK, TERMINATION
 from tests.support.fault_table import Row
+
+pytestmark = pytest.mark.slow
 
 
 def has_copied(cluster: Cluster, job: str) -> bool:

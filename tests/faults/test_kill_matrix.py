@@ -25,6 +25,8 @@ from scripts.harness.zygote import Zygote
 from tests.faults.sampling import SEED, TIMEOUT, all_points, sample
 from tests.support.fakes.faulty_daemon import FaultyDaemon
 
+pytestmark = pytest.mark.slow
+
 STEPS = 5
 """Of the run that is interrupted; durable at steps 2 and 4."""
 PAUSE = {"journal": 0.0, "storage": 0.15}

@@ -20,6 +20,8 @@ from tests.support.fakes.faulty_proxy import BadWire
 from tests.support.fault_table import Row
 from tests.support.object_server import ObjectServer
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def wire(object_server: ObjectServer) -> Iterator[BadWire]:

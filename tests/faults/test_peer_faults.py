@@ -33,6 +33,8 @@ from tests.faults.sampling import shuffled
 from tests.support.fault_table import Row, listed
 from tests.support.tmpfs import small_tmpfs
 
+pytestmark = pytest.mark.slow
+
 COPYING = "copies are made"
 
 Action = Callable[[Cluster, str, str], object]

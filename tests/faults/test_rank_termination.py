@@ -20,6 +20,8 @@ from scripts.harness.daemon import Daemon, RunDirs, look_for, wait_until
 from scripts.harness.numpy_trainer import TrainerProcess, state_digest
 from scripts.harness.zygote import Zygote
 
+pytestmark = pytest.mark.slow
+
 STEPS = 8
 
 

@@ -15,6 +15,8 @@ from scripts.harness.daemon import wait_until
 from scripts.harness.numpy_trainer import TrainerProcess, state_digest
 from scripts.harness.zygote import Zygote
 
+pytestmark = pytest.mark.slow
+
 ELEMENTS = 200_000
 """Of each of four arrays: 6.4 MB, some seconds on a slow link."""
 

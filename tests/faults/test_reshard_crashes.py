@@ -22,6 +22,8 @@ from scripts.harness.zygote import Forked, Zygote
 from tests.faults.sampling import SEED, TIMEOUT, all_points, sample
 from tests.support.fakes.faulty_daemon import FaultyDaemon
 
+pytestmark = pytest.mark.slow
+
 SETTINGS = {"durable_every": "2 steps", "durable_keep": "2", "rendezvous_timeout": "3 s"}
 SAMPLED = {"journal": 5, "storage": 2}
 SAVED, OTHER, NEXT = 3, 2, 4

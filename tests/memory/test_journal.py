@@ -332,6 +332,7 @@ def work(journal: Journal, say: Callable[[int], None]) -> None:
 OPERATIONS = 1 + 10 * 2 + 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["die before", "die after", "fail"])
 @pytest.mark.parametrize("at", range(OPERATIONS))
 def test_killed_or_failing_at_every_operation(path: Path, at: int, fault: str) -> None:

@@ -70,6 +70,7 @@ print(computing.stream())
 """
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(find_spec("mindspore") is None, reason="no MindSpore")
 def test_what_mindspore_is_asked_is_there(tmp_path: Path) -> None:
     """Its snapshot operation, and its private stream. On CPU the handle is 0, as where there is none."""

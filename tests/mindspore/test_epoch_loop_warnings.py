@@ -2,8 +2,12 @@
 
 from pathlib import Path
 
+import pytest
+
 from scripts.harness.daemon import Daemon
 from tests.support.rank_launch import Launcher
+
+pytestmark = pytest.mark.slow
 
 
 def test_epoch_loops_warn_or_resume_exactly(daemon: Daemon, launcher: Launcher, tmp_path: Path) -> None:

@@ -11,6 +11,8 @@ import pytest
 from scripts.harness.daemon import ROOT, Daemon
 from tests.support.rank_launch import Launcher, losses, weights
 
+pytestmark = pytest.mark.slow
+
 
 def baftd(daemon: Daemon, *arguments: str) -> str:
     """The command, which must succeed."""

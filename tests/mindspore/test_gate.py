@@ -10,6 +10,8 @@ import pytest
 from scripts.harness.daemon import Daemon
 from tests.support.rank_launch import Launcher
 
+pytestmark = pytest.mark.slow
+
 STEPS = 12
 
 

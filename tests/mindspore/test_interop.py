@@ -44,6 +44,7 @@ def strategies(base: Path, name: str) -> Path:
     return folder
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("saved", "onto"), [("dp4pp2_opt_all", "dp2mp4pp2"), ("dp2mp4_opt_shard4", "dp2mp2pp2_opt_all_zero1")]
 )

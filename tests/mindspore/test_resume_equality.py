@@ -21,7 +21,10 @@ CASES = [
 
 
 @pytest.mark.timeout(240)
-@pytest.mark.parametrize(("kind", "optimizer", "world"), CASES, ids=["-".join(map(str, case)) for case in CASES])
+@pytest.mark.parametrize(
+    ("kind", "optimizer", "world"),
+    [pytest.param(*case, marks=[pytest.mark.slow] if index else []) for index, case in enumerate(CASES)],
+)
 def test_losses_after_a_kill_are_those_of_the_uninterrupted_run(
     kind: str, optimizer: str, world: int, daemon: Daemon, launcher: Launcher, tmp_path: Path
 ) -> None:
@@ -41,6 +44,7 @@ def test_losses_after_a_kill_are_those_of_the_uninterrupted_run(
         assert losses(tmp_path, "2", rank) == expected, f"rank {rank}"
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(240)
 def test_data_parallel_ranks_come_and_go(daemon: Daemon, launcher: Launcher, tmp_path: Path) -> None:
     """Two ranks, one, two: weights and moments are those that were saved, and moving averages are some rank's."""

@@ -10,6 +10,8 @@ import pytest
 from scripts.harness.daemon import ROOT, Daemon
 from tests.support.rank_launch import Launcher
 
+pytestmark = pytest.mark.slow
+
 CHECKS = [
     (program, name)
     for program in ("mindspore_checks", "mindspore_train_checks", "mindspore_data_checks", "mindspore_state_checks")

@@ -20,6 +20,7 @@ from tests.support.images import IMAGE_OFFSET
 MIB = 1 << 20
 
 
+@pytest.mark.slow
 def test_a_shard_goes_from_one_process_to_another(shm_path: Path) -> None:
     with shard(shm_path, large=40 * MIB) as one, sender(one) as (_, address, (ticket,)):
         told: list[int] = []

@@ -72,6 +72,7 @@ def test_a_stall_of_seconds_is_forgotten_after_some_hundred_steps() -> None:
     assert run.every <= 2
 
 
+@pytest.mark.slow
 def test_a_rung_that_was_too_dear_is_tried_again_and_the_interval_falls_when_it_is_not_any_more() -> None:
     """At first copying beside computation costs four times its length: the rest is copied at the fence."""
 
@@ -99,6 +100,7 @@ def test_an_interval_rises_by_steps_each_of_which_is_shown_to_be_too_short() -> 
     assert run.every > 150, "and reaches what the budget asks for"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fixed", [2e-3, 5e-3])
 def test_what_a_snapshot_costs_without_copying_much_counts(fixed: float) -> None:
     """3 MB in steps of 35 ms: nobody sees the daemon's work on the same cores but pairs of steps."""
@@ -126,6 +128,7 @@ def test_windows_that_scatter_make_no_plan_at_every_other_step(nbytes: int, scat
     assert estimate.pairs > 40
 
 
+@pytest.mark.slow
 def test_many_windows_too_short_for_a_share_are_not_taken_for_room() -> None:
     """All together they last for a quarter of the step, and hold nothing."""
     machine = Machine(inside=0.02, outside=0.05, rate=5e9)

@@ -28,6 +28,7 @@ def _estimate(
     return estimator.estimate()
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None, derandomize=True)
 @given(
     seed=st.integers(0, 10**6),

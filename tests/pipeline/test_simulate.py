@@ -221,6 +221,7 @@ def cases(draw: st.DrawFn) -> tuple[Schedule, Times]:
     return schedule, Times(stages, draw(_SECONDS), draw(_SECONDS), draw(_SECONDS), draw(st.booleans()))
 
 
+@pytest.mark.slow
 @given(cases())
 @settings(deadline=None, max_examples=150)
 def test_operations_follow_each_other_and_what_they_depend_on(case: tuple[Schedule, Times]) -> None:

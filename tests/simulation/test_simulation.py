@@ -16,6 +16,7 @@ SEEDS = int(os.environ.get("BAFT_SIMULATION_SEEDS", "1500"))
 CHUNK = 250
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", range(0, SEEDS, CHUNK))
 def test_no_seed_breaks_an_invariant(first: int) -> None:
     bad = [outcome for seed in range(first, first + CHUNK) if (outcome := simulate(seed)).violation]
@@ -34,6 +35,7 @@ def test_a_seed_that_broke_one_once_does_not_again(seed: int) -> None:
     assert not simulate(seed).violation
 
 
+@pytest.mark.slow
 def test_runs_are_eventful() -> None:
     """A simulation in which nothing happens proves nothing."""
     outcomes = [simulate(seed) for seed in range(200)]
@@ -58,6 +60,7 @@ def test_a_seed_replays_in_another_process() -> None:
     assert len(texts[0].stdout.splitlines()) > 100
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rule", BROKEN)
 def test_a_rule_that_is_off_is_missed(rule: str) -> None:
     broken = BROKEN[rule]

@@ -50,6 +50,7 @@ spans = st.builds(
 nodes = st.builds(NodeTrace, st.text(max_size=8), st.lists(periods, max_size=6), st.lists(spans, max_size=6))
 
 
+@pytest.mark.slow
 @given(st.text(max_size=8), st.lists(nodes, max_size=3))
 def test_the_document_is_what_viewers_open_whatever_the_records_say(job: str, found: list[NodeTrace]) -> None:
     document = json.loads(json.dumps(chrome_trace(job, found), allow_nan=False))

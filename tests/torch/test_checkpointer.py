@@ -48,6 +48,7 @@ def resumed(daemon: Daemon, loop: Loop | None = None, **options: Any) -> tuple[i
 # ---------------------------------------------------------------- the ordinary course
 
 
+@pytest.mark.slow
 def test_a_second_start_goes_on_with_the_losses_of_the_first(daemon: Daemon) -> None:
     loop = Loop()
     with attached(daemon, loop, audit=1) as ckpt:
@@ -62,6 +63,7 @@ def test_a_second_start_goes_on_with_the_losses_of_the_first(daemon: Daemon) -> 
         assert [again.update() for _ in range(3)] == expected
 
 
+@pytest.mark.slow
 def test_left_normally_the_last_step_is_durable_and_the_slots_are_gone(daemon: Daemon) -> None:
     loop = Loop()
     with baft_torch.attach(loop.model, loop.optimizer, job="loop", settings=daemon.dirs.settings()) as ckpt:
@@ -73,6 +75,7 @@ def test_left_normally_the_last_step_is_durable_and_the_slots_are_gone(daemon: D
     assert all(torch.equal(a, b) for a, b in zip(again.weights(), loop.weights(), strict=True))
 
 
+@pytest.mark.slow
 def test_left_by_an_exception_every_slot_stays(daemon: Daemon) -> None:
     loop = Loop()
 
@@ -88,6 +91,7 @@ def test_left_by_an_exception_every_slot_stays(daemon: Daemon) -> None:
     assert resumed(daemon)[0] == 3
 
 
+@pytest.mark.slow
 def test_save_makes_the_last_boundary_durable_whatever_the_cadence(daemon: Daemon) -> None:
     loop = Loop()
     with attached(daemon, loop) as ckpt:
@@ -152,6 +156,7 @@ def test_the_job_is_known_from_its_first_boundary_on_and_draws_no_other_numbers(
             wait_until(lambda: left_out() == 6, lambda: f"{left_out()}")  # all but the step that goes on
 
 
+@pytest.mark.slow
 def test_finish_right_after_resume_needs_no_new_snapshot(daemon: Daemon) -> None:
     loop = Loop()
     with attached(daemon, loop) as ckpt:
@@ -166,6 +171,7 @@ def test_finish_right_after_resume_needs_no_new_snapshot(daemon: Daemon) -> None
 # ---------------------------------------------------------------- boundaries and fences
 
 
+@pytest.mark.slow
 def test_before_the_first_update_nothing_is_declared(daemon: Daemon) -> None:
     loop = Loop()
     with attached(daemon, loop) as ckpt:
@@ -177,6 +183,7 @@ def test_before_the_first_update_nothing_is_declared(daemon: Daemon) -> None:
     assert resumed(daemon)[0] == 2
 
 
+@pytest.mark.slow
 def test_an_unfinished_accumulation_is_skipped_and_said_once(daemon: Daemon, caplog: pytest.LogCaptureFixture) -> None:
     loop = Loop()
     with attached(daemon, loop) as ckpt, caplog.at_level(logging.WARNING):
@@ -196,6 +203,7 @@ def test_an_unfinished_accumulation_is_skipped_and_said_once(daemon: Daemon, cap
     assert resumed(daemon)[0] == 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("where", ["end", "beginning", "zeros"])
 def test_wherever_a_loop_clears_its_gradients_its_updates_are_boundaries(daemon: Daemon, where: str) -> None:
     loop = Loop()
@@ -216,6 +224,7 @@ def test_wherever_a_loop_clears_its_gradients_its_updates_are_boundaries(daemon:
         assert ckpt.counters.sealed == (3 if where == "beginning" else 4)
 
 
+@pytest.mark.slow
 def test_two_optimizers_the_first_update_of_either_is_the_fence(daemon: Daemon) -> None:
     loop = Loop()
     one = torch.optim.SGD(loop.model[0].parameters(), lr=0.1, momentum=0.9)
@@ -246,6 +255,7 @@ def test_two_optimizers_the_first_update_of_either_is_the_fence(daemon: Daemon) 
         assert all(torch.equal(was[i][k], now[i][k]) for i in was for k in was[i])
 
 
+@pytest.mark.slow
 def test_closures_and_an_optimizer_that_is_saved_as_a_whole(daemon: Daemon) -> None:
     loop = Loop()
     loop.optimizer = torch.optim.LBFGS(loop.model.parameters(), lr=0.05, max_iter=3, history_size=3)
@@ -273,6 +283,7 @@ def test_closures_and_an_optimizer_that_is_saved_as_a_whole(daemon: Daemon) -> N
     assert [update(again) for _ in range(3)] == expected
 
 
+@pytest.mark.slow
 def test_an_overflow_step_is_a_boundary_without_an_update(daemon: Daemon) -> None:
     loop = Loop()
     scaler = torch.amp.GradScaler("cpu", init_scale=4.0, growth_interval=2)
@@ -302,6 +313,7 @@ def test_an_overflow_step_is_a_boundary_without_an_update(daemon: Daemon) -> Non
     assert [update(again, other) for _ in range(3)] == expected
 
 
+@pytest.mark.slow
 def test_weights_changed_without_a_hook_drop_the_snapshot_and_say_what_to_do(
     daemon: Daemon, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -540,6 +552,7 @@ def test_save_without_a_durable_tier_says_so(run_dirs: RunDirs) -> None:
                 ckpt.save(timeout=10.0)
 
 
+@pytest.mark.slow
 def test_a_job_whose_checkpoints_are_gone_is_not_begun_anew_by_itself(run_dirs: RunDirs) -> None:
     with Daemon(run_dirs) as daemon:
         loop = Loop()

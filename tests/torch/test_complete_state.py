@@ -207,6 +207,7 @@ def test_container_saved_as_one_optimizer_resumes(daemon, job, monkeypatch, resh
     assert weights(loaded) == weights(saved)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "reshard"),
     [(kind, reshard) for kind in SETUPS for reshard in (False, True) if not (reshard and kind in NOT_RESHARDABLE)],

@@ -78,6 +78,7 @@ def test_repeated_work_warns_after_a_resume(daemon: Daemon, caplog: pytest.LogCa
     assert events(caplog) == {"epoch_work_repeated"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("style", ["save_last", "short_loader", "own_counter", "no_work"])
 def test_exact_loop_does_not_warn(daemon: Daemon, style: str, caplog: pytest.LogCaptureFixture) -> None:
     job = uuid4().hex

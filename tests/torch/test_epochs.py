@@ -111,6 +111,7 @@ def run_batches(
     return seen, weights(model)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", LOADERS)
 def test_batches_resume_exactly(daemon: Daemon, job: str, kind: str, caplog: pytest.LogCaptureFixture) -> None:
     expected = run_batches(daemon, f"{job}-reference", LOADERS[kind], ("epochs", EPOCHS))
@@ -211,6 +212,7 @@ def run_manual(daemon: Daemon, job: str, style: str, stop: int) -> Any:
         return ckpt.steps, weights(model)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "style", ["divide", "workers", "accumulate", "accelerate", "saved_epoch", "last_step", "drain"]
 )

@@ -16,6 +16,8 @@ from baft_torch._models import ModelTree
 from scripts.harness.daemon import Daemon
 from tests.support.torch_layouts import as_rank
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def alone() -> Iterator[None]:

@@ -53,6 +53,7 @@ def run(daemon: Daemon, job: str, make: Callable[[Any], Any], stop: int, lr: flo
     return used
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", SCHEDULERS)
 def test_override_and_keep(daemon: Daemon, job: str, kind: str, caplog: pytest.LogCaptureFixture) -> None:
     make, keep = SCHEDULERS[kind], ("lr", "weight_decay")
@@ -70,6 +71,7 @@ def test_override_and_keep(daemon: Daemon, job: str, kind: str, caplog: pytest.L
     assert "event=hyperparameters" not in caplog.text
 
 
+@pytest.mark.slow
 def test_scheduler_argument(daemon: Daemon, job: str, caplog: pytest.LogCaptureFixture) -> None:
     def longer(optimizer: Any) -> Any:
         return lrs.CosineAnnealingLR(optimizer, 20, eta_min=1e-3)

@@ -17,6 +17,8 @@ from scripts.harness.daemon import Daemon
 from tests.support.fakes.torch_process_group import fake_ranks, holder
 from tests.support.rank_launch import Launcher
 
+pytestmark = pytest.mark.slow
+
 
 def test_ranges_of_real_ranks_are_what_torch_gathers_and_redistributes(tmp_path: Path) -> None:
     with Launcher() as launcher:

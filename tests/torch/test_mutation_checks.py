@@ -161,12 +161,14 @@ def _compiled(variant: Variant, backend: str) -> None:
     assert verdicts["audit"].wrong
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("variant", _compilable())
 def test_a_compiled_update_in_the_middle_of_the_copy(variant: Variant) -> None:
     _compiled(variant, "eager")
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.leaks("torch keeps the files of its compiled code open")

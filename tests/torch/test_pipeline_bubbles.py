@@ -21,6 +21,8 @@ from baftd.wire.messages import RankStep, TraceReply, TraceRequest
 from scripts.harness.daemon import Daemon
 from tests.support.rank_launch import Launcher, losses
 
+pytestmark = pytest.mark.slow
+
 STEPS, MICRO = 12, 4
 SECONDS, NBYTES = 0.008, 4 << 20
 """Of a forward of each stage (a backward takes twice as long), and of its weight (a third of its state)."""

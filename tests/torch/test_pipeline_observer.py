@@ -31,6 +31,7 @@ def test_four_ranks(name: str, launcher: Launcher, tmp_path: Path) -> None:
     launcher.run(name, 4, 0, tmp_path, env={}, program="torch_observe_job").check()
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(120)
 @pytest.mark.parametrize("what", CHECKS)
 def test_what_else_a_schedule_may_meet(what: str, launcher: Launcher, tmp_path: Path) -> None:

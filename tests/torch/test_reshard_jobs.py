@@ -16,6 +16,8 @@ import pytest
 from scripts.harness.daemon import Daemon, RunDirs
 from tests.support.rank_launch import Ended, Launcher
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def launcher() -> Iterator[Launcher]:

@@ -58,6 +58,7 @@ def resume_from(
     return firsts.pop()
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(240)
 def test_ranks_that_each_save_a_part_have_the_same_losses(
     run_dirs: RunDirs, launcher: Launcher, tmp_path: Path
@@ -78,6 +79,7 @@ def test_ranks_that_each_save_a_part_have_the_same_losses(
 POINTS = ["data", "forward", "backward", "fence", "update", "boundary"]
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize("point", POINTS)
 def test_a_process_killed_at_a_named_point_loses_at_most_one_step(
@@ -92,6 +94,7 @@ def test_a_process_killed_at_a_named_point_loses_at_most_one_step(
     compare(tmp_path, 1, first)
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize(("kind", "kill"), [("ddp", "8:update:0"), ("ddp", "8:boundary:1"), ("pipeline", "8:fence:1")])
 def test_a_rank_killed_between_seal_and_update_of_the_others(
@@ -105,6 +108,7 @@ def test_a_rank_killed_between_seal_and_update_of_the_others(
     compare(tmp_path, 2, first)
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(240)
 def test_a_trainer_killed_while_its_forked_loader_workers_live_on(
     daemon: Daemon, launcher: Launcher, tmp_path: Path
@@ -131,6 +135,7 @@ def test_a_run_killed_again_and_again_comes_to_the_same_end(daemon: Daemon, laun
     compare(tmp_path, 1, first, again="9")
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(240)
 def test_daemon_and_rank_killed_together(run_dirs: RunDirs, launcher: Launcher, tmp_path: Path) -> None:
     with Daemon(run_dirs, durable_dir=str(run_dirs.durable), durable_every="1000000 steps") as daemon:

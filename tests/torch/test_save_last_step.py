@@ -53,6 +53,7 @@ def fast(ckpt: baft_torch.Checkpointer, loop: Loop, steps: int) -> None:
         ckpt.step()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["finish", "save"])
 @pytest.mark.parametrize("after", [0, 1, 5])
 def test_a_boundary_that_found_no_slot(daemon: Daemon, monkeypatch: pytest.MonkeyPatch, how: str, after: int) -> None:
@@ -106,6 +107,7 @@ CHANGES: dict[str, Callable[[Loop], object]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", sorted(CHANGES))
 @pytest.mark.parametrize("how", ["finish", "save"])
 def test_a_boundary_whose_state_is_gone_is_not_taken_after_all(seldom: Daemon, how: str, change: str) -> None:

@@ -18,6 +18,8 @@ from scripts.harness.daemon import Daemon, RunDirs
 from tests.support.programs.torch_fault_job import KINDS
 from tests.support.rank_launch import Launcher
 
+pytestmark = pytest.mark.slow
+
 STEPS = 15
 WRONG = range(STEPS // 3, 2 * STEPS // 3)
 """Periods in which windows are wrong, by the boundaries that begin them."""

@@ -13,6 +13,8 @@ from scripts.harness.daemon import RunDirs
 from tests.support.programs.torch_windows_job import LATE
 from tests.support.rank_launch import Launcher
 
+pytestmark = pytest.mark.slow
+
 STEPS = 4
 WAITED = 0.6 * LATE * 1e3
 """Milliseconds that the early rank waits in a step at least, where the other is late by `LATE`."""

@@ -255,6 +255,7 @@ def test_any_bytes_are_a_message_or_a_protocol_error(data: bytes) -> None:
         decoded(decode, [data])
 
 
+@pytest.mark.slow
 @given(
     value=json_like,
     kind=st.sampled_from(sorted(codec._TAGS)),

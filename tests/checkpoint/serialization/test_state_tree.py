@@ -121,6 +121,7 @@ trees = st.recursive(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=250, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(trees)
 def test_every_tree_comes_back_as_it_was(tree: Any) -> None:
@@ -353,6 +354,7 @@ def test_nested_payloads_do_not_exhaust_the_stack() -> None:
         decode(MAGIC + value)
 
 
+@pytest.mark.slow
 @settings(max_examples=250, deadline=None)
 @given(st.binary(max_size=120), trees, st.integers(0, 10**6), st.integers(0, 255))
 def test_garbage_is_an_error_or_a_tree_that_can_be_encoded(data: bytes, tree: Any, where: int, byte: int) -> None:

@@ -29,6 +29,7 @@ def counted(shape: Sequence[int], boxes: Sequence[Box]) -> np.ndarray:
     return count
 
 
+@pytest.mark.slow
 @settings(max_examples=40, deadline=None)
 @given(drawn=layouts())
 def test_cells_cover_exactly_and_every_rank_holds_what_it_declared(drawn: Drawn) -> None:

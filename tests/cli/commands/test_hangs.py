@@ -38,6 +38,7 @@ def cli(run_dirs: RunDirs, capsys: pytest.CaptureFixture[str], monkeypatch: pyte
 # ---------------------------------------------------------------- the daemon
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("verb", ["status", "list", "start", "stop", "stop --force", "gc", "doctor"])
 def test_a_daemon_that_a_signal_holds_goes_on_by_the_command_that_is_named(daemon: Daemon, cli: Cli, verb: str) -> None:
     daemon.freeze()

@@ -95,6 +95,7 @@ def test_all_that_was_exported_comes_back(cli: Cli, exported: Path, form: str) -
     assert not [path for path in look_for(cli.dirs.durable, "*") if path.name.startswith((".", "tmp"))]
 
 
+@pytest.mark.slow
 def test_the_next_start_begins_from_it(cli: Cli, daemon: Daemon, exported: Path) -> None:
     """A job that has trained to step 3 goes on from step 7, also in another world."""
     with start_of(cli.dirs, 1, "a" * 32) as ranks:

@@ -16,6 +16,8 @@ from scripts.harness.daemon import ROOT, Daemon, RunDirs, look_for, wait_until
 from scripts.harness.numpy_trainer import TrainerProcess
 from tests.support.cli import Cli
 
+pytestmark = pytest.mark.slow
+
 JOB = "numpy-job"
 
 

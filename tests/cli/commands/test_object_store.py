@@ -30,6 +30,7 @@ def url(cli: Cli, object_server: ObjectServer, monkeypatch: pytest.MonkeyPatch) 
     return found
 
 
+@pytest.mark.slow
 def test_what_a_daemon_shows_and_removes(cli: Cli, url: str, object_server: ObjectServer, node_zygote: Zygote) -> None:
     tier = ObjectTier(url, node="node-a", endpoint=object_server.endpoint)
     slots = [make_slot(cli.dirs.shm, rank=rank, world=2) for rank in (0, 1)]
@@ -92,6 +93,7 @@ os._exit(0)  # as the command ends: see `baftd.cli.main`
 """
 
 
+@pytest.mark.slow
 def test_the_library_is_imported_where_it_is_needed_and_yields_to_training(cli: Cli) -> None:
     done = subprocess.run(
         [sys.executable, "-c", PROGRAM],
@@ -104,6 +106,7 @@ def test_the_library_is_imported_where_it_is_needed_and_yields_to_training(cli: 
     assert done.returncode == 0, done.stderr
 
 
+@pytest.mark.slow
 def test_a_command_that_asked_the_store_ends_as_it_should(url: str) -> None:
     """The library's threads may still be about to return into an interpreter that has ended."""
     program = (
@@ -132,6 +135,7 @@ def test_a_store_that_refuses_hides_nothing_in_memory(
         assert (code, "memory   rank 0 on " in out, "the bucket does not exist" in err) == (0, True, True)
 
 
+@pytest.mark.slow
 def test_a_store_that_is_away_is_no_reason_to_begin_again(
     cli: Cli, url: str, object_server: ObjectServer, node_zygote: Zygote
 ) -> None:
@@ -154,6 +158,7 @@ def test_a_store_that_is_away_is_no_reason_to_begin_again(
         assert done.stdout.startswith("step 4 "), done.stderr
 
 
+@pytest.mark.slow
 def test_a_store_that_hangs_holds_up_no_start(cli: Cli, url: str, object_server: ObjectServer) -> None:
     """The daemon answers before anybody knows; then it is said, and what lies in memory is verified all the same."""
     with BadWire(object_server.port) as wire:

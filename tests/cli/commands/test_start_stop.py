@@ -60,6 +60,7 @@ def ended(pid: int) -> bool:
         return True
 
 
+@pytest.mark.slow
 def test_start_status_stop(shell: Shell) -> None:
     done = shell("start", "--durable-dir", str(shell.dirs.durable))
     assert done.returncode == 0, done.stderr
@@ -113,6 +114,7 @@ def test_json_log(shell: Shell) -> None:
         assert {"time", "level", "room", "event"} <= set(json.loads(line))
 
 
+@pytest.mark.slow
 def test_a_daemon_killed_leaves_nothing_in_the_way(shell: Shell) -> None:
     assert shell("start").returncode == 0
     first = shell.status()["pid"]

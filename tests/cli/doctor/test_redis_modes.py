@@ -11,6 +11,8 @@ from scripts.harness.daemon import Daemon, RunDirs, wait_until
 from scripts.harness.redis_server import RedisServer, free_port
 from tests.support.cli import Cli
 
+pytestmark = pytest.mark.slow
+
 EXPECTED = {"cluster": ("Redis Cluster", "standalone"), "sentinel": ("Redis Sentinel", "primary")}
 """Words of the cause and of the hint."""
 

@@ -331,6 +331,7 @@ def test_names_that_repeat_in_each_stage(cli: Cli, tmp_path: Path) -> None:
     assert "'model.w' [0:4, 0:4] of rank 0" in err
 
 
+@pytest.mark.slow
 def test_a_large_preset_prints_few_lines(cli: Cli) -> None:
     given = ("--preset", "gpt-175b", "--tp", "8", "--pp", "16", "--dp", "16", "--window-bytes", "2GiB")
     code, out, err = cli("plan", *given)

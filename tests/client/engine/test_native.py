@@ -258,6 +258,7 @@ def test_it_is_not_bound_to_the_training_threads_core() -> None:
 SOURCES = Path(baft_client.__file__).parent / "csrc"
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(shutil.which("gcc") is None, reason="no gcc")
 def test_a_build_without_xxhash_copies_and_leaves_digests_to_others(tmp_path: Path) -> None:
     built = tmp_path / "_engine.abi3.so"

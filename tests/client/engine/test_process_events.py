@@ -87,6 +87,7 @@ def test_a_forked_child_has_no_engine_and_the_parent_goes_on(slow: Rig) -> None:
     assert image.shape == slow.image.shape
 
 
+@pytest.mark.slow
 def test_forks_at_any_moment(tmp_path: Path, name: Name) -> None:
     """Twenty children born while blocks are copied; each can make an engine of its own."""
     rig = Rig(tmp_path, name)
@@ -178,6 +179,7 @@ def run_script(tmp_path: Path, body: str, name: Name) -> subprocess.CompletedPro
     )  # fmt: skip
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("body", "code"),
     [

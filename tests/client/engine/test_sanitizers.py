@@ -10,6 +10,8 @@ import pytest
 
 import baft_client
 
+pytestmark = pytest.mark.slow
+
 SOURCES = Path(baft_client.__file__).parent / "csrc"
 PROGRAM = Path(__file__).with_name("engine_torture.c")
 

@@ -73,6 +73,7 @@ class Starts:
         return said
 
 
+@pytest.mark.slow
 def test_ranks_come_and_go(run_dirs: RunDirs, zygote: Zygote) -> None:
     """4 ranks, then the same 4, 2, 1, 3, and 3 with other parts."""
     with Daemon(run_dirs):

@@ -22,6 +22,8 @@ from scripts.harness.zygote import Zygote
 from tests.support.cli import Cli
 from tests.support.programs.dedup_job import REPLICATED, ROWS, state_of
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def zygote() -> Iterator[Zygote]:

@@ -30,6 +30,7 @@ def test_how_full_the_fullest_rank_is(nbytes: tuple[int, ...], capacity: Mapping
     assert max_load(nbytes, capacity) == expected
 
 
+@pytest.mark.slow
 def test_a_rank_with_long_windows_takes_over_from_one_with_short_ones(run_dirs: RunDirs) -> None:
     """Two replicas of 16 MiB: each saves half at first; one copies 32 MB in its windows, the other 2 MB."""
     held = [TensorEntry(f"w{n}", "U8", (MIB,), MIB, "stable", (MIB,), ((0, MIB),)) for n in range(16)]

@@ -80,6 +80,7 @@ def sent_alone(rank: WireRank, message: Message) -> None:
     rank.request(Ping(), Pong)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("far", FAR)
 @pytest.mark.parametrize("name", LIES)
 def test_a_step_out_of_this_world_moves_nothing(run_dirs: RunDirs, name: str, far: str) -> None:

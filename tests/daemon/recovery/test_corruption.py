@@ -10,6 +10,8 @@ from baftd.wire.messages import ListReply, ListRequest, RestoreReply, RestoreReq
 from scripts.harness.daemon import Daemon, RunDirs, look_for, wait_until
 from scripts.harness.numpy_trainer import TrainerProcess, state_digest
 
+pytestmark = pytest.mark.slow
+
 INCARNATIONS = ["1" * 32, "2" * 32]
 
 

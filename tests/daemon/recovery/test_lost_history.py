@@ -31,6 +31,7 @@ def break_tier(site):
     return repair
 
 
+@pytest.mark.slow
 def test_unreadable_tier_refuses_to_start_from_zero(node_zygote):
     with deploy("single", node_zygote) as site:
         site.train(until=4, end="finish")
@@ -126,6 +127,7 @@ def test_restore_reports_a_selection_that_it_cannot_record(node_zygote):
         assert "skipped: recording this selection in the durable tier" in site.cli("restore")
 
 
+@pytest.mark.slow
 def test_lineage_is_recorded_on_every_disk(node_zygote):
     with deploy("own_disks", node_zygote) as site:
         site.train(until=4, save=[2, 4])

@@ -91,6 +91,7 @@ def plans(ranks: Sequence[WireRank]) -> list[ResumePlan]:
     return [rank.plan for rank in ranks if rank.plan is not None]
 
 
+@pytest.mark.slow
 def test_four_ranks_saved_and_two_go_on(run_dirs: RunDirs, daemon: Daemon) -> None:
     saved_by(run_dirs, 4)
     with contextlib.suppress(UsageError), start_of(run_dirs, 2, B):

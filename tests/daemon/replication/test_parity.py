@@ -339,6 +339,7 @@ def test_a_second_attempt_does_not_wait_for_what_the_first_one_lacked(shm_path: 
     asyncio.run(body())
 
 
+@pytest.mark.slow
 def test_what_a_member_has_said_in_an_older_start_does_not_count(
     shm_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -379,6 +379,7 @@ def starved(pool: str, *, within: float | None, hurried: bool) -> float:
         workers.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pool", ["background", "durable", "prefault"])
 @pytest.mark.parametrize("hurried", [True, False])
 def test_a_thread_that_finds_no_core_is_raised_by_others(one_core: int, pool: str, hurried: bool) -> None:

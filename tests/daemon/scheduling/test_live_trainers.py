@@ -12,6 +12,8 @@ from scripts.harness.daemon import Daemon, RunDirs, look_for, wait_until
 from scripts.harness.numpy_trainer import TrainerProcess
 from tests.daemon.pacing_helpers import job_of, pipeline, stages, trained_past
 
+pytestmark = pytest.mark.slow
+
 AUTO = {"interval": "auto", "overhead_probe": "off"}
 
 

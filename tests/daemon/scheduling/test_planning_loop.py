@@ -20,6 +20,8 @@ from scripts.harness.daemon import Daemon, RunDirs, wait_until
 from tests.daemon.pacing_helpers import AUTO, MIB, ROOMY, SLOW, A, B, job_of, paced, settled, train, until
 from tests.support.fakes.paced_rank import Machine, PacedRank
 
+pytestmark = pytest.mark.slow
+
 
 def pacing_of(daemon: Daemon) -> PacingStatus:
     found = job_of(daemon).pacing

@@ -59,6 +59,7 @@ def check_old_is_whole(disk: Path, old: list[Slot]) -> None:
     assert [line.ok for line in lines] == [True, True], lines
 
 
+@pytest.mark.slow
 def test_killed_at_every_operation(shm: Path, disk: Path) -> None:
     """A write, a commit and the deletion of the older one: whatever happens, the older one or the new one is whole."""
 

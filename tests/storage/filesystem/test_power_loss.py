@@ -201,6 +201,7 @@ def restarted(
     return cutter
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("thorough", [False, pytest.param(True, marks=pytest.mark.full)], ids=["sampled", "all"])
 @pytest.mark.parametrize("again", [0, 1], ids=["same bytes", "other bytes"])
 def test_killed_anywhere_then_saved_again_then_cut(shm: Path, again: int, thorough: bool) -> None:

@@ -71,6 +71,7 @@ def in_turn(turns: Turns, name: str, kill_at: int | None = None) -> FaultyFiles:
     return FaultyFiles(before)
 
 
+@pytest.mark.slow
 def test_two_writers_and_the_death_of_one(shm: Path, disk: Path) -> None:
     """Both nodes sweep, write, and delete what is old, one of them is killed at each of its operations: the other one
     goes on as if nothing were, and the dead one's next life makes the checkpoint complete."""

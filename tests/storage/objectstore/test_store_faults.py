@@ -58,6 +58,7 @@ def test_a_connection_that_breaks_in_a_part_costs_nothing(
     assert object_server.uploads(url) == 0
 
 
+@pytest.mark.slow
 def test_a_store_that_hangs_is_given_up(
     wire: BadWire, object_server: ObjectServer, shm: Path, small_parts: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
