@@ -36,6 +36,7 @@ from baftd.daemon.recovery.leader import RendezvousLeader
 from baftd.daemon.recovery.manual_restore import ManualRestoreHandler
 from baftd.daemon.recovery.rank_failures import RankFailureNotifier
 from baftd.daemon.recovery.reopen import open_job
+from baftd.daemon.recovery.replica_flush import ReplicaFlusher
 from baftd.daemon.recovery.restore import Restorer
 from baftd.daemon.recovery.shard_loader import ShardLoader
 from baftd.daemon.replication.aux_replicator import AuxStateReplicator
@@ -252,7 +253,9 @@ class Service:
         self._schedule_tick()
         self.garbage_collector.start()
         if self.durable is not None:
-            self.crash_flusher = CrashFlusher(context, self.clients, self.durable)
+            self.crash_flusher = CrashFlusher(
+                context, self.clients, self.durable, ReplicaFlusher(context, self.restorer).flush
+            )
             context.tasks.start(self.crash_flusher.watch(self.jobs.values()), "crash flusher")
 
     async def _open_peer_channels(self, metadata: NodeInfo) -> NodeInfo:
@@ -328,8 +331,14 @@ class Service:
 
     async def _drain(self, durable: DurableWriter) -> None:
         """Wait for running durable writes, while still answering status queries and forced stops."""
+
+        async def finish_writes() -> None:
+            if hasattr(self, "crash_flusher"):  # absent if startup failed
+                await self.crash_flusher.flush_before_stop(self.jobs.values())
+            await durable.drain(self.jobs.values())
+
         receiving = asyncio.ensure_future(self._receive_while_draining())
-        conditions = {asyncio.ensure_future(one) for one in (durable.drain(self.jobs.values()), self._forced.wait())}
+        conditions = {asyncio.ensure_future(one) for one in (finish_writes(), self._forced.wait())}
         try:
             await asyncio.wait(conditions, timeout=DRAIN_TIMEOUT, return_when=asyncio.FIRST_COMPLETED)
         finally:

@@ -6,7 +6,7 @@ No training competes with the write, and the step exists only in memory, so a ma
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection
+from collections.abc import Awaitable, Callable, Collection
 
 from baftd.checkpoint.model.ids import FencingToken
 from baftd.daemon.durable.drain import newest_persistable
@@ -14,7 +14,7 @@ from baftd.daemon.durable.writer import DurableWriter
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.runtime.clients import ClientTable
 from baftd.daemon.runtime.context import DaemonContext
-from baftd.errors import BaftError
+from baftd.errors import BaftError, Degraded
 
 __all__ = ["CrashFlusher"]
 
@@ -25,32 +25,57 @@ then resumes from memory.
 POLL_INTERVAL = 2.0
 RETRY_DELAY = 60.0
 """Seconds before a failed write is retried."""
+STATUS_GRACE = 1.5
+"""Seconds that a stopping daemon stays after a failed flush. `baftd stop` polls its status once per second."""
+
+FlushReplicas = Callable[[LocalJob, Callable[[LocalJob], bool]], Awaitable[bool]]
+"""The signature of `ReplicaFlusher.flush`."""
 
 
 class CrashFlusher:
     """Watches all jobs on this node and makes the newest step of crashed ones durable."""
 
-    def __init__(self, context: DaemonContext, clients: ClientTable, durable: DurableWriter) -> None:
+    def __init__(
+        self, context: DaemonContext, clients: ClientTable, durable: DurableWriter, flush_replicas: FlushReplicas
+    ) -> None:
         self._context = context
         self._clients = clients
         self._durable = durable
         self._idle_since: dict[str, tuple[FencingToken, float]] = {}
         """Job -> (its attempt's token, time since which it has had no live trainer on this node)."""
         self._requested_at: dict[str, float] = {}
+        self._flush_replicas = flush_replicas
+        self._tasks: dict[str, asyncio.Task[None]] = {}
+        """Job -> its running flush."""
+        self._failures: dict[str, tuple[FencingToken | None, str]] = {}
+        """Job -> (its token, why its step could not be persisted from replicas)."""
 
     async def watch(self, jobs: Collection[LocalJob]) -> None:
         """Poll until the daemon stops. `jobs` must be a live view of the daemon's jobs."""
         while True:
             await asyncio.sleep(POLL_INTERVAL)
             for job in list(jobs):
-                if self.is_due(job):
-                    await self._flush(job)
+                self._clear_stale_failure(job)
+                if self.is_due(job) and job.name not in self._tasks:
+                    self._start_flush(job)
 
     async def flush_now(self, jobs: Collection[LocalJob]) -> None:
         """Flush crashed jobs without delay, because the daemon and possibly the machine are being shut down."""
         for job in list(jobs):
-            if self._has_crashed(job):
-                await self._flush(job)
+            if self._has_crashed(job) and job.name not in self._tasks:
+                self._start_flush(job)
+        await self._wait_for_flushes()
+
+    async def flush_before_stop(self, jobs: Collection[LocalJob]) -> None:
+        """Persist crashed jobs that have lost a node, whose replicas may exist only in this node's memory."""
+        await self._wait_for_flushes()
+        failures = dict(self._failures)
+        for job in list(jobs):
+            if self._has_crashed(job) and job.name not in self._tasks:
+                self._start_flush(job, only_replicas=True)
+        await self._wait_for_flushes()
+        if self._failures != failures:
+            await asyncio.sleep(STATUS_GRACE)
 
     def is_due(self, job: LocalJob) -> bool:
         """Return True if an attempt that trained here stopped without finishing, and its flush is due."""
@@ -76,12 +101,54 @@ class CrashFlusher:
             and job.machine.participates_in(token)
         )
 
-    async def _flush(self, job: LocalJob) -> None:
+    def _start_flush(self, job: LocalJob, *, only_replicas: bool = False) -> None:
+        task = self._context.tasks.start(self._flush(job, only_replicas), f"crash flush of {job.name}")
+        self._tasks[job.name] = task
+        task.add_done_callback(lambda _: self._tasks.pop(job.name, None))
+
+    async def _wait_for_flushes(self) -> None:
+        if self._tasks:
+            await asyncio.wait(list(self._tasks.values()))
+
+    def _clear_stale_failure(self, job: LocalJob) -> None:
+        """Stop reporting a failed flush once the job has been restarted or restored."""
+        token, reason = self._failures.get(job.name, (job.token, ""))
+        if token != job.token:
+            del self._failures[job.name]
+            if self._durable.last_failure.get(job.name) == reason:
+                del self._durable.last_failure[job.name]
+
+    async def _handle_lost_shards(self, job: LocalJob) -> bool:
+        """Persist the job from replicas if necessary. Return False if its newest step can be written from slots."""
+        coordinator = self._context.coordinator
+        if not coordinator.is_multi_node or not coordinator.health().reachable:
+            return False
+        try:
+            return await self._flush_replicas(job, self._has_crashed)
+        except Degraded as error:
+            failure = (job.token, str(error))
+            if self._failures.get(job.name) != failure:
+                job.log.warning("crashed_not_saved", why=str(error))
+            self._failures[job.name] = failure
+            self._durable.last_failure[job.name] = str(error)
+            return True
+        except BaftError as error:
+            job.log.warning("crashed_not_saved", why=str(error))
+            return False
+
+    async def _flush(self, job: LocalJob, only_replicas: bool) -> None:
         token, view, newest = job.token, job.view, newest_persistable(job)
-        if token is None or view is None or newest is None or newest == view.durable:
+        if token is None or view is None or (newest is not None and newest == view.durable):
+            return
+        if newest is None and not self._context.coordinator.is_multi_node:
             return
         first = job.name not in self._requested_at
         self._requested_at[job.name] = self._context.clock()
+        if await self._handle_lost_shards(job) or only_replicas:
+            return
+        newest = newest_persistable(job)
+        if newest is None or job.token != token:
+            return
         self._durable.expedite(job)
         try:
             await self._context.coordinator.want_durable(job.name, token, newest.step)

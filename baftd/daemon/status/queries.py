@@ -413,6 +413,8 @@ class QueryHandler:
                 state, reason = "dead", "a rank has no snapshot of it"
         elif divergence := history.divergence(checkpoint):
             state, reason = "diverged", str(divergence)
+        # An unfinished directory must not make a checkpoint that is only in memory look durable.
+        is_unfinished = bool(tiers) and durable is not None and durable.state == "incomplete"
         return CheckpointRow(
             job=name,
             epoch=checkpoint.epoch,
@@ -424,7 +426,7 @@ class QueryHandler:
             bytes=sum(shard.image_length for shard in locations.shards.values()) or (durable.nbytes if durable else 0),
             state=state,
             pinned=checkpoint in (view.restored, view.durable),
-            path=durable.path if durable is not None else "",
+            path=durable.path if durable is not None and not is_unfinished else "",
             reason=reason[:4000],
             places=locations.grouped_locations(),
         )

@@ -1,0 +1,168 @@
+"""Persisting a crashed job's newest restorable step after a node was lost with some of its shards.
+
+Only shards in slots can be written to the durable tier, so the step is first restored from replicas or parity, as by
+`baftd restore`. That opens an epoch and abandons the newer, incomplete steps, as restarting the job would. The restore
+lease is released before the write, so a restart never waits for storage.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections.abc import Callable
+
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken
+from baftd.checkpoint.recovery.planner import RestorePlan
+from baftd.daemon.durable.drain import newest_persistable
+from baftd.daemon.durable.persist import persist_newest
+from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.recovery.restore import RETRY_DELAY, JobSurvey, Restorer
+from baftd.daemon.runtime.context import DaemonContext
+from baftd.errors import BaftError, Degraded, NothingRestorable, TryAgain
+
+__all__ = ["ReplicaFlusher"]
+
+
+class ReplicaFlusher:
+    """Makes a step durable that is complete only with replicas."""
+
+    def __init__(self, context: DaemonContext, restorer: Restorer) -> None:
+        self._context = context
+        self._restorer = restorer
+
+    async def flush(self, job: LocalJob, has_crashed: Callable[[LocalJob], bool]) -> bool:
+        """Restore and persist the job's newest restorable step if shards were lost.
+
+        Args:
+            job: A job that has crashed.
+            has_crashed: Checked again before each change, because the job may be restarted at any time.
+
+        Returns:
+            False if no shard was lost, so that the caller can persist the newest step from its slots.
+
+        Raises:
+            Degraded: The step remains only in memory. The hint has the commands that persist it.
+            BaftError: The nodes or the coordinator could not be queried.
+        """
+        token, newest = job.token, newest_persistable(job)
+        survey = await self._survey(job)
+        if newest is not None and _is_complete(survey, newest, "memory"):
+            return False
+        if token is None or job.token != token or not has_crashed(job):
+            return True
+        plan = await self._plan(job, survey)
+        if plan is None:
+            if newest is not None:
+                note = "shards are missing, and no replicated step is newer than the durable tier"
+                job.log.warning("crashed_not_saved", step=newest.step, why=note)
+            return True
+        try:
+            await self._check_can_restore(survey, plan, newest)
+            restored = await self._restore(job, token, has_crashed)
+            if restored is not None:
+                await self._persist(job, restored)
+        except BaftError as error:
+            raise Degraded(
+                f"step {plan.step} is complete only with replicas and was not persisted: {error.message}",
+                hint=f"Start the missing daemons, or run `baftd restore --job {job.name}` and then "
+                f"`baftd pin {plan.step} --job {job.name}`.",
+            ) from error
+        return True
+
+    async def _survey(self, job: LocalJob) -> JobSurvey:
+        """Survey the job, waiting up to one node lease for unresponsive nodes to answer or be declared lost."""
+        deadline = self._context.clock() + self._context.settings.node_lease + RETRY_DELAY
+        while True:
+            expired = self._context.clock() >= deadline
+            survey = await self._restorer.survey(job.name, hold=False, quick=True)
+            if not survey.unreachable or expired:
+                return survey
+            await asyncio.sleep(RETRY_DELAY)
+
+    async def _plan(self, job: LocalJob, survey: JobSurvey) -> RestorePlan | None:
+        """Return the plan that a restart would use, or None unless it depends on replicas."""
+        try:
+            plan = await self._restorer.plan(job, survey, world=None)
+        except NothingRestorable:
+            return None
+        if plan.checkpoint is None or any(_is_complete(survey, plan.checkpoint, one) for one in ("memory", "durable")):
+            return None
+        return plan
+
+    async def _check_can_restore(self, survey: JobSurvey, plan: RestorePlan, newest: CheckpointId | None) -> None:
+        """Raise `TryAgain` if a restore would fence running ranks, or abandon a step that is probably intact."""
+        if survey.live_trainers:
+            raise TryAgain(f"{next(iter(survey.live_trainers))} is still running.")
+        if survey.unreachable:
+            raise TryAgain(f"node {min(survey.unreachable)} does not respond.")
+        absent = [lease for lease in await self._context.coordinator.nodes() if lease.stopped or not lease.alive]
+        last = min(absent, key=lambda lease: lease.silent, default=None)
+        if last is not None and last.stopped and newest is not None and newest != plan.checkpoint:
+            raise TryAgain(f"node {last.info.name} was stopped and may still hold its part of step {newest.step}.")
+
+    async def _restore(
+        self, job: LocalJob, token: FencingToken, has_crashed: Callable[[LocalJob], bool]
+    ) -> FencingToken | None:
+        """Load the step into slots under a new epoch and return its token, or None if the job has moved on."""
+        context, restorer = self._context, self._restorer
+        holder = f"the crash flush of node {context.node}"
+        deadline = context.clock() + context.settings.node_lease
+        while job.token == token and has_crashed(job):
+            has_lease = False
+            try:
+                async with restorer.exclusive(job, holder, lease=context.settings.node_lease):
+                    has_lease = job.manual_restore_active = True
+                    try:
+                        return await self._restore_with_lease(job, token, has_crashed)
+                    finally:
+                        job.manual_restore_active = False
+            except TryAgain:  # another survivor or a restart holds the lease, and will open an epoch
+                if has_lease or context.clock() >= deadline:
+                    raise
+            await asyncio.sleep(RETRY_DELAY)
+        return None
+
+    async def _restore_with_lease(
+        self, job: LocalJob, token: FencingToken, has_crashed: Callable[[LocalJob], bool]
+    ) -> FencingToken | None:
+        restorer = self._restorer
+        if (await self._context.coordinator.view(job.name)).token != token:
+            return None
+        with job.hold_slots():
+            survey = await restorer.survey(job.name)
+            plan = await self._plan(job, survey)
+            if plan is None or not has_crashed(job):
+                return None
+            await self._check_can_restore(survey, plan, newest_persistable(job))
+            job.log.warning("crashed", step=plan.step, note="shards were lost; persisting the step from replicas")
+            restored, plan, survey = await restorer.open_epoch(
+                job, secrets.token_hex(16), plan.world, chosen=(survey, plan)
+            )
+        await restorer.load_shards(job, restored, plan, survey, world=None)
+        return restored
+
+    async def _persist(self, job: LocalJob, token: FencingToken) -> None:
+        """Persist the step that the epoch of `token` has restored, unless the job is restarted first."""
+        context = self._context
+
+        async def is_current() -> bool:
+            job.apply(job.machine.apply_view(await context.coordinator.view(job.name)))
+            return job.token == token
+
+        try:
+            if await is_current() and not await persist_newest(context, job, timeout=context.settings.durable_timeout):
+                raise Degraded("its shards could not all be loaded into slots.")
+        except BaftError:
+            if await is_current():
+                raise
+
+
+def _is_complete(survey: JobSurvey, checkpoint: CheckpointId, tier: str) -> bool:
+    """Return True if `tier` alone has every shard of `checkpoint`."""
+    shards = [
+        held.shard
+        for inventory in survey.inventories
+        for held in inventory.shards
+        if held.source.tier == tier and held.shard.checkpoint == checkpoint
+    ]
+    return bool(shards) and len({shard.rank for shard in shards}) == shards[0].world
