@@ -21,8 +21,8 @@ prepare_mindspore
 if [ "${1:-}" = "--prepare" ]; then
     exit 0
 fi
-# Tests spend much of their time waiting for other processes, so one more worker than cores pays off.
-workers=$(($(nproc) < 8 ? $(nproc) + 1 : 8))
+# More workers than cores would starve the daemons' idle-priority threads and trip the fault tests' timeouts.
+workers=$(($(nproc) < 8 ? $(nproc) : 8))
 # Idle OpenMP threads would spin on the cores that the other workers need.
 export OMP_NUM_THREADS=${OMP_NUM_THREADS:-1}
 exec .venv/bin/python -m pytest --numprocesses "$workers" --dist loadfile --max-worker-restart 0 "$@"
