@@ -116,11 +116,15 @@ def test_a_node_that_asks_for_all_and_fetches_nothing(
     one: Shard, offer: Offering, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(server, "MAX_OFFERS", 3)
-    before = len(os.listdir("/proc/self/fd"))
+
+    def open_files() -> int:  # not all descriptors: the server's thread may still be creating its selector
+        return sum(os.path.isfile(f"/proc/self/fd/{fd}") for fd in os.listdir("/proc/self/fd"))
+
+    before = open_files()
     for _ in range(3):
         offer.ticket("greedy")
     with pytest.raises(TryAgain, match="greedy has 3 offered shards"):
         offer.ticket("greedy")
-    assert len(os.listdir("/proc/self/fd")) == before + 3
+    assert open_files() == before + 3
     fetch(offer.peer(), one.missing(), one.part)
     assert one.arrived
