@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Collection
 
-from baftd.checkpoint.model.ids import FencingToken
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.daemon.durable.drain import newest_persistable
 from baftd.daemon.durable.writer import DurableWriter
 from baftd.daemon.job.local_job import LocalJob
@@ -28,7 +28,7 @@ RETRY_DELAY = 60.0
 STATUS_GRACE = 1.5
 """Seconds that a stopping daemon stays after a failed flush. `baftd stop` polls its status once per second."""
 
-FlushReplicas = Callable[[LocalJob, Callable[[LocalJob], bool]], Awaitable[bool]]
+FlushReplicas = Callable[[LocalJob, Callable[[LocalJob], bool]], Awaitable[None]]
 """The signature of `ReplicaFlusher.flush`."""
 
 
@@ -118,23 +118,21 @@ class CrashFlusher:
             if self._durable.last_failure.get(job.name) == reason:
                 del self._durable.last_failure[job.name]
 
-    async def _handle_lost_shards(self, job: LocalJob) -> bool:
-        """Persist the job from replicas if necessary. Return False if its newest step can be written from slots."""
+    async def _handle_lost_shards(self, job: LocalJob) -> None:
+        """Persist the job from replicas if shards of its newest step were lost."""
         coordinator = self._context.coordinator
         if not coordinator.is_multi_node or not coordinator.health().reachable:
-            return False
+            return
         try:
-            return await self._flush_replicas(job, self._has_crashed)
+            await self._flush_replicas(job, self._has_crashed)
         except Degraded as error:
             failure = (job.token, str(error))
             if self._failures.get(job.name) != failure:
                 job.log.warning("crashed_not_saved", why=str(error))
             self._failures[job.name] = failure
             self._durable.last_failure[job.name] = str(error)
-            return True
         except BaftError as error:
             job.log.warning("crashed_not_saved", why=str(error))
-            return False
 
     async def _flush(self, job: LocalJob, only_replicas: bool) -> None:
         token, view, newest = job.token, job.view, newest_persistable(job)
@@ -144,16 +142,17 @@ class CrashFlusher:
             return
         first = job.name not in self._requested_at
         self._requested_at[job.name] = self._context.clock()
-        if await self._handle_lost_shards(job) or only_replicas:
-            return
-        newest = newest_persistable(job)
-        if newest is None or job.token != token:
-            return
+        # Request the write before asking other nodes anything: they may be shutting down too.
+        if newest is not None and not only_replicas:
+            await self._request_write(job, token, newest, log=first)
+        await self._handle_lost_shards(job)
+
+    async def _request_write(self, job: LocalJob, token: FencingToken, newest: CheckpointId, *, log: bool) -> None:
         self._durable.expedite(job)
         try:
             await self._context.coordinator.want_durable(job.name, token, newest.step)
         except BaftError as error:
             job.log.info("crashed_not_saved", step=newest.step, why=error.message)
             return
-        if first:
+        if log:
             job.log.info("crashed", step=newest.step, note="no trainer is running on this node; persisting the step")

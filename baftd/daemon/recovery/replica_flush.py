@@ -30,15 +30,12 @@ class ReplicaFlusher:
         self._context = context
         self._restorer = restorer
 
-    async def flush(self, job: LocalJob, has_crashed: Callable[[LocalJob], bool]) -> bool:
+    async def flush(self, job: LocalJob, has_crashed: Callable[[LocalJob], bool]) -> None:
         """Restore and persist the job's newest restorable step if shards were lost.
 
         Args:
             job: A job that has crashed.
             has_crashed: Checked again before each change, because the job may be restarted at any time.
-
-        Returns:
-            False if no shard was lost, so that the caller can persist the newest step from its slots.
 
         Raises:
             Degraded: The step remains only in memory. The hint has the commands that persist it.
@@ -46,16 +43,16 @@ class ReplicaFlusher:
         """
         token, newest = job.token, newest_persistable(job)
         survey = await self._survey(job)
-        if newest is not None and _is_complete(survey, newest, "memory"):
-            return False
+        if newest is not None and any(_is_complete(survey, newest, tier) for tier in ("memory", "durable")):
+            return
         if token is None or job.token != token or not has_crashed(job):
-            return True
+            return
         plan = await self._plan(job, survey)
         if plan is None:
-            if newest is not None:
+            if newest is not None and newest == newest_persistable(job):  # not merely superseded during the survey
                 note = "shards are missing, and no replicated step is newer than the durable tier"
                 job.log.warning("crashed_not_saved", step=newest.step, why=note)
-            return True
+            return
         try:
             await self._check_can_restore(survey, plan, newest)
             restored = await self._restore(job, token, has_crashed)
@@ -67,7 +64,6 @@ class ReplicaFlusher:
                 hint=f"Start the missing daemons, or run `baftd restore --job {job.name}` and then "
                 f"`baftd pin {plan.step} --job {job.name}`.",
             ) from error
-        return True
 
     async def _survey(self, job: LocalJob) -> JobSurvey:
         """Survey the job, waiting up to one node lease for unresponsive nodes to answer or be declared lost."""
