@@ -11,22 +11,16 @@ from contextlib import contextmanager
 
 import numpy as np
 import numpy.typing as npt
+from _pattern import pattern
 from _report import Report, interleave, median, ratio, timed
 
 from baft_client.engine.base import CopyEngine, EngineState, Segment
 from baft_client.engine.factory import load_engine
 from baftd.pipeline.events import EventKind, unpack_events
 
-__all__ = ["bench_copy_engine", "pattern", "shared_memory"]
+__all__ = ["bench_copy_engine", "shared_memory"]
 
 Bytes = npt.NDArray[np.uint8]
-
-
-def pattern(nbytes: int) -> Bytes:
-    """Return non-repeating bytes, so that no layer can compress or deduplicate them."""
-    words = np.arange(-(-nbytes // 8), dtype=np.uint64)
-    words *= np.uint64(0x9E3779B97F4A7C15)
-    return words.view(np.uint8)[:nbytes]
 
 
 @contextmanager

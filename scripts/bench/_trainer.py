@@ -19,7 +19,7 @@ from typing import Any
 
 import numpy as np
 import numpy.typing as npt
-from _copy_engine import pattern
+from _pattern import pattern
 from _report import interleave, timed
 
 from baft_client.arrays import ArrayCheckpointer, attach_arrays
