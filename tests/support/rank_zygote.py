@@ -27,6 +27,22 @@ PROGRAMS = {
 """Modules beside this one, each with a `main`."""
 
 
+def keep_gloo_groups_alive(distributed: Any) -> None:
+    """Keep a destroyed gloo group referenced until the rank's `os._exit`.
+
+    A rank without baftd was seen to hang while `main` freed its last reference to the group, apparently because the
+    destructor holds the GIL while it joins a worker that needs it.
+    """
+    destroy, kept = distributed.destroy_process_group, []
+
+    def destroy_and_keep(*arguments: Any) -> None:
+        if distributed.is_initialized() and distributed.get_backend() == "gloo":
+            kept.append(distributed.group.WORLD)
+        destroy(*arguments)
+
+    distributed.destroy_process_group = destroy_and_keep
+
+
 def main() -> None:
     """Serve until the input ends."""
     for name in PROGRAMS[sys.argv[1]]:
@@ -37,6 +53,7 @@ def main() -> None:
         import torch.distributed.pipelining
 
         torch.set_num_threads(1)
+        keep_gloo_groups_alive(torch.distributed)
     running: dict[int, int] = {}
     with os.fdopen(os.dup(0), "rb", buffering=0) as commands:
         say({"ready": True})
