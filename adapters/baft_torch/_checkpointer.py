@@ -50,7 +50,7 @@ class Checkpointer(LoopCheckpointer):
     Use it as a context manager. A normal exit calls `finish()`, which makes the last step durable if a durable tier is
     configured. After an exception the snapshots stay in memory for the restart.
 
-    `step()`, `save()`, `fence()`, `paused()`, `finish()` and `close()` are inherited from
+    `save()`, `fence()`, `paused()`, `finish()` and `close()` are inherited from
     `baft_client.loop.LoopCheckpointer`.
 
     Example:
@@ -92,6 +92,7 @@ class Checkpointer(LoopCheckpointer):
         self._check_extras = False
         self._saved_hyperparameters: bytes | None = None
         self._resume_step = 0
+        self._count = 1
         self._epoch_checks = EpochLoopChecks(
             self._warn_once,
             lambda: self.steps,
@@ -170,6 +171,22 @@ class Checkpointer(LoopCheckpointer):
         self._resume_step = self._data.resumed(step)
         return self._resume_step
 
+    def step(self, count: int = 1) -> None:
+        """Mark the end of a training step and start its snapshot if one is due.
+
+        Args:
+            count: Number of steps to add. Pass more than 1 to follow a step counter that began above zero, for example
+                after loading another library's checkpoint.
+
+        Raises:
+            UsageError: Called before `resume()`, or `count` is not a positive integer.
+            BaftError: In strict mode, a snapshot failed.
+        """
+        if not isinstance(count, int) or count < 1:
+            raise UsageError(f"invalid step(count=): expected a positive integer, got {count!r}.")
+        self._count = count
+        super().step()
+
     def batches(self, loader: Any, epochs: int) -> Iterator[Any]:
         """Iterate over the batches that the job has not trained yet. Call it after `resume()`.
 
@@ -232,7 +249,7 @@ class Checkpointer(LoopCheckpointer):
         self._data.step()
         if not self._since_resume:
             self._report(self._checks.schedulers())
-        super()._pass(step)
+        super()._pass(step + self._count - 1)
 
     def _passing(self) -> None:
         self.waits.boundary()

@@ -567,3 +567,18 @@ def test_a_job_whose_checkpoints_are_gone_is_not_begun_anew_by_itself(run_dirs: 
             ckpt.resume()
         with attached(daemon, Loop()) as ckpt:
             assert ckpt.resume(fresh=True) == 0
+
+
+def test_step_count_follows_a_counter_that_began_above_zero(daemon: Daemon) -> None:
+    model = nn.Linear(2, 2)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    settings = daemon.dirs.settings()
+    with baft_torch.attach(model, optimizer, job="late", settings=settings) as ckpt:
+        ckpt.resume()
+        for count in (101, 1):
+            optimizer.step()
+            ckpt.step(count)
+        with pytest.raises(UsageError, match="positive integer, got 0"):
+            ckpt.step(0)
+    with baft_torch.attach(model, optimizer, job="late", settings=settings) as ckpt:
+        assert ckpt.resume() == 102
