@@ -133,3 +133,27 @@ prepare_mindspore() {
         say "MindSpore could not be installed (see above): its tests are skipped"
     fi
 }
+
+# prepare_frameworks [NAMES...]: install the lists in scripts/frameworks into .venv/frameworks/NAME, without
+# dependencies. Tests put that directory first on the path. These frameworks conflict with .venv, or change how other
+# libraries behave.
+prepare_frameworks() {
+    local list name target
+    for list in scripts/frameworks/*.txt; do
+        name=$(basename "$list" .txt)
+        target=.venv/frameworks/$name
+        if [ $# -gt 0 ] && [[ " $* " != *" $name "* ]] || cmp -s "$list" "$target/.installed"; then
+            continue
+        fi
+        say "installing $name into $target"
+        rm -rf "$target"
+        if DS_BUILD_OPS=0 .venv/bin/python -m pip install -qq --disable-pip-version-check --progress-bar off \
+            --no-deps --target "$target" --requirement "$list"; then
+            cp "$list" "$target/.installed"
+        elif [ -n "${CI:-}" ]; then
+            die "pip could not install $list: see above"
+        else
+            say "$name could not be installed (see above): its tests are skipped"
+        fi
+    done
+}

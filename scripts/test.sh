@@ -17,6 +17,7 @@ prepare_system
 prepare_venv dev,torch
 prepare_cluster
 prepare_mindspore
+prepare_frameworks
 
 if [ "${1:-}" = "--prepare" ]; then
     exit 0
