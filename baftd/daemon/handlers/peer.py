@@ -30,6 +30,7 @@ from baftd.wire.messages import Ack
 from baftd.wire.messages.nodes import (
     CapacityReply,
     CapacityRequest,
+    DropMemory,
     EncodeParityRequest,
     FetchRequest,
     FinalizeRequest,
@@ -90,6 +91,10 @@ class PeerHandler:
         if isinstance(message, CapacityRequest):
             return CapacityReply(free=await self._context.workers.urgent(free_memory, self._context.settings))
         check_job_name(message.job)
+        if isinstance(message, DropMemory) and message.release and message.job in self._holds:
+            job = await self._open_job(message.job)
+            job.apply(job.machine.apply_view(await self._context.coordinator.view(job.name)))  # retains the fallback
+            self._release_hold(job)
         if isinstance(message, ManagementStep | ForwardedPin):
             return await self._manager.handle_node(message)
         if isinstance(message, RendezvousRequest):

@@ -81,23 +81,32 @@ class Remover:
             _check_stopped(catalog, f"it still needs step {checkpoint.step}")
         relocated = any(entry.saved_as for entry in catalog.entries(checkpoint, "durable").values())
         running = any(node.running for node in catalog.nodes.values())
-        fallback = None if running or relocated else await self._find_fallback(checkpoint, is_current)
+        fallback = None
+        if not (running or relocated):
+            # Hold the slots until the rollback: a replication that completes meanwhile would free the fallback.
+            with self._job.hold_slots():
+                fallback = await self._find_fallback(checkpoint, is_current)
+                if fallback is not None and not self._request.dry_run:
+                    await self._roll_back(catalog, checkpoint, fallback)
         if not self._request.dry_run:
-            if fallback is not None:
-                # Roll back, so that the coordinator no longer reports the step as committed or tries to persist it.
-                await broadcast(context, catalog.nodes, self._drop_request(checkpoint))
-                epoch = (await context.coordinator.history(job)).epoch
-                attempt_id = secrets.token_hex(16)
-                await context.coordinator.open_epoch(job, attempt_id, fallback, world=fallback.world, expected=epoch)
-            elif checkpoint == view.durable and view.committed is not None and not is_current:
+            if fallback is None and checkpoint == view.durable and view.committed is not None and not is_current:
                 await persist(context, catalog, view.committed)  # Keep the job safe against a reboot.
             await self._delete(catalog, checkpoint)
         return fallback.step if fallback is not None else None
 
+    async def _roll_back(self, catalog: Catalog, checkpoint: CheckpointId, fallback: RestorePlan) -> None:
+        """Resume from `fallback`, so that the coordinator no longer reports `checkpoint` or tries to persist it."""
+        coordinator, job = self._context.coordinator, self._job
+        await broadcast(self._context, catalog.nodes, self._drop_request(checkpoint))
+        epoch = (await coordinator.history(job.name)).epoch
+        attempt_id = secrets.token_hex(16)
+        view = await coordinator.open_epoch(job.name, attempt_id, fallback, world=fallback.world, expected=epoch)
+        job.apply(job.machine.apply_view(view))
+
     async def _find_fallback(self, checkpoint: CheckpointId, is_current: bool) -> RestorePlan | None:
         """Return the plan that replaces `checkpoint` as the resume point, or None if the job does not depend on it."""
         job = self._job.name
-        survey = await self._restorer.survey(job, hold=False)
+        survey = await self._restorer.survey(job, hold=not self._request.dry_run)
         plan = await self._plan(survey)
         if plan is None or plan.checkpoint != checkpoint:
             return plan if is_current else None
@@ -120,13 +129,13 @@ class Remover:
             return None
         return plan if plan.checkpoint is not None else None
 
-    def _drop_request(self, checkpoint: CheckpointId | None) -> DropMemory:
+    def _drop_request(self, checkpoint: CheckpointId | None, *, release: bool = False) -> DropMemory:
         target = (checkpoint.epoch, checkpoint.step) if checkpoint is not None else None
-        return DropMemory(node=self._context.node, job=self._job.name, checkpoint=target)
+        return DropMemory(node=self._context.node, job=self._job.name, checkpoint=target, release=release)
 
     async def _delete(self, catalog: Catalog, checkpoint: CheckpointId | None) -> None:
         """Delete one checkpoint, or all. Memory goes first, so that nothing is persisted again afterwards."""
-        context, drop = self._context, self._drop_request(checkpoint)
+        context, drop = self._context, self._drop_request(checkpoint, release=True)
         await broadcast(context, catalog.nodes, drop)
         delete = DeleteDurable(node=context.node, job=catalog.job, checkpoint=drop.checkpoint)
         await broadcast(context, catalog.stores, delete, context.settings.durable_timeout)

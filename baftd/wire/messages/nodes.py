@@ -504,6 +504,8 @@ class DropMemory(NodeMessage, tag="drop_memory"):
     checkpoint: WireCheckpoint | None = None
     forget: bool = False
     """Also discard the whole job's history."""
+    release: bool = False
+    """Also release the slots that an `InventoryRequest` has held."""
 
 
 class DeleteDurable(NodeMessage, tag="delete_durable"):
