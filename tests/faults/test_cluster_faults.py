@@ -257,7 +257,8 @@ def test_redis_is_gone_for_a_minute(node_zygote: Zygote, request: pytest.Fixture
 def test_a_crash_while_redis_is_away_costs_a_step_or_two(node_zygote: Zygote) -> None:
     """Snapshots go on in all slots but those of which the coordinator may have heard, however long it is away."""
     with Cluster(1, zygote=node_zygote) as cluster:
-        first = cluster.launch(["node-a"], steps=FOREVER, pause=0.02, settle=False, tell=True)
+        # Steps reported before the daemon notices the outage keep their slots, so leave it time to notice.
+        first = cluster.launch(["node-a"], steps=FOREVER, pause=0.15, settle=False, tell=True)
         wait_until(lambda: cluster.committed("node-a") >= 3, "step 3 is committed")
         cluster.redis.kill()
         until = time.monotonic() + 6 * RESEND_AFTER
