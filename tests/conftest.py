@@ -17,6 +17,7 @@ import numpy as np
 import pytest
 from hypothesis.internal.conjecture import providers
 
+from scripts.harness.cluster import Cluster
 from scripts.harness.daemon import Daemon, RunDirs
 from scripts.harness.redis_server import RedisServer
 from scripts.harness.zygote import Zygote
@@ -167,6 +168,7 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
     report = yield
     if report.failed:
         for value in getattr(item, "funcargs", {}).values():
-            if isinstance(value, RunDirs):
-                report.sections.extend((f"log {title}", text) for title, text in value.logs())
+            owner = getattr(value, "cluster", value)
+            if isinstance(owner, RunDirs | Cluster):
+                report.sections.extend((f"log {title}", text) for title, text in owner.logs())
     return report
