@@ -24,6 +24,8 @@ from scripts.harness.zygote import Zygote
 from tests.support.leaks import Holdings, leaked
 from tests.support.object_server import KEYS, ObjectServer
 
+SHM_NAMES = pytest.StashKey[set[Path]]()
+
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--slow", action="store_true", help="run only the slow group (marker: slow)")
@@ -86,6 +88,16 @@ def pytest_collection_finish() -> None:
 def pytest_sessionstart(session: pytest.Session) -> None:
     """Restore Ctrl-C handling, which tests rely on and which a shell disables in background jobs."""
     signal.signal(signal.SIGINT, signal.default_int_handler)
+    session.stash[SHM_NAMES] = set(Path("/dev/shm").glob("baftd*"))
+
+
+def pytest_sessionfinish(session: pytest.Session) -> None:
+    """In CI, fail on any name left in /dev/shm once all workers have ended. A worker can check only its own names."""
+    if os.environ.get("CI") and not hasattr(session.config, "workerinput"):
+        left = set(Path("/dev/shm").glob("baftd*")) - session.stash[SHM_NAMES]
+        if left:
+            print(f"\nthe tests left behind: {', '.join(sorted(map(str, left)))}")
+            session.exitstatus = pytest.ExitCode.TESTS_FAILED
 
 
 @pytest.fixture(autouse=True)
