@@ -12,8 +12,10 @@ from torch import nn
 
 from baft_torch._layout import JobLayout, TensorOrigin
 from baft_torch._pipeline import Pipeline
+from baft_torch._pretrained import describe_model, find_pretrained
 from baft_torch._tensors import is_dtensor
 from baftd.errors import UsageError
+from baftd.formats.pretrained import AUX_KEY, PretrainedModel, encode_models
 
 __all__ = ["ModelLike", "ModelTree", "NamedTensor"]
 
@@ -82,6 +84,9 @@ class ModelTree:
         """Buffers that DistributedDataParallel broadcasts from its first rank before each forward pass."""
         self._holder_columns: list[list[Any]] = []
         self._slot_columns: list[list[Any]] = []
+        self._pretrained: dict[str, bytes] = {}
+        self._pretrained_version: int | None = None
+        self._pretrained_shapes: list[tuple[str, torch.Size]] | None = None
         self.reshard_fsdp()
         self.walk()
 
@@ -205,6 +210,34 @@ class ModelTree:
             if name in states:
                 module.set_extra_state(states[name])
         return sorted(set(states) - {name for name, _ in self._extra})
+
+    def pretrained_state(self, version: int) -> dict[str, bytes]:
+        """Return the auxiliary state that describes the Hugging Face models, or an empty dict if there are none.
+
+        It is built by the first call, because trainers still edit the configuration when training starts. It is built
+        again only if `version` has changed and a parameter was added, removed or resized.
+        """
+        if version != self._pretrained_version:
+            shapes = [(name, each.tensor.shape) for name, each in self._parameters.items()]
+            if shapes != self._pretrained_shapes:
+                models = list(self._describe_pretrained())
+                self._pretrained = {AUX_KEY: encode_models(models)} if models else {}
+            self._pretrained_version, self._pretrained_shapes = version, shapes
+        return self._pretrained
+
+    def _describe_pretrained(self) -> Iterator[PretrainedModel]:
+        seen: set[int] = set()
+        for root in self._roots:
+            for parts, model in find_pretrained(root.module):
+                if id(model) in seen:
+                    continue
+                seen.add(id(model))
+                inner = "".join(f"{part}." for part in parts if part not in _WRAPPERS)
+                prefix = root.prefix + inner
+                names = {path[len(prefix) :]: name for name, path in self._paths.items() if path.startswith(prefix)}
+                parameters = {key: self._parameters[n].tensor for key, n in names.items() if n in self._parameters}
+                path = prefix.removeprefix("model.") if root.origin.stage is None else inner
+                yield describe_model(model, path.rstrip("."), prefix, names, parameters)
 
     @property
     def stages(self) -> tuple[int, ...]:
