@@ -284,6 +284,7 @@ class TrainingState:
         if extra:
             found["modules"] = to_tree(extra, "model")
         found.update(self._layout_metadata)
+        found.update(self.models.pretrained_state(self.registrations))
         return found
 
     def _build_layout_metadata(self) -> dict[str, Any]:
