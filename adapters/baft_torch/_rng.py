@@ -12,7 +12,7 @@ import torch
 from baft_client.adapter import rng
 from baftd.errors import FormatError
 
-__all__ = ["capture", "capture_cpu", "capture_generators", "preserved", "restore"]
+__all__ = ["capture", "capture_cpu", "capture_generators", "capture_host", "preserved", "restore"]
 
 
 def capture(generators: dict[str, torch.Generator]) -> dict[str, Any]:
@@ -20,10 +20,16 @@ def capture(generators: dict[str, torch.Generator]) -> dict[str, Any]:
 
     This does not advance any generator.
     """
-    state = rng.capture()
-    state["torch"] = capture_cpu()
+    state = capture_host(generators)
     if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
         state["cuda"] = [each.numpy().tobytes() for each in torch.cuda.get_rng_state_all()]
+    return state
+
+
+def capture_host(generators: dict[str, torch.Generator]) -> dict[str, Any]:
+    """Return the result of `capture` without the global CUDA RNGs."""
+    state = rng.capture()
+    state["torch"] = capture_cpu()
     if generators:
         state["generators"] = capture_generators(generators)
     return state

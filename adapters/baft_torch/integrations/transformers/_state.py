@@ -1,0 +1,139 @@
+"""Record and restore the state that Trainer keeps outside the model and optimizer."""
+
+from __future__ import annotations
+
+import copy
+import os
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
+
+from torch.optim.lr_scheduler import ReduceLROnPlateau
+from transformers.optimization import GreedyLR
+from transformers.trainer_callback import ExportableState
+
+from baft_torch.integrations.transformers._history import HistoryEncoder, decode_history
+from baftd.errors import FormatError, ModelMismatch
+
+__all__ = ["LoopState"]
+
+VERSION = 1
+
+_STATE_FIELDS = (
+    "epoch", "global_step", "num_input_tokens_seen", "total_flos", "best_metric", "best_global_step",
+    "best_model_checkpoint",
+)  # fmt: skip
+_CONTROL_FLAGS = ("should_log", "should_evaluate", "should_save", "should_epoch_stop")
+"""`should_training_stop` is left out, so that a job stopped by a time limit or a lower step limit can continue."""
+
+
+class LoopState:
+    """Trainer's state at the end of the last step, before that step's logging, evaluation and saving.
+
+    The dicts are attached as `extra`. They change only in `record()`, so a snapshot that is forced later, for example
+    during evaluation, still describes the same point. They are separate because resharding restores only the values
+    that are equal on all ranks.
+    """
+
+    def __init__(self, trainer: Any, warn: Callable[[str, str], None]) -> None:
+        self.shared: dict[str, Any] = {}
+        self.local: dict[str, Any] = {}
+        self._callbacks: dict[str, Any] = {}
+        self._metrics: dict[str, Any] = {}
+        self._trainer = trainer
+        self._warn = warn
+        self._history = HistoryEncoder()
+        self._shared_history = HistoryEncoder(timings=False)
+
+    def extra(self) -> dict[str, Any]:
+        """Return the values to attach. The names are part of the checkpoint format."""
+        return {
+            "trainer.state": self.shared,
+            "trainer.rank": self.local,
+            "trainer.callbacks": self._callbacks,
+            "trainer.metrics": self._metrics,
+        }
+
+    def record(self, control: Any, shared: Mapping[str, Any], local: Mapping[str, Any]) -> None:
+        """Record the trainer's state, together with the caller's `shared` and rank-`local` values."""
+        trainer, state = self._trainer, self._trainer.state
+        self.shared.update(
+            shared,
+            version=VERSION,
+            state={name: getattr(state, name) for name in _STATE_FIELDS},
+            control={name: getattr(control, name) for name in _CONTROL_FLAGS},
+        )
+        if isinstance(trainer.lr_scheduler, ReduceLROnPlateau | GreedyLR):  # these step after evaluation
+            rates = [group["lr"] for group in trainer.optimizer.param_groups]
+            self.shared["plateau"] = copy.deepcopy((trainer.lr_scheduler.state_dict(), rates))
+        self.local.update(
+            local,
+            loss=trainer._tr_loss.detach().clone(),
+            total_loss=trainer._total_loss_scalar,
+            last_logged=trainer._globalstep_last_logged,
+            first_step=trainer._initial_global_step,
+            flos=trainer.current_flos,
+            history=self._history.encode(state.log_history),
+        )
+        if trainer.args.world_size > 1:
+            self._metrics["history"] = self._shared_history.encode(state.log_history)
+        self._callbacks.clear()
+        for name, callback in self._stateful_callbacks():
+            self._callbacks[name] = copy.deepcopy(callback.state().get("attributes", {}))
+
+    def _stateful_callbacks(self) -> Iterator[tuple[str, Any]]:
+        seen: Counter[str] = Counter()
+        for callback in self._trainer.callback_handler.callbacks:
+            if isinstance(callback, ExportableState):
+                name = type(callback).__name__
+                yield f"{name}.{seen[name]}", callback
+                seen[name] += 1
+
+    def check_loaded(self) -> None:
+        """Raise an error unless the loaded checkpoint has a Trainer state that this version can read."""
+        if not self.shared:
+            raise ModelMismatch(
+                "cannot reshard the Trainer state: it differs between the ranks that saved it.",
+                hint="Resume with the original world size.",
+            )
+        if self.shared["version"] != VERSION:
+            raise FormatError(
+                f"unsupported Trainer state in the checkpoint: expected version {VERSION}, got "
+                f"{self.shared['version']!r}.",
+                hint="Resume with the baftd version that wrote the checkpoint.",
+            )
+
+    def restore_progress(self, *, keep_lr: bool) -> None:
+        """Restore `trainer.state`. Call this before `on_train_begin`, so that callbacks see the resumed step."""
+        trainer, state = self._trainer, self._trainer.state
+        vars(state).update(self.shared["state"])
+        if state.best_model_checkpoint is not None and not os.path.isdir(state.best_model_checkpoint):
+            self._warn("best_checkpoint_missing", f"{state.best_model_checkpoint} no longer exists and is ignored")
+            state.best_model_checkpoint = None
+        if history := self.local.get("history") or self._metrics.get("history"):
+            state.log_history = decode_history(history)
+            if history["dropped"]:
+                self._warn("log_history_truncated", f"log_history omits its {history['dropped']} oldest entries")
+        # Encode the restored entries now, instead of during the first step.
+        self._history.encode(state.log_history)
+        if trainer.args.world_size > 1:
+            self._shared_history.encode(state.log_history)
+        if "plateau" in self.shared and not keep_lr:
+            scheduler, rates = self.shared["plateau"]
+            trainer.lr_scheduler.load_state_dict(copy.deepcopy(scheduler))
+            for group, rate in zip(trainer.optimizer.param_groups, rates, strict=True):
+                group["lr"] = rate
+
+    def restore_loop(self) -> None:
+        """Restore the values that Trainer and callbacks reset when training begins."""
+        trainer = self._trainer
+        vars(trainer.control).update(self.shared["control"])
+        if self.local:
+            trainer._tr_loss.copy_(self.local["loss"])
+            trainer._total_loss_scalar = self.local["total_loss"]
+            trainer._globalstep_last_logged = self.local["last_logged"]
+            trainer._initial_global_step = self.local["first_step"]
+            trainer.current_flos = self.local["flos"]
+        for name, callback in self._stateful_callbacks():
+            for attribute, value in copy.deepcopy(self._callbacks.get(name, {})).items():
+                setattr(callback, attribute, value)

@@ -1,0 +1,227 @@
+"""Kill and resume the Hugging Face Trainer, and compare the result with an uninterrupted run without baftd."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, ClassVar
+
+import pytest
+
+from scripts.harness.daemon import Daemon
+from scripts.harness.zygote import Zygote
+from tests.support.framework_jobs import Jobs, Run
+
+pytestmark = pytest.mark.slow
+
+PROGRAM = "tests.support.programs.transformers_job"
+EVERY_STEPS = {"eval_strategy": "steps", "eval_steps": 2, "save_strategy": "steps", "save_steps": 2}
+EVERY_EPOCH = {"eval_strategy": "epoch", "save_strategy": "epoch", "logging_strategy": "epoch"}
+
+_references: dict[str, Any] = {}
+
+
+class Trainers:
+    def __init__(self, jobs: Jobs) -> None:
+        self.jobs = jobs
+        self.output = jobs.dirs.base / "output"
+
+    def run(self, **config: Any) -> Run:
+        return self.jobs.run(**{"job": "gpt", "output": str(self.output), **config})
+
+    def finish(self, **config: Any) -> Any:
+        return self.run(**config).check().reports[0]
+
+    def reference(self, **config: Any) -> Any:
+        key = json.dumps(config, sort_keys=True)
+        if key not in _references:
+            _references[key] = self.finish(**config, job=None, output=f"reference-{len(_references)}")["result"]
+        return _references[key]
+
+    def check_resume(self, kills: list[int], kill_in: str = "step", **config: Any) -> Run:
+        """Kill a job at each step in turn, and check that it ends like the reference."""
+        for step in kills:
+            self.run(**config, kill=step, kill_in=kill_in).check_killed()
+        run = self.run(**config).check()
+        expected = self.reference(**config)
+        assert run.reports[0]["result"] == expected
+        for report in run.reports:
+            assert report["starts"] == [kills[-1]]
+            assert report["steps"] == list(range(kills[-1] + 1, expected["step"] + 1))
+            assert report["result"]["weights"] == expected["weights"]
+        return run
+
+
+@pytest.fixture(scope="module")
+def zygote() -> Iterator[Zygote]:
+    with Zygote(PROGRAM) as server:
+        yield server
+
+
+@pytest.fixture
+def trainers(zygote: Zygote, daemon: Daemon) -> Trainers:
+    return Trainers(Jobs(zygote, PROGRAM, daemon.dirs))
+
+
+def test_resumes_in_the_middle_and_at_the_end_of_an_epoch(trainers: Trainers) -> None:
+    run = trainers.check_resume([1, 4, 7])
+    assert "WARN" not in run.output.upper().replace("USERWARNING", "")
+
+
+def test_resumes_on_two_ranks(trainers: Trainers) -> None:
+    trainers.check_resume([4, 7], world=2, samples=56, args={"eval_strategy": "epoch"})
+
+
+def test_resumes_with_the_default_interval(trainers: Trainers) -> None:
+    trainers.check_resume([6], env={"BAFTD_INTERVAL": "auto"})
+
+
+def test_resumes_after_a_kill_that_does_not_wait_for_the_commit(trainers: Trainers) -> None:
+    trainers.run(kill=2).check_killed()
+    trainers.run(kill=10, commit=False).check_killed()
+    report = trainers.finish()
+    assert 2 <= report["starts"][0] <= 9
+    assert report["result"] == trainers.reference()
+
+
+@pytest.mark.parametrize(
+    ("kills", "config"),
+    [
+        pytest.param([2, 4, 6], {"stream": True, "args": {"max_steps": 10}}, id="stream"),
+        pytest.param([7], {"args": {"train_sampling_strategy": "group_by_length"}}, id="global-rng-sampler"),
+        pytest.param([7], {"args": {"dataloader_num_workers": 1}}, id="workers"),
+        pytest.param(
+            [7],
+            {"collator": "plain", "enable": {"replay_data": False}, "args": {"dataloader_num_workers": 1}},
+            id="workers-without-replay",
+        ),
+        pytest.param(
+            [4, 6],
+            {
+                "collator": "plain",
+                "args": {"dataloader_num_workers": 1, "dataloader_persistent_workers": True, "eval_strategy": "epoch"},
+            },
+            id="persistent-workers",
+        ),
+        pytest.param([3, 7], {"collator": "seeded", "model_init": True}, id="seeded-collator-and-model-init"),
+        pytest.param([2, 5], {"end_epoch": 2}, id="epoch-ended-by-callback"),
+        pytest.param([5], {"scaler": True}, id="grad-scaler"),
+        pytest.param([4, 7], {"trainer": "custom", "lora": True, "args": EVERY_STEPS}, id="subclass-with-peft"),
+        pytest.param(
+            [6],
+            {"trainer": "small_memory", "args": {"auto_find_batch_size": True, "per_device_train_batch_size": 5}},
+            id="auto-find-batch-size",
+        ),
+    ],
+)
+def test_resumes_exactly(trainers: Trainers, kills: list[int], config: dict[str, Any]) -> None:
+    run = trainers.check_resume(kills, **config)
+    assert "not reproduced" not in run.output
+
+
+@pytest.mark.parametrize("kill_in", ["step", "evaluate", "save"])
+def test_completes_the_evaluation_and_save_of_the_resumed_step(trainers: Trainers, kill_in: str) -> None:
+    # With a long interval, the only snapshot is the one forced at the kill, after part of the step's work.
+    args = EVERY_STEPS | {
+        "save_total_limit": 2, "load_best_model_at_end": True, "eval_on_start": True,
+        "lr_scheduler_type": "reduce_lr_on_plateau", "lr_scheduler_kwargs": {"patience": 0, "threshold": 0.5},
+    }  # fmt: skip
+    run = trainers.check_resume([6], kill_in, env={"BAFTD_INTERVAL": "1000 steps"}, args=args, patience=4)
+    assert run.reports[0]["result"]["step"] == 10  # stopped early
+
+
+def test_completes_the_end_of_an_epoch(trainers: Trainers) -> None:
+    trainers.check_resume([4, 12], args=EVERY_EPOCH)
+
+
+def test_a_finished_job_is_not_trained_again_and_can_be_extended(trainers: Trainers) -> None:
+    args = EVERY_STEPS | {"lr_scheduler_type": "constant", "load_best_model_at_end": True}
+    first = trainers.finish(args=args | {"max_steps": 6})
+    again = trainers.finish(args=args | {"max_steps": 6})
+    assert first["result"]["best"] != "checkpoint-6"
+    assert (again["steps"], again["result"]) == ([], first["result"])
+    assert trainers.finish(args=args | {"max_steps": 2})["steps"] == []
+    extended = trainers.finish(args=args | {"max_steps": 10})
+    assert extended["steps"] == [7, 8, 9, 10]
+    assert extended["result"] == trainers.reference(args=args | {"max_steps": 10})
+
+
+def test_each_completed_train_call_is_a_job_of_its_own(trainers: Trainers) -> None:
+    trainers.run(calls=2, kill=5, kill_call=2).check_killed()
+    report = trainers.finish(calls=2)
+    assert report["starts"] == [12, 5]
+    assert report["result"] == trainers.reference(calls=2)
+
+
+def test_train_continues_after_a_keyboard_interrupt(trainers: Trainers) -> None:
+    report = trainers.finish(interrupt=6, enable={"fresh": True})
+    assert report["starts"] == [0, 6]
+    assert report["result"] == trainers.reference()
+
+
+def test_pins_a_checkpoint_from_a_callback(trainers: Trainers) -> None:
+    assert Path(trainers.finish(args=EVERY_EPOCH, pin=8)["pinned"]).is_dir()
+
+
+class TestTrainerCheckpoints:
+    CONFIG: ClassVar[Any] = {"collator": "plain", "args": {"save_strategy": "steps", "save_steps": 3}}
+
+    def test_a_new_job_continues_from_one(self, trainers: Trainers) -> None:
+        trainers.run(**self.CONFIG, job=None, kill=7, commit=False).check_killed()
+        request = {"resume_from_checkpoint": str(trainers.output / "checkpoint-6")}
+        trainers.run(**self.CONFIG, train=request, kill=7).check_killed()
+        run = trainers.run(**self.CONFIG, train=request).check()
+        assert run.reports[0]["starts"] == [7]
+        assert "trainer_checkpoint_ignored" in run.output
+        assert run.reports[0]["result"]["weights"] == trainers.reference(**self.CONFIG)["weights"]
+
+    def test_a_newer_one_wins(self, trainers: Trainers) -> None:
+        trainers.run(**self.CONFIG, kill=2).check_killed()
+        trainers.run(**self.CONFIG, job=None, kill=7, commit=False).check_killed()
+        (trainers.output / "checkpoint-9").mkdir()
+        report = trainers.finish(**self.CONFIG, train={"resume_from_checkpoint": True})
+        assert report["starts"] == [6]
+        assert report["result"]["weights"] == trainers.reference(**self.CONFIG)["weights"]
+
+    def test_an_incomplete_one_needs_a_snapshot(self, trainers: Trainers) -> None:
+        (trainers.output / "checkpoint-3").mkdir(parents=True)
+        request = {"resume_from_checkpoint": str(trainers.output / "checkpoint-3")}
+        assert "missing or incomplete" in trainers.finish(**self.CONFIG, train=request)["error"]
+        trainers.run(**self.CONFIG, kill=3).check_killed()
+        assert trainers.finish(**self.CONFIG, train=request)["result"] == trainers.reference(**self.CONFIG)
+
+
+def test_a_changed_batch_size_needs_ignore_data_skip(trainers: Trainers) -> None:
+    trainers.run(kill=6).check_killed()
+    args = {"per_device_train_batch_size": 2}
+    assert "global_batch_size was 8 and is now 4" in trainers.finish(args=args)["error"]
+    assert trainers.finish(args=args | {"ignore_data_skip": True})["steps"] == list(range(7, 22))
+
+
+def test_warns_if_the_data_has_changed(trainers: Trainers) -> None:
+    trainers.run(kill=6).check_killed()
+    assert "was not reproduced" in trainers.run(data_seed=5).check().output
+
+
+def test_reshards_with_the_same_global_batch_size(trainers: Trainers) -> None:
+    args = {"eval_strategy": "epoch", "logging_steps": 1}
+    trainers.run(world=2, samples=56, args=args, kill=6).check_killed()
+    report = trainers.finish(samples=56, args=args | {"gradient_accumulation_steps": 4}, enable={"reshard": True})
+    assert report["steps"] == list(range(7, 13))
+    assert [entry["step"] for entry in report["result"]["history"] if "eval_loss" in entry] == [4, 8, 12]
+
+
+@pytest.mark.parametrize(
+    ("config", "message"),
+    [
+        ({"train": {"trial": {"learning_rate": 0.1}}}, "hyperparameter search"),
+        ({"args": {"optim": "galore_adamw_layerwise"}}, "during the backward pass"),
+        ({"trainer": "custom_loop"}, "replaces Trainer's training loop"),
+        ({"enable": {"extra": {"trainer.state": {}}}}, "reserved names"),
+    ],
+)
+def test_refuses_before_the_first_step(trainers: Trainers, config: dict[str, Any], message: str) -> None:
+    report = trainers.finish(**config)
+    assert message in report["error"]
+    assert report["steps"] == []

@@ -1,0 +1,231 @@
+"""Train a tiny GPT-2 with the Hugging Face Trainer, with or without baftd.
+
+An epoch has 7 batches per rank on one rank, or 4 steps at an accumulation of 2. The collator draws random numbers.
+"""
+
+from __future__ import annotations
+
+import gc
+import os
+import random
+from pathlib import Path
+from typing import Any
+
+import peft
+import torch
+import torch._dynamo  # imported by the first optimizer, so preload it
+from transformers import (
+    EarlyStoppingCallback,
+    GPT2Config,
+    GPT2LMHeadModel,
+    Seq2SeqTrainer,
+    Seq2SeqTrainingArguments,
+    Trainer,
+    TrainerCallback,
+)
+
+from baft_torch.integrations.transformers import enable
+from baftd.errors import UsageError
+from tests.support.framework_jobs import digest, kill_self, options, report
+
+gc.freeze()  # Trainer runs a full collection, which would take a third of each run
+
+
+def build_model() -> Any:
+    torch.manual_seed(0)
+    config = GPT2Config(vocab_size=32, n_positions=8, n_embd=8, n_layer=1, n_head=2, bos_token_id=0, eos_token_id=0)
+    return GPT2LMHeadModel(config)
+
+
+def samples(count: int, seed: int) -> list[dict[str, torch.Tensor]]:
+    return [{"input_ids": row} for row in torch.randint(32, (count, 8), generator=torch.Generator().manual_seed(seed))]
+
+
+def plain_collate(rows: list[dict[str, torch.Tensor]]) -> dict[str, torch.Tensor]:
+    tokens = torch.stack([row["input_ids"] for row in rows])
+    return {"input_ids": tokens, "labels": tokens}
+
+
+def masking_collate(rows: list[dict[str, torch.Tensor]]) -> dict[str, torch.Tensor]:
+    batch = plain_collate(rows)
+    return batch | {"input_ids": batch["labels"].masked_fill(torch.rand(batch["labels"].shape) < 0.2, 0)}
+
+
+class SeededCollator:
+    """Creates its generator on first use, like `DataCollatorForLanguageModeling(seed=...)`."""
+
+    seed = 7
+    generator = None
+
+    def create_rng(self) -> None:
+        self.generator = torch.Generator().manual_seed(self.seed)
+
+    def __call__(self, rows: list[dict[str, torch.Tensor]]) -> dict[str, torch.Tensor]:
+        if self.generator is None:
+            self.create_rng()
+        batch = plain_collate(rows)
+        mask = torch.rand(batch["labels"].shape, generator=self.generator) < 0.2
+        return batch | {"input_ids": batch["labels"].masked_fill(mask, 0)}
+
+
+class Stream(torch.utils.data.IterableDataset[Any]):
+    """A stream without a length, shuffled by Python's global RNG."""
+
+    def __init__(self, rows: list[Any]) -> None:
+        self.rows = rows
+
+    def __iter__(self) -> Any:
+        yield from random.sample(self.rows, len(self.rows))
+
+
+class SwappingSGD(torch.optim.SGD):
+    """Rewrites the weights for evaluation, like a schedule-free optimizer."""
+
+    def _switch(self, swapped: bool) -> None:
+        for group in self.param_groups:
+            if group.get("swapped", False) != swapped:
+                group["swapped"] = swapped
+                with torch.no_grad():
+                    for param in group["params"]:
+                        param.mul_(0.5 if swapped else 2.0)
+
+    def train(self) -> None:
+        self._switch(False)
+
+    def eval(self) -> None:
+        self._switch(True)
+
+
+class CustomTrainer(Seq2SeqTrainer):
+    def train(self, *args: Any, **kwargs: Any) -> Any:
+        return super().train(*args, **kwargs)
+
+    def compute_loss(self, model: Any, inputs: Any, return_outputs: bool = False, **kwargs: Any) -> Any:
+        outputs = model(**inputs)
+        loss = outputs.loss * (1 + 0.1 * self.state.global_step)
+        return (loss, outputs) if return_outputs else loss
+
+    def create_optimizer(self, model: Any = None) -> Any:
+        self.optimizer = SwappingSGD([p for p in self.model.parameters() if p.requires_grad], lr=0.1, momentum=0.9)
+        return self.optimizer
+
+
+class SmallMemoryTrainer(Trainer):
+    """Runs out of memory at its first step unless the batch has at most 4 samples."""
+
+    def training_step(self, model: Any, inputs: Any, *args: Any) -> Any:
+        if len(inputs["labels"]) > 4:
+            raise RuntimeError("CUDA out of memory.")
+        return super().training_step(model, inputs, *args)
+
+
+class CustomLoopTrainer(Trainer):
+    def _inner_training_loop(self, batch_size: Any = None, args: Any = None, **kwargs: Any) -> Any:
+        self.callback_handler.on_train_begin(args, self.state, self.control)
+
+
+class Script(TrainerCallback):
+    """Records the steps of this process and injects the events that the options ask for."""
+
+    def __init__(self, config: dict[str, Any]) -> None:
+        self.config = config
+        self.baft: Any = None
+        self.starts: list[int] = []
+        self.steps: list[int] = []
+        self.pinned = ""
+
+    def _event(self, name: str, step: int) -> None:
+        if self.config.get("kill") == step and self.config.get("kill_in", "step") == name:
+            if len(self.starts) < self.config.get("kill_call", 1):
+                return
+            if self.config.get("commit", True):
+                self.baft.save(durable=False)
+            if torch.distributed.is_initialized():
+                torch.distributed.barrier()
+            kill_self()
+
+    def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        self.starts.append(state.global_step)
+
+    def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        self.steps.append(state.global_step)
+        control.should_epoch_stop = self.config.get("end_epoch") == state.global_step
+        if self.baft is not None and self.config.get("interrupt") == state.global_step:
+            self.baft.save(durable=False)
+            raise KeyboardInterrupt
+        self._event("step", state.global_step)
+
+    def on_evaluate(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        if self.config.get("pin") == state.global_step:
+            self.pinned = self.baft.save(pin="best")
+        self._event("evaluate", state.global_step)
+
+    def on_save(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        self._event("save", state.global_step)
+
+
+def build_trainer(config: dict[str, Any], script: Script) -> Any:
+    arguments = {
+        "output_dir": config["output"], "num_train_epochs": 3, "per_device_train_batch_size": 4,
+        "gradient_accumulation_steps": 2, "learning_rate": 0.01, "logging_steps": 3, "save_strategy": "no",
+        "report_to": [], "use_cpu": True, "disable_tqdm": True, "dataloader_pin_memory": False,
+        "remove_unused_columns": False, **config.get("args", {}),
+    }  # fmt: skip
+    args = Seq2SeqTrainingArguments(**arguments)
+    model = build_model()
+    if config.get("lora"):
+        model = peft.get_peft_model(
+            model, peft.LoraConfig(r=2, target_modules=["c_attn"], lora_dropout=0.1, fan_in_fan_out=True)
+        )
+    kinds = {"custom": CustomTrainer, "small_memory": SmallMemoryTrainer, "custom_loop": CustomLoopTrainer}
+    collators = {"plain": plain_collate, "seeded": SeededCollator()}
+    data = samples(config.get("samples", 28), config.get("data_seed", 1))
+    trainer = kinds.get(config.get("trainer", ""), Trainer)(
+        **({"model_init": build_model} if config.get("model_init") else {"model": model}),
+        args=args,
+        train_dataset=Stream(data) if config.get("stream") else data,
+        eval_dataset=samples(4, 2),
+        data_collator=collators.get(config.get("collator", ""), masking_collate),
+        callbacks=[EarlyStoppingCallback(config["patience"], 10.0)] if "patience" in config else [],
+    )
+    if config.get("scaler"):  # Accelerate creates a scaler only on an accelerator
+        trainer.accelerator.scaler = torch.amp.GradScaler("cpu", init_scale=2.0**10, growth_interval=3)
+    if config.get("job"):
+        script.baft = enable(trainer, job=config["job"], **config.get("enable", {}))
+    trainer.add_callback(script)
+    return trainer
+
+
+def train(config: dict[str, Any], script: Script) -> dict[str, Any]:
+    trainer = build_trainer(config, script)
+    for _ in range(config.get("calls", 1)):
+        try:
+            output = trainer.train(**config.get("train", {}))
+        except KeyboardInterrupt:
+            output = trainer.train()
+    state, scaler = trainer.state, trainer.accelerator.scaler
+    return {
+        "weights": digest(trainer.model.state_dict()),
+        "step": state.global_step,
+        "loss": output.training_loss,
+        "history": [
+            {key: value for key, value in entry.items() if not key.endswith(("_runtime", "_per_second", "_time"))}
+            for entry in state.log_history
+        ],
+        "best": state.best_model_checkpoint and os.path.basename(state.best_model_checkpoint),
+        "saved": sorted(path.name for path in Path(config["output"]).glob("checkpoint-*")),
+        "scale": scaler and scaler.get_scale(),
+    }
+
+
+def main() -> None:
+    config = options()
+    script = Script(config)
+    try:
+        result = train(config, script)
+    except UsageError as error:
+        report(error=str(error), steps=script.steps)
+    else:
+        if torch.distributed.is_initialized():
+            torch.distributed.barrier()
+        report(result=result, starts=script.starts, steps=script.steps, pinned=script.pinned)
