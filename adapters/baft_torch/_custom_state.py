@@ -16,10 +16,10 @@ import torch
 from baft_torch._aux_state import from_tree, to_tree, walk_values
 from baft_torch._restore import preserve_containers, undo_casts
 from baft_torch._state import LARGE_BUFFER, TrainingState
-from baft_torch._tensors import is_dtensor, is_sparse
+from baft_torch._tensors import USE_DEEPSPEED_ATTACH, is_dtensor, is_sparse
 from baft_torch._unwrap import OptimizerSet, is_zero
 from baftd.checkpoint.serialization.state_tree import encode
-from baftd.errors import StateTreeError, UnsupportedTensor
+from baftd.errors import StateTreeError, UnsupportedTensor, UsageError
 
 __all__ = ["CustomState"]
 
@@ -30,6 +30,13 @@ class CustomState:
     """State of the attached models, optimizers and wrappers that is outside the registered tensors."""
 
     def __init__(self, state: TrainingState, optimizers: OptimizerSet, warn: Callable[[str, str], None]) -> None:
+        """Record the attached objects. Raise UsageError for a wrapper whose `state_dict()` cannot be restored."""
+        for wrapper in optimizers.wrappers:
+            if _is_deepspeed(wrapper) and not isinstance(wrapper, torch.optim.Optimizer):
+                raise UsageError(
+                    f"optimizer is DeepSpeed's {type(wrapper).__name__}, whose state baft_torch.attach() cannot save.",
+                    hint=USE_DEEPSPEED_ATTACH,
+                )
         self._state = state
         self._warn = warn
         self._models = state.models.roots
@@ -48,6 +55,12 @@ class CustomState:
         self._registered = {_storage(item.local) for item in self._state.items}
         for tree in self._state.optimizers:
             self._registered.update(_storage(t) for t in _tensors(tree.state) if tree.is_opaque or is_sparse(t))
+        if any(_is_deepspeed(model) and hasattr(model, "global_steps") for model in self._models.values()):
+            self._warn(
+                "state_not_saved",
+                "the DeepSpeed engine's step counters, LR scheduler, loss scale and accumulated gradients are not "
+                f"saved by baft_torch.attach(). {USE_DEEPSPEED_ATTACH}",
+            )
         self._skipped_keys = {}
         for name in self._objects:
             entries = self._try_state_dict(name)
@@ -195,6 +208,10 @@ class CustomState:
             setattr(wrapper, key, _copy_into(live, {params[name]: v for name, v in saved["by_param"].items()}))
         else:
             setattr(wrapper, key, _copy_into(live, saved["value"]))
+
+
+def _is_deepspeed(value: object) -> bool:
+    return any(kind.__module__.startswith("deepspeed.") for kind in type(value).__mro__)
 
 
 def _tensors(value: object) -> list[torch.Tensor]:

@@ -6,7 +6,8 @@ closure first returns, because until then it only computes the loss.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import wraps
 from types import MethodType
 from typing import Any
@@ -58,6 +59,14 @@ class UpdateHooks:
     def inside(self) -> bool:
         """Return True if an update has started but not finished: the optimizer is running, or it raised."""
         return bool(self._open)
+
+    @contextmanager
+    def update(self) -> Iterator[None]:
+        """Count the block as one update, however often it steps the optimizers. If it raises, the update stays open."""
+        self._wrappers.add(id(self))
+        self._begin(id(self))
+        yield
+        self._open.discard(id(self))
 
     def forget(self) -> None:
         """Reset the per-step flags at a step boundary."""

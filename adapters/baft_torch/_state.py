@@ -41,8 +41,21 @@ _UNCHANGING = torch.empty(0)
 class TrainingState:
     """All tensors and auxiliary values of the attached models and optimizers."""
 
-    def __init__(self, models: ModelTree, optimizers: Sequence[Any], stable: Sequence[str] = ()) -> None:
-        """Scan the models and optimizers. `stable` has `fnmatch` patterns for buffers that only updates modify.
+    def __init__(
+        self,
+        models: ModelTree,
+        optimizers: Sequence[Any],
+        stable: Sequence[str] = (),
+        *,
+        redundant: Sequence[torch.Tensor] = (),
+    ) -> None:
+        """Scan the models and optimizers.
+
+        Args:
+            models: The attached modules.
+            optimizers: The optimizers that own state.
+            stable: `fnmatch` patterns for buffers that only updates modify.
+            redundant: Optimizer parameters that repeat the models' weights. Only their optimizer state is saved.
 
         Raises:
             UsageError: A pattern matches no buffer.
@@ -50,6 +63,7 @@ class TrainingState:
         """
         self.models = models
         self._patterns = tuple(stable)
+        self._redundant = {id(param) for param in redundant}
         self._known: dict[str, TensorItem] = {}
         self._names: dict[int, str] = {}
         self._index_param_names()
@@ -106,20 +120,24 @@ class TrainingState:
                 if id(param) not in self._shard_specs:
                     spec = layout.unattached_shard_spec(f"{tree.prefix}{name}", param)
                     self._shard_specs[id(param)] = spec
-                    add(self._register(known, f"{tree.prefix}{name}", param, spec, "stable"))
+                    if id(param) not in self._redundant:
+                        add(self._register(known, f"{tree.prefix}{name}", param, spec, "stable"))
             for each in tree.tensors:
                 spec = layout.state_shard_spec(
                     each.name, each.tensor, self._shard_specs[id(each.param)], each.param.shape
                 )
                 add(self._register(known, each.name, each.tensor, spec, "stable"))
         for named in self.models.buffers():
-            kind = "stable" if any(fnmatchcase(named.name, p) for p in self._patterns) else "volatile"
+            kind = "stable" if self._is_stable_buffer(named.name) else "volatile"
             spec = layout.shard_spec(named.name, named.tensor, named.origin)
             add(self._register(known, named.name, named.tensor, spec, kind))
         if [item.entry for item in self.items] != [item.entry for item in stable + volatile]:
             self.registrations += 1
         self.items = stable + volatile
         self._index(len(stable))
+
+    def _is_stable_buffer(self, name: str) -> bool:
+        return any(fnmatchcase(name, pattern) for pattern in self._patterns)
 
     def _register(
         self, known: dict[str, TensorItem], name: str, live: torch.Tensor, spec: ShardSpec, kind: str
@@ -218,6 +236,19 @@ class TrainingState:
         """
         marked = [self._locals[i] for i in self._fingerprint_indices]
         return tuple([(t.data_ptr(), 0 if t.is_inference() else t._version) for t in marked])
+
+    def stable_fingerprint(self) -> list[tuple[int, int]]:
+        """Return the part of `fingerprint()` that a forward pass does not change."""
+        marks = zip(self._fingerprint_indices, self.fingerprint(), strict=True)
+        return [mark for index, mark in marks if index < self._stable_count]
+
+    def volatile_buffers(self) -> dict[str, torch.Tensor]:
+        """Return writable views of the buffers that a forward pass may change, by name."""
+        return {
+            each.name: collapse_expanded(local_tensor(each.tensor, each.name), each.name)
+            for each in self.models.buffers()
+            if not self._is_stable_buffer(each.name)
+        }
 
     def identities(self, pointers: Iterable[int] | None = None) -> Iterator[tuple[int, ...]]:
         """Return (pointer, element count, version counter) of each stable tensor in order, for the mutation check."""

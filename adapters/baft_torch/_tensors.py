@@ -18,7 +18,12 @@ from torch.utils._python_dispatch import is_traceable_wrapper_subclass
 from baft_torch._dtypes import tag_of
 from baftd.errors import UnsupportedTensor
 
-__all__ = ["MemoryLayout", "collapse_expanded", "freeze_storage", "is_dense", "is_dtensor", "is_sparse", "local_tensor"]
+__all__ = [
+    "USE_DEEPSPEED_ATTACH", "MemoryLayout", "collapse_expanded", "freeze_storage", "is_dense", "is_dtensor",
+    "is_sparse", "local_tensor",
+]  # fmt: skip
+
+USE_DEEPSPEED_ATTACH = "Use baft_torch.integrations.deepspeed.attach(engine, job=...)."
 
 
 def _dtensor() -> type[torch.Tensor] | None:
@@ -51,6 +56,8 @@ def local_tensor(tensor: torch.Tensor, name: str) -> torch.Tensor:
     """
     if is_lazy(tensor):
         raise _unsupported(name, "it has no shape yet (a lazy module)", "Run one forward pass before attach().")
+    if hasattr(tensor, "ds_tensor"):
+        raise _unsupported(name, "DeepSpeed ZeRO-3 has partitioned it", USE_DEEPSPEED_ATTACH)
     if is_dtensor(tensor):
         tensor = tensor._local_tensor
     if tensor.is_meta:
