@@ -156,10 +156,6 @@ def source_from_mindspore(
     for flag, value in (("world", world), ("pp", stages)):
         if value == 0:
             raise UsageError(f"--{flag} 0: a job needs at least one rank and one stage.")
-    if not (world or strategy.ranks):
-        raise UsageError(
-            f"{strategy.merged} is a merged strategy file: without group files (*rank<N>*.pb), --world is required."
-        )
     stages = stages or (strategy.stages if world else max(strategy.stages, -(-strategy.ranks // strategy.devices)))
     world = world or max(strategy.ranks, stages * strategy.devices)
     strategy.check_ranks(world, stages)

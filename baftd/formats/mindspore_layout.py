@@ -19,6 +19,7 @@ one LayoutError that names the file, tensor, rank and range.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, NoReturn
@@ -51,6 +52,11 @@ __all__ = [
 
 TRANSIENT = ("accu_grads.",)
 """Name prefixes of parameters that no checkpoint needs."""
+_MOMENT = re.compile(
+    r"(?:adam_[mv]|lamb_[mv]|muon_m|moment[12s]?|vhat|accum|stat|mean_square|mean_grad|exp_avg|(?:max_)?exp_avg_sq"
+    r"|pma_weight_[a-z]+)\.(.+)"
+)
+"""Names of optimizer state that MindSpore and MindFormers clone from a parameter, so that it has the same shape."""
 
 
 def devices_of_stage(world: int, stages: int) -> int:
@@ -346,6 +352,7 @@ class Job:
                     if shaped is None:
                         self._raise_shape_mismatch(name, before, cut.shape, stage.source, stage.first)
                     self._cuts(stage)[name] = shaped
+        self._infer_moment_shapes(known)
         self._fill_shapes(known)
 
     def cuts(self) -> JobCuts:
@@ -370,6 +377,14 @@ class Job:
             tensor=name,
             rank=rank,
         )
+
+    def _infer_moment_shapes(self, known: dict[str, tuple[tuple[int, ...], str]]) -> None:
+        """Give each optimizer moment without a known shape the shape of its parameter."""
+        for stage in self.stages:
+            for name, cut in self._cuts(stage).items():
+                match = None if name in known else _MOMENT.fullmatch(name)
+                if match and match[1] in known and len(known[match[1]][0]) == len(cut.tensor_map):
+                    known[name] = known[match[1]]
 
     def _fill_shapes(self, known: Mapping[str, tuple[tuple[int, ...], str]]) -> None:
         missing: list[tuple[str, int, str]] = []

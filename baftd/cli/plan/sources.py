@@ -62,7 +62,7 @@ def add_source_arguments(parser: argparse.ArgumentParser) -> None:
         "--preset", metavar="NAME", help="a published model, such as gpt-175b; `--preset list` lists them"
     )
     group.add_argument(
-        "--shapes", type=Path, metavar="FILE", help="with --mindspore: JSON file with each parameter's global shape"
+        "--shapes", type=Path, metavar="FILE", help="with --mindspore: JSON file with each weight's global shape"
     )
     model = parser.add_argument_group("model dimensions (also override a preset)")
     for name, text in _MODEL_FLAGS.items():
@@ -85,7 +85,7 @@ def add_source_arguments(parser: argparse.ArgumentParser) -> None:
         "--world",
         type=count_argument,
         metavar="N",
-        help="world size, also for --mindspore; determines dp if that is not given",
+        help="world size; determines dp if that is not given [with --mindspore: from the files]",
     )
     parallel.add_argument("--stage-layers", metavar="LIST", help="layers per stage, such as 7,8x14,7 [equal]")
 

@@ -16,7 +16,7 @@ from baftd.cli.plan.sources import parse_stage_layers
 from baftd.errors import UsageError
 from scripts.harness.daemon import RunDirs
 from tests.support.cli import Cli
-from tests.support.mindspore_samples import DATA, first_sample
+from tests.support.mindspore_samples import DATA, first_sample, sample
 
 GPT = ("plan", "--layers", "4", "--hidden", "64", "--heads", "4", "--vocab", "256", "--seq", "32")
 
@@ -281,13 +281,25 @@ def test_a_merged_strategy_file(cli: Cli, tmp_path: Path) -> None:
     (folder / "job.ckpt").write_bytes(first_sample("dp2mp2pp1").files[0])
     shapes = shapes_of("dp2mp2pp1", tmp_path / "shapes.json")
     given = ("plan", "--mindspore", str(folder), "--shapes", shapes)
-    code, _, err = cli(*given)
-    assert code == 2
-    assert "without group files (*rank<N>*.pb), --world is required" in err
-    code, found = cli.json(*given, "--world", "4")
+    code, found = cli.json(*given)
     assert code == 0
     _, ranked = cli.json("plan", "--mindspore", str(DATA / "first" / "dp2mp2pp1"), "--shapes", shapes)
     assert found["layout_digest"] == ranked["layout_digest"]
+
+
+def test_world_size_and_moment_shapes_are_inferred(cli: Cli, tmp_path: Path) -> None:
+    job = sample("dp4mp2pp2_opt_shard2")
+    assert job.merged is not None
+    (tmp_path / "merged.ckpt").write_bytes(job.merged)
+    weights = {name: shape for name, shape in job.shapes.items() if name.startswith("net.")}
+    assert len(weights) < len(job.shapes)
+    (tmp_path / "weights.json").write_text(json.dumps(weights))
+    (tmp_path / "all.json").write_text(json.dumps(job.shapes))
+    given = ("plan", "--mindspore", str(tmp_path / "merged.ckpt"), "--shapes")
+    code, inferred = cli.json(*given, str(tmp_path / "weights.json"))
+    assert code == 0, inferred
+    _, explicit = cli.json(*given, str(tmp_path / "all.json"), "--world", "16")
+    assert inferred["layout_digest"] == explicit["layout_digest"]
 
 
 def test_strategy_files_that_do_not_fit(cli: Cli, tmp_path: Path) -> None:
