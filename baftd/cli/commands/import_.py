@@ -2,7 +2,9 @@
 
     baftd import DIR --job J                     DIR/rank_<r>/*.ckpt or *.safetensors, or one file
     baftd import DIR --job J --strategy PATH     use these strategy files [DIR/strategy]
+    baftd import OUTPUT_DIR --job J              a MindFormers output directory, in either format
 
+If there are several steps, the newest complete one is imported; --name selects another.
 With strategy files, a job with a different layout can load the step with resume(reshard=True).
 The files contain only parameters: random number generators are not restored, and the data resumes
 after --step batches. All ranks must have saved the same step.
@@ -46,14 +48,14 @@ _RUNNING = ("joining", "restoring", "training")
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `baftd import`."""
-    parser.add_argument("dir", type=Path, metavar="DIR", help="checkpoint directory, with rank_<r>/ for each rank")
+    parser.add_argument("dir", type=Path, metavar="DIR", help="checkpoint directory, or MindFormers output_dir")
     parser.add_argument("--job", type=job_name, required=True, help="a new job, or one that has not reached the step")
     parser.add_argument("--step", type=step_number, help="batches already trained [step_num, file name or global_step]")
     parser.add_argument(
         "--strategy", type=Path, metavar="PATH", help="directory of strategy files, or a merged strategy file"
     )
     parser.add_argument(
-        "--name", metavar="PATTERN", default="*", help="file name pattern, if a rank has several checkpoints"
+        "--name", metavar="PATTERN", default="*", help="pattern of the files or iteration_* directory [the newest]"
     )
     add_json(parser)
     add_settings(parser, ["run_dir", "state_dir", "shm_dir", "durable_dir", "durable_url", "durable_endpoint", "node"])
@@ -62,9 +64,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run(arguments: argparse.Namespace) -> int:
     """Validate the files, check the job's existing progress and write the step to the durable tier."""
     from baftd.convert.importer import import_checkpoint
-    from baftd.convert.mindspore.importer import build_shards, find_checkpoints, opened_checkpoints
-    from baftd.convert.mindspore.progress import read_progress
-    from baftd.convert.mindspore.strategy_files import find_strategy
+    from baftd.convert.mindspore.source import open_source
     from baftd.storage.factory import open_tier
 
     settings = resolve_settings(arguments)
@@ -74,52 +74,33 @@ def run(arguments: argparse.Namespace) -> int:
     assert tier is not None
     begin = time.monotonic()
     line = ProgressLine(silent=arguments.json)
-    with opened_checkpoints(find_checkpoints(arguments.dir, arguments.name)) as files:
-        trained = read_progress(files, arguments.step)
-        step = trained.step
-        job_progress = _JobProgress.of(arguments.job, settings, status, tier)
-        job_progress.check(arguments.job, step)
-        strategy = arguments.strategy or arguments.dir / "strategy"
-        cuts = None
-        if arguments.strategy is not None or strategy.is_dir():
-            parts = {rank: {one.name: one.shape for one in file.file.parameters} for rank, file in enumerate(files)}
-            cuts = find_strategy(strategy, "--strategy").cuts(world=len(files), part_shapes=parts)
-        shards, skipped = build_shards(files, cuts, trained.epoch_and_batch)
-        total = sum(entry.nbytes for shard in shards for entry in shard.entries)
-        try:
-            for number, file in enumerate(files):
-                line.show("checking", number, len(files))
-                file.check()
-            checkpoint = CheckpointId(job_progress.epoch + 1, step)
+    job_progress = _JobProgress.of(arguments.job, settings, status, tier)
+    try:
+        with open_source(
+            arguments.dir,
+            pattern=arguments.name,
+            step=arguments.step,
+            strategy=arguments.strategy,
+            check_step=lambda step: job_progress.check(arguments.job, step),
+            progress=lambda done, files: line.show("checking", done, files),
+        ) as source:
+            total = sum(entry.nbytes for shard in source.shards for entry in shard.entries)
+            checkpoint = CheckpointId(job_progress.epoch + 1, source.step)
             imported = import_checkpoint(
                 tier,
                 tempfile.gettempdir() if "://" in root else root,
                 arguments.job,
                 checkpoint,
-                shards,
+                source.shards,
                 token=FencingToken(checkpoint.epoch, secrets.token_hex(16)),
                 parent=job_progress.parent,
-                updates=trained.updates,
+                updates=source.updates,
                 progress=lambda done: line.show("writing", min(done, total), total),
             )
-        finally:
-            line.close()
-        notes = _notes(trained.note, skipped, cuts is not None, all(file.file.crc is not None for file in files))
-    _print_result(arguments, imported, total, notes, time.monotonic() - begin)
+    finally:
+        line.close()
+    _print_result(arguments, imported, total, source.notes, time.monotonic() - begin)
     return 0
-
-
-def _notes(position: str, skipped: list[str], has_strategy: bool, has_crc: bool) -> list[str]:
-    notes = [f"Random number generators are not restored: the files do not contain their state. {position}"]
-    if skipped:
-        notes.append(f"Skipped entries that are not parameters of the job: {', '.join(skipped[:8])}.")
-    if not has_strategy:
-        notes.append("Without strategy files (--strategy), each parameter is treated as local to its rank.")
-        if not has_crc:
-            notes.append(
-                "The files could not be checked for truncation: they have no CRC, and there are no strategy files."
-            )
-    return notes
 
 
 def _print_result(

@@ -26,12 +26,12 @@ if TYPE_CHECKING:
     from baftd.formats.mindspore_cuts import Cut
     from baftd.formats.mindspore_job import JobCuts
 
-__all__ = ["OpenCheckpoint", "build_shards", "find_checkpoints", "opened_checkpoints"]
+__all__ = ["OpenCheckpoint", "build_shards", "find_checkpoints", "list_checkpoints", "opened_checkpoints"]
 
 _SUFFIXES = (".ckpt", ".safetensors")
 _RANK = re.compile(r"rank_(0|[1-9][0-9]{0,6})")
-_COUNTERS = frozenset({"epoch_num", "step_num"})
-"""Counters that `ModelCheckpoint` saves with the parameters if `append_info` requests them."""
+_COUNTERS = frozenset({"epoch_num", "step_num", "global_batch_size"})
+"""Scalars that `ModelCheckpoint` and MindFormers save with the parameters."""
 _SCALARS = {"Int32": "<i", "Int64": "<q", "UInt32": "<I", "UInt64": "<Q", "Float32": "<f", "Float64": "<d"}
 _CRC_BLOCK_BYTES = 1 << 20
 _MAX_NAMES_IN_ERROR = 8
@@ -48,9 +48,14 @@ def find_checkpoints(location: Path, pattern: str) -> list[Path]:
     Raises:
         UsageError: A rank has no matching file, or more than one.
     """
+    return [_only_file(folder, found, pattern) for folder, found in list_checkpoints(location, pattern).items()]
+
+
+def list_checkpoints(location: Path, pattern: str) -> dict[Path, list[Path]]:
+    """Return the matching files in each rank's directory, in rank order. Takes the arguments of `find_checkpoints`."""
     try:
         if location.is_file():
-            return [location]
+            return {location.parent: [location]}
         folders = {int(match[1]): path for path in location.iterdir() if (match := _RANK.fullmatch(path.name))}
     except OSError as error:
         raise UsageError(f"{location} cannot be read: {error.strerror}.") from error
@@ -65,17 +70,20 @@ def find_checkpoints(location: Path, pattern: str) -> list[Path]:
         pattern = name  # the path of one rank's file, as shell completion produces it
     if os.path.isabs(pattern) or not Path(pattern).parts:
         raise UsageError(f"--name {pattern!r} does not name a file in {searched[0]}.", hint=_NAME_HINT)
-    return [_only_file(folder, pattern) for folder in searched]
+    return {folder: _matching_files(folder, pattern) for folder in searched}
 
 
-def _only_file(folder: Path, pattern: str) -> Path:
+def _matching_files(folder: Path, pattern: str) -> list[Path]:
     try:
         os.scandir(folder).close()  # glob() reports an unreadable directory as empty
-        found = sorted(path for path in folder.glob(pattern) if path.suffix in _SUFFIXES and path.is_file())
+        return sorted(path for path in folder.glob(pattern) if path.suffix in _SUFFIXES and path.is_file())
     except ValueError as error:
         raise UsageError(f"--name {pattern!r} is not a valid pattern: {error}.", hint=_NAME_HINT) from error
     except OSError as error:
         raise UsageError(f"{error.filename or folder} cannot be read: {error.strerror}.") from error
+
+
+def _only_file(folder: Path, found: Sequence[Path], pattern: str) -> Path:
     if len(found) == 1:
         return found[0]
     if not found:
@@ -202,7 +210,9 @@ def build_shards(
         entries: list[TensorEntry] = []
         chosen: list[tuple[OpenCheckpoint, Parameter]] = []
         for name, (source, one) in sorted(sources.items()):
-            if name not in named and (name.startswith(TRANSIENT) or (name in _COUNTERS and not one.shape)):
+            # MindFormers appends a copy of its `scale_sense` parameter as `loss_scale`.
+            appended = not one.shape and (name in _COUNTERS or (name == "loss_scale" and "scale_sense" in sources))
+            if name not in named and (name.startswith(TRANSIENT) or appended):
                 skipped[name] = None
                 continue
             entries.append(

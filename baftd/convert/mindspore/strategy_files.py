@@ -66,6 +66,7 @@ class StrategyFiles:
         world: int = 0,
         shapes: Mapping[str, Sequence[int]] | None = None,
         part_shapes: Mapping[int, Mapping[str, Sequence[int]]] | None = None,
+        leave_out: Sequence[str] = (),
     ) -> JobCuts:
         """Return the sharding of the job's parameters. One file per stage is enough.
 
@@ -73,25 +74,31 @@ class StrategyFiles:
             world: The number of ranks, or 0 to derive it from the files.
             shapes: Global parameter shapes. Binary strategy files contain no shapes.
             part_shapes: The local parameter shapes of each rank, as an alternative to `shapes`.
+            leave_out: Name prefixes of parameters to omit, in addition to the gradient accumulators.
 
         Raises:
             LayoutError: The files do not describe a valid sharding.
             FormatError: A file is malformed.
         """
-        from baftd.formats.mindspore_layout import cuts_from_merged_strategy, cuts_from_strategy_files
+        from baftd.formats.mindspore_layout import TRANSIENT, cuts_from_merged_strategy, cuts_from_strategy_files
 
+        leave_out = (*TRANSIENT, *leave_out)
         world = world or max(self.ranks, self.stages * self.devices)
         stages = max(self.stages, world // self.devices)
         if self.merged is not None:
             data, source = self.data[self.merged], str(self.merged)
-            return cuts_from_merged_strategy(data, source, world, stages, shapes, part_shapes=part_shapes)
+            return cuts_from_merged_strategy(
+                data, source, world, stages, shapes, part_shapes=part_shapes, leave_out=leave_out
+            )
         files, sources = self.by_rank(), self.sources()
         for rank in range(world):
             stage = rank // self.devices
             same_stage = next((one for one in sorted(self.files) if one // self.devices == stage), None)
             if rank not in files and same_stage is not None:
                 files[rank], sources[rank] = files[same_stage], sources[same_stage]
-        return cuts_from_strategy_files(files, world, stages, shapes, part_shapes=part_shapes, sources=sources)
+        return cuts_from_strategy_files(
+            files, world, stages, shapes, part_shapes=part_shapes, sources=sources, leave_out=leave_out
+        )
 
     def check_ranks(self, world: int, stages: int) -> None:
         """Raise `LayoutError` if a rank has no strategy file, for a job with `world` ranks in `stages` stages."""
