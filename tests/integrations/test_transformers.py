@@ -18,6 +18,7 @@ pytestmark = pytest.mark.slow
 PROGRAM = "tests.support.programs.transformers_job"
 EVERY_STEPS = {"eval_strategy": "steps", "eval_steps": 2, "save_strategy": "steps", "save_steps": 2}
 EVERY_EPOCH = {"eval_strategy": "epoch", "save_strategy": "epoch", "logging_strategy": "epoch"}
+RARELY = {"BAFTD_INTERVAL": "1000 steps"}
 
 _references: dict[str, Any] = {}
 
@@ -33,11 +34,17 @@ class Trainers:
     def finish(self, **config: Any) -> Any:
         return self.run(**config).check().reports[0]
 
-    def reference(self, **config: Any) -> Any:
+    def references(self, **config: Any) -> Any:
+        """Return each rank's result of an uninterrupted run without baftd."""
+        config = {name: value for name, value in config.items() if name not in ("env", "enable")}
         key = json.dumps(config, sort_keys=True)
         if key not in _references:
-            _references[key] = self.finish(**config, job=None, output=f"reference-{len(_references)}")["result"]
+            run = self.run(**config, job=None, output=f"reference-{len(_references)}").check()
+            _references[key] = [report["result"] for report in run.reports]
         return _references[key]
+
+    def reference(self, **config: Any) -> Any:
+        return self.references(**config)[0]
 
     def check_resume(self, kills: list[int], kill_in: str = "step", **config: Any) -> Run:
         """Kill a job at each step in turn, and check that it ends like the reference."""
@@ -45,11 +52,10 @@ class Trainers:
             self.run(**config, kill=step, kill_in=kill_in).check_killed()
         run = self.run(**config).check()
         expected = self.reference(**config)
-        assert run.reports[0]["result"] == expected
+        assert [report["result"] for report in run.reports] == self.references(**config)
         for report in run.reports:
             assert report["starts"] == [kills[-1]]
             assert report["steps"] == list(range(kills[-1] + 1, expected["step"] + 1))
-            assert report["result"]["weights"] == expected["weights"]
         return run
 
 
@@ -66,11 +72,23 @@ def trainers(zygote: Zygote, daemon: Daemon) -> Trainers:
 
 def test_resumes_in_the_middle_and_at_the_end_of_an_epoch(trainers: Trainers) -> None:
     run = trainers.check_resume([1, 4, 7])
-    assert "WARN" not in run.output.upper().replace("USERWARNING", "")
+    assert "level=warning" not in run.output
 
 
 def test_resumes_on_two_ranks(trainers: Trainers) -> None:
     trainers.check_resume([4, 7], world=2, samples=56, args={"eval_strategy": "epoch"})
+
+
+def test_resumes_with_fsdp2(trainers: Trainers) -> None:
+    # Trainer cannot save a full state dict on a CPU.
+    fsdp = {"version": 2, "state_dict_type": "SHARDED_STATE_DICT"}
+    args = EVERY_EPOCH | {"fsdp": True, "fsdp_config": fsdp, "eval_strategy": "steps", "eval_steps": 2}
+    trainers.check_resume([4, 6], "evaluate", world=2, samples=56, args=args, enable={"strict": True}, env=RARELY)
+
+
+def test_refuses_fsdp1(trainers: Trainers) -> None:
+    args = {"fsdp": True, "fsdp_config": {"version": 1, "sync_module_states": False}}
+    assert "FSDP version 1" in trainers.finish(world=2, args=args)["error"]
 
 
 def test_resumes_with_the_default_interval(trainers: Trainers) -> None:
@@ -107,7 +125,6 @@ def test_resumes_after_a_kill_that_does_not_wait_for_the_commit(trainers: Traine
         pytest.param([3, 7], {"collator": "seeded", "model_init": True}, id="seeded-collator-and-model-init"),
         pytest.param([2, 5], {"end_epoch": 2}, id="epoch-ended-by-callback"),
         pytest.param([5], {"scaler": True}, id="grad-scaler"),
-        pytest.param([4, 7], {"trainer": "custom", "lora": True, "args": EVERY_STEPS}, id="subclass-with-peft"),
         pytest.param(
             [6],
             {"trainer": "small_memory", "args": {"auto_find_batch_size": True, "per_device_train_batch_size": 5}},
@@ -127,8 +144,14 @@ def test_completes_the_evaluation_and_save_of_the_resumed_step(trainers: Trainer
         "save_total_limit": 2, "load_best_model_at_end": True, "eval_on_start": True,
         "lr_scheduler_type": "reduce_lr_on_plateau", "lr_scheduler_kwargs": {"patience": 0, "threshold": 0.5},
     }  # fmt: skip
-    run = trainers.check_resume([6], kill_in, env={"BAFTD_INTERVAL": "1000 steps"}, args=args, patience=4)
+    run = trainers.check_resume([6], kill_in, env=RARELY, args=args, patience=4)
     assert run.reports[0]["result"]["step"] == 10  # stopped early
+
+
+def test_resumes_a_subclass_with_peft_whose_optimizer_swaps_weights(trainers: Trainers) -> None:
+    config: Any = {"trainer": "custom", "lora": True, "args": EVERY_STEPS, "enable": {"strict": True}}
+    trainers.check_resume([4, 7], **config, env={"BAFTD_INTERVAL": "5 steps"})
+    assert trainers.finish(**config)["result"] == trainers.reference(**config)
 
 
 def test_completes_the_end_of_an_epoch(trainers: Trainers) -> None:
@@ -137,7 +160,7 @@ def test_completes_the_end_of_an_epoch(trainers: Trainers) -> None:
 
 def test_a_finished_job_is_not_trained_again_and_can_be_extended(trainers: Trainers) -> None:
     args = EVERY_STEPS | {"lr_scheduler_type": "constant", "load_best_model_at_end": True}
-    first = trainers.finish(args=args | {"max_steps": 6})
+    first = trainers.finish(args=args | {"max_steps": 6}, env=RARELY)
     again = trainers.finish(args=args | {"max_steps": 6})
     assert first["result"]["best"] != "checkpoint-6"
     assert (again["steps"], again["result"]) == ([], first["result"])

@@ -14,6 +14,7 @@ from typing import Any
 import peft
 import torch
 import torch._dynamo  # imported by the first optimizer, so preload it
+from accelerate.state import AcceleratorState, DistributedType
 from transformers import (
     EarlyStoppingCallback,
     GPT2Config,
@@ -164,6 +165,25 @@ class Script(TrainerCallback):
         self._event("save", state.global_step)
 
 
+def allow_fsdp_on_cpu() -> None:
+    """Lift Accelerate's restriction of FSDP to accelerators. `fully_shard` itself runs on gloo."""
+    original = AcceleratorState.__init__
+
+    def init(self: Any, *args: Any, fsdp_plugin: Any = None, **kwargs: Any) -> None:
+        original(self, *args, fsdp_plugin=fsdp_plugin, **kwargs)
+        if fsdp_plugin is not None:
+            self.distributed_type, self.fsdp_plugin = DistributedType.FSDP, fsdp_plugin
+
+    AcceleratorState.__init__ = init
+
+
+def weights_of(trainer: Any) -> dict[str, torch.Tensor]:
+    if trainer.is_deepspeed_enabled and trainer.model_wrapped.zero_optimization_partition_weights():
+        return {name: param.ds_tensor for name, param in trainer.model.named_parameters()}
+    weights = trainer.model.state_dict()
+    return {name: each.full_tensor() if hasattr(each, "full_tensor") else each for name, each in weights.items()}
+
+
 def build_trainer(config: dict[str, Any], script: Script) -> Any:
     arguments = {
         "output_dir": config["output"], "num_train_epochs": 3, "per_device_train_batch_size": 4,
@@ -171,6 +191,8 @@ def build_trainer(config: dict[str, Any], script: Script) -> Any:
         "report_to": [], "use_cpu": True, "disable_tqdm": True, "dataloader_pin_memory": False,
         "remove_unused_columns": False, **config.get("args", {}),
     }  # fmt: skip
+    if "fsdp" in arguments:
+        allow_fsdp_on_cpu()
     args = Seq2SeqTrainingArguments(**arguments)
     model = build_model()
     if config.get("lora"):
@@ -205,7 +227,7 @@ def train(config: dict[str, Any], script: Script) -> dict[str, Any]:
             output = trainer.train()
     state, scaler = trainer.state, trainer.accelerator.scaler
     return {
-        "weights": digest(trainer.model.state_dict()),
+        "weights": digest(weights_of(trainer)),
         "step": state.global_step,
         "loss": output.training_loss,
         "history": [

@@ -85,8 +85,11 @@ def check_configuration(trainer: Any, trial: Any = None) -> None:
         raise UsageError(
             "XLA and SageMaker model parallelism are not supported.", hint="Use Trainer's own checkpoints instead."
         )
-    if trainer.is_fsdp_enabled:
-        raise UsageError("Trainer's fsdp option is not supported.", hint="Use DDP or DeepSpeed ZeRO.")
+    if trainer.is_fsdp_enabled and not trainer.accelerator.is_fsdp2:
+        raise UsageError(
+            "FSDP version 1 is not supported: its flat parameters do not describe their sharding.",
+            hint='Set fsdp_config={"version": 2}.',
+        )
 
 
 def wrap(trainer: Any, name: str, wrapper: Callable[..., Any]) -> None:
