@@ -151,7 +151,7 @@ class SnapshotHandler:
         workers = self._context.workers
         aux_capacity = aux_capacity_for(message.small_bytes)
         held = [to_entry(entry) for entry in message.entries]
-        division = await self._dedup.register(job, client, token, held, message.uncut)
+        division = await self._dedup.register(job, client, token, held, message.uncut) if message.dedup else None
         plan = b"" if division is None else division.plan
         shares = () if division is None else division.slices[client.rank]
 

@@ -111,6 +111,8 @@ class Declare(Message, tag="declare"):
     """Indices of entries that cannot be split for deduplication, because they are in accelerator memory."""
     schedule: ScheduleInfo | None = None
     """The pipeline schedule that this rank runs. None if there is no pipeline or the adapter does not recognize it."""
+    dedup: bool = True
+    """If False, the rank saves all of its entries, whatever the `redundancy` setting. All ranks must agree."""
 
 
 # ---------------------------------------------------------------- snapshots and shutdown
