@@ -26,7 +26,7 @@ import time
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Literal, cast
+from typing import Literal, TypeVar, cast
 
 from baft_client.connection.handshake import Handshake, request_reply
 from baft_client.connection.health import MAX_REPEAT, ProblemReporter
@@ -69,6 +69,8 @@ SAVE_TIMEOUT = 600.0
 LEAVE_TIMEOUT = 2.0
 SAVE_WARN_AFTER = 10.0
 """Seconds after which `save` warns that it is waiting for other ranks. The delay doubles after each warning."""
+
+_SessionT = TypeVar("_SessionT", bound="Session")
 
 
 def check_pin(pin: str | None, *, durable: bool) -> None:
@@ -213,7 +215,7 @@ class Session:
 
     @classmethod
     def attach(
-        cls,
+        cls: type[_SessionT],
         job: str,
         *,
         rank: int | None = None,
@@ -226,7 +228,7 @@ class Session:
         engine: str | None = None,
         witnesses: frozenset[str] = ALL_MUTATION_CHECKS,
         engine_hooks: EngineHooks | None = None,
-    ) -> Session:
+    ) -> _SessionT:
         """Create a session and start connecting to the daemon in the background.
 
         Args:

@@ -152,15 +152,19 @@ class Handshake:
             self._log.info("another_world", saved_by=plan.world, starting=identity.world, step=plan.step)
         return SavedShards(plan.shards, engine, job=identity.job, world=plan.world, step=plan.step)
 
-    def restored(self, ok: bool, reason: str) -> None:
-        """Report the result of the load. Implements `Session.restored`."""
+    def restored(self, ok: bool, reason: str, *, keep_open: bool = False) -> None:
+        """Report the result of the load. Implements `Session.restored`.
+
+        With `keep_open`, the checkpoint stays readable until `close`. The daemon keeps it only until the next commit.
+        """
         if self.plan is None:
             raise UsageError("restored() must be called after resume().")
         summary = "starting from step 0"
         if self._reader is not None:
             age = _format_age(self._reader.saved_at, time.time())
             summary = f"resumed from step {self.plan.step} ({self.plan.tier} tier, {age})"
-        self.close()
+        if not keep_open:
+            self.close()
         plan, rank = self.plan, self._state.identity.rank
         message = Restored(token=plan.token, rank=rank, step=plan.step, ok=ok, reason=reason[:4096])
         if ok:

@@ -172,6 +172,12 @@ class SessionState(ConnectionHandler):
             self._used[slot] = grant.generation
             return grant
 
+    @property
+    def next_slot(self) -> int | None:
+        """The slot that `take_grant` would return now, if any."""
+        with self.changed:
+            return next(iter(self._grants), None)
+
     def wait_for_change(self, seconds: float) -> None:
         """Wait up to `seconds` for any update from the daemon."""
         with self.changed:

@@ -81,25 +81,41 @@ class SavedShards:
             self.close()
             raise
 
+    @classmethod
+    def of_one_rank(cls, rank: int, image: ShardReader) -> SavedShards:
+        """Wrap one rank's open shard, to read the tensor ranges that it contains."""
+        shards = cls.__new__(cls)
+        shards.bytes_read, shards._images = 0, {rank: image}
+        return shards
+
+    @property
+    def ranks(self) -> tuple[int, ...]:
+        """The ranks whose shards are open, in ascending order."""
+        return tuple(self._images)
+
+    @property
+    def _first(self) -> ShardReader:
+        return next(iter(self._images.values()))
+
     @property
     def world(self) -> int:
         """Number of ranks that saved."""
-        return len(self._images)
+        return self._first.world
 
     @property
     def step(self) -> int:
         """Step at which the checkpoint was taken."""
-        return self._images[0].step
+        return self._first.step
 
     @property
     def saved_at(self) -> int | None:
         """Return when the snapshot was taken, in seconds since 1970, or None if that was not recorded."""
-        return self._images[0].saved_at
+        return self._first.saved_at
 
     @property
     def updates(self) -> int:
         """Number of optimizer updates at that step."""
-        return self._images[0].updates
+        return self._first.updates
 
     def image(self, rank: int) -> ShardReader | DedupShardReader:
         """Return a reader for the full state that `rank` held. Raises `KeyError` for an unknown rank.

@@ -60,6 +60,8 @@ class RankDescription:
     """The pipeline schedule that the rank runs."""
     updates: Callable[[], int] | None = None
     """Returns the number of optimizer updates so far. May be called from any thread."""
+    caller_copies: bool = False
+    """Whether the caller fills the slots itself (`baft_client.explicit`)."""
 
 
 class SnapshotController:
@@ -181,7 +183,7 @@ class SnapshotController:
         encoded = state_tree.encode(small)
         if self._state.must_register or not self._layout.fits(sources, len(encoded)):
             until = self._clock() + (FORCE_WAIT if force else 0.0)
-            while isinstance(problem := self._register(token, sources, len(encoded)), TryAgain):
+            while isinstance(problem := self.register(token, sources, len(encoded)), TryAgain):
                 if self._clock() >= until:
                     return skip(step, "not_divided", problem.message, retryable=True)
                 self._state.wait_for_change(0.05)
@@ -274,7 +276,7 @@ class SnapshotController:
         assert token is not None
         problem: Exception | None
         try:
-            problem = self._register(token, sources, len(state_tree.encode(small)))
+            problem = self.register(token, sources, len(state_tree.encode(small)))
         except Exception as error:  # noqa: BLE001 - never raise into the training loop
             problem = error
         if isinstance(problem, TryAgain):
@@ -307,7 +309,7 @@ class SnapshotController:
         if message is not None:
             self._link.post(message)
 
-    def _register(self, token: WireToken, sources: Sequence[Source], small_bytes: int) -> BaftError | None:
+    def register(self, token: WireToken, sources: Sequence[Source], small_bytes: int) -> BaftError | None:
         """Register the layout, blocking until the daemon replies. Return the error, if any.
 
         `TryAgain` means that other ranks have not registered yet.
@@ -331,6 +333,7 @@ class SnapshotController:
                 stages=rank_info.stages,
                 coordinates=rank_info.coordinates,
                 schedule=rank_info.schedule,
+                caller_copies=rank_info.caller_copies,
             )
         except BaftError as error:
             if not isinstance(error, TryAgain):

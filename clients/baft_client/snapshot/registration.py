@@ -73,10 +73,12 @@ class RegisteredLayout:
         stages: Sequence[int] = (),
         coordinates: Mapping[str, int] | None = None,
         schedule: ScheduleInfo | None = None,
+        caller_copies: bool = False,
     ) -> Declared:
         """Register the layout and map its slots, replacing any previous mapping.
 
-        `stages`, `coordinates` and `schedule` describe this rank to the daemon, if known.
+        `stages`, `coordinates` and `schedule` describe this rank to the daemon, if known. With `caller_copies`, the
+        sources have no addresses and are not deduplicated, which would make this rank wait for the others to register.
 
         Raises:
             NoRoom: There is not enough memory for the slots. The message gives the total.
@@ -94,6 +96,7 @@ class RegisteredLayout:
             coordinates=dict(coordinates or {}),
             uncut=[index for index, source in enumerate(sources) if source.device],
             schedule=schedule,
+            dedup=not caller_copies,
         )
         reply = ask(message)
         identity = self._identity
@@ -113,7 +116,9 @@ class RegisteredLayout:
         try:
             for slot in reply.slots:
                 files[slot.slot] = SlotFile.open_rw(slot.path)
-            self.writer = ShardWriter(layout, saved, engine, files, device=device, witnesses=self._witnesses)
+            self.writer = ShardWriter(
+                layout, saved, engine, files, device=device, witnesses=self._witnesses, caller_copies=caller_copies
+            )
         except BaseException:
             for file in files.values():
                 file.close()

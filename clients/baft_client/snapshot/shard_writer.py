@@ -137,6 +137,7 @@ class _Slot:
     view: npt.NDArray[np.uint8]
     clean: bool = field(default=False)
     """Whether the padding between tensors is known to be zero."""
+    prefaulted: bool = False
 
 
 class ShardWriter:
@@ -151,8 +152,9 @@ class ShardWriter:
         *,
         device: DeviceCopier | None = None,
         witnesses: frozenset[str] = ALL_MUTATION_CHECKS,
+        caller_copies: bool = False,
     ) -> None:
-        """Map the slots and prepare the engine.
+        """Map the slots and prepare the engine. With `caller_copies`, use `open_slot` instead of `begin`.
 
         Raises:
             UsageError: A source cannot be copied, or a slot is too small for the layout.
@@ -169,7 +171,7 @@ class ShardWriter:
                 raise UsageError(f"slot {file.path} has {file.capacity} bytes, the layout needs {layout.capacity}.")
             self._slots[number] = _Slot(file, file.address, file.image())
         placements = layout.by_index
-        copied = [i for i, source in enumerate(sources) if source.entry.nbytes and not source.device]
+        copied = [i for i, source in enumerate(sources) if source.entry.nbytes and not (source.device or caller_copies)]
         self._stable = [i for i in copied if sources[i].entry.kind == "stable"]
         self._volatile = [i for i in copied if sources[i].entry.kind == "volatile"]
         self._on_device = [i for i, source in enumerate(sources) if source.entry.nbytes and source.device]
@@ -208,8 +210,11 @@ class ShardWriter:
         return slot in self._slots
 
     def prefault(self, slot: int) -> None:
-        """Populate the slot's page tables, so that the first copy does not take page faults."""
-        self._files[slot].prefault()
+        """Populate the slot's page tables once, so that the first copy does not take page faults."""
+        target = self._slots[slot]
+        if not target.prefaulted:
+            target.file.prefault()
+            target.prefaulted = True
 
     def begin(
         self,
@@ -247,21 +252,7 @@ class ShardWriter:
             audit: Hash all stable tensors now, for `seal` to compare. This reads the entire state.
         """
         layout, target = self.layout, self._slots[slot]
-        header = SlotHeader(
-            state=SlotState.FILLING,
-            generation=generation,
-            token=token,
-            job=layout.job,
-            rank=layout.rank,
-            world=layout.world,
-            step=step,
-            updates=updates,
-            image_length=layout.total_length(len(small)),
-            small_length=len(small),
-            tree_digest=layout.tree_digest,
-            writer_pid=writer[0],
-            writer_start=writer[1],
-        )
+        header = self._new_header(generation, token, step, updates, len(small), writer)
         target.file.mark_filling(generation)
         snapshot = Snapshot(
             step=step,
@@ -300,17 +291,66 @@ class ShardWriter:
             self._gated = pace is not None and windows
             jobs = [(sources[i], target.address + offsets[i].offset) for i in self._on_device]
             self._device.start(jobs, gated=self._gated)
-        self._write_header_and_aux(target, snapshot, token, small)
+        self._write_header_and_aux(target, header, snapshot.digests, small)
         self._copy_volatile(target, snapshot)
         self._mark_boundary(target, snapshot)
         return snapshot
+
+    def _new_header(
+        self, generation: int, token: FencingToken, step: int, updates: int, aux_length: int, writer: tuple[int, int]
+    ) -> SlotHeader:
+        layout = self.layout
+        return SlotHeader(
+            state=SlotState.FILLING,
+            generation=generation,
+            token=token,
+            job=layout.job,
+            rank=layout.rank,
+            world=layout.world,
+            step=step,
+            updates=updates,
+            image_length=layout.total_length(aux_length),
+            small_length=aux_length,
+            tree_digest=layout.tree_digest,
+            writer_pid=writer[0],
+            writer_start=writer[1],
+        )
+
+    def open_slot(self, slot: int, generation: int) -> list[npt.NDArray[np.uint8]]:
+        """Mark a slot FILLING and return a writable view of each tensor, for a caller that copies the data itself.
+
+        The slot is never salvaged. It holds no snapshot until `seal_filled`.
+        """
+        target = self._slots[slot]
+        target.file.mark_filling(generation)
+        return [target.view[each.offset : each.offset + each.nbytes] for each in self.layout.by_index]
+
+    def copy(self, source: int, target: npt.NDArray[np.uint8], *, threads: int) -> None:
+        """Fill a view from `open_slot` with the bytes at the address `source`."""
+        self._engine.copy_digest(source, int(target.ctypes.data), target.nbytes, threads=threads)
+
+    def seal_filled(
+        self, slot: int, generation: int, token: FencingToken, *, step: int, small: bytes, writer: tuple[int, int]
+    ) -> tuple[SlotHeader, bytes]:
+        """Add the auxiliary state to a slot from `open_slot` and mark it SEALED. Return its header and digests."""
+        target, digests = self._slots[slot], self.layout.digest_table(len(small))
+        header = self._new_header(generation, token, step, step, len(small), writer)
+        self._write_header_and_aux(target, header, digests, small)
+        for placement in self.layout.placements:
+            if placement.nbytes:
+                found = self._engine.digest(target.address + placement.offset, placement.nbytes)
+                start = DIGEST_BYTES * placement.first_chunk
+                digests[start : start + len(found)] = found
+        header = header.with_state(SlotState.SEALED, root_digest=root_digest(digests, header.image_length))
+        target.file.write_header(header)
+        return header, bytes(digests)
 
     def replace_aux_state(self, snapshot: Snapshot, small: bytes) -> None:
         """Replace the auxiliary state of a snapshot that is not sealed yet. `small` must fit the reserved space."""
         self.invalidate(snapshot)  # The daemon must not salvage a half-written slot.
         target, length = self._slots[snapshot.slot], self.layout.total_length(len(small))
         snapshot.header = replace(snapshot.header, image_length=length, small_length=len(small))
-        self._write_header_and_aux(target, snapshot, snapshot.header.token, small)
+        self._write_header_and_aux(target, snapshot.header, snapshot.digests, small)
         self._mark_boundary(target, snapshot)
 
     def flush(self, deadline: float) -> bool:
@@ -327,10 +367,10 @@ class ShardWriter:
             mark = boundary_digest(snapshot.digests, snapshot.header.image_length)
         target.file.write_header(snapshot.header.with_state(SlotState.FILLING, root_digest=mark))
 
-    def _write_header_and_aux(self, target: _Slot, snapshot: Snapshot, token: FencingToken, small: bytes) -> None:
+    def _write_header_and_aux(self, target: _Slot, header: SlotHeader, digests: bytearray, small: bytes) -> None:
         layout, view = self.layout, target.view
         head = layout.render_header(
-            token, step=snapshot.step, updates=snapshot.updates, aux_length=len(small), saved_at=int(time.time())
+            header.token, step=header.step, updates=header.updates, aux_length=len(small), saved_at=int(time.time())
         )
         view[: len(head)] = np.frombuffer(head, dtype=np.uint8)
         end = layout.aux_offset + len(small)
@@ -339,9 +379,9 @@ class ShardWriter:
             for pad in layout.pads:
                 view[pad.offset : pad.offset + pad.nbytes] = 0
             target.clean = True
-        snapshot.digests[: DIGEST_BYTES * layout.header_chunks] = digest_chunks(head, self._header_chunks)
+        digests[: DIGEST_BYTES * layout.header_chunks] = digest_chunks(head, self._header_chunks)
         pieces = range(0, len(small), CHUNK)
-        snapshot.digests[DIGEST_BYTES * layout.aux_first_chunk :] = digest_chunks(
+        digests[DIGEST_BYTES * layout.aux_first_chunk :] = digest_chunks(
             small, [ShardChunk(offset, min(CHUNK, len(small) - offset)) for offset in pieces]
         )
 
