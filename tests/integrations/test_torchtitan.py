@@ -1,0 +1,89 @@
+"""torchtitan's checkpoint manager and containers with baftd, compared with an uninterrupted run without it."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import pytest
+
+from scripts.harness.daemon import Daemon, RunDirs
+from scripts.harness.zygote import Zygote
+from tests.support.framework_jobs import Jobs, Run, framework_path
+
+pytestmark = pytest.mark.slow
+
+PROGRAM = "tests.support.programs.torchtitan_job"
+
+Reference = Callable[[int], str]
+
+
+@pytest.fixture(scope="module")
+def zygote() -> Iterator[Zygote]:
+    with Zygote(PROGRAM, "torch._dynamo", path=[framework_path("torchtitan")]) as running:
+        yield running
+
+
+@pytest.fixture
+def jobs(zygote: Zygote, daemon: Daemon) -> Jobs:
+    return Jobs(zygote, PROGRAM, daemon.dirs)
+
+
+@pytest.fixture(scope="module")
+def reference(zygote: Zygote) -> Iterator[Reference]:
+    """Returns the final weights for a world size."""
+    dirs = RunDirs()
+    yield functools.cache(lambda world: result(Jobs(zygote, PROGRAM, dirs).run(world=world, baftd=False))["weights"])
+    dirs.close()
+
+
+def result(run: Run) -> Any:
+    first, *others = run.check().reports
+    assert all(other == first for other in others)
+    return first
+
+
+def outcome(run: Run) -> tuple[int, int, str]:
+    report = result(run)
+    return report["resumed"], report["step"], report["weights"]
+
+
+@pytest.mark.parametrize(("world", "mode"), [(1, "disabled"), (2, "async")])
+def test_resume_after_sigkill_and_after_the_end(jobs: Jobs, reference: Reference, world: int, mode: str) -> None:
+    jobs.run(world=world, async_mode=mode, until=5, end="kill").check_killed()
+    assert outcome(jobs.run(world=world, async_mode=mode)) == (4, 10, reference(world))
+    assert [path.name for path in (jobs.dirs.base / "checkpoint").iterdir()] == ["step-10"]
+    assert outcome(jobs.run(world=world, async_mode=mode)) == (10, 10, reference(world))
+    if world == 2:  # torchtitan's loader cannot change its number of ranks
+        assert result(jobs.run(exclude_from_loading=["dataloader"]))["loaded"] == reference(2)
+
+
+def test_resume_after_an_exception_and_a_kill_during_a_save(
+    zygote: Zygote, run_dirs: RunDirs, reference: Reference
+) -> None:
+    with Daemon(run_dirs, interval="auto"):
+        jobs, mode = Jobs(zygote, PROGRAM, run_dirs), "async_with_pinned_mem"
+        assert "injected" in jobs.run(async_mode=mode, until=4, end="raise").output
+        assert "resumed from step 4" in jobs.run(async_mode=mode, until=8, end="kill_now").check_killed().output
+        assert outcome(jobs.run(async_mode=mode)) in [(6, 10, reference(1)), (8, 10, reference(1))]
+        assert outcome(jobs.run(async_mode=mode)) == (10, 10, reference(1))  # without a durable tier too
+
+
+def test_the_newer_of_the_folder_and_baftd_is_loaded(jobs: Jobs, reference: Reference) -> None:
+    jobs.run(until=2, end="kill").check_killed()
+    jobs.run(baftd=False, enable=True, interval=3, until=3).check()
+    assert result(jobs.run(until=6))["resumed"] == 3
+    assert "load_step=3 would discard progress" in jobs.run(load_step=3).output
+    assert result(jobs.run(load_step=3, load_only=True, until=0))["resumed"] == 3
+
+    jobs.run(baftd=False, enable=True, interval=100).check()  # leaves a model-only step 10
+    run = jobs.run()
+    assert outcome(run) == (6, 10, reference(1))
+    assert "has only the model" in run.output
+
+
+@pytest.mark.parametrize("world", [1, 2])
+def test_attach_takes_the_containers(jobs: Jobs, reference: Reference, world: int) -> None:
+    jobs.run(world=world, attach=True, until=5).check_killed()
+    assert outcome(jobs.run(world=world, attach=True)) == (5, 10, reference(world))

@@ -1,0 +1,139 @@
+"""Train with torchtitan's checkpoint manager, optimizer and scheduler containers and data loader.
+
+torchtitan's `Trainer` and models need a GPU, so the loop below makes the calls of `Trainer.train` on a small model.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from types import SimpleNamespace
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+from torchtitan.components.checkpointer import CheckpointManager
+from torchtitan.components.dataloader import ParallelAwareDataloader
+from torchtitan.components.optimizer import LRSchedulersContainer, OptimizersContainer, ParamGroupConfig
+
+import baft_torch
+from baft_torch.integrations.torchtitan import enable
+from tests.support.framework_jobs import digest, kill_self, options, report
+
+STEPS = 10
+
+
+class Samples(torch.utils.data.IterableDataset[torch.Tensor]):
+    def __init__(self, rank: int) -> None:
+        self.rank, self.position = rank, 0
+
+    def __iter__(self) -> Iterator[torch.Tensor]:
+        while True:
+            self.position += 1
+            yield torch.randn(4, generator=torch.Generator().manual_seed(10 * self.position + self.rank))
+
+    def state_dict(self) -> dict[str, int]:
+        return {"position": self.position}
+
+    def load_state_dict(self, state: dict[str, int]) -> None:
+        self.position = state["position"]
+
+
+class Trainer:
+    def __init__(self) -> None:
+        rank, world = dist.get_rank(), dist.get_world_size()
+        torch.manual_seed(0)
+        self.model = nn.Sequential(nn.Linear(4, 9), nn.Tanh(), nn.Linear(9, 3))
+        fully_shard(self.model, mesh=init_device_mesh("cpu", (world,)))
+        groups = [
+            ParamGroupConfig(pattern="bias$", optimizer_name="Adam", optimizer_kwargs={"lr": 0.02}),
+            ParamGroupConfig(pattern=".*", optimizer_name="AdamW", optimizer_kwargs={"lr": 0.01}),
+        ]
+        config = OptimizersContainer.Config(param_groups=groups, implementation="for-loop")
+        self.optimizers = config.build(model_parts=[self.model])
+        self.schedulers = LRSchedulersContainer.Config(warmup_steps=3).build(
+            optimizers=self.optimizers, training_steps=STEPS
+        )
+        self.loader = ParallelAwareDataloader(Samples(rank), rank, world, batch_size=2)
+        self.step = 0
+
+    def state_dict(self) -> dict[str, int]:
+        return {"step": self.step}
+
+    def load_state_dict(self, state: dict[str, int]) -> None:
+        self.step = state["step"]
+
+    def train_step(self, batch: torch.Tensor) -> None:
+        self.step += 1
+        self.optimizers.zero_grad()
+        self.model(batch).square().mean().backward()
+        self.optimizers.step()
+        self.schedulers.step()
+
+    def weights(self) -> str:
+        return digest({name: value.full_tensor() for name, value in self.model.state_dict().items()})
+
+
+def kill_together() -> None:
+    dist.barrier()
+    kill_self()
+
+
+def train_with_manager(
+    trainer: Trainer, baftd: bool = True, until: int = STEPS, end: str = "", **checkpoint: Any
+) -> tuple[int, str]:
+    """Train up to step `until`, then fail as `end` says. Return the step and the weights after loading."""
+    config = SimpleNamespace(checkpoint=CheckpointManager.Config(**checkpoint))
+    if baftd:
+        enable(config, job="job", interval=2)
+    manager = config.checkpoint.build(
+        dataloader=trainer.loader, model_parts=[trainer.model], optimizers=trainer.optimizers,
+        lr_schedulers=trainer.schedulers, states={"train_state": trainer}, sd_adapter=None, base_folder=os.getcwd(),
+    )  # fmt: skip
+    try:
+        manager.load(step=config.checkpoint.load_step)
+        resumed, batches = (trainer.step, trainer.weights()), iter(trainer.loader)
+        while trainer.step < until:
+            manager.maybe_wait_for_staging()
+            trainer.train_step(next(batches))
+            manager.save(trainer.step, last_step=trainer.step == STEPS)
+        if end == "kill":
+            manager.maybe_wait_for_saving()
+            kill_together()
+        elif end == "kill_now":
+            kill_self()
+        elif end == "raise":
+            raise RuntimeError("injected")
+    except Exception:
+        manager.close()
+        raise
+    manager.close()
+    return resumed
+
+
+def train_attached(trainer: Trainer, until: int = STEPS) -> tuple[int, str]:
+    extra = {"lr": trainer.schedulers, "data": trainer.loader, "trainer": trainer}
+    with baft_torch.attach(trainer.model, trainer.optimizers, job="job", extra=extra) as ckpt:
+        resumed, batches = (ckpt.resume(), trainer.weights()), iter(trainer.loader)
+        while trainer.step < until:
+            trainer.train_step(next(batches))
+            ckpt.step()
+        if until < STEPS:
+            ckpt.save(durable=False)
+            kill_together()
+    return resumed
+
+
+def main() -> None:
+    arguments = options()
+    if "WORLD_SIZE" in os.environ:
+        dist.init_process_group("gloo")
+    else:
+        dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    trainer = Trainer()
+    resumed, loaded = (train_attached if arguments.pop("attach", False) else train_with_manager)(trainer, **arguments)
+    report(resumed=resumed, loaded=loaded, step=trainer.step, weights=trainer.weights())
+    dist.barrier()
