@@ -16,22 +16,21 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from baft_client.session import Session
-from baft_torch._checkpointer import Checkpointer
-from baft_torch._cuda import CudaCopier
+from baft_torch._checkpointer import Checkpointer, describe_rank
 from baft_torch._extra import ExtraState
 from baft_torch._group import identify
 from baft_torch._layout import Declared, JobLayout, LayoutSource
 from baft_torch._models import ModelLike, ModelTree
 from baft_torch._state import TrainingState
-from baft_torch._unwrap import unwrap_optimizers
+from baft_torch._unwrap import refuse_framework_wrappers, unwrap_optimizers
 from baftd.checkpoint.sharding.mesh import ParallelDescription
 from baftd.errors import UsageError
-from baftd.telemetry import get_logger
+from baftd.pipeline.events import EventKind
 
 if TYPE_CHECKING:
     from baftd.settings import Settings
 
-__all__ = ["Checkpointer", "Declared", "ParallelDescription", "attach"]
+__all__ = ["Checkpointer", "Declared", "EventKind", "ParallelDescription", "attach"]
 
 
 def attach(
@@ -66,6 +65,7 @@ def attach(
         model: A module, or a list or dict of modules (pipeline stages, or a generator and a discriminator). Modules may
             be plain, wrapped in DDP, or sharded with `fully_shard`.
         optimizer: A `torch.optim.Optimizer`, a wrapper or container of optimizers, or a list or dict of these.
+            For the optimizers of Megatron-Core and DeepSpeed, use `baft_torch.integrations` instead.
         job: Name of the job. A restart with the same name resumes from the job's checkpoints.
         schedule: A `torch.distributed.pipelining` schedule. Its stage indices become part of the tensor names, and
             snapshots are copied in its pipeline bubbles. `close()` removes the instrumentation.
@@ -114,6 +114,7 @@ def attach(
                 optimizer.zero_grad()
                 ckpt.step()
     """
+    refuse_framework_wrappers(optimizer)
     optimizers = unwrap_optimizers(optimizer)
     extras = ExtraState(extra)
     identity = identify(group, rank, world)
@@ -124,13 +125,7 @@ def attach(
         job_layout = JobLayout(session.rank, session.world, _resolve_parallel(parallel, session), names, layout)
         models = ModelTree(model, schedule, world=session.world, layout=job_layout)
         state = TrainingState(models, optimizers.optimizers, stable)
-        session.stages, session.coordinates = models.stages, models.coordinates()
-        for name, remark, count in state.rank_local_warnings():
-            get_logger("torch").bind(job=session.job, rank=session.rank).warning(
-                "own_tensors", name=name, tensors=count, note=f"saved as rank-local: {remark}"
-            )
-        if state.on_device:
-            session.device = CudaCopier(state.device_tensor)
+        describe_rank(session, state)
         return Checkpointer(session, state, optimizers, dataloader, extras, group, schedule=schedule)
     except BaseException:
         session.close()

@@ -15,6 +15,7 @@ from baft_client.restore.checkpoint_reader import SavedShards
 from baft_client.session import Session
 from baft_client.source import Resumed, Source
 from baft_torch import _rng
+from baft_torch._cuda import CudaCopier
 from baft_torch._custom_state import CustomState
 from baft_torch._data import DataState
 from baft_torch._extra import ExtraState
@@ -32,8 +33,10 @@ from baft_torch._tensors import is_dtensor
 from baft_torch._unwrap import OptimizerSet, merges_states
 from baft_torch._waits import WaitTracker
 from baftd.errors import FormatError, ModelMismatch, UsageError
+from baftd.pipeline.events import EventKind
+from baftd.telemetry import get_logger
 
-__all__ = ["Checkpointer"]
+__all__ = ["Checkpointer", "describe_rank"]
 
 FORMAT = 1
 """Version of the auxiliary state that this adapter writes."""
@@ -50,7 +53,7 @@ class Checkpointer(LoopCheckpointer):
     Use it as a context manager. A normal exit calls `finish()`, which makes the last step durable if a durable tier is
     configured. After an exception the snapshots stay in memory for the restart.
 
-    `save()`, `fence()`, `paused()`, `finish()` and `close()` are inherited from
+    `save()`, `fence()`, `paused()`, `pipeline()`, `finish()` and `close()` are inherited from
     `baft_client.loop.LoopCheckpointer`.
 
     Example:
@@ -61,6 +64,9 @@ class Checkpointer(LoopCheckpointer):
                 optimizer.zero_grad()
                 ckpt.step()
     """
+
+    _reports_schedule_end = False
+    """True in subclasses that call `waits.on_schedule_end()` themselves, so that no autograd hooks are needed."""
 
     def __init__(
         self,
@@ -106,7 +112,7 @@ class Checkpointer(LoopCheckpointer):
             session.recorder,
             modules=state.models.given,
             params=[param for each in self._optimizers for group in each.param_groups for param in group["params"]],
-            pipeline=schedule is not None,
+            pipeline=schedule is not None or self._reports_schedule_end,
             device=state.on_device,
         )
         """Opens copy windows while the training thread waits. The pipeline observer also reports to it."""
@@ -208,6 +214,42 @@ class Checkpointer(LoopCheckpointer):
         batches = self._data.batches(loader, epochs, self.waits)
         finished = not self._since_resume and 0 < epochs <= self._data.cursor.epoch
         return self._epoch_checks.watch(batches, epochs, already_trained=finished)
+
+    @contextmanager
+    def window(self, kind: EventKind = EventKind.WAIT_RECV) -> Iterator[None]:
+        """Mark a block in which the loop is idle, so that the pending snapshot can be copied during it.
+
+        Use it around every wait for another stage or for data, in every step. From the next step on, snapshots are
+        copied inside windows instead of continuously. Collectives and windows inside the block are part of it.
+
+        Args:
+            kind: What the loop waits for. It is used in reports.
+
+        Example:
+            with ckpt.window(EventKind.WAIT_RECV):
+                dist.recv(activations, source)
+        """
+        if self.waits.is_training_thread():
+            self._session.windows.register("loop")
+        with self.waits.waiting(kind):
+            yield
+
+    @contextmanager
+    def operation(self, kind: EventKind, stage: int, micro: int) -> Iterator[None]:
+        """Mark a block that runs the forward or backward pass of one micro-batch. This never blocks.
+
+        The timing appears in `baftd show --bubbles` and `baftd trace`. The window that follows the previous backward
+        pass closes when the block begins.
+
+        Args:
+            kind: The operation, such as `EventKind.FORWARD` or `EventKind.BACKWARD`.
+            stage: Index of the pipeline stage.
+            micro: Index of the micro-batch.
+        """
+        if self.waits.is_training_thread():
+            self.waits.on_forward_begin()
+        with super().operation(kind, stage, micro):
+            yield
 
     @property
     def epoch(self) -> int:
@@ -442,6 +484,17 @@ class Checkpointer(LoopCheckpointer):
                 self._warn_once("random_numbers", message)
 
         return restore_rng
+
+
+def describe_rank(session: Session, state: TrainingState) -> None:
+    """Give the session this rank's position and device copier, and warn about shards that are saved as rank-local."""
+    session.stages, session.coordinates = state.models.stages, state.models.coordinates()
+    for name, remark, count in state.rank_local_warnings():
+        get_logger("torch").bind(job=session.job, rank=session.rank).warning(
+            "own_tensors", name=name, tensors=count, note=f"saved as rank-local: {remark}"
+        )
+    if state.on_device:
+        session.device = CudaCopier(state.device_tensor)
 
 
 def _check_format(aux_state: Any) -> dict[str, Any]:

@@ -11,7 +11,23 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from baftd.errors import UsageError
 
-__all__ = ["OptimizerSet", "inner_optimizers", "is_zero", "merges_states", "unwrap_optimizers"]
+__all__ = [
+    "OptimizerSet",
+    "inner_optimizers",
+    "is_zero",
+    "merges_states",
+    "refuse_framework_wrappers",
+    "unwrap_optimizers",
+]
+
+_MEGATRON = ("Megatron-Core", "baft_torch.integrations.megatron.attach(model_chunks, optimizer, job=...)")
+_DEEPSPEED = ("DeepSpeed", "baft_torch.integrations.deepspeed.attach(engine, job=...)")
+_INTEGRATIONS = {
+    ("megatron", "MegatronOptimizer"): _MEGATRON,
+    ("deepspeed", "DeepSpeedOptimizer"): _DEEPSPEED,
+    ("deepspeed", "DeepSpeedEngine"): _DEEPSPEED,
+}
+"""The framework and the call to use instead of `attach()`, by top-level package and name of a base class."""
 
 
 @dataclass
@@ -53,6 +69,30 @@ def unwrap_optimizers(value: Any) -> OptimizerSet:
         if optimizer not in found.optimizers:
             found.optimizers.append(optimizer)
     return found
+
+
+def refuse_framework_wrappers(value: Any) -> None:
+    """Raise UsageError if `value` is or contains an optimizer wrapper that needs its framework's integration.
+
+    These wrappers keep master weights, loss scales and counters where `unwrap_optimizers` does not look. Subclasses of
+    `torch.optim.Optimizer` are accepted whatever they contain, as in release 0.1.0.
+    """
+    if isinstance(value, Mapping):
+        value = list(value.values())
+    pending, seen = list(value) if isinstance(value, Sequence) else [value], set()
+    while pending:
+        each = pending.pop()
+        if isinstance(each, Optimizer) or id(each) in seen:
+            continue
+        seen.add(id(each))
+        for base in type(each).__mro__:
+            if integration := _INTEGRATIONS.get((base.__module__.partition(".")[0], base.__name__)):
+                framework, call = integration
+                raise UsageError(
+                    f"baft_torch.attach() cannot save the complete state of {framework}'s {type(each).__name__}.",
+                    hint=f"Use {call}.",
+                )
+        pending += inner_optimizers(each)
 
 
 def is_zero(optimizer: Any) -> bool:

@@ -15,7 +15,8 @@ the step, so the indices must not depend on timing.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from threading import get_ident
 from time import monotonic_ns
 from typing import TYPE_CHECKING, Any
@@ -32,7 +33,7 @@ if TYPE_CHECKING:
     from baft_client.windows.recorder import Recorder
     from baft_client.windows.tracker import Windows
 
-__all__ = ["WaitTracker"]
+__all__ = ["WaitTracker", "patch_attribute"]
 
 _COLLECTIVE = EventKind.WAIT_COLLECTIVE
 _KINDS = {12: EventKind.WAIT_SEND, 13: EventKind.WAIT_RECV, 14: EventKind.WAIT_RECV}
@@ -103,6 +104,20 @@ class WaitTracker:
             self._recorder.add(kind, -1, -1, began, monotonic_ns())
         else:
             self._windows.waited(kind, began)
+
+    @contextmanager
+    def waiting(self, kind: EventKind) -> Iterator[None]:
+        """Treat the block as one wait, including any collectives and other waits inside it."""
+        began = 0 if self.covered else self.begin_if_training(kind)
+        if not began:
+            yield
+            return
+        self.covered = True
+        try:
+            yield
+        finally:
+            self.end(kind, began)
+            self.covered = False
 
     # ------------------------------------------------------------ the tail
 
@@ -209,7 +224,7 @@ def _wrap_work() -> Callable[[], None]:
             _end(trackers, kind, began)
 
     original = _distributed_c10d.Work.wait
-    return _replace(_distributed_c10d.Work, "wait", wait)
+    return patch_attribute(_distributed_c10d.Work, "wait", wait)
 
 
 def _wrap_functional() -> Callable[[], None]:
@@ -238,10 +253,10 @@ def _wrap_functional() -> Callable[[], None]:
             _end(trackers, _COLLECTIVE, began)
 
     wait_tensor.__wrapped__ = original  # type: ignore[attr-defined]
-    return _replace(functional, "wait_tensor", wait_tensor)
+    return patch_attribute(functional, "wait_tensor", wait_tensor)
 
 
-def _replace(owner: Any, name: str, wrapped: Callable[..., Any]) -> Callable[[], None]:
+def patch_attribute(owner: Any, name: str, wrapped: Callable[..., Any]) -> Callable[[], None]:
     """Replace an attribute with `wrapped`, and return a function that restores the original.
 
     If other code has wrapped it again by then, the wrapper stays and passes calls through, since no job is attached.

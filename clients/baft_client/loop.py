@@ -11,14 +11,17 @@ import traceback
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from time import perf_counter
+from time import monotonic_ns, perf_counter
 from types import TracebackType
 from typing import Protocol, TypeVar
 
 from baft_client.adapter.accumulation import AccumulationTracker
 from baft_client.session import Session, check_pin
+from baft_client.snapshot.controller import ScheduleInfo
 from baft_client.source import Counters, Outcome, OutcomeKind, Resumed, Source
 from baftd.errors import BaftError, Degraded, UsageError
+from baftd.pipeline.events import EventKind
+from baftd.pipeline.schedules import build
 from baftd.telemetry import get_logger
 
 __all__ = ["LoopCheckpointer", "Updates"]
@@ -307,6 +310,67 @@ class LoopCheckpointer(ABC):
                 self._session.leave(f"{kind.__name__}: {value}"[:1000])
         finally:
             self.close()
+
+    # ------------------------------------------------------------ custom pipelines
+
+    @contextmanager
+    def window(self, kind: EventKind = EventKind.WAIT_RECV) -> Iterator[None]:
+        """Mark a block in which the loop is idle, so that the pending snapshot can be copied during it.
+
+        Use it around every wait for another stage or for data, in every step.
+
+        Args:
+            kind: What the loop waits for. It is used in reports.
+
+        Example:
+            with ckpt.window(EventKind.WAIT_RECV):
+                activations = receive_from_previous_stage()
+        """
+        windows = self._session.windows
+        windows.register("loop")
+        began = windows.enter(kind)
+        try:
+            yield
+        finally:
+            windows.waited(kind, began)
+
+    @contextmanager
+    def operation(self, kind: EventKind, stage: int, micro: int) -> Iterator[None]:
+        """Mark a block that runs the forward or backward pass of one micro-batch. This never blocks.
+
+        The timing appears in `baftd show --bubbles` and `baftd trace`, and the daemon uses it to estimate the cost of
+        copying.
+
+        Args:
+            kind: The operation, such as `EventKind.FORWARD` or `EventKind.BACKWARD`.
+            stage: Index of the pipeline stage.
+            micro: Index of the micro-batch.
+        """
+        began = monotonic_ns()
+        try:
+            yield
+        finally:
+            self._session.recorder.add(kind, stage, micro, began, monotonic_ns())
+
+    def pipeline(self, stage: int, stages: int, micro: int, schedule: str = "1F1B") -> None:
+        """Register this rank as one stage of a pipeline that the loop implements itself. Call before the first step.
+
+        Args:
+            stage: This rank's stage, counted from 0.
+            stages: Total number of stages.
+            micro: Number of micro-batches per step.
+            schedule: "1F1B", "GPipe", or another schedule name that `baftd plan` accepts.
+
+        Raises:
+            UsageError: The arguments do not describe a valid pipeline.
+        """
+        build(schedule, stages, micro, 1)
+        if not 0 <= stage < stages:
+            raise UsageError(f"invalid pipeline stage: expected 0 <= stage < {stages}, got {stage}.")
+        self._session.stages = (stage,)
+        self._session.schedule = ScheduleInfo(
+            name=schedule, ranks=stages, place=stage, stages=stages, own=[stage], micro=micro
+        )
 
     # ------------------------------------------------------------ properties
 
