@@ -1,0 +1,78 @@
+"""Checkpoint Megatron-Core training loops with baftd.
+
+Example:
+    with attach(model_chunks, optimizer, job="gpt", scheduler=scheduler) as ckpt:
+        for iteration in range(ckpt.resume(), train_iters):
+            train_step(...)
+            ckpt.step()
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+
+from baft_client.session import Session
+from baft_torch._group import identify
+from baft_torch.integrations.megatron._checkpointer import MegatronCheckpointer
+from baft_torch.integrations.megatron._optimizer import OptimizerParts
+from baft_torch.integrations.megatron._state import MegatronState, unwrap_chunks
+
+if TYPE_CHECKING:
+    from baftd.settings import Settings
+
+__all__ = ["MegatronCheckpointer", "attach"]
+
+
+def attach(
+    model_chunks: Any,
+    optimizer: Any,
+    *,
+    job: str,
+    scheduler: Any = None,
+    dataloader: Any = None,
+    extra: Mapping[str, Any] | None = None,
+    rank_local: Sequence[str] = (),
+    strict: bool | None = None,
+    audit: int | None = None,
+    settings: Settings | None = None,
+) -> MegatronCheckpointer:
+    """Attach a Megatron-Core model and optimizer to this node's baftd daemon.
+
+    Call this on every rank, after `get_megatron_optimizer()`. Then call `resume()` once on the result, and `step()`
+    after the optimizer and the scheduler in every iteration. Names and sharding come from `sharded_state_dict()`.
+
+    Args:
+        model_chunks: This rank's model, or the list of its virtual pipeline chunks. They may be wrapped in Megatron's
+            `DistributedDataParallel` and `Float16Module`.
+        optimizer: An `FP32Optimizer`, `Float16OptimizerWithFloat16Params` or `DistributedOptimizer`, or a
+            `ChainedOptimizer` of these.
+        job: Name of the job. A restart with the same name resumes from the job's checkpoints.
+        scheduler: The `OptimizerParamScheduler`, if the loop has one.
+        dataloader: A loader with `state_dict()` and `load_state_dict()`, on the ranks that have one.
+        extra: Other state to save, by name, such as a dict with the number of consumed samples.
+        rank_local: `fnmatch` patterns for the global names of parameters whose replicas are not bit-identical, such as
+            `"model.embedding.position_embeddings.*"`. Every rank saves its own copy of these.
+        strict: If True, snapshot errors are raised by the next call instead of only logged. None uses the setting.
+        audit: Compare every byte of every N-th snapshot with the live tensors before the optimizer update. None uses
+            the setting.
+        settings: Settings to use instead of those from the environment and baftd.toml.
+
+    Returns:
+        A `MegatronCheckpointer`. Use it as a context manager.
+
+    Raises:
+        UsageError: An argument is invalid, or the configuration is unsupported: FSDP, FP8 parameters, or an optimizer
+            that is precision-aware, offloaded to the CPU or of another class. See also `baft_torch.attach`.
+    """
+    chunks = unwrap_chunks(model_chunks)
+    parts = OptimizerParts.from_optimizer(optimizer)
+    session = Session.attach(
+        job, **identify(None, None, None)._asdict(), settings=settings, strict=strict, framework="torch", audit=audit
+    )
+    try:
+        state = MegatronState(chunks, parts, rank=session.rank, world=session.world, rank_local=rank_local)
+        return MegatronCheckpointer(session, state, parts, scheduler=scheduler, dataloader=dataloader, extra=extra)
+    except BaseException:
+        session.close()
+        raise

@@ -1,0 +1,266 @@
+"""The checkpointer that `baft_torch.integrations.megatron.attach()` returns."""
+
+from __future__ import annotations
+
+import gc
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+import torch
+from megatron.core import parallel_state
+from megatron.core.optimizer_param_scheduler import OptimizerParamScheduler
+from megatron.core.tensor_parallel.random import get_cuda_rng_tracker
+
+from baft_client.session import Session
+from baft_client.source import Resumed
+from baft_torch._aux_state import from_tree, to_tree
+from baft_torch._checkpointer import Checkpointer, describe_rank
+from baft_torch._extra import ExtraState
+from baft_torch._unwrap import unwrap_optimizers
+from baft_torch._waits import patch_attribute
+from baft_torch.integrations.megatron._optimizer import OptimizerParts
+from baft_torch.integrations.megatron._pipeline import ScheduleObserver
+from baft_torch.integrations.megatron._state import FlattenedShard, MegatronState
+from baftd.checkpoint.serialization.state_tree import decode, encode, validate
+from baftd.errors import UsageError
+
+__all__ = ["MegatronCheckpointer"]
+
+_RNG_TRACKER = "megatron_rng_tracker"
+_SCHEDULED_OPTIONS = ("lr", "weight_decay")
+_SCHEDULE_BOUNDS = ("max_lr", "min_lr", "start_wd", "end_wd")
+"""Parameter group options that take precedence over the scheduler's own."""
+
+
+class MegatronCheckpointer(Checkpointer):
+    """A `baft_torch.Checkpointer` for a Megatron-Core training loop. Create it with `attach()`.
+
+    The staging barrier runs before the first inner optimizer's update. Megatron writes to saved tensors only after that
+    point: `prepare_grads()` changes gradients and the loss scale, which is copied at the step boundary.
+    """
+
+    _reports_schedule_end = True
+
+    def __init__(
+        self,
+        session: Session,
+        state: MegatronState,
+        parts: OptimizerParts,
+        *,
+        scheduler: Any,
+        dataloader: Any,
+        extra: Mapping[str, Any] | None,
+    ) -> None:
+        if scheduler is not None and not isinstance(scheduler, OptimizerParamScheduler):
+            raise UsageError(
+                f"invalid attach(scheduler=): expected an OptimizerParamScheduler, got {type(scheduler).__name__}.",
+                hint="Pass other schedulers in extra=.",
+            )
+        values = {**(extra or {}), "megatron.loss_scalers": _LossScalers(parts.scalers)}
+        if scheduler is not None:
+            values["megatron.scheduler"] = _Scheduler(scheduler)
+        validate(state.aux_state())  # fail now, not at every snapshot, if an `_extra_state` is not plain data
+        describe_rank(session, state)
+        self._parts, self._scheduler = parts, scheduler
+        self._iteration = 0
+        self._loaded = self._optimizer_called = self._step_is_complete = False
+        self._schedule_observer: ScheduleObserver | None = None
+        super().__init__(session, state, unwrap_optimizers(parts.optimizers), dataloader, ExtraState(values))
+        self._prepare_grads = parts.wrapper.prepare_grads
+        self._unpatch_optimizer = patch_attribute(parts.wrapper, "prepare_grads", self._on_optimizer_step)
+        try:
+            if parallel_state.get_pipeline_model_parallel_world_size() > 1:
+                self._schedule_observer = ScheduleObserver(session, self.waits, state.models.stages)
+        except BaseException:
+            self._detach()
+            raise
+
+    def resume(
+        self,
+        *,
+        iteration: int = 0,
+        fresh: bool = False,
+        takeover: bool = False,
+        reshard: bool = False,
+        timeout: float | None = None,
+        keep: Iterable[str] = (),
+    ) -> int:
+        """Load the newest checkpoint. Call it once on every rank, before the first forward pass.
+
+        Args:
+            iteration: The iteration that the script has already loaded from one of Megatron's own checkpoints. If it is
+                newer than baftd's checkpoint, nothing is loaded and the job continues from it.
+            fresh: See `baft_torch.Checkpointer.resume`, as for the remaining arguments.
+            takeover: Fence a previous run of the job that is still alive.
+            reshard: Accept a checkpoint that was saved with different parallel sizes.
+            timeout: Seconds to wait for the daemon.
+            keep: Hyperparameters for which a value changed in the script replaces the checkpoint's.
+
+        Returns:
+            The number of completed iterations.
+
+        Raises:
+            UsageError: `iteration` is invalid, the optimizer has a scheduler that is not attached, or `keep` names a
+                value that the scheduler sets. See also `baft_torch.Checkpointer.resume`.
+        """
+        if not isinstance(iteration, int) or iteration < 0:
+            raise UsageError(f"invalid resume(iteration=): expected a non-negative integer, got {iteration!r}.")
+        keep = [keep] if isinstance(keep, str) else list(keep)
+        self._check_scheduler(keep)
+        self._iteration = iteration
+        step = super().resume(fresh=fresh, takeover=takeover, reshard=reshard, timeout=timeout, keep=keep)
+        if self._loaded:  # Each rank has loaded only its own range of the parameters.
+            for chunk in self._parts.distributed_chunks:
+                chunk.start_param_sync(force_sync=True)
+        if step < iteration:
+            self._resume_step = iteration
+        if step and iteration and step != iteration:
+            self._warn_once(
+                "newer_checkpoint",
+                f"Megatron's checkpoint is at iteration {iteration} and baftd's at {step}: continuing from the newer "
+                "one. To go back to an older Megatron checkpoint, call resume(fresh=True) once",
+            )
+        return self._resume_step
+
+    def _check_scheduler(self, keep: Sequence[str]) -> None:
+        if self._scheduler is not None:
+            if names := [name for name in keep if name in _SCHEDULED_OPTIONS]:
+                raise UsageError(
+                    f"resume(keep=) cannot keep {names}, because the scheduler sets these values.",
+                    hint="Create the OptimizerParamScheduler with override_opt_param_scheduler=True.",
+                )
+            return
+        saved = set(map(id, self._extra.objects.values()))
+        for each in gc.get_objects():  # an optimizer does not know its scheduler
+            is_scheduler = issubclass(type(each), OptimizerParamScheduler)
+            if is_scheduler and vars(each).get("optimizer") is self._parts.wrapper and id(each) not in saved:
+                raise UsageError(
+                    "the optimizer has an OptimizerParamScheduler that is not attached, so its schedule would start "
+                    "over after a restart.",
+                    hint="Pass it as attach(scheduler=).",
+                )
+
+    def _detach(self) -> None:
+        if self._schedule_observer is not None:
+            self._schedule_observer.detach()
+        self._unpatch_optimizer()
+        super()._detach()
+
+    # ------------------------------------------------------------ step boundary
+
+    def _on_optimizer_step(self) -> Any:
+        """Open the window that covers the overflow check and gradient clipping, then run `prepare_grads()`."""
+        self._optimizer_called = True
+        if not self._closed:
+            self.waits.on_schedule_end()
+        return self._prepare_grads()
+
+    def _pass(self, step: int) -> None:
+        self._step_is_complete, self._optimizer_called = self._optimizer_called, False
+        if self._schedule_observer is not None:
+            self._schedule_observer.on_step_end()
+        super()._pass(max(step, self._iteration + 1))
+
+    def _has_nonzero_gradients(self) -> bool:
+        """Return True if gradients may be accumulating. Those of a step that overflowed are discarded."""
+        return not self._step_is_complete
+
+    def _small(self) -> dict[str, object]:
+        states = get_cuda_rng_tracker().get_states()
+        return {**super()._small(), _RNG_TRACKER: {"position": _model_parallel_position(), "states": to_tree(states)}}
+
+    # ------------------------------------------------------------ restore
+
+    def _load(self, resumed: Resumed) -> None:
+        if resumed.step < self._iteration:
+            return
+        groups = [group for optimizer in self._optimizers for group in optimizer.param_groups]
+        configured = [dict(group) for group in groups]
+        override = self._scheduler is not None and self._scheduler.override_opt_param_scheduler
+        super()._load(resumed)
+        for group, options in zip(groups, configured, strict=True):
+            # The checkpoint has no `is_expert_parallel` and, after resharding, no options at all for an empty group.
+            group.update({k: v for k, v in options.items() if k not in group or (override and k in _SCHEDULE_BOUNDS)})
+        if self._scheduler is not None:
+            self._scheduler.step(0)  # load_state_dict() computes the weight decay before it loads its bounds
+        if self._scheduler is not None and self._saved_hyperparameters and (override or self._iteration):
+            # The scheduled values were overridden or came from another checkpoint. Do not report them as ignored edits.
+            script = decode(self._hyperparameters.record)
+            kept = {path: value for path, value in script.items() if path.rpartition(".")[2] in _SCHEDULED_OPTIONS}
+            self._saved_hyperparameters = encode({**decode(self._saved_hyperparameters), **kept})
+        self._load_rng_tracker(resumed)
+        self._loaded = True
+
+    def _load_own_shard(self, image: Any) -> None:
+        super()._load_own_shard(FlattenedShard(image, self._state))
+
+    def _load_rng_tracker(self, resumed: Resumed) -> None:
+        """Load the tracker's states from a rank at the same model-parallel position, preferably this one."""
+        aux_states: Iterable[Any] = ()
+        if resumed.shards is not None:
+            ranks = sorted(range(resumed.shards.world), key=lambda rank: rank != self.rank)
+            aux_states = map(resumed.shards.small, ranks)
+        elif resumed.image is not None:
+            aux_states = [resumed.image.small]
+        position = _model_parallel_position()
+        trackers = (aux_state.get(_RNG_TRACKER, {}) for aux_state in aux_states)
+        saved = next((each for each in trackers if each.get("position") == position), None)
+        if saved is None:
+            self._not_carried = tuple(sorted((*self._not_carried, "rng.tracker")))
+            (self._log.info if self.rank else self._log.warning)(
+                "not_carried", step=resumed.step, names="rng.tracker", note="the model-parallel sizes have changed"
+            )
+            return
+        tracker = get_cuda_rng_tracker()
+        states = dict(tracker.get_states())
+        for name, state in from_tree(saved["states"]).items():
+            if isinstance(states.get(name), torch.Generator):  # CUDA graphs keep a reference to the generator
+                states[name].set_state(state)
+            else:
+                states[name] = state
+        if states:
+            tracker.set_states(states)
+
+
+def _model_parallel_position() -> list[int]:
+    """Return the ranks and sizes that determine the seeds of the RNG tracker."""
+    return [
+        parallel_state.get_tensor_model_parallel_rank(),
+        parallel_state.get_tensor_model_parallel_world_size(),
+        parallel_state.get_pipeline_model_parallel_rank(),
+        parallel_state.get_pipeline_model_parallel_world_size(),
+        parallel_state.get_expert_model_parallel_rank(),
+        parallel_state.get_expert_model_parallel_world_size(),
+    ]
+
+
+class _Scheduler:
+    """Saves an OptimizerParamScheduler, whose `load_state_dict()` adds the saved position to the current one."""
+
+    def __init__(self, scheduler: Any) -> None:
+        self._scheduler = scheduler
+
+    def state_dict(self) -> Any:
+        return self._scheduler.state_dict()
+
+    def load_state_dict(self, state: Any) -> None:
+        self._scheduler.num_steps = 0
+        self._scheduler.load_state_dict(state)
+
+
+class _LossScalers:
+    """Saves the loss scalers of a chain of optimizers, in a form that does not depend on the rank's device."""
+
+    def __init__(self, scalers: Sequence[Any]) -> None:
+        self._scalers = scalers
+
+    def state_dict(self) -> dict[str, Any]:
+        states = [scaler.state_dict() for scaler in self._scalers]
+        return {"scalers": [{k: v.cpu() if torch.is_tensor(v) else v for k, v in each.items()} for each in states]}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        saved = state["scalers"]
+        for index, scaler in enumerate(self._scalers):
+            # Expert parallelism adds an optimizer to the chain. The first one determines the scale of the loss.
+            if saved and (each := saved[index if index < len(saved) else 0]):
+                scaler.load_state_dict(each)

@@ -1,0 +1,97 @@
+"""Open copy windows in the bubbles of Megatron's pipeline schedules, and time their operations."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Sequence
+from functools import wraps
+from time import monotonic_ns
+from typing import Any
+
+from megatron.core.pipeline_parallel import schedules
+from megatron.core.pipeline_parallel.p2p_communication import P2PCommunicator
+
+from baft_client.session import Session
+from baft_torch._waits import WaitTracker, patch_attribute
+from baftd.errors import UsageError
+from baftd.pipeline.events import EventKind
+
+__all__ = ["ScheduleObserver"]
+
+
+class ScheduleObserver:
+    """Wraps the functions that all of Megatron's schedules call, from construction until `detach()`.
+
+    Every transfer goes through the private `P2PCommunicator._communicate`. Wrapping it, and not only `Work.wait`, also
+    covers the device synchronization in which an NCCL rank spends the bubble.
+    """
+
+    def __init__(self, session: Session, waits: WaitTracker, stages: Sequence[int]) -> None:
+        """Install the wrappers. Raise UsageError if this version of Megatron lacks one of the functions."""
+        self._session, self._waits, self._stages = session, waits, stages
+        self._forwards: Counter[int] = Counter()
+        self._outputs: dict[int, tuple[int, int]] = {}
+        """(stage, micro-batch) by the `id()` of each output whose backward pass has not run."""
+        targets = [
+            (P2PCommunicator, "_communicate", self._wrap_communicate),
+            (schedules, "forward_step", self._wrap_forward),
+            (schedules, "backward_step", self._wrap_backward),
+        ]
+        for owner, name, _ in targets:
+            if not hasattr(owner, name):
+                raise UsageError(
+                    f"unsupported version of Megatron-Core: {owner.__name__}.{name} does not exist.",
+                    hint="Install megatron-core 0.16.",
+                )
+        self._undo = [
+            patch_attribute(owner, name, wraps(getattr(owner, name))(wrap(getattr(owner, name))))
+            for owner, name, wrap in targets
+        ]
+        session.windows.register("pipeline")
+
+    def on_step_end(self) -> None:
+        """Restart the numbering of micro-batches."""
+        self._forwards.clear()
+        self._outputs.clear()
+
+    def detach(self) -> None:
+        """Remove the wrappers."""
+        while self._undo:
+            self._undo.pop()()
+        self._session.windows.unregister("pipeline")
+
+    def _wrap_communicate(self, original: Callable[..., Any]) -> Callable[..., Any]:
+        def communicate(*args: Any, **kwargs: Any) -> Any:
+            if not kwargs.get("wait_on_reqs", True):  # The schedule waits later, in Work.wait().
+                return original(*args, **kwargs)
+            kind = EventKind.WAIT_SEND
+            if kwargs.get("recv_prev") or kwargs.get("recv_next"):
+                sends = kwargs.get("tensor_send_next") is not None or kwargs.get("tensor_send_prev") is not None
+                kind = EventKind.WAIT_MIXED if sends else EventKind.WAIT_RECV
+            with self._waits.waiting(kind):
+                return original(*args, **kwargs)
+
+        return communicate
+
+    def _wrap_forward(self, original: Callable[..., Any]) -> Callable[..., Any]:
+        def forward_step(*args: Any, **kwargs: Any) -> Any:
+            began = monotonic_ns()
+            result = original(*args, **kwargs)
+            chunk = kwargs.get("vp_stage") or 0
+            if self._undo and chunk < len(self._stages):
+                stage, micro = self._outputs[id(result[0])] = self._stages[chunk], self._forwards[chunk]
+                self._forwards[chunk] += 1
+                self._session.recorder.add(EventKind.FORWARD, stage, micro, began, monotonic_ns())
+            return result
+
+        return forward_step
+
+    def _wrap_backward(self, original: Callable[..., Any]) -> Callable[..., Any]:
+        def backward_step(input_tensor: Any, output_tensor: Any, *args: Any, **kwargs: Any) -> Any:
+            began = monotonic_ns()
+            result = original(input_tensor, output_tensor, *args, **kwargs)
+            if position := self._outputs.pop(id(output_tensor), None):
+                self._session.recorder.add(EventKind.BACKWARD, *position, began, monotonic_ns())
+            return result
+
+        return backward_step
