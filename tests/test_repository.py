@@ -20,6 +20,8 @@ else:
     import tomli as tomllib
 
 FRAMEWORKS = ("torch", "torchdata", "mindspore", "tensorflow", "jax")
+UNPICKLER = "baftd/convert/dcp/pickling.py"
+"""The only module that may import pickle."""
 
 TOP = {
     "baftd", "adapters", "clients", "tests", "scripts", "docs", "pyproject.toml", "README.md", "LICENSE", "CHANGELOG.md"
@@ -77,7 +79,11 @@ def test_nothing_that_is_sent_or_stored_is_executed() -> None:
     wrong = {}
     for path in python_files("baftd", "clients", "adapters"):
         bad = imports_of(path) & {"pickle", "cPickle", "marshal", "shelve", "dill", "cloudpickle"}
+        if path == ROOT / UNPICKLER:
+            bad.discard("pickle")
         text = path.read_text()
+        if re.search(r"\bpickle\.loads?\(", text):
+            bad.add("an unrestricted unpickler")
         if "recv_pyobj" in text or "send_pyobj" in text or re.search(r"(?<![\w.])(?:eval|exec)\(", text):
             bad.add("a call that executes data")
         if re.search(r"torch\.load\((?!.*weights_only=True)", text):
@@ -101,7 +107,8 @@ def test_the_import_contracts_are_there() -> None:
     contracts = {contract["id"] for contract in project["tool"]["importlinter"]["contracts"]}
     wanted = {
         "purity", "formats", "libraries", "libraries-below", "daemon", "cli", "client", "adapters", "frameworks",
-        "no-code", "acyclic", "daemon-layers", "checkpoint-layers", "storage-layers", "cli-layers", "client-layers",
+        "no-code", "no-unpickler", "acyclic", "daemon-layers", "checkpoint-layers", "storage-layers", "cli-layers",
+        "client-layers",
     }  # fmt: skip
     assert contracts >= wanted
     assert project["tool"]["mypy"]["strict"] is True

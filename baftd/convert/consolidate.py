@@ -8,7 +8,7 @@ exported as `rank<r>.<name>`. Parts that do not form a global tensor are exporte
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from math import prod
@@ -81,11 +81,15 @@ class Consolidator:
     aliases: dict[str, str] = field(default_factory=dict)
     """Maps each alias of a tied tensor to the name that it is stored under."""
 
-    def consolidate(self) -> list[ConsolidatedTensor]:
-        """Return all tensors, ordered by saved name. Raise `UsageError` if two would get the same name."""
+    def consolidate(self, names: Container[str] | None = None) -> list[ConsolidatedTensor]:
+        """Return the tensors with these saved names, by default all, ordered by saved name.
+
+        Raises `UsageError` if two would get the same name.
+        """
         found: list[ConsolidatedTensor] = []
         for name, saved in sorted(self.saved.items()):
-            found += self._consolidate_name(name, saved)
+            if names is None or name in names:
+                found += self._consolidate_name(name, saved)
         self._check_names(found)
         return found
 

@@ -10,10 +10,12 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 import xxhash
 
 from baftd.checkpoint.model.ids import CheckpointId
+from baftd.checkpoint.serialization import state_tree
 from baftd.checkpoint.serialization.header import ShardHeader, header_length, parse_shard_header
 from baftd.checkpoint.serialization.shard import CHUNK, DIGEST_BYTES, TensorPlacement, root_digest
 from baftd.convert.consolidate import Consolidator
@@ -105,6 +107,10 @@ class ShardFile:
                     f"{self} is truncated: expected {self.where.length} bytes, got {offset + done}."
                 )
             done += got
+
+    def aux_state(self) -> Any:
+        """Read and decode the auxiliary state."""
+        return state_tree.decode(self.read(self.image.aux_offset, self.image.aux_length))
 
     def verify(self, count: ProgressCounter) -> None:
         """Hash all chunks and check the root digest."""

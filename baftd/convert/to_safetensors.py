@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -17,9 +17,10 @@ from typing import Any
 from baftd.convert.consolidate import ConsolidatedTensor
 from baftd.convert.shard_files import ExportContext, Progress, ShardLocation, open_export
 from baftd.convert.tensor_reader import TensorReader
+from baftd.convert.torch_state import TorchState
 from baftd.storage.io.file_ops import FileOps
 
-__all__ = ["FILE_LIMIT", "ExportResult", "export_shards"]
+__all__ = ["FILE_LIMIT", "ExportResult", "export_shards", "write_safetensors", "write_sharded"]
 
 FILE_LIMIT = 5_000_000_000
 """Maximum tensor bytes per file, unless a single tensor is larger."""
@@ -46,16 +47,22 @@ def export_shards(
     progress: Progress | None = None,
     file_limit: int = FILE_LIMIT,
     file_ops: FileOps | None = None,
+    weights_only: bool = False,
+    model_key: str | None = None,
 ) -> ExportResult:
-    """Export the consolidated tensors of one checkpoint. See `open_export` for the arguments and errors."""
+    """Export the consolidated tensors of one checkpoint. See `open_export` for the arguments and errors.
+
+    `weights_only` selects the parameters and buffers of a PyTorch job. See `TorchState` for `model_key`.
+    """
     with open_export(images, out_dir, progress=progress, file_ops=file_ops) as export:
         consolidator = export.consolidator
-        tensors = consolidator.consolidate()
+        names = None
+        if weights_only:
+            state = TorchState(export, "--weights-only", model_key)
+            names = state.stored_names(state.weights())
+        tensors = consolidator.consolidate(names)
         export.count.total += sum(tensor.nbytes for tensor in tensors)
-        files = _split(tensors, file_limit)
-        for name, part in files.items():
-            _write_file(export, name, part, consolidator.aliases)
-        _write_index(export, files)
+        files = write_sharded(export, tensors, file_limit, consolidator.aliases)
     notes = [*consolidator.notes, "Auxiliary state (RNGs, schedulers, data position) is not exported."]
     foreign = sorted(tensor.name for tensor in tensors if not tensor.native)
     if foreign:
@@ -63,15 +70,26 @@ def export_shards(
             f"{len(foreign)} tensors have dtypes that safetensors does not support and are stored as bytes (see "
             f"`baft.foreign` in the metadata): {', '.join(foreign[:5])}."
         )
-    paths = [Path(os.path.abspath(out_dir), name) for name in (*files, INDEX)]
+    paths = [Path(os.path.abspath(out_dir), name) for name in files]
     return ExportResult(tuple(paths), len(tensors), sum(tensor.nbytes for tensor in tensors), tuple(notes))
 
 
 # ---------------------------------------------------------------------------------------------- writing
 
 
+def write_sharded(
+    export: ExportContext, tensors: Sequence[ConsolidatedTensor], file_limit: int, aliases: Mapping[str, str]
+) -> list[str]:
+    """Write `tensors` to files of at most `file_limit` bytes, followed by the index. Return the file names."""
+    files = _split(tensors, file_limit)
+    for name, part in files.items():
+        write_safetensors(export, name, part, aliases)
+    _write_index(export, files)
+    return [*files, INDEX]
+
+
 def _split(tensors: Sequence[ConsolidatedTensor], limit: int) -> dict[str, list[ConsolidatedTensor]]:
-    """Assign tensors to files in name order, and sort each file's tensors into write order."""
+    """Assign tensors to files in name order."""
     groups: list[list[ConsolidatedTensor]] = [[]]
     size = 0
     for tensor in tensors:
@@ -80,17 +98,17 @@ def _split(tensors: Sequence[ConsolidatedTensor], limit: int) -> dict[str, list[
             size = 0
         groups[-1].append(tensor)
         size += tensor.nbytes
-    for group in groups:
-        # Packing by descending element size keeps every tensor aligned without padding.
-        group.sort(key=lambda tensor: (-(tensor.itemsize if tensor.native else 1), tensor.name))
     if len(groups) == 1:
         return {"model.safetensors": groups[0]}
     return {f"model-{n:05d}-of-{len(groups):05d}.safetensors": group for n, group in enumerate(groups, 1)}
 
 
-def _write_file(
-    export: ExportContext, name: str, tensors: Sequence[ConsolidatedTensor], aliases: dict[str, str]
+def write_safetensors(
+    export: ExportContext, name: str, tensors: Sequence[ConsolidatedTensor], aliases: Mapping[str, str]
 ) -> None:
+    """Write one safetensors file. `aliases` maps other names of tied tensors to their names in `tensors`."""
+    # Packing by descending element size keeps every tensor aligned without padding.
+    tensors = sorted(tensors, key=lambda tensor: (-(tensor.itemsize if tensor.native else 1), tensor.name))
     header = _header(tensors, aliases)
     reader = TensorReader(export.shards)
     with export.directory.file(name, len(header) + sum(tensor.nbytes for tensor in tensors)) as file:
@@ -101,7 +119,7 @@ def _write_file(
                 export.count.add(len(block))
 
 
-def _header(tensors: Sequence[ConsolidatedTensor], aliases: dict[str, str]) -> bytes:
+def _header(tensors: Sequence[ConsolidatedTensor], aliases: Mapping[str, str]) -> bytes:
     names = {tensor.name for tensor in tensors}
     # Store the aliases of tied tensors as metadata, like `safetensors.torch.save_model`.
     metadata = {alias: name for alias, name in sorted(aliases.items()) if name in names}

@@ -100,9 +100,41 @@ def _write(
         return export_mindspore(
             images, arguments.to, name, safetensors=safetensors, onto=arguments.onto, progress=progress
         )
-    from baftd.convert.to_safetensors import export_shards
+    from baftd.convert.to_safetensors import FILE_LIMIT, export_shards
 
-    return export_shards(images, arguments.to, progress=progress)
+    file_limit = arguments.max_shard_size or FILE_LIMIT
+    weights_only = bool(arguments.weights_only)
+    if arguments.format == "huggingface":
+        from baftd.convert.to_huggingface import export_huggingface
+
+        return export_huggingface(
+            images,
+            arguments.to,
+            module=arguments.module,
+            model_key=arguments.model_key,
+            file_limit=file_limit,
+            progress=progress,
+        )
+    if arguments.format == "dcp":
+        from baftd.convert.dcp.exporter import export_dcp
+
+        return export_dcp(
+            images,
+            arguments.to,
+            weights_only=weights_only,
+            model_key=arguments.model_key,
+            optimizer_key=arguments.optimizer_key,
+            file_limit=file_limit,
+            progress=progress,
+        )
+    return export_shards(
+        images,
+        arguments.to,
+        weights_only=weights_only,
+        model_key=arguments.model_key,
+        file_limit=file_limit,
+        progress=progress,
+    )
 
 
 # ---------------------------------------------------------------- with a daemon

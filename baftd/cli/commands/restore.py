@@ -4,6 +4,10 @@
                                       for the next resume()
     baftd restore --job J --dry-run   print the plan and change nothing
     baftd restore --job J --to DIR    export full tensors as one set of safetensors files
+    baftd restore --job J --to DIR --format huggingface
+                                      export a model or PEFT adapter for from_pretrained
+    baftd restore --job J --to DIR --format dcp
+                                      export the model and optimizer for torch.distributed.checkpoint
     baftd restore --job J --to DIR --format mindspore [--onto STRATEGY]
                                       export one file per rank for mindspore.load_checkpoint,
                                       optionally resharded to the given strategy files
@@ -40,6 +44,28 @@ if TYPE_CHECKING:
 
 _ASSUMED_RATE = {"memory": 2e9, "peer": 1e9, "durable": 1e9}
 """Bytes per second that the time estimate assumes. The actual rates are known only after the restore."""
+_FORMAT_OPTIONS = {
+    "files": ("mindspore",),
+    "onto": ("mindspore",),
+    "weights_only": ("safetensors", "huggingface", "dcp"),
+    "max_shard_size": ("safetensors", "huggingface", "dcp"),
+    "module": ("huggingface",),
+    "model_key": ("safetensors", "huggingface", "dcp"),
+    "optimizer_key": ("dcp",),
+}
+"""The export formats that accept each option."""
+
+
+def _file_size(text: str) -> int:
+    from baftd.settings import parse_size
+
+    try:
+        size = parse_size(text)
+    except ValueError as error:
+        raise argparse.ArgumentTypeError(str(error)) from None
+    if size < 1:
+        raise argparse.ArgumentTypeError("expected a positive size")
+    return size
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -56,8 +82,18 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--force", action="store_true", help="also fence the job's trainers that are still running")
     parser.add_argument("--to", metavar="DIR", help="export the checkpoint's tensors to this new directory")
     parser.add_argument(
-        "--format", type=str.lower, choices=["safetensors", "mindspore"], help="export format [safetensors]"
+        "--format",
+        type=str.lower,
+        choices=["safetensors", "huggingface", "dcp", "mindspore"],
+        help="export format [safetensors]",
     )
+    parser.add_argument("--weights-only", action="store_true", default=None, help="export only the model's tensors")
+    parser.add_argument(
+        "--max-shard-size", type=_file_size, metavar="SIZE", help="maximum tensor bytes per exported file [5 GB]"
+    )
+    parser.add_argument("--module", metavar="PATH", help="with --format huggingface: the submodule to export")
+    parser.add_argument("--model-key", metavar="KEY", help="the model's key in a DCP state dict [model]")
+    parser.add_argument("--optimizer-key", metavar="KEY", help="with --format dcp: the optimizer's key [optimizer]")
     parser.add_argument(
         "--files", type=str.lower, choices=["ckpt", "safetensors"], help="file type for --format mindspore [ckpt]"
     )
@@ -78,9 +114,10 @@ def run(arguments: argparse.Namespace) -> int:
     settings = resolve_settings(arguments)
     if arguments.epoch == 0:
         raise UsageError("--epoch must be at least 1.", hint="`baftd list` shows steps and their epochs.")
-    for flag in ("files", "onto"):
-        if getattr(arguments, flag) is not None and (arguments.to is None or arguments.format != "mindspore"):
-            raise UsageError(f"--{flag} requires --to DIR --format mindspore.")
+    export_format = None if arguments.to is None else arguments.format or "safetensors"
+    for option, formats in _FORMAT_OPTIONS.items():
+        if getattr(arguments, option) is not None and export_format not in formats:
+            raise UsageError(f"--{option.replace('_', '-')} requires --to DIR --format {' or '.join(formats)}.")
     resolve_label(arguments, settings, allow_offline=arguments.to is not None)
     if arguments.to is not None:
         from baftd.cli.commands._export import run_export

@@ -1,0 +1,1 @@
+"""Export to and import from torch.distributed.checkpoint (DCP) directories, without torch."""

@@ -1,0 +1,178 @@
+"""Read and write the `torch.save` archives that a .distcp file consists of.
+
+An archive is an uncompressed zip file with a pickle, `data.pkl`, and one record `data/<key>` per tensor storage.
+"""
+
+from __future__ import annotations
+
+import io
+import zipfile
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from math import prod
+from typing import IO, Any, cast
+
+import numpy as np
+import numpy.typing as npt
+
+from baftd.checkpoint.serialization.state_tree import TreeTensor
+from baftd.checkpoint.sharding.ranges import row_major_strides
+from baftd.convert.dcp.dtypes import BY_STORAGE, BY_TORCH_NAME, UNTYPED_STORAGE, DType
+from baftd.convert.dcp.pickling import Call, Global, PersistentId, dumps, loads
+from baftd.errors import FormatError
+
+__all__ = ["Archive", "element_type", "parsing", "sizes_of", "value_archive", "write_tensor_archive"]
+
+_REBUILD_V2 = "torch._utils._rebuild_tensor_v2"
+_REBUILD_V3 = "torch._utils._rebuild_tensor_v3"
+_MALFORMED = (
+    zipfile.BadZipFile, ArithmeticError, AttributeError, EOFError, LookupError, RuntimeError, TypeError, ValueError,
+)  # fmt: skip
+
+
+@contextmanager
+def parsing(source: str) -> Iterator[None]:
+    """Translate the errors that an unexpected structure causes into a `FormatError` about `source`."""
+    try:
+        yield
+    except _MALFORMED as error:
+        raise FormatError(f"{source} is malformed: {type(error).__name__}: {str(error)[:200]}.") from error
+
+
+def element_type(dtype: DType) -> np.dtype[Any]:
+    """Return an opaque numpy dtype with the element size of `dtype`."""
+    return np.dtype(f"u{dtype.itemsize}" if dtype.itemsize <= 8 else f"V{dtype.itemsize}")
+
+
+def sizes_of(value: Any) -> tuple[int, ...]:
+    """Convert a `torch.Size` or a sequence to non-negative integers. Raise `ValueError` for other contents."""
+    sizes = tuple(value.args[0] if isinstance(value, Call) and value.name == "torch.Size" else value)
+    if not all(type(size) is int and size >= 0 for size in sizes):
+        raise ValueError("expected non-negative integers as sizes")
+    return sizes
+
+
+class Archive:
+    """A parsed archive. All methods raise `FormatError` if it is malformed."""
+
+    def __init__(self, data: bytes, source: str) -> None:
+        """Parse `data`. `source` describes it in error messages."""
+        self._source = source
+        with parsing(source):
+            self._zip = zipfile.ZipFile(io.BytesIO(data))
+            self._root = self._zip.namelist()[0].partition("/")[0]
+            if f"{self._root}/byteorder" in self._zip.namelist() and self._record("byteorder") != b"little":
+                raise FormatError(f"{source} was saved on a big-endian machine, which is not supported.")
+            self._value = loads(self._record("data.pkl"), source)
+
+    def tensor(self) -> tuple[DType, npt.NDArray[Any]]:
+        """Return the dtype and the elements of the tensor that the archive holds."""
+        with parsing(self._source):
+            return self._tensor(self._value)
+
+    def value(self) -> Any:
+        """Return the archive's value as plain data, with `TreeTensor` for tensors."""
+        with parsing(self._source):
+            return self._plain(self._value)
+
+    def _record(self, name: str) -> bytes:
+        info = self._zip.getinfo(f"{self._root}/{name}")
+        if info.compress_type != zipfile.ZIP_STORED:
+            raise ValueError(f"record {name} is compressed")
+        if not info.CRC:  # torch.serialization.set_crc32_options(False)
+            del info.CRC
+        return self._zip.read(info)
+
+    def _tensor(self, value: Any) -> tuple[DType, npt.NDArray[Any]]:
+        if isinstance(value, Call) and value.name == "torch._utils._rebuild_parameter":
+            value = value.args[0]
+        if not isinstance(value, Call) or value.name not in (_REBUILD_V2, _REBUILD_V3):
+            raise ValueError("expected a dense tensor")
+        storage, offset, shape, strides, _, _, *rest = value.args
+        _, storage_class, key, *_ = storage.value
+        dtype = BY_TORCH_NAME[rest.pop(0).name] if value.name == _REBUILD_V3 else BY_STORAGE[storage_class.name]
+        if any(rest):
+            raise ValueError("tensors with a lazy conjugate or negative bit are not supported")
+        (offset,), shape, strides = sizes_of([offset]), sizes_of(shape), sizes_of(strides)
+        if not prod(shape):
+            return dtype, np.empty(shape, element_type(dtype))
+        byte_strides = [stride * dtype.itemsize for stride in strides]
+        data = self._record(f"data/{key}")
+        last = offset + sum((size - 1) * stride for size, stride in zip(shape, strides, strict=True))
+        if (last + 1) * dtype.itemsize > len(data):
+            raise ValueError(f"the tensor needs {(last + 1) * dtype.itemsize} bytes, but its storage has {len(data)}")
+        return dtype, np.ndarray(shape, element_type(dtype), data, offset * dtype.itemsize, byte_strides)
+
+    def _plain(self, value: Any) -> Any:
+        if value is None or isinstance(value, str | int | float | bytes):
+            return value
+        if isinstance(value, dict):
+            return {self._plain(key): self._plain(item) for key, item in value.items()}
+        if isinstance(value, list | tuple | set | frozenset):
+            return type(value)(map(self._plain, value))
+        name = getattr(value, "name", "a storage")
+        if name == "_codecs.encode":
+            return value.args[0].encode("latin1")
+        if name == "__builtin__.bytes" and not value.args:
+            return b""
+        if name == "__builtin__.set":
+            return set(map(self._plain, value.args[0]))
+        if name == "torch.Size":
+            return sizes_of(value)
+        if name.startswith("torch._utils."):
+            dtype, array = self._tensor(value)
+            return TreeTensor(dtype.tag, array.shape, array.tobytes())
+        raise FormatError(f"{self._source} contains {name}, which cannot be imported.")
+
+
+def value_archive(value: object) -> bytes:
+    """Return the archive of a value without tensors. Raise `TypeError` if it is not plain data."""
+    data = bytearray()
+    _write_archive(data.extend, dumps(value), None)
+    return bytes(data)
+
+
+def write_tensor_archive(
+    write: Callable[[memoryview], None], dtype: DType, shape: Sequence[int], blocks: Iterable[memoryview]
+) -> int:
+    """Stream the archive of a tensor of less than 2 GiB, whose bytes `blocks` yields. Return the archive's size."""
+    return _write_archive(write, _tensor_pickle(dtype, shape), blocks)
+
+
+def _tensor_pickle(dtype: DType, shape: Sequence[int]) -> bytes:
+    untyped = dtype.storage == UNTYPED_STORAGE
+    size = prod(shape) * (dtype.itemsize if untyped else 1)
+    storage = PersistentId(("storage", Global(dtype.storage), "0", "cpu", size))
+    arguments = (storage, 0, tuple(shape), tuple(row_major_strides(shape)), False, Call("collections.OrderedDict"))
+    return dumps(Call(_REBUILD_V3, *arguments, Global(dtype.torch_name)) if untyped else Call(_REBUILD_V2, *arguments))
+
+
+class _CountingStream:
+    """An unseekable stream, which makes `zipfile` write each record's size and CRC after its data."""
+
+    def __init__(self, write: Callable[[memoryview], None]) -> None:
+        self._write = write
+        self.nbytes = 0
+
+    def write(self, data: bytes | memoryview) -> int:
+        self._write(memoryview(data))
+        self.nbytes += len(data)
+        return len(data)
+
+    def flush(self) -> None:
+        """Do nothing: there is no buffer."""
+
+
+def _write_archive(
+    write: Callable[[memoryview], None], data_pickle: bytes, storage: Iterable[memoryview] | None
+) -> int:
+    stream = _CountingStream(write)
+    records: dict[str, Iterable[bytes | memoryview] | None]
+    records = {"data.pkl": [data_pickle], "byteorder": [b"little"], "data/0": storage, "version": [b"3\n"]}
+    with zipfile.ZipFile(cast("IO[bytes]", stream), "w") as archive:
+        for name, blocks in records.items():
+            if blocks is not None:
+                with archive.open(zipfile.ZipInfo(f"archive/{name}"), "w") as record:
+                    for block in blocks:
+                        record.write(block)
+    return stream.nbytes

@@ -1,0 +1,185 @@
+"""Look up the full tensors of a PyTorch job's checkpoint by the names that they have in a `state_dict()`."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+from baftd.checkpoint.planning.tensor_index import element_size
+from baftd.convert.consolidate import ConsolidatedTensor, as_local_tensor
+from baftd.convert.shard_files import ExportContext
+from baftd.display import join_limited
+from baftd.errors import LayoutError, UsageError
+from baftd.formats.dcp_state import StoredStateDict, find_model_key, flat_key, is_stored_state_dict
+
+__all__ = ["AUX_KIND", "MODEL_PREFIX", "TorchState"]
+
+MODEL_PREFIX = "model."
+"""Prefix of the names under which `baft_torch` saves parameters and buffers."""
+AUX_KIND = "baft.kind"
+"""Key that marks a wrapped value in the auxiliary state of `baft_torch`."""
+
+_ENGINE_ATTRIBUTES = ("module.", "_forward_module.")
+"""Attributes in which training engines, such as DeepSpeed's and Fabric's, hold the user's model."""
+
+
+class TorchState:
+    """The tensors and auxiliary state that all ranks of a job saved, through `attach()` or through DCP."""
+
+    def __init__(self, export: ExportContext, option: str, model_key: str | None = None) -> None:
+        """Index the shards of `export`.
+
+        Args:
+            export: The export in progress.
+            option: The command-line option that needs a PyTorch checkpoint, for error messages.
+            model_key: For a job that saved through DCP, the dotted path of the model. None detects it.
+
+        Raises:
+            UsageError: The shards were not saved by `baft_torch`.
+        """
+        self._consolidator = export.consolidator
+        self._option = option
+        self._model_key = model_key
+        self.aux_states: list[Any] = [shard.aux_state() for shard in export.shards]
+        """The auxiliary state of each rank."""
+        self.state_dict: StoredStateDict | None = None
+        """The saved state dict, if the job saved through DCP."""
+        if all(map(is_stored_state_dict, self.aux_states)):
+            self.state_dict = StoredStateDict.from_aux_states(self.aux_states)
+        elif not all(isinstance(aux, dict) and "optimizers" in aux for aux in self.aux_states):
+            raise UsageError(
+                f"{option} needs a checkpoint of a PyTorch job.",
+                hint="Export all tensors with --format safetensors, or use --format mindspore for a MindSpore job.",
+            )
+        self._stored: dict[str, list[str]] = defaultdict(list)
+        """The names that each name or alias is stored under. Ranks can differ in what they tie."""
+        for shard in export.shards:
+            for entry in shard.image.registered:
+                for name in (entry.name, *entry.aliases):
+                    if entry.name not in self._stored[name]:
+                        self._stored[name].append(entry.name)
+        self._stages = {f"stage{stage}" for aux in self.aux_states for stage in aux.get("stages", ())}
+        self._blockers = {name: why for aux in self.aux_states for name, why in aux.get("not_transferable", {}).items()}
+        self._broadcast = {name for aux in self.aux_states for name in aux.get("broadcast_buffers", ())}
+        self._data_parallel = all(aux.get("data_parallel") == len(self.aux_states) for aux in self.aux_states)
+        self._differing_buffers: set[str] = set()
+        self._engine_prefix = ""
+        self._engine_prefix = _engine_prefix([self.key_of(name) for name in self.names(MODEL_PREFIX)])
+
+    def names(self, prefix: str) -> list[str]:
+        """Return the saved names and aliases that start with `prefix`, in registration order."""
+        return [name for name in self._stored if name.startswith(prefix)]
+
+    def weights(self) -> dict[str, str]:
+        """Return the `state_dict()` key of each parameter and buffer, by saved name. Raise `UsageError` if none."""
+        if self.state_dict is None:
+            found = {name: self.key_of(name) for name in self.names(MODEL_PREFIX)}
+        else:
+            paths = self.state_dict.tensors
+            key = find_model_key(paths.values()) if self._model_key is None else self._model_key
+            found = {name: str(path[-1]) for name, path in paths.items() if flat_key(path[:-1]) == key}
+            found = {name: key.replace("_orig_mod.", "") for name, key in found.items()}
+            prefix = _engine_prefix(list(found.values()))
+            found = {name: key.removeprefix(prefix) for name, key in found.items()}
+        if not found:
+            where = "" if self._model_key is None else f" under {self._model_key!r}"
+            raise UsageError(f"the checkpoint has no model weights{where}.", hint="`baftd show --tensors` lists them.")
+        return found
+
+    def stored_names(self, names: Iterable[str]) -> set[str]:
+        """Return the names that the given names or aliases are stored under."""
+        return {stored for name in names for stored in self._stored.get(name, ())}
+
+    def key_of(self, name: str) -> str:
+        """Return the `state_dict()` key for a saved model name: without "model.", the pipeline stage and the engine."""
+        key = name.removeprefix(MODEL_PREFIX)
+        stage, _, rest = key.partition(".")
+        return (rest if stage in self._stages else key).removeprefix(self._engine_prefix)
+
+    def full_tensors(self, wanted: Iterable[tuple[str, str]]) -> list[ConsolidatedTensor]:
+        """Assemble full tensors, given as (exported name, saved name). An exported name may be repeated.
+
+        Raises:
+            LayoutError: A tensor cannot be assembled, or different tensors would get the same name.
+        """
+        found: dict[str, ConsolidatedTensor] = {}
+        problems: dict[str, str] = {}
+        for key, name in dict.fromkeys(wanted):
+            if name not in self._stored:
+                problems[name] = "it is not in the checkpoint"
+            for stored in self._stored.get(name, ()):
+                tensor = self._assemble(stored)
+                if isinstance(tensor, str):
+                    problems[name] = tensor
+                elif key in found and self._content(found[key]) != self._content(tensor):
+                    problems[name] = f"it differs from {found[key].name}, but both would be exported as {key}"
+                else:
+                    found.setdefault(key, tensor)
+        if problems:
+            first = next(iter(problems))
+            listed = join_limited([f"{name}: {why}" for name, why in problems.items()], 3, "; ")
+            raise LayoutError(
+                f"{self._option} needs full tensors, but {len(problems)} cannot be reconstructed: {listed}.",
+                hint="Describe the sharding with attach(parallel=, layout=, names=), resume and save one step. "
+                "--format safetensors exports rank-local tensors as they are.",
+                tensor=first,
+            )
+        return [replace(tensor, name=key) for key, tensor in found.items()]
+
+    def notes(self) -> list[str]:
+        """Return remarks for the user about the tensors that were assembled."""
+        notes = []
+        if self._differing_buffers:
+            names = join_limited(sorted(self._differing_buffers), 3)
+            notes.append(f"These tensors differ between replicas, so the first rank's were exported: {names}.")
+        if any("entries" in parts and name.startswith("model") for name, parts in self._custom_states()):
+            notes.append("Entries that an overridden state_dict() or a hook adds to the model are not exported.")
+        return notes
+
+    def _custom_states(self) -> Iterable[tuple[str, Mapping[str, Any]]]:
+        return (item for aux in self.aux_states for item in aux.get("custom", {}).items())
+
+    def _assemble(self, name: str) -> ConsolidatedTensor | str:
+        """Return the full tensor that is stored under `name`, or the reason why there is none."""
+        if name in self._blockers:
+            return f"it was saved as a rank-local shard, because {self._blockers[name]}"
+        saved = self._consolidator.saved.get(name, [])
+        tensor = self._consolidator.global_tensor(name)
+        entries = [placement.entry for _, placement in saved]
+        if any(entry.nbytes for entry in entries) and not element_size(entries):
+            return f"the element size of dtype {entries[0].dtype} is not a whole number of bytes"
+        if not isinstance(tensor, str) or not saved:
+            return tensor
+        # Running statistics differ between replicas. DistributedDataParallel and DCP also keep the first rank's.
+        rank_local = all(entry.ranges is None for entry in entries)
+        if self.state_dict is not None:
+            is_replica = all(entry.shape == entry.global_shape for entry in entries)
+        else:
+            is_replica = (
+                rank_local and name.startswith(MODEL_PREFIX) and (name in self._broadcast or self._data_parallel)
+            )
+        if is_replica and {(entry.kind, entry.shape) for entry in entries} == {("volatile", entries[0].shape)}:
+            self._differing_buffers.add(name)
+            return as_local_tensor(name, *saved[0])
+        return "it was saved as rank-local, and differs between ranks" if rank_local else tensor
+
+    def _content(self, tensor: ConsolidatedTensor) -> object:
+        """Return a value that is equal for tensors with the same sharding and bytes."""
+        digests = {
+            (placement.entry.ranges, placement.entry.strides, self._consolidator.digests_of(rank, placement))
+            for rank, placement in self._consolidator.saved[tensor.name]
+        }
+        return tensor.dtype, tensor.shape, digests
+
+
+def _engine_prefix(keys: Sequence[str]) -> str:
+    """Return the chain of engine attributes that all keys start with."""
+    prefix = ""
+    while keys:
+        step = next((each for each in _ENGINE_ATTRIBUTES if all(key.startswith(prefix + each) for key in keys)), "")
+        if not step:
+            break
+        prefix += step
+    return prefix
