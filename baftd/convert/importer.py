@@ -21,7 +21,7 @@ from baftd.errors import BaftError
 from baftd.storage.base.interface import DurableCheckpoint, FileSink, ShardRecord, ShardWrite, Tier
 from baftd.storage.base.os_errors import translating_os_errors
 
-__all__ = ["ForeignShard", "import_checkpoint"]
+__all__ = ["ForeignShard", "ImportPlan", "import_checkpoint"]
 
 
 @dataclass(frozen=True)
@@ -36,6 +36,16 @@ class ForeignShard:
     entries: Sequence[TensorEntry]
     fill: Callable[[int, int, memoryview], None]
     aux_state: bytes
+
+
+@dataclass(frozen=True)
+class ImportPlan:
+    """The shards to import, which read their tensors on demand, and remarks for the user."""
+
+    shards: list[ForeignShard]
+    step: int
+    updates: int
+    notes: list[str]
 
 
 def import_checkpoint(

@@ -1,10 +1,15 @@
-"""Import a MindSpore checkpoint as a step of a job. The job's next resume() loads it.
+"""Import a MindSpore or torch.distributed.checkpoint (DCP) checkpoint as a step of a job.
 
     baftd import DIR --job J                     DIR/rank_<r>/*.ckpt or *.safetensors, or one file
     baftd import DIR --job J --strategy PATH     use these strategy files [DIR/strategy]
     baftd import OUTPUT_DIR --job J              a MindFormers output directory, in either format
+    baftd import DIR --job J [--extra NAME=KEY]  a DCP directory, for baft_torch.attach()
+    baftd import DIR --job J --for dcp           a DCP directory, for baftd's DCP storage reader
 
-If there are several steps, the newest complete one is imported; --name selects another.
+DCP: the model and optimizer must be results of get_state_dict(), and the job loads them with
+resume(reshard=True). Pickles are parsed with an allow-list, and nothing in them is executed.
+
+MindSpore: if there are several steps, the newest complete one is imported, or the one of --name.
 With strategy files, a job with a different layout can load the step with resume(reshard=True).
 The files contain only parameters: random number generators are not restored, and the data resumes
 after --step batches. All ranks must have saved the same step.
@@ -16,6 +21,8 @@ import argparse
 import secrets
 import tempfile
 import time
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -38,24 +45,44 @@ from baftd.errors import BaftError, TryAgain, Unreachable, UsageError
 
 if TYPE_CHECKING:
     from baftd.checkpoint.model.history import History
+    from baftd.convert.importer import ImportPlan
     from baftd.settings import Settings
     from baftd.storage.base.interface import DurableCheckpoint, Tier
     from baftd.wire.messages import StatusReply
 
 _RUNNING = ("joining", "restoring", "training")
 """States of trainers that may still save steps."""
+_ATTACH_OPTIONS = ("model_key", "optimizer_key", "optimizer_class", "extra")
+"""Options that map a DCP state dict to the arguments of `baft_torch.attach()`."""
+
+
+def _extra_entry(text: str) -> tuple[str, str]:
+    name, equals, key = text.partition("=")
+    if not name or (equals and not key):
+        raise argparse.ArgumentTypeError(f"expected NAME or NAME=KEY, got {text!r}")
+    return name, key or name
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `baftd import`."""
     parser.add_argument("dir", type=Path, metavar="DIR", help="checkpoint directory, or MindFormers output_dir")
     parser.add_argument("--job", type=job_name, required=True, help="a new job, or one that has not reached the step")
-    parser.add_argument("--step", type=step_number, help="batches already trained [step_num, file name or global_step]")
+    parser.add_argument("--step", type=step_number, help="steps already trained [read from the checkpoint]")
     parser.add_argument(
         "--strategy", type=Path, metavar="PATH", help="directory of strategy files, or a merged strategy file"
     )
-    parser.add_argument(
-        "--name", metavar="PATTERN", default="*", help="pattern of the files or iteration_* directory [the newest]"
+    parser.add_argument("--name", metavar="PATTERN", help="pattern of the files or iteration_* directory [the newest]")
+    dcp = parser.add_argument_group("DCP directories")
+    dcp.add_argument("--for", choices=["attach", "dcp"], help="how the job loads its state [attach]")
+    dcp.add_argument("--model-key", metavar="KEY", help="dotted path of the model, or '' for the top level [detected]")
+    dcp.add_argument("--optimizer-key", metavar="KEY", help="dotted path of the optimizer state [detected]")
+    dcp.add_argument("--optimizer-class", metavar="NAME", help="class name of the optimizer [inferred]")
+    dcp.add_argument(
+        "--extra",
+        type=_extra_entry,
+        action="append",
+        metavar="NAME=KEY",
+        help="import the dict at KEY, such as a scheduler's state, for attach(extra={NAME: ...}); repeatable",
     )
     add_json(parser)
     add_settings(parser, ["run_dir", "state_dir", "shm_dir", "durable_dir", "durable_url", "durable_endpoint", "node"])
@@ -63,8 +90,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> int:
     """Validate the files, check the job's existing progress and write the step to the durable tier."""
+    from baftd.convert.dcp.reader import is_dcp_directory
     from baftd.convert.importer import import_checkpoint
-    from baftd.convert.mindspore.source import open_source
     from baftd.storage.factory import open_tier
 
     settings = resolve_settings(arguments)
@@ -75,15 +102,10 @@ def run(arguments: argparse.Namespace) -> int:
     begin = time.monotonic()
     line = ProgressLine(silent=arguments.json)
     job_progress = _JobProgress.of(arguments.job, settings, status, tier)
+    is_dcp = is_dcp_directory(arguments.dir)
+    open_source = _open_dcp if is_dcp else _open_mindspore
     try:
-        with open_source(
-            arguments.dir,
-            pattern=arguments.name,
-            step=arguments.step,
-            strategy=arguments.strategy,
-            check_step=lambda step: job_progress.check(arguments.job, step),
-            progress=lambda done, files: line.show("checking", done, files),
-        ) as source:
+        with open_source(arguments, lambda step: job_progress.check(arguments.job, step), line) as source:
             total = sum(entry.nbytes for shard in source.shards for entry in shard.entries)
             checkpoint = CheckpointId(job_progress.epoch + 1, source.step)
             imported = import_checkpoint(
@@ -100,7 +122,67 @@ def run(arguments: argparse.Namespace) -> int:
     finally:
         line.close()
     _print_result(arguments, imported, total, source.notes, time.monotonic() - begin)
+    if arguments.json:
+        return 0
+    if not is_dcp:
+        print_line(
+            "The job's next resume() loads this step. With a different number of ranks, call resume(reshard=True)."
+        )
+    elif getattr(arguments, "for") == "dcp":
+        print_line("The job's next CheckpointStore opens this step.")
+    else:
+        print_line("The job's next resume(reshard=True) loads this step, with any number of ranks.")
     return 0
+
+
+@contextmanager
+def _open_mindspore(
+    arguments: argparse.Namespace, check_step: Callable[[int], None], line: ProgressLine
+) -> Iterator[ImportPlan]:
+    from baftd.convert.importer import ImportPlan
+    from baftd.convert.mindspore.source import open_source
+
+    _refuse_options(arguments, ("for", *_ATTACH_OPTIONS), f"{arguments.dir}, which has no .metadata or .distcp files")
+    with open_source(
+        arguments.dir,
+        pattern="*" if arguments.name is None else arguments.name,
+        step=arguments.step,
+        strategy=arguments.strategy,
+        check_step=check_step,
+        progress=lambda done, files: line.show("checking", done, files),
+    ) as source:
+        yield ImportPlan(source.shards, source.step, source.updates, source.notes)
+
+
+@contextmanager
+def _open_dcp(
+    arguments: argparse.Namespace, check_step: Callable[[int], None], line: ProgressLine
+) -> Iterator[ImportPlan]:
+    from baftd.convert.dcp.importer import ImportOptions, plan_import, plan_verbatim_import
+    from baftd.convert.dcp.reader import DcpDirectory
+
+    _refuse_options(arguments, ("strategy", "name"), "a DCP directory")
+    line.show("checking", 0, 1)
+    if getattr(arguments, "for") == "dcp":
+        _refuse_options(arguments, _ATTACH_OPTIONS, "--for dcp, which imports the entire state dict")
+        source = plan_verbatim_import(DcpDirectory(arguments.dir), arguments.step)
+    else:
+        options = ImportOptions(
+            step=arguments.step,
+            model_key=arguments.model_key,
+            optimizer_key=arguments.optimizer_key,
+            optimizer_class=arguments.optimizer_class,
+            extra=dict(arguments.extra or ()),
+        )
+        source = plan_import(DcpDirectory(arguments.dir), options)
+    check_step(source.step)
+    yield source
+
+
+def _refuse_options(arguments: argparse.Namespace, options: Iterable[str], what: str) -> None:
+    for option in options:
+        if getattr(arguments, option) is not None:
+            raise UsageError(f"--{option.replace('_', '-')} does not apply to {what}.")
 
 
 def _print_result(
@@ -119,7 +201,6 @@ def _print_result(
     print_line(f"  {imported.path}")
     for note in notes:
         print_line(f"note: {note}")
-    print_line("The job's next resume() loads this step. With a different number of ranks, call resume(reshard=True).")
 
 
 # ---------------------------------------------------------------- existing state of the job
