@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, ClassVar
@@ -11,7 +10,8 @@ import pytest
 
 from scripts.harness.daemon import Daemon
 from scripts.harness.zygote import Zygote
-from tests.support.framework_jobs import Jobs, Run
+from tests.support.framework_jobs import Jobs
+from tests.support.transformers_jobs import Trainers
 
 pytestmark = pytest.mark.slow
 
@@ -19,44 +19,6 @@ PROGRAM = "tests.support.programs.transformers_job"
 EVERY_STEPS = {"eval_strategy": "steps", "eval_steps": 2, "save_strategy": "steps", "save_steps": 2}
 EVERY_EPOCH = {"eval_strategy": "epoch", "save_strategy": "epoch", "logging_strategy": "epoch"}
 RARELY = {"BAFTD_INTERVAL": "1000 steps"}
-
-_references: dict[str, Any] = {}
-
-
-class Trainers:
-    def __init__(self, jobs: Jobs) -> None:
-        self.jobs = jobs
-        self.output = jobs.dirs.base / "output"
-
-    def run(self, **config: Any) -> Run:
-        return self.jobs.run(**{"job": "gpt", "output": str(self.output), **config})
-
-    def finish(self, **config: Any) -> Any:
-        return self.run(**config).check().reports[0]
-
-    def references(self, **config: Any) -> Any:
-        """Return each rank's result of an uninterrupted run without baftd."""
-        config = {name: value for name, value in config.items() if name not in ("env", "enable")}
-        key = json.dumps(config, sort_keys=True)
-        if key not in _references:
-            run = self.run(**config, job=None, output=f"reference-{len(_references)}").check()
-            _references[key] = [report["result"] for report in run.reports]
-        return _references[key]
-
-    def reference(self, **config: Any) -> Any:
-        return self.references(**config)[0]
-
-    def check_resume(self, kills: list[int], kill_in: str = "step", **config: Any) -> Run:
-        """Kill a job at each step in turn, and check that it ends like the reference."""
-        for step in kills:
-            self.run(**config, kill=step, kill_in=kill_in).check_killed()
-        run = self.run(**config).check()
-        expected = self.reference(**config)
-        assert [report["result"] for report in run.reports] == self.references(**config)
-        for report in run.reports:
-            assert report["starts"] == [kills[-1]]
-            assert report["steps"] == list(range(kills[-1] + 1, expected["step"] + 1))
-        return run
 
 
 @pytest.fixture(scope="module")
@@ -72,7 +34,8 @@ def trainers(zygote: Zygote, daemon: Daemon) -> Trainers:
 
 def test_resumes_in_the_middle_and_at_the_end_of_an_epoch(trainers: Trainers) -> None:
     run = trainers.check_resume([1, 4, 7])
-    assert "level=warning" not in run.output
+    assert "room=transformers" not in run.output  # no warnings
+    assert "room=torch" not in run.output
 
 
 def test_resumes_on_two_ranks(trainers: Trainers) -> None:
@@ -220,6 +183,15 @@ def test_a_changed_batch_size_needs_ignore_data_skip(trainers: Trainers) -> None
     args = {"per_device_train_batch_size": 2}
     assert "global_batch_size was 8 and is now 4" in trainers.finish(args=args)["error"]
     assert trainers.finish(args=args | {"ignore_data_skip": True})["steps"] == list(range(7, 22))
+
+
+def test_keeps_the_newest_entries_of_a_long_log_history(trainers: Trainers) -> None:
+    trainers.run(log_entries=8000, kill=6).check_killed()
+    run = trainers.run(log_entries=8000).check()
+    history, expected = run.reports[0]["result"]["history"], trainers.reference(log_entries=8000)["history"]
+    assert 4000 < len(history) < 8000
+    assert history == expected[-len(history) :]
+    assert "event=log_history_truncated" in run.output
 
 
 def test_warns_if_the_data_has_changed(trainers: Trainers) -> None:

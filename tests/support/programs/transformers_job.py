@@ -150,6 +150,9 @@ class Script(TrainerCallback):
 
     def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         self.steps.append(state.global_step)
+        if state.global_step == 1:
+            values = random.Random(0)
+            state.log_history += [{"x": values.randbytes(64).hex()} for _ in range(self.config.get("log_entries", 0))]
         control.should_epoch_stop = self.config.get("end_epoch") == state.global_step
         if self.baft is not None and self.config.get("interrupt") == state.global_step:
             self.baft.save(durable=False)
@@ -177,8 +180,13 @@ def allow_fsdp_on_cpu() -> None:
     AcceleratorState.__init__ = init
 
 
+def is_zero3(trainer: Any) -> bool:
+    """Return True under ZeRO-3, where Trainer's FLOP estimate counts only the parameters that happen to be gathered."""
+    return trainer.is_deepspeed_enabled and trainer.model_wrapped.zero_optimization_partition_weights()
+
+
 def weights_of(trainer: Any) -> dict[str, torch.Tensor]:
-    if trainer.is_deepspeed_enabled and trainer.model_wrapped.zero_optimization_partition_weights():
+    if is_zero3(trainer):
         return {name: param.ds_tensor for name, param in trainer.model.named_parameters()}
     weights = trainer.model.state_dict()
     return {name: each.full_tensor() if hasattr(each, "full_tensor") else each for name, each in weights.items()}
@@ -226,13 +234,13 @@ def train(config: dict[str, Any], script: Script) -> dict[str, Any]:
         except KeyboardInterrupt:
             output = trainer.train()
     state, scaler = trainer.state, trainer.accelerator.scaler
+    varying = ("_runtime", "_per_second", "_time", *(["total_flos"] if is_zero3(trainer) else []))
     return {
         "weights": digest(weights_of(trainer)),
         "step": state.global_step,
         "loss": output.training_loss,
         "history": [
-            {key: value for key, value in entry.items() if not key.endswith(("_runtime", "_per_second", "_time"))}
-            for entry in state.log_history
+            {key: value for key, value in entry.items() if not key.endswith(varying)} for entry in state.log_history
         ],
         "best": state.best_model_checkpoint and os.path.basename(state.best_model_checkpoint),
         "saved": sorted(path.name for path in Path(config["output"]).glob("checkpoint-*")),

@@ -17,6 +17,7 @@ from transformers.trainer_utils import has_length
 
 import baft_torch
 from baft_torch._unwrap import unwrap_optimizers
+from baft_torch.integrations import deepspeed
 from baft_torch.integrations.transformers._data import DataPosition
 from baft_torch.integrations.transformers._state import LoopState
 from baft_torch.integrations.transformers._support import check_loop_attributes, override
@@ -196,13 +197,16 @@ class TrainingRun:
 
     def _attach(self, model: Any) -> baft_torch.Checkpointer:
         trainer, options = self._trainer, self._options
-        extra = {**options.extra, **self._state.extra(), "trainer.lr_scheduler": trainer.lr_scheduler}
-        if trainer.is_deepspeed_enabled:
-            raise UsageError("Trainer's deepspeed option is not supported.", hint="Use DDP.")
-        if any(hasattr(each, "eval") for each in unwrap_optimizers(trainer.optimizer).optimizers):
+        extra = {**options.extra, **self._state.extra()}
+        if not trainer.is_deepspeed_enabled or model.lr_scheduler is None:  # an engine's scheduler is saved with it
+            extra["trainer.lr_scheduler"] = trainer.lr_scheduler
+        optimizer = model.basic_optimizer if trainer.is_deepspeed_enabled else trainer.optimizer
+        if any(hasattr(each, "eval") for each in unwrap_optimizers(optimizer).optimizers):
             # Schedule-free optimizers rewrite the weights for evaluation.
             self._session.enter_context(override(trainer, evaluate=self._evaluate_paused))
-        return baft_torch.attach(model, trainer.optimizer, job=self._job, extra=extra, **options.attach)
+        if trainer.is_deepspeed_enabled:
+            return deepspeed.attach(model, job=self._job, extra=extra, **options.attach)
+        return baft_torch.attach(model, optimizer, job=self._job, extra=extra, **options.attach)
 
     def _prefer_snapshot(self, step: int, checkpoint: str | None) -> bool:
         """Choose between baftd's loaded `step` and Trainer's `checkpoint`. Return True to continue from baftd's."""

@@ -1,0 +1,61 @@
+"""Kill and resume the Hugging Face Trainer with `deepspeed=`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from scripts.harness.daemon import Daemon
+from scripts.harness.zygote import Zygote
+from tests.support.framework_jobs import Jobs, framework_path
+from tests.support.transformers_jobs import Trainers
+
+pytestmark = pytest.mark.slow
+
+PROGRAM = "tests.support.programs.transformers_deepspeed_job"
+OWN_OPTIMIZER = {
+    "optimizer": {"type": "AdamW", "params": {"lr": "auto", "torch_adam": True}},
+    "scheduler": {"type": "WarmupLR", "params": {"warmup_max_lr": "auto", "warmup_num_steps": 8}},
+}
+
+
+@pytest.fixture(scope="module")
+def zygote() -> Iterator[Zygote]:
+    with Zygote(PROGRAM, path=[framework_path("deepspeed")]) as server:
+        yield server
+
+
+@pytest.fixture
+def trainers(zygote: Zygote, daemon: Daemon) -> Trainers:
+    return Trainers(Jobs(zygote, PROGRAM, daemon.dirs))
+
+
+def arguments(stage: int, **config: Any) -> dict[str, Any]:
+    zero = {"stage": stage, "reduce_bucket_size": 10_000, "allgather_bucket_size": 10_000}
+    batches = dict.fromkeys(("train_micro_batch_size_per_gpu", "gradient_accumulation_steps"), "auto")
+    return {
+        "deepspeed": {"zero_optimization": zero, **batches, **config}, "use_cpu": False, "warmup_steps": 8,
+        "eval_strategy": "epoch", "save_strategy": "steps", "save_steps": 4,
+    }  # fmt: skip
+
+
+def test_resumes_zero2_on_two_ranks(trainers: Trainers) -> None:
+    trainers.check_resume([4, 7], world=2, samples=56, args=arguments(2), enable={"strict": True})
+
+
+def test_resumes_zero3_with_the_engines_optimizer_and_scheduler(trainers: Trainers) -> None:
+    config: Any = {"args": arguments(3, **OWN_OPTIMIZER), "enable": {"strict": True}}
+    trainers.check_resume([4, 8], "evaluate", **config, env={"BAFTD_INTERVAL": "1000 steps"})
+    report = trainers.finish(**config, train={"resume_from_checkpoint": True})
+    assert (report["steps"], report["result"]) == ([], trainers.reference(**config))
+
+
+def test_a_new_job_continues_from_a_trainer_checkpoint(trainers: Trainers) -> None:
+    config: Any = {"args": arguments(1) | {"save_steps": 3}, "collator": "plain"}
+    trainers.run(**config, job=None, kill=5, commit=False).check_killed()
+    trainers.run(**config, train={"resume_from_checkpoint": True}, kill=6).check_killed()
+    report = trainers.finish(**config, train={"resume_from_checkpoint": True})
+    assert report["starts"] == [6]
+    assert report["result"]["weights"] == trainers.reference(**config)["weights"]
