@@ -15,17 +15,23 @@ pytestmark = pytest.mark.slow
 
 PROGRAM = "tests.support.programs.megatron_job"
 OVERLAPPED = {"distributed": True, "overlap": True}
+DEEP_FP16 = {"layers": 4, "dtype": "float16"}
 LAYOUTS: dict[str, dict[str, Any]] = {
     "fp32": {},
     "fp16": {"dtype": "float16"},
     "tp2-bf16": {"world": 2, "tp": 2, "dtype": "bfloat16"},
     "pp2": {"world": 2, "pp": 2},
-    "pp2-interleaved": {"world": 2, "pp": 2, "vpp": 2, "dtype": "bfloat16", "distributed": True},
+    "pp2-interleaved": {"world": 2, "pp": 2, "vpp": 2, "layers": 4, "dtype": "bfloat16", "distributed": True},
     "dp2-distributed": {"world": 2, "distributed": True},
     "dp2-overlapped-bf16": {"world": 2, "dtype": "bfloat16", **OVERLAPPED},
     "tp2-dp2-overlapped": {"world": 4, "tp": 2, **OVERLAPPED},
     "ep2": {"world": 2, "ep": 2, "experts": 4, "dtype": "bfloat16", "distributed": True},
 }
+OPERATIONS = {
+    "pp2": ["0F0 0F1 0B0 0B1", "1F0 1B0 1F1 1B1"],
+    "pp2-interleaved": ["0F0 0F1 2F0 2F1 2B0 2B1 0B0 0B1", "1F0 1F1 3F0 3B0 3F1 3B1 1B0 1B1"],
+}
+"""Each rank's passes in one step, as stage, direction and micro-batch."""
 
 _references: dict[str, Run] = {}
 
@@ -49,6 +55,16 @@ def assert_equals_uninterrupted(jobs: Jobs, layout: str, run: Run) -> None:
     assert {(report["steps"], report["torn"]) for report in run.reports} == {(6, 0)}
 
 
+def assert_pipeline_was_observed(layout: str, run: Run) -> None:
+    """Check that the last step recorded every pass and opened one window for each transfer."""
+    assert [" ".join(report["operations"]) for report in run.reports] == OPERATIONS[layout]
+    windows = [[kind for kind in report["windows"] if kind != "WAIT_COLLECTIVE"] for report in run.reports]
+    assert (windows[1][0], windows[0][-1], windows[1][-1]) == ("WAIT_RECV", "TAIL", "TAIL")
+    if layout == "pp2":
+        assert windows[0] == ["WAIT_SEND", "WAIT_MIXED", "WAIT_RECV", "TAIL"]
+        assert windows[1] == ["WAIT_RECV", "WAIT_MIXED", "WAIT_SEND", "TAIL"]
+
+
 def global_state(jobs: Jobs, name: str) -> dict[str, Any]:
     """Merge the global tensors that the ranks of a run dumped."""
     import torch
@@ -70,6 +86,8 @@ def test_kill_and_resume_is_bit_identical(jobs: Jobs, layout: str) -> None:
     assert {report["start"] for report in run.reports} == {3}
     assert_equals_uninterrupted(jobs, layout, run)
     assert "rank-local" not in run.output
+    if layout in OPERATIONS:
+        assert_pipeline_was_observed(layout, run)
     if layout == "fp16":
         assert not _references[layout].reports[0]["updated"][2], "the checkpoint is meant to follow an overflow"
 
@@ -94,26 +112,9 @@ def test_finished_job_is_not_repeated_and_can_be_extended(jobs: Jobs) -> None:
 
 
 @pytest.mark.parametrize(
-    ("layout", "operations"),
-    [
-        ("pp2", ["0F0 0F1 0B0 0B1", "1F0 1B0 1F1 1B1"]),
-        ("pp2-interleaved", ["0F0 0F1 2F0 2F1 2B0 2B1 0B0 0B1", "1F0 1F1 3F0 3B0 3F1 3B1 1B0 1B1"]),
-    ],
-)
-def test_pipeline_receives_open_windows(jobs: Jobs, layout: str, operations: list[str]) -> None:
-    reports = jobs.run(job="gpt", steps=2, **LAYOUTS[layout]).check().reports
-    assert [" ".join(report["operations"]) for report in reports] == operations
-    assert [report["windows"][-1] for report in reports] == ["TAIL", "TAIL"]
-    transfers = [[kind for kind in each["windows"] if kind not in ("WAIT_COLLECTIVE", "TAIL")] for each in reports]
-    assert transfers[1][0] == "WAIT_RECV"
-    if layout == "pp2":
-        assert transfers == [["WAIT_SEND", "WAIT_MIXED", "WAIT_RECV"], ["WAIT_RECV", "WAIT_MIXED", "WAIT_SEND"]]
-
-
-@pytest.mark.parametrize(
     ("before", "after"),
     [
-        ({"world": 2, "tp": 2, "dtype": "float16"}, {"world": 2, "pp": 2, "vpp": 2, "dtype": "float16"}),
+        ({"world": 2, "tp": 2, **DEEP_FP16}, {"world": 2, "pp": 2, "vpp": 2, **DEEP_FP16}),
         ({"world": 2, "pp": 2}, {"world": 2, **OVERLAPPED}),
         (LAYOUTS["dp2-overlapped-bf16"], {"world": 4, "tp": 2, "dtype": "bfloat16", "distributed": True}),
         ({**LAYOUTS["tp2-dp2-overlapped"], "factory": "split"}, {"factory": "split"}),
@@ -155,7 +156,7 @@ def test_changed_data_parallel_size_keeps_the_rng_tracker(jobs: Jobs) -> None:
 
 def test_incompatible_layouts_are_refused(jobs: Jobs) -> None:
     jobs.run(job="gpt", steps=1, **LAYOUTS["dp2-overlapped-bf16"]).check()
-    other_buckets = jobs.run(job="gpt", **{**LAYOUTS["dp2-overlapped-bf16"], "bucket": 4000})
+    other_buckets = jobs.run(job="gpt", **{**LAYOUTS["dp2-overlapped-bf16"], "bucket": 700})
     assert all(other_buckets.codes)
     assert "resume(reshard=True)" in other_buckets.output
     padded = jobs.run(job="gpt", reshard=True, vocabulary=64, **LAYOUTS["tp2-bf16"])

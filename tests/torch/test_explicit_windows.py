@@ -97,7 +97,9 @@ def test_loop_with_windows_resumes(daemon: Daemon, ckpt: Checkpointer, loop: Loo
         loop.update()
         ckpt.step()
     ckpt.save(durable=False)
-    assert [rank.stages for job in daemon.status().jobs for rank in job.ranks] == [[1]]
+    schedule = ckpt._session.schedule
+    assert schedule is not None
+    assert (ckpt._session.stages, schedule.name, schedule.ranks, schedule.micro) == ((1,), "1F1B", 2, 4)
     assert ckpt.counters.torn == 0
     ckpt.finish()
     ckpt.close()

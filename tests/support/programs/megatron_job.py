@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 from collections.abc import Iterator
 from contextlib import nullcontext
@@ -36,12 +37,12 @@ from tests.support.framework_jobs import digest, kill_self, options, report
 
 moe_utils.te_general_gemm = None  # Megatron-Core 0.16.1 leaves this name undefined without Transformer Engine.
 
-LAYERS, VOCABULARY, SEQUENCE, BATCH, MICRO_BATCHES = 4, 32, 8, 2, 2
+VOCABULARY, SEQUENCE, BATCH, MICRO_BATCHES = 32, 8, 2, 2
 DEFAULTS = {
     "job": "", "steps": 6, "kill": None, "commit": True, "save": None, "reshard": False, "rank_local": [],
     "tp": 1, "pp": 1, "vpp": None, "ep": 1, "distributed": False, "overlap": False, "bucket": 1500,
     "dtype": "float32", "experts": None, "vocabulary": VOCABULARY, "factory": "", "lr": 1e-2, "override": False,
-    "dump": "", "save_own": None, "load_own": False, "refusals": False,
+    "layers": 2, "dump": "", "save_own": None, "load_own": False, "refusals": False,
 }  # fmt: skip
 
 
@@ -52,7 +53,8 @@ class Trainer:
         dtype = getattr(torch, args["dtype"])
         precision = {"fp16": dtype is torch.float16, "bf16": dtype is torch.bfloat16, "params_dtype": dtype}
         self.config = config = TransformerConfig(
-            num_layers=LAYERS, hidden_size=16, ffn_hidden_size=24, num_attention_heads=2, gated_linear_unit=True,
+            num_layers=args["layers"], hidden_size=16, ffn_hidden_size=24, num_attention_heads=2,
+            gated_linear_unit=True,
             activation_func=torch.nn.functional.silu, add_bias_linear=not args["experts"], use_cpu_initialization=True,
             tensor_model_parallel_size=args["tp"], pipeline_model_parallel_size=args["pp"],
             virtual_pipeline_model_parallel_size=args["vpp"], expert_model_parallel_size=args["ep"],
@@ -312,3 +314,6 @@ def main() -> None:
     assert P2PCommunicator._communicate is communicate
     report(**result)
     dist.barrier()
+
+
+gc.freeze()  # Otherwise each forked rank copies the pages of all imported objects at its first collection.
