@@ -21,8 +21,8 @@ from typing import Any
 import pytest
 
 from scripts.harness.daemon import RunDirs
+from scripts.harness.redis_server import free_port
 from scripts.harness.zygote import Forked, Zygote
-from tests.support.rank_launch import free_port
 from tests.support.rank_zygote import keep_gloo_groups_alive
 
 GRACE = 5.0

@@ -7,7 +7,6 @@ import json
 import os
 import select
 import signal
-import socket
 import subprocess
 import sys
 import time
@@ -18,6 +17,7 @@ from types import TracebackType
 from typing import Any
 
 from scripts.harness.daemon import ROOT
+from scripts.harness.redis_server import free_port
 
 GRACE = 3.0
 """Seconds that other ranks may live after one was killed: a launcher would end them."""
@@ -160,13 +160,6 @@ class Launcher:
         line, self._buffer = self._buffer.split(b"\n", 1)
         found: dict[str, Any] = json.loads(line)
         return found
-
-
-def free_port() -> int:
-    """A port of the loopback interface that nobody uses now."""
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return int(probe.getsockname()[1])
 
 
 def losses(out: Path, start: str, rank: int) -> dict[int, str]:
