@@ -247,8 +247,8 @@ def _plan_options(plan: OptimizerPlan, found: Mapping[str, list[SavedParam]], wh
     for g, group in enumerate(plan.tree.optimizer.param_groups):
         names = [next(named)[0] for _ in group["params"]]
         saved_groups = [saved_group for name in names for each in found.get(name, ()) for saved_group in each.groups]
-        if not saved_groups:
-            plan.options.append({})  # an empty group keeps its current options
+        if not saved_groups:  # an empty group keeps its current options
+            plan.options.append({key: value for key, value in group.items() if key != "params"})
             continue
         own = {key: group[key] for key in _LAYOUT_OPTIONS if key in group}
         plan.options.append({**from_tree(_portable_options(saved_groups[0])), **own})

@@ -558,3 +558,16 @@ def test_extra_and_loader_must_be_attached_as_they_were() -> None:
     images[1].small["loader"] = {"position": 2}
     plan = load(images, state_of(live, []), extra={"a"}, loader=True)
     assert plan.common.not_carried == ("dataloader", "extra.a")
+
+
+def test_an_empty_parameter_group_keeps_its_options() -> None:
+    def build(salt):
+        module = stage(0, salt=salt)
+        return module, torch.optim.AdamW([{"params": module.parameters()}, {"params": [], "lr": 0.5}], lr=0.125)
+
+    saved, optimizer = build(1)
+    image = take(state_of(saved, trained([saved], [optimizer])))
+    module, optimizer = build(2)
+    before = dict(optimizer.param_groups[1])
+    load([image], state_of(module, [optimizer]))
+    assert optimizer.param_groups[1] == before

@@ -179,7 +179,7 @@ class MegatronCheckpointer(Checkpointer):
         override = self._scheduler is not None and self._scheduler.override_opt_param_scheduler
         super()._load(resumed)
         for group, options in zip(groups, configured, strict=True):
-            # The checkpoint has no `is_expert_parallel` and, after resharding, no options at all for an empty group.
+            # The checkpoint has no `is_expert_parallel`.
             group.update({k: v for k, v in options.items() if k not in group or (override and k in _SCHEDULE_BOUNDS)})
         if self._scheduler is not None:
             self._scheduler.step(0)  # load_state_dict() computes the weight decay before it loads its bounds
