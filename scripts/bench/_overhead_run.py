@@ -6,7 +6,6 @@ import contextlib
 import json
 import os
 import signal
-import socket
 import subprocess
 import sys
 import tempfile
@@ -16,6 +15,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from _ports import free_port
 from _service import Service
 from _training import dlrover_segments
 
@@ -78,13 +78,6 @@ class Job:
     """Number of daemons, with ranks assigned round-robin. More than one needs a Redis server."""
 
 
-def _free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port: int = probe.getsockname()[1]
-        return port
-
-
 def run_job(job: Job, disk: Path) -> Record:
     """Run a job to completion. Raise RuntimeError with a rank's output if it fails."""
     with contextlib.ExitStack() as stack:
@@ -115,7 +108,7 @@ def _run(job: Job, services: Sequence[Service], scratch: Path) -> Record:
     }  # fmt: skip
     environs = [each.environ for each in services] or [Service.plain_environ()]
     shared_env = {
-        "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(_free_port()), "WORLD_SIZE": str(job.ranks),
+        "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port()), "WORLD_SIZE": str(job.ranks),
         "GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": "1", "MKL_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1",
     }  # fmt: skip
     logs = [tempfile.TemporaryFile() for _ in range(job.ranks)]  # noqa: SIM115  # closed after the ranks exit

@@ -9,7 +9,6 @@ from __future__ import annotations
 import itertools
 import mmap
 import os
-import socket
 import subprocess
 import sys
 import tempfile
@@ -20,6 +19,7 @@ from contextlib import contextmanager
 
 import obstore
 import xxhash
+from _ports import free_port
 from _report import Report, interleave, make_parser, median, ratio, timed
 
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
@@ -94,9 +94,7 @@ class Bench:
 @contextmanager
 def moto() -> Iterator[tuple[str, str]]:
     """Start a local S3 server and yield a bucket URL and the server's endpoint."""
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port = probe.getsockname()[1]
+    port = free_port()
     endpoint = f"http://127.0.0.1:{port}"
     os.environ.update(AWS_ACCESS_KEY_ID="bench", AWS_SECRET_ACCESS_KEY="bench", AWS_REGION="us-east-1")
     command = [sys.executable, "-m", "moto.server", "-H", "127.0.0.1", "-p", str(port)]

@@ -11,7 +11,6 @@ from __future__ import annotations
 import contextlib
 import math
 import multiprocessing
-import socket
 import sys
 import time
 import types
@@ -23,6 +22,7 @@ from typing import Any
 import numpy as np
 import torch
 import torch.distributed as dist
+from _ports import free_port
 from _report import Report, make_parser, median
 from torch import nn
 from torch.distributed.pipelining import PipelineStage, schedules
@@ -95,9 +95,7 @@ def total(counted: Counter[str], costs: Measured) -> tuple[float, float]:
 
 def count_events(names: list[str]) -> dict[str, list[Counter[str]]]:
     """Return each rank's event counts for one step of each schedule."""
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port = probe.getsockname()[1]
+    port = free_port()
     context = multiprocessing.get_context("fork")
     results: Any = context.Queue()
     ranks = [context.Process(target=train, args=(rank, port, names, results)) for rank in range(RANKS)]

@@ -56,6 +56,15 @@ class DemoError(Exception):
     """A demo check failed."""
 
 
+def free_port() -> int:
+    """Return a free loopback port below the ephemeral range, where no outgoing connection can take it."""
+    for port in random.sample(range(20_000, 32_000), 100):
+        with socket.socket() as probe, contextlib.suppress(OSError):
+            probe.bind(("127.0.0.1", port))
+            return port
+    raise DemoError("no free port between 20000 and 32000.")
+
+
 def echo(text: str = "") -> None:
     """Print a line and flush it."""
     print(text, flush=True)
@@ -105,9 +114,7 @@ class Run:
         self.title = title
         self.ranks = ranks = len(hosts)
         self.processes: list[subprocess.Popen[bytes]] = []
-        with socket.socket() as probe:
-            probe.bind(("127.0.0.1", 0))
-            port = probe.getsockname()[1]
+        port = free_port()
         for rank, host in enumerate(hosts):
             self._path(rank, "steps").unlink(missing_ok=True)
             env = {

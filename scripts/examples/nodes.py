@@ -17,7 +17,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 
-from demonstration import HOME, LOGS, DemoError, Host, baftd, directories, environment, stop_daemon
+from demonstration import HOME, LOGS, DemoError, Host, baftd, directories, environment, free_port, stop_daemon
 
 __all__ = ["Nodes", "Redis", "four_nodes"]
 
@@ -127,13 +127,6 @@ def run_on_all(hosts: dict[str, Host], *arguments: str) -> list[str]:
     """Run a baftd command on all nodes concurrently and return their outputs."""
     with ThreadPoolExecutor() as pool:
         return list(pool.map(lambda host: baftd(*arguments, env=host.env, prefix=host.prefix), hosts.values()))
-
-
-def free_port() -> int:
-    """Return a free loopback port."""
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return int(probe.getsockname()[1])
 
 
 @contextlib.contextmanager
