@@ -23,13 +23,18 @@ _PEFT_PREFIX = "base_model.model."
 """Prefix of the keys in an adapter file. Only the `state_dict()` of a `PeftModel` already has it."""
 
 
-def find_pretrained(module: nn.Module, path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], nn.Module]]:
-    """Yield the outermost Transformers and PEFT models at or below `module`, with their attribute paths."""
-    if _is_peft_model(module) or _derives_from(module, "transformers", "PreTrainedModel"):
+def find_pretrained(
+    module: nn.Module, path: tuple[str, ...] = (), *, adapters_only: bool = False
+) -> Iterator[tuple[tuple[str, ...], nn.Module]]:
+    """Yield the outermost PEFT models and the outermost Transformers models, with their attribute paths."""
+    if _has_adapters(module):
         yield path, module
         return
+    if not adapters_only and _derives_from(module, "transformers", "PreTrainedModel"):
+        yield path, module
+        adapters_only = True  # such as a LoRA language model inside a multimodal one
     for name, child in module.named_children():
-        yield from find_pretrained(child, (*path, name))
+        yield from find_pretrained(child, (*path, name), adapters_only=adapters_only)
 
 
 def describe_model(
@@ -45,7 +50,7 @@ def describe_model(
         parameters: The model's parameters, by `state_dict()` key.
     """
     try:
-        if _is_peft_model(model) or vars(model).get("peft_config"):
+        if _has_adapters(model):
             return PretrainedModel(path, prefix, _describe_adapters(model, names, parameters))
         return PretrainedModel(path, prefix, [_describe_full_model(model, names, parameters)])
     except Exception as error:  # noqa: BLE001  third-party code that a resume does not depend on
@@ -58,6 +63,15 @@ def _derives_from(module: nn.Module, package: str, name: str) -> bool:
 
 def _is_peft_model(module: nn.Module) -> bool:
     return _derives_from(module, "peft", "PeftModel")
+
+
+def _has_adapters(module: nn.Module) -> bool:
+    """Return True for a `PeftModel`, and for a model with injected adapters that were not merged and unloaded."""
+    if _is_peft_model(module):
+        return True
+    if "peft_config" not in vars(module) or _derives_from(module, "peft", "BaseTuner"):
+        return False
+    return any(_derives_from(each, "peft", "BaseTunerLayer") for each in module.modules())
 
 
 def _original_class(module: nn.Module) -> type:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -76,7 +77,7 @@ def test_from_pretrained_loads_every_weight(jobs: Jobs, cli: Cli, kind: str, wra
 def test_module_selects_one_of_several_models(jobs: Jobs, cli: Cli) -> None:
     trained = run(jobs, "train", wrap="distillation")
     code, _, error = cli("restore", "--job", "gpt", "--to", "out", "--format", "huggingface")
-    assert (code, "2 Hugging Face models: net, teacher" in error) == (2, True)
+    assert (code, "2 Hugging Face models: 'net', 'teacher'" in error) == (2, True)
     export(cli, "huggingface", "--module", "net")
     assert run(jobs, "from_pretrained", path="out")["weights"] == trained["weights"]
 
@@ -96,6 +97,19 @@ def test_an_adapter_includes_everything_that_differs_from_the_base_model(jobs: J
     export(cli, "huggingface")
     assert run(jobs, "load_adapter", path="out", vocabulary=40)["logits"] == trained["logits"]
     assert not any("magnitude" in key for key in keys_of("out/second/adapter_model.safetensors"))
+
+
+def test_a_merged_adapter_exports_as_a_full_model(jobs: Jobs, cli: Cli) -> None:
+    trained = run(jobs, "train", lora="merged")
+    export(cli, "huggingface")
+    assert run(jobs, "from_pretrained", path="out")["weights"] == trained["weights"]
+
+
+def test_an_adapter_inside_a_transformers_model_can_be_selected(jobs: Jobs, cli: Cli) -> None:
+    run(jobs, "train", lora="inner")
+    assert "--module model.layers.0.mlp" in cli("restore", "--job", "gpt", "--to", "out", "--format", "huggingface")[2]
+    export(cli, "huggingface", "--module", "model.layers.0.mlp")
+    assert keys_of("out/adapter_model.safetensors") == {f"base_model.model.up_proj.lora_{x}.weight" for x in "AB"}
 
 
 def test_an_fsdp_job_exports_its_adapter(jobs: Jobs, cli: Cli) -> None:
@@ -132,10 +146,27 @@ def test_a_job_resumes_from_dcp_save(
     path, reference = saved
     imported = succeed(cli, "import", str(path / layout), "--job", "gpt", "--extra", "lr=scheduler")
     assert any(note.startswith("Not imported: loader.") for note in imported["notes"]) == (layout == "nested")
+    if wrap != "fsdp":
+        assert "resume(reshard=True)" in jobs.run(action="resume", wrap=wrap, world=world, reshard=False).output
     resumed = run(jobs, "resume", wrap=wrap, world=world)
     assert (resumed["step"], resumed["weights"]) == (3, reference["weights"])
     if world == 2:  # one rank trains on other batches
         assert resumed["final"] == reference["final"]
+
+
+def test_an_import_loads_through_the_storage_reader_and_its_successor_exports(
+    jobs: Jobs, cli: Cli, saved: tuple[Path, dict[str, str]]
+) -> None:
+    path, reference = saved
+    succeed(cli, "import", str(path / "nested"), "--job", "gpt", "--for", "dcp", "--step", "3")
+    assert run(jobs, "resume_through_dcp", world=2) == {"step": 3, "loader": [0, 1, 2], "final": reference["final"]}
+    export(cli, "dcp")
+    assert run(jobs, "read_dcp", path="out") == {"weights": reference["final"], "last_epoch": 6}
+    shutil.rmtree("out")
+    assert export(cli, "huggingface")["notes"][0].startswith("The config is missing")
+    shutil.copy("config/config.json", "out")
+    loaded = run(jobs, "from_pretrained", path="out")
+    assert (loaded["weights"], loaded["problems"], loaded["tied"]) == (reference["final"], [], True)
 
 
 def test_unusual_tensors_survive_import_and_export(jobs: Jobs, cli: Cli) -> None:

@@ -10,6 +10,7 @@ import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 from torch import nn
+from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 from torch.distributed.checkpoint.state_dict import StateDictOptions, get_state_dict, set_state_dict
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor
@@ -17,6 +18,7 @@ from transformers import AutoModelForCausalLM, GPT2Config, GPT2LMHeadModel, Llam
 from transformers.optimization import get_linear_schedule_with_warmup
 
 import baft_torch
+from baft_torch.integrations.dcp import CheckpointStore
 from tests.support.framework_jobs import digest, options, report
 
 TOKENS = torch.arange(16).reshape(2, 8)
@@ -57,6 +59,13 @@ def add_lora(lora: str) -> Any:
     targets = {"r": 2, "target_modules": ["q_proj", "v_proj"], "task_type": "CAUSAL_LM"}
     if lora == "injected":
         model.add_adapter(peft.LoraConfig(**targets))
+        return model
+    if lora == "merged":
+        return peft.get_peft_model(model, peft.LoraConfig(**targets)).merge_and_unload().requires_grad_()
+    if lora == "inner":
+        model.model.layers[0].mlp = peft.get_peft_model(
+            model.model.layers[0].mlp, peft.LoraConfig(r=2, target_modules=["up_proj"])
+        )
         return model
     if lora == "plain":
         return peft.get_peft_model(model, peft.LoraConfig(**targets))
@@ -183,18 +192,45 @@ def dcp_save(path: str) -> None:
     report(weights=saved, final=weights_of(model))
 
 
-def resume(wrap: str = "") -> None:
+def resume(wrap: str = "", reshard: bool = True) -> None:
     """Resume an imported step in a differently initialized model."""
     inner = build("gpt2", seed=1)
     model = parallelize(inner, wrap)
     optimizer, scheduler = make_optimizer(model)
     with baft_torch.attach(model, optimizer, job="gpt", extra={"lr": scheduler}) as ckpt:
-        start = ckpt.resume(reshard=True)
+        start = ckpt.resume(reshard=reshard)
         loaded = weights_of(inner)
-        for step in range(start, LAST_STEP):
+        for step in ckpt.batches(range(LAST_STEP), epochs=1):
             run_step(model, optimizer, scheduler, step)
             ckpt.step()
     report(step=start, weights=loaded, final=weights_of(inner))
+
+
+def resume_through_dcp() -> None:
+    """Load the "nested" layout through baftd's storage reader, train, and save through its storage writer."""
+    model = parallelize(build("gpt2", seed=1), "fsdp")
+    optimizer, scheduler = make_optimizer(model)
+
+    def state_dict() -> dict[str, Any]:
+        weights, moments = get_state_dict(model, optimizer)
+        return {"app": {"model": weights, "optim": moments}, "scheduler": scheduler.state_dict(), "loader": None}
+
+    with CheckpointStore("gpt") as store:
+        state = state_dict()
+        dcp.load(state, storage_reader=store.reader())
+        set_state_dict(model, optimizer, model_state_dict=state["app"]["model"], optim_state_dict=state["app"]["optim"])
+        scheduler.load_state_dict(state["scheduler"])
+        for step in range(store.resume_step, LAST_STEP):
+            run_step(model, optimizer, scheduler, step)
+        dcp.save(state_dict(), storage_writer=store.writer(LAST_STEP))
+    model.config.save_pretrained("config")
+    report(step=store.resume_step, loader=list(state["loader"]), final=weights_of(model))
+
+
+def read_dcp(path: str) -> None:
+    dcp_to_torch_save(path, "converted.pt")
+    state = torch.load("converted.pt")
+    report(weights=digest(state["app"]["model"]), last_epoch=state["scheduler"]["last_epoch"])
 
 
 def unusual_tensors() -> dict[str, torch.Tensor]:
