@@ -104,8 +104,8 @@ def _plan(state: TorchState, module: str | None) -> tuple[list[_Directory], list
             models.setdefault(model.path, []).append(model)
     if module is None and len(models) > 1:
         raise UsageError(
-            f"the checkpoint has {len(models)} Hugging Face models: {', '.join(models)}.",
-            hint=f"Select one, for example with --module {next(iter(models))}.",
+            f"the checkpoint has {len(models)} Hugging Face models: {', '.join(map(repr, models))}.",
+            hint=f"Select one, for example with --module {max(models)}.",
         )
     parts = next(iter(models.values()), []) if module is None else models.get(module, [])
     if not parts:

@@ -53,6 +53,8 @@ class TorchState:
                 f"{option} needs a checkpoint of a PyTorch job.",
                 hint="Export all tensors with --format safetensors, or use --format mindspore for a MindSpore job.",
             )
+        elif model_key is not None and option != "--format dcp":
+            raise UsageError("--model-key does not apply: the job did not save a DCP state dict.")
         self._stored: dict[str, list[str]] = defaultdict(list)
         """The names that each name or alias is stored under. Ranks can differ in what they tie."""
         for shard in export.shards:
@@ -63,7 +65,9 @@ class TorchState:
         self._stages = {f"stage{stage}" for aux in self.aux_states for stage in aux.get("stages", ())}
         self._blockers = {name: why for aux in self.aux_states for name, why in aux.get("not_transferable", {}).items()}
         self._broadcast = {name for aux in self.aux_states for name in aux.get("broadcast_buffers", ())}
-        self._data_parallel = all(aux.get("data_parallel") == len(self.aux_states) for aux in self.aux_states)
+        # The DeepSpeed integration accepts only data parallelism.
+        world = len(self.aux_states)
+        self._data_parallel = all(aux.get("data_parallel") == world or "deepspeed" in aux for aux in self.aux_states)
         self._differing_buffers: set[str] = set()
         self._engine_prefix = ""
         self._engine_prefix = _engine_prefix([self.key_of(name) for name in self.names(MODEL_PREFIX)])

@@ -17,6 +17,7 @@ __all__ = ["KeyPath", "StoredStateDict", "find_model_key", "flat_key", "is_store
 
 _AUX_KEY = "dcp"
 _FORMAT = 1
+_OPTIMIZER_KEYS = frozenset({"optim", "optimizer", "optimizers"})
 
 KeyPath: TypeAlias = "tuple[str | int, ...]"
 """The keys and list indices that lead to a value in a nested state dict."""
@@ -30,23 +31,22 @@ def flat_key(path: KeyPath) -> str:
 def find_model_key(tensor_paths: Iterable[KeyPath]) -> str | None:
     """Return the dotted path of the dict that holds the model's tensors, or None if there are no tensors.
 
-    This is the dict called "model", or else the only dict of tensors outside the optimizer. "" is the top level.
+    This is the dict called "model", or else the top level ("") if it has dotted names, as in torchtitan, or else the
+    only dict of tensors outside the optimizer.
 
     Raises:
         UsageError: There are several candidates.
     """
-    parents = {path[:-1] for path in tensor_paths if not any(map(_is_optimizer_section, path))}
-    keys = sorted(map(flat_key, [path for path in parents if path[-1:] == ("model",)] or parents))
+    paths = [path for path in tensor_paths if _OPTIMIZER_KEYS.isdisjoint(path)]
+    named = [path for path in paths if path[-2:-1] == ("model",)]
+    top_level = [path for path in paths if len(path) == 1 and "." in str(path[0])]
+    keys = sorted({flat_key(path[:-1]) for path in named or top_level or paths})
     if len(keys) > 1:
         raise UsageError(
             f"the state dict has several dicts of tensors: {join_limited([repr(key) for key in keys])}.",
             hint="Select the model with --model-key.",
         )
     return keys[0] if keys else None
-
-
-def _is_optimizer_section(part: str | int) -> bool:
-    return part in ("optim", "optimizer", "optimizers")
 
 
 @dataclass(frozen=True)

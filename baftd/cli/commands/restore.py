@@ -118,6 +118,8 @@ def run(arguments: argparse.Namespace) -> int:
     for option, formats in _FORMAT_OPTIONS.items():
         if getattr(arguments, option) is not None and export_format not in formats:
             raise UsageError(f"--{option.replace('_', '-')} requires --to DIR --format {' or '.join(formats)}.")
+    if export_format == "safetensors" and arguments.model_key is not None and not arguments.weights_only:
+        raise UsageError("--model-key requires --weights-only with --format safetensors.")
     resolve_label(arguments, settings, allow_offline=arguments.to is not None)
     if arguments.to is not None:
         from baftd.cli.commands._export import run_export

@@ -27,6 +27,7 @@ from baftd.convert.shard_files import ExportContext, Progress, ShardLocation, op
 from baftd.convert.tensor_reader import TensorReader
 from baftd.convert.to_safetensors import FILE_LIMIT, ExportResult
 from baftd.convert.torch_state import AUX_KIND, MODEL_PREFIX, TorchState
+from baftd.display import join_limited
 from baftd.errors import UsageError
 from baftd.formats.dcp_state import KeyPath, StoredStateDict, flat_key
 from baftd.storage.io.atomic_dir import NewFile
@@ -174,10 +175,18 @@ class _StateDictBuilder:
             self._check_optimizer(index, ranks)
             groups += self._param_groups(index, ranks)
             self._add_optimizer_state((*root, "state"), index, ranks)
+        if not groups:
+            return
         try:
             self._add((*root, "param_groups"), groups)
         except TypeError as error:
             raise UsageError(f"cannot export the parameter groups: {error}.", hint=_WEIGHTS_ONLY_HINT) from error
+        exported = {name for _, name in self._saved}
+        if others := [name for name in self._state.names("optim.") if name not in exported]:
+            self.notes.append(
+                f"{len(others)} tensors that get_state_dict() has no key for, such as master weights, are not "
+                f"exported: {join_limited(others, 2)}."
+            )
         if any(not name.startswith("model") for aux in self._state.aux_states for name in aux.get("custom", {})):
             self.notes.append("Optimizer state other than `state` and `param_groups` is not exported.")
 
@@ -223,10 +232,10 @@ class _StateDictBuilder:
         params = {name for saved in ranks for group in saved["params"] for name in group}
         prefix = f"optim.{index}."
         for name in self._state.names(prefix):
-            if name not in nested:
-                param = rest = name.removeprefix(prefix)
-                while param and param not in params:
-                    param = param.rpartition(".")[0]
+            param = rest = name.removeprefix(prefix)
+            while param and param not in params:
+                param = param.rpartition(".")[0]
+            if name not in nested and param not in ("", rest):
                 self._saved.append(((*root, self._param_key(param), rest[len(param) + 1 :]), name))
 
     def _add_optional(self, path: KeyPath, values: Sequence[Any]) -> None:

@@ -113,6 +113,8 @@ def _recorded_step(
         )
     if counts:
         key, step = next(iter(counts.items()))
+        if updates is not None and step < updates:  # probably an index that counts from 0
+            raise UsageError(f"the step is ambiguous: {key} is {step}, but there were {updates} updates.", hint=hint)
         differs = f", although the optimizer made {updates} updates" if updates not in (None, step) else ""
         notes.append(f"The step is the value of {key!r}{differs}. --step overrides it.")
         return step, list(counts)

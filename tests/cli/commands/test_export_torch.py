@@ -52,6 +52,12 @@ def test_an_unknown_module_is_refused(cli: Cli) -> None:
     assert "The top-level names are: net." in refusal(cli, "huggingface", "--module", "nets")
 
 
+@pytest.mark.parametrize("arguments", [("huggingface",), ("safetensors",), ("safetensors", "--weights-only")])
+def test_a_model_key_that_would_be_ignored_is_refused(cli: Cli, arguments: tuple[str, ...]) -> None:
+    save_sharded_job(cli.dirs)
+    assert "--model-key" in refusal(cli, *arguments, "--model-key", "net")
+
+
 def test_a_config_that_could_not_be_recorded_is_reported(cli: Cli) -> None:
     save_sharded_job(cli.dirs, pretrained=encode_models([PretrainedModel("net", "model.net.", [], "TypeError: no")]))
     assert "recording it failed (TypeError: no)" in export(cli, "huggingface")[1]["notes"][0]
@@ -101,7 +107,9 @@ def test_a_missing_range_is_refused(cli: Cli) -> None:
     assert "is missing" in refusal(cli, "huggingface")
 
 
-@pytest.mark.parametrize("aux_state", [{"broadcast_buffers": ["model.mean"]}, {"data_parallel": 2}, {}])
+@pytest.mark.parametrize(
+    "aux_state", [{"broadcast_buffers": ["model.mean"]}, {"data_parallel": 2}, {"deepspeed": {}}, {}]
+)
 def test_differing_buffers_come_from_the_first_replica(cli: Cli, aux_state: dict[str, Any]) -> None:
     save_ranks(cli.dirs, [[local("model.mean", WEIGHT + rank, kind="volatile")] for rank in range(2)], aux_state)
     if not aux_state:  # the ranks are not known to be replicas
@@ -132,7 +140,15 @@ def test_the_keys_of_a_dcp_export_can_be_chosen(cli: Cli) -> None:
     }
 
 
-def test_master_weights_need_weights_only(cli: Cli) -> None:
+def test_master_weights_next_to_the_optimizer_state_are_reported(cli: Cli) -> None:
+    optimizer = {"class": "AdamW", "params": [["weight"]], "groups": [ADAMW]}
+    save_ranks(
+        cli.dirs, [[local("model.weight", WEIGHT), local("optim.main.weight", WEIGHT)]], {"optimizers": [optimizer]}
+    )
+    assert export(cli, "dcp")[1]["notes"][0].endswith("are not exported: optim.main.weight.")
+
+
+def test_flat_master_weights_need_weights_only(cli: Cli) -> None:
     save_sharded_job(cli.dirs, optimizers=[{"class": "AdamW", "params": [["group0.0"]], "groups": [ADAMW]}])
     assert "Pass --weights-only" in refusal(cli, "dcp")
     assert export(cli, "dcp", "--weights-only")[0] == 0
@@ -141,7 +157,12 @@ def test_master_weights_need_weights_only(cli: Cli) -> None:
 
 @pytest.mark.parametrize("format_name", ["safetensors", "huggingface"])
 def test_a_model_at_the_top_level_of_a_dcp_state_dict_is_complete(cli: Cli, format_name: str) -> None:
-    paths = [("model.embed.weight",), ("lm_head.weight",), ("optimizer", "state.lm_head.weight.exp_avg")]
+    paths = [
+        ("model.embed.weight",),
+        ("lm_head.weight",),
+        ("optimizer", "state.lm_head.weight.exp_avg"),
+        ("data", "rng"),
+    ]
     names = [".".join(path) for path in paths]
     aux_state = store_aux_state(paths, dict.fromkeys(names, ("F32", WEIGHT.shape)), {})
     save_ranks(cli.dirs, [[half(name, WEIGHT, rank) for name in names] for rank in range(2)], aux_state)

@@ -20,7 +20,7 @@ from baftd.convert.dcp.reader import DcpDirectory
 from baftd.errors import FormatError
 from baftd.storage.filesystem.tier import DirectoryTier
 from tests.support.cli import Cli
-from tests.support.torch_saved import WEIGHT, save_sharded_job
+from tests.support.torch_saved import WEIGHT, local, save_ranks, save_sharded_job
 
 EMBEDDING = "model.net.embed.weight"
 SCHEDULER = {
@@ -180,6 +180,17 @@ def test_the_step_falls_back_to_the_update_count(cli: Cli, saved: Path) -> None:
     edit(saved, "step", lambda _: None)
     _, document = run_import(cli)
     assert (document["step"], any("update count" in note for note in document["notes"])) == (8, True)
+
+
+def test_a_step_that_counts_from_zero_is_refused(cli: Cli, saved: Path) -> None:
+    replace_archive(saved, "step", value_archive(7))
+    assert "step is 7, but there were 8 updates" in refusal(cli, 2)
+
+
+def test_a_job_without_an_optimizer_survives_export_and_import(cli: Cli) -> None:
+    save_ranks(cli.dirs, [[local("model.weight", WEIGHT)]])
+    export(cli, "gpt", "saved")
+    assert run_import(cli)[1]["step"] == 8
 
 
 def test_weights_alone_need_a_step(cli: Cli) -> None:
