@@ -88,6 +88,8 @@ class CoordinatorHandler:
             where = [f"rank {rank} on node {node}" if node else f"rank {rank}, durable" for rank, node in event.ranks]
             step, epoch = event.checkpoint.step, event.checkpoint.epoch
             job.log.error("quarantined", step=step, epoch=epoch, ranks=where, why=event.reason)
+            if job.token is not None and epoch == job.token.epoch:
+                self._waiters.on_step_aborted(job, event.checkpoint, event.reason)
         elif isinstance(event, CommitWithdrawn):
             job.withdrawn_in = job.token
             job.log.warning("withdrawn", step=event.checkpoint.step, ranks=list(event.ranks), why=event.reason)
