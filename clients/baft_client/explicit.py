@@ -14,8 +14,11 @@ until it is sealed, so neither SIGTERM nor the death of the process can commit a
 
 from __future__ import annotations
 
+import contextlib
+import os
 import threading
 from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import numpy as np
@@ -35,6 +38,9 @@ __all__ = ["ExplicitSession"]
 
 _POLL_INTERVAL = 0.1
 """Seconds between checks of the connection while waiting for a slot."""
+_PIECE_BYTES = 16 << 20
+"""Most bytes that a thread copies at a time, and the least for which another thread is started."""
+_MAX_COPY_THREADS = 8
 
 
 class ExplicitSession(Session):
@@ -157,9 +163,29 @@ class ExplicitSession(Session):
         assert self._layout.writer is not None
         return self._layout.writer
 
-    def copy(self, source: int, view: npt.NDArray[np.uint8], *, threads: int = 1) -> None:
-        """Fill a view from `reserve` with the host memory at the address `source`, using the copy engine."""
-        self._writer.copy(source, view, threads=threads)
+    def copy(self, copies: Sequence[tuple[int, npt.NDArray[np.uint8]]]) -> None:
+        """Fill views from `reserve` with host memory, given as (source address, view), using several threads."""
+        writer = self._writer
+        pieces = [
+            (source + start, view[start : start + _PIECE_BYTES])
+            for source, view in copies
+            for start in range(0, view.size, _PIECE_BYTES)
+        ]
+        total = sum(view.size for _, view in copies)
+        helpers = min(_MAX_COPY_THREADS, len(os.sched_getaffinity(0)), total // _PIECE_BYTES) - 1
+        remaining = iter(pieces)
+
+        def work() -> None:
+            for source, view in remaining:
+                writer.copy(source, view)
+
+        with ThreadPoolExecutor(max(1, helpers), "baft-copy") as pool:
+            futures = []
+            with contextlib.suppress(RuntimeError):  # no new threads while the interpreter waits for a last save
+                futures = [pool.submit(work) for _ in range(helpers)]
+            work()
+        for future in futures:
+            future.result()
 
     def seal(self, aux_state: bytes, *, stall_seconds: float = 0.0) -> None:
         """Complete the reserved slot and hand it to the daemon, which commits the step once all ranks have sealed it.
@@ -191,10 +217,10 @@ class ExplicitSession(Session):
                 digests=digests, held_ms=stall_seconds * 1e3, copy_ms=(self._clock() - self._reserved_at) * 1e3,
             )
         )  # fmt: skip
-        self._prefaulter = threading.Thread(
-            target=self._prefault_next, args=(writer,), name="baft-prefault", daemon=True
-        )
-        self._prefaulter.start()
+        thread = threading.Thread(target=self._prefault_next, args=(writer,), name="baft-prefault", daemon=True)
+        with contextlib.suppress(RuntimeError):  # as in `copy`; `reserve` prefaults if this did not
+            thread.start()
+            self._prefaulter = thread
 
     def abort(self, step: int, reason: str) -> None:
         """Release the reserved slot and abort `step` on all ranks. Does nothing if this rank has sealed it."""

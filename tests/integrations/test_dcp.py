@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -99,6 +100,20 @@ def test_an_incomplete_save_is_never_resumed_from(jobs: Jobs, world: int) -> Non
     jobs.run(scenario="save", world=world, step=3).check_killed()
     jobs.run(scenario="die_while_saving", world=world, step=4).check_killed()
     jobs.run(scenario="load", world=world, step=3, dims=[0]).check()
+
+
+def test_a_fenced_store_and_a_checkpoint_process_are_refused(jobs: Jobs) -> None:
+    jobs.run(scenario="disturbances").check()
+
+
+def test_a_save_waits_for_a_restarting_daemon(jobs: Jobs, daemon: Daemon) -> None:
+    with ThreadPoolExecutor(1) as pool:
+        run = pool.submit(jobs.run, scenario="save_across_an_outage")
+        wait_until((daemon.dirs.base / "saved").exists, "the first save", timeout=60)
+        daemon.kill()
+        (daemon.dirs.base / "killed").touch()
+        daemon.start()
+        run.result().check()
 
 
 def test_a_job_saved_by_attach_is_refused(jobs: Jobs) -> None:

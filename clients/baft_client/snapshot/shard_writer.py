@@ -325,9 +325,9 @@ class ShardWriter:
         target.file.mark_filling(generation)
         return [target.view[each.offset : each.offset + each.nbytes] for each in self.layout.by_index]
 
-    def copy(self, source: int, target: npt.NDArray[np.uint8], *, threads: int) -> None:
-        """Fill a view from `open_slot` with the bytes at the address `source`."""
-        self._engine.copy_digest(source, int(target.ctypes.data), target.nbytes, threads=threads)
+    def copy(self, source: int, target: npt.NDArray[np.uint8]) -> None:
+        """Fill a view from `open_slot` with the bytes at the address `source`. Thread-safe."""
+        self._engine.copy_digest(source, int(target.ctypes.data), target.nbytes)
 
     def seal_filled(
         self, slot: int, generation: int, token: FencingToken, *, step: int, small: bytes, writer: tuple[int, int]

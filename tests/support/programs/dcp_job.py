@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import copy
 import io
 import os
 import warnings
 from collections.abc import Callable
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -25,7 +27,8 @@ from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor, Replicate, Shard, distribute_tensor
 
 from baft_torch.integrations.dcp import CheckpointStore
-from baftd.errors import NothingRestorable, UsageError
+from baftd.errors import Fenced, NothingRestorable, UsageError
+from scripts.harness.daemon import wait_until
 from tests.support.framework_jobs import digest, kill_self, options, report
 
 RANK, WORLD = 0, 1
@@ -170,6 +173,8 @@ def changing_saves() -> None:
             state["grows"] = torch.full((step,), seed)
             if RANK == WORLD - 1:
                 state[f"only_step_{step}"] = torch.tensor([seed])
+            if step == 2:
+                state["several_threads"] = torch.arange(9 << 20, dtype=torch.int32) + seed
             if step == 3:
                 state["blob"] = bytes([seed]) * (3 << 20)  # exceeds the space reserved for auxiliary state
             if step == 4:
@@ -235,7 +240,7 @@ class FailingPlanner(DefaultSavePlanner):
 
 def failures() -> None:
     """Fail saves and loads on one rank. Every rank must raise, and the store must remain usable."""
-    with CheckpointStore("job", timeout=60) as store:
+    with CheckpointStore("job", timeout=30) as store:
         dcp.save(make_state(1), checkpoint_id="fs/1")
         dcp.save(make_state(1), storage_writer=store.writer(1))
         step = 1
@@ -250,6 +255,9 @@ def failures() -> None:
                 step += 2
         sparse = {"sparse": torch.eye(2).to_sparse()} if RANK == WORLD - 1 else {}
         assert "raw bytes" in str(dcp.async_save(sparse, storage_writer=store.writer(step + 1)).exception())
+        unequal = DTensor.from_local(torch.tensor([RANK]), init_device_mesh("cpu", (WORLD,)), [Replicate()])
+        with pytest.raises(CheckpointException, match="differ"):
+            dcp.save({"unequal": unequal}, storage_writer=store.writer(step + 2))
         assert_same_load(store, 1, lambda: make_state(0))
 
         for wrong, match in (({"model": {"gaps": torch.empty(1)}}, "Size mismatch"), ({"new": 1}, "Missing key")):
@@ -282,6 +290,34 @@ def die_while_saving(step: int) -> None:
     """Die after the tensors are staged in the slot, but before the save is complete."""
     store = CheckpointStore("job")
     dcp.async_save(make_state(step), storage_writer=store.writer(step), planner=FailingPlanner("die", 0)).result()
+
+
+def disturbances() -> None:
+    """Send a writer to another process, and get fenced. Both must raise."""
+    store = CheckpointStore("job", timeout=30)
+    writer = store.writer(1)
+    writer.stage(make_state(1))
+    with pytest.raises(UsageError, match="THREAD"):
+        copy.copy(writer)  # what AsyncCheckpointerType.PROCESS does first
+    dcp.save(make_state(2), storage_writer=store.writer(2))
+    newer = CheckpointStore("job", takeover=True)
+    assert newer.resume_step == 2
+    assert "Fenced" in str(dcp.async_save(make_state(3), storage_writer=store.writer(3)).exception())
+    with pytest.raises(Fenced):
+        store.reader()
+
+
+def save_across_an_outage() -> None:
+    """Save while the daemon restarts. Files synchronize this with the test."""
+    store = CheckpointStore("job", timeout=30)
+    dcp.async_save(make_state(1), storage_writer=store.writer(1)).result()
+    Path("saved").touch()
+    wait_until(Path("killed").exists, "the outage", timeout=60)
+    dcp.async_save(make_state(2), storage_writer=store.writer(2)).result()
+    dcp.save(make_state(3), checkpoint_id="fs/3")
+    dcp.save(make_state(3), storage_writer=store.writer(3))
+    assert_same_load(store, 3, lambda: make_state(0))
+    store.finish()
 
 
 def refuse_foreign_job() -> None:

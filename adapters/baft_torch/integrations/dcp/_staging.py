@@ -20,8 +20,6 @@ __all__ = ["SlotContents", "resolve_lazy_views", "stage_in_slot"]
 
 _PLAIN_TENSORS = (torch.Tensor, torch.nn.Parameter)
 _IMMUTABLE = frozenset({type(None), bool, int, float, str, bytes})
-_PARALLEL_COPY_BYTES = 16 << 20
-"""Size from which a tensor is copied by several threads."""
 _AUX_BYTES_PER_ITEM = 1024
 """Estimate of an item's metadata and bytes, which are not serialized yet. Too low a total costs one reallocation."""
 
@@ -37,8 +35,15 @@ class SlotContents:
             session.device = CudaCopier(lambda source: torch.as_tensor(source.keep))  # page-locks the slots
         self.entries = [shard.entry for shard in shards]
         views = session.reserve(step, self.entries, aux_bytes, timeout=timeout)
-        self.tensors = [_fill(session, view, shard.tensor) for view, shard in zip(views, shards, strict=True)]
+        self.tensors = [_as_tensor(view, shard.tensor) for view, shard in zip(views, shards, strict=True)]
         """The copy of each shard, as a view of the slot."""
+        raw = []
+        for shard, view, copied in zip(shards, views, self.tensors, strict=True):
+            if _is_raw(shard.tensor):
+                raw.append((shard.tensor.data_ptr(), view))
+            else:
+                copied.copy_(shard.tensor.detach())
+        session.copy(raw)
 
     def holds(self, shards: Sequence[LocalShard]) -> bool:
         """Return whether `shards` are exactly the copies in this slot."""
@@ -54,16 +59,10 @@ def _is_raw(tensor: torch.Tensor) -> bool:
     return plain and tensor.is_cpu and tensor.is_contiguous()
 
 
-def _fill(session: ExplicitSession, view: npt.NDArray[np.uint8], tensor: torch.Tensor) -> torch.Tensor:
+def _as_tensor(view: npt.NDArray[np.uint8], like: torch.Tensor) -> torch.Tensor:
     if not view.size:
-        return torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu")
-    copied = torch.frombuffer(view, dtype=tensor.dtype).view(tensor.shape)
-    if _is_raw(tensor):
-        threads = torch.get_num_threads() if view.size >= _PARALLEL_COPY_BYTES else 1
-        session.copy(tensor.data_ptr(), view, threads=threads)
-    else:
-        copied.copy_(tensor.detach())
-    return copied
+        return torch.empty(like.shape, dtype=like.dtype, device="cpu")
+    return torch.frombuffer(view, dtype=like.dtype).view(like.shape)
 
 
 def stage_in_slot(
