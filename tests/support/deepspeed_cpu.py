@@ -6,6 +6,7 @@ Pass a torch optimizer, or set `"torch_adam": true` in the configured Adam's par
 
 from __future__ import annotations
 
+import gc
 import os
 from typing import Any
 
@@ -22,6 +23,7 @@ def import_deepspeed() -> Any:
     """Import DeepSpeed for the CPU accelerator and return the module."""
     os.environ["DS_ACCELERATOR"] = "cpu"
     import deepspeed
+    import deepspeed.runtime.zero.muon.muon_optimizer  # initialize() imports it, which takes seconds in every rank
     from deepspeed.accelerator import get_accelerator
 
     # DeepSpeed compiles its shared-memory all-reduce at start-up if it considers the op compatible.
@@ -34,7 +36,7 @@ def import_deepspeed() -> Any:
 
 def init_distributed() -> None:
     """Create the gloo process group. Without a launcher's variables, it has one rank and opens no port."""
-    os.environ["DS_ACCELERATOR"] = "cpu"
+    gc.freeze()  # DeepSpeed runs full collections, which are slow over the imported modules
     torch.set_num_threads(1)
     if "WORLD_SIZE" in os.environ:
         dist.init_process_group("gloo")

@@ -22,6 +22,8 @@ deepspeed = import_deepspeed()
 
 BATCHES = 6
 """Micro-batches per epoch on each rank."""
+OVERFLOWS = (0, 5, 11)
+"""Micro-batches whose gradients overflow in fp16."""
 
 
 @dataclass
@@ -48,6 +50,8 @@ class Options:
     load_native: str = ""
     """Call engine.load_checkpoint() "before" or "after" ckpt.resume()."""
     weights_to: str = ""
+    source: str = ""
+    """A script to run instead of this module's training loop."""
     zero: dict[str, Any] = field(default_factory=dict)
     config: dict[str, Any] = field(default_factory=dict)
 
@@ -93,7 +97,8 @@ def build(args: Options) -> tuple[Any, Any]:
     # The small sizes give ZeRO-3 several sub-groups, and both persistent and partitioned parameters.
     zero = {
         "stage": args.stage, "sub_group_size": 20, "stage3_param_persistence_threshold": 10,
-        "reduce_bucket_size": 1000, "allgather_bucket_size": 1000, **args.zero,
+        "reduce_bucket_size": 1000, "allgather_bucket_size": 1000, "stage3_gather_16bit_weights_on_model_save": True,
+        **args.zero,
     }  # fmt: skip
     config = {
         "train_micro_batch_size_per_gpu": 4,
@@ -102,7 +107,7 @@ def build(args: Options) -> tuple[Any, Any]:
         "zero_optimization": zero,
         "zero_force_ds_cpu_optimizer": False,
         "bf16": {"enabled": args.precision == "bf16"},
-        "fp16": {"enabled": args.precision == "fp16", "initial_scale_power": 19, "loss_scale_window": 2},
+        "fp16": {"enabled": args.precision == "fp16", "initial_scale_power": 8, "loss_scale_window": 2},
         "scheduler": {"type": "WarmupDecayLR", "params": {"total_num_steps": 20, "warmup_num_steps": 3}},
         **args.config,
     }
@@ -142,13 +147,14 @@ def summarize(engine: Any) -> dict[str, Any]:
         digest({"param": param, **state}) for param, state in inner.state.items()
     )  # includes the master weights
     scaler = getattr(engine.optimizer, "loss_scale_config", None) or getattr(engine.optimizer, "loss_scaler", None)
+    fields = ("cur_scale", "cur_iter", "last_overflow_iter", "cur_hysteresis") if engine.fp16_enabled() else ()
     return {
         "weights": digest(full_weights(engine)),
         "optimizer": states,
         "counters": [engine.global_steps, engine.global_samples, engine.micro_steps],
         "skipped_steps": engine.skipped_steps,
         "lr": engine.lr_scheduler.get_last_lr(),
-        "loss_scale": getattr(scaler, "cur_scale", None),
+        "loss_scale": [getattr(scaler, name) for name in fields],
     }
 
 
@@ -167,7 +173,8 @@ def train(args: Options, engine: Any, loader: Any) -> dict[str, Any]:
             batches = ckpt.batches(loader, args.epochs) if ckpt else plain_batches(loader, args.epochs)
         for batch in batches:
             updates = engine.is_gradient_accumulation_boundary()
-            engine.backward(engine(*batch))
+            overflows = args.precision == "fp16" and engine.micro_steps in OVERFLOWS
+            engine.backward(engine(*batch) * (1e30 if overflows else 1))
             engine.step()
             result["trained"] += 1
             due = {"micro_batch": True, "update": updates, "early": engine.is_gradient_accumulation_boundary()}
@@ -192,6 +199,11 @@ def train(args: Options, engine: Any, loader: Any) -> dict[str, Any]:
 def main() -> None:
     args = Options(**options())
     init_distributed()
+    if args.source:
+        variables: dict[str, Any] = {}
+        exec(args.source, variables)
+        report(steps=variables["engine"].global_steps, trained="loss" in variables)
+        return
     engine, loader = build(args)
     try:
         report(**train(args, engine, loader))
