@@ -112,7 +112,8 @@ def test_export_has_whole_weights_under_their_names(jobs: Jobs, stage: int, prec
     from safetensors.torch import load_file
 
     base = jobs.dirs.base
-    run = jobs.run(job="a", world=2, stage=stage, precision=precision, epochs=1, weights_to="weights", env=RARELY)
+    config = {"epochs": 1, "accumulation": 4, "weights_to": "weights"}  # ends during an accumulation
+    run = jobs.run(job="a", world=2, stage=stage, precision=precision, env=RARELY, **config)
     assert values(run, "torn") == [0, 0]
     command = [
         sys.executable,
@@ -156,6 +157,12 @@ def test_reshard_without_zero(jobs: Jobs) -> None:
     run = jobs.run(job="a", world=2, reshard=True, **config)
     assert values(run, "resumed") == [3, 3]
     assert values(run, "final") == values(first, "final") * 2
+
+
+def test_changed_accumulation_starts_a_full_one(jobs: Jobs) -> None:
+    jobs.run(job="a", stage=1, kill_at=2).check_killed()
+    run = jobs.run(job="a", stage=1, accumulation=4, epochs=1)
+    assert values(run, "final")[0]["counters"] == [2, 8 + 16, 8]
 
 
 def test_native_checkpoint(jobs: Jobs) -> None:

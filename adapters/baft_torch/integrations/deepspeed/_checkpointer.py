@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial, update_wrapper
 from typing import Any
@@ -14,8 +14,7 @@ from baft_client.session import Session
 from baft_client.source import Resumed
 from baft_torch import _rng
 from baft_torch._aux_state import to_tree
-from baft_torch._checkpointer import Checkpointer
-from baft_torch._cuda import CudaCopier
+from baft_torch._checkpointer import Checkpointer, describe_rank
 from baft_torch._extra import ExtraState
 from baft_torch._loader import USE_BATCHES
 from baft_torch._state import TrainingState
@@ -92,8 +91,7 @@ class DeepSpeedCheckpointer(Checkpointer):
             optimizers = unwrap_optimizers(partitions.optimizer)
             models = partitions.model_tree(session.rank, session.world)
             state = TrainingState(models, optimizers.optimizers, stable, redundant=partitions.redundant)
-            if state.on_device:
-                session.device = CudaCopier(state.device_tensor)
+            describe_rank(session, state)
             super().__init__(session, state, optimizers, None if self._needs_batches else loader, ExtraState(extra))
         # DeepSpeed has no hook around an update. The inner optimizer's hooks do not fire for a step that overflows,
         # and fire once per sub-group otherwise.
@@ -158,6 +156,25 @@ class DeepSpeedCheckpointer(Checkpointer):
                 self._epoch_loader = _EpochLoader(loader)
             loader = self._epoch_loader
         return super().batches(loader, epochs)
+
+    def save(self, *, durable: bool = True, timeout: float | None = None, pin: str | None = None) -> str:
+        """Save the last update now, without any micro-batches that followed it. See `Checkpointer.save`."""
+        if pin is not None and self._accumulating and self._boundary_state is None:
+            raise UsageError(
+                "save(pin=) was called during gradient accumulation, and the last update was not recorded.",
+                hint="Call it right after the ckpt.step() that follows an update.",
+            )
+        return super().save(durable=durable, timeout=timeout, pin=pin)
+
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Suspend snapshots while weights are temporarily swapped. The block must restore the original weights."""
+        saved = self._boundary_state
+        unchanged = saved is not None and saved.fingerprint == self._state.stable_fingerprint()
+        with super().paused():
+            yield
+        if saved is not None and unchanged:
+            saved.fingerprint = self._state.stable_fingerprint()
 
     def _check_first_step(self) -> None:
         if self._overwritten:
@@ -282,15 +299,6 @@ class DeepSpeedCheckpointer(Checkpointer):
             aux_state.update(self._boundary_state.aux_state)
             self._data.cursor.saved_rng = None
         return aux_state
-
-    def save(self, *, durable: bool = True, timeout: float | None = None, pin: str | None = None) -> str:
-        """Save the last update now, without any micro-batches that followed it. See `Checkpointer.save`."""
-        if pin is not None and self._accumulating and self._boundary_state is None:
-            raise UsageError(
-                "save(pin=) was called during gradient accumulation, and the last update was not recorded.",
-                hint="Call it right after the ckpt.step() that follows an update.",
-            )
-        return super().save(durable=durable, timeout=timeout, pin=pin)
 
     # ------------------------------------------------------------ restore
 

@@ -118,14 +118,14 @@ class _Zero3Partitions(Partitions):
         self._exposed = False
         self._slices: dict[int, torch.Tensor] = {}
         for master, params in zip(self.redundant, wrapper.fp16_groups, strict=True):
-            parts = master.detach().split([param.partition_numel() for param in params])
+            parts = torch.split(master.detach(), [param.partition_numel() for param in params])
             for param, part in zip(params, parts, strict=True):
                 self._add_slice(param, part)
 
     def model_tree(self, rank: int, world: int) -> ModelTree:
         return _Zero3ModelTree(self, self._engine.module, JobLayout(rank, world, source=self._layout_of))
 
-    def local_slice(self, param: Any) -> torch.Tensor:
+    def local_slice(self, param: torch.Tensor) -> torch.Tensor:
         """Return a view of this rank's elements of a module parameter."""
         if id(param) not in self._slices and hasattr(param, "ds_tensor"):  # frozen, so it has no master
             self._add_slice(param, param.ds_tensor.detach())
