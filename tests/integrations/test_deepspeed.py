@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from scripts.harness.daemon import look_for
 from scripts.harness.zygote import Zygote
 from tests.support.framework_jobs import Jobs, Run, framework_path
 
@@ -103,7 +104,7 @@ def test_save_and_finish_during_an_accumulation(jobs: Jobs, env: dict[str, str],
 def test_step_before_the_update_takes_no_checkpoint(jobs: Jobs) -> None:
     run = jobs.run(job="a", stage=2, epochs=1, step_on="early").check()
     assert "gradient accumulation is in progress" in run.output
-    assert not list(jobs.dirs.durable.rglob("*.safetensors"))
+    assert not look_for(jobs.dirs.durable, "*.safetensors")
 
 
 @pytest.mark.parametrize(("stage", "precision"), [(2, "bf16"), (3, "fp32")])
