@@ -15,7 +15,7 @@ from baft_mindspore import _seeds
 from baft_mindspore._attach import attach, scalers_of
 from baft_mindspore._callback_counters import CallbackCounters
 from baft_mindspore._checkpointer import Checkpointer
-from baft_mindspore._framework import OPTIMIZERS
+from baft_mindspore._framework import OPTIMIZERS, disable_dataset_warmup, is_warmed_up
 from baft_mindspore._gate import insert_gates, remove_gates
 from baft_mindspore._hyperparameters import parse_keep
 from baft_mindspore._parallel import GRAPH_PARALLEL, parallel_of
@@ -91,7 +91,7 @@ class BaftCallback(Callback):  # type: ignore[misc]
             "stable": stable, "strategy": strategy, "profile": profile, "strict": strict, "audit": audit,
             "settings": settings,
         }  # fmt: skip
-        self._resume = {"fresh": fresh, "takeover": takeover, "reshard": reshard}
+        self._resume: dict[str, Any] = {"fresh": fresh, "takeover": takeover, "reshard": reshard}
         self._keep = parse_keep(keep)
         self._auto_finish = finish
         self._finished = False
@@ -111,9 +111,19 @@ class BaftCallback(Callback):  # type: ignore[misc]
         self._on_first_batch: Callable[[], None] | None = None
         self._network: Any = None
         self._log = get_logger("mindspore").bind(job=job)
-        self._has_model = model is not None
+        self._has_model = False
         if model is not None:
-            _patch_model(model, self)
+            self._bind(model)
+
+    def _bind(self, model: Any) -> None:
+        """Patch `model` to resume before it creates the data iterator, whose position cannot be set later."""
+        for name in ("_train_process", "_train_dataset_sink_process"):
+            process = getattr(model, name, None)
+            if process is None:
+                raise UsageError(f"invalid model: expected a mindspore.train.Model, got {type(model).__name__}.")
+            setattr(model, name, _wrap_train_process(model, process, self, sinks=name != "_train_process"))
+        disable_dataset_warmup(model)
+        self._has_model = True
 
     # ------------------------------------------------------------ hooks called by Model
 
@@ -235,8 +245,7 @@ class BaftCallback(Callback):  # type: ignore[misc]
                 for number, optimizer in enumerate(optimizers):
                     insert_gates(network, optimizer, ckpt.gate(number))
                 self._network = network
-            ckpt.callbacks = CallbackCounters(params.list_callback)
-            if ckpt.resume(keep=self._keep, **self._resume):
+            if self._restore(ckpt, params.list_callback):
                 self._undo_begin_hooks = ckpt.remember()
             if _seeds.fix_data_seed(ckpt.incarnation):
                 note = "the datasets had no seed, so one was set to let a resumed run reproduce the shuffle order"
@@ -245,6 +254,11 @@ class BaftCallback(Callback):  # type: ignore[misc]
             ckpt.close()
             raise
         self.ckpt = ckpt
+
+    def _restore(self, ckpt: Checkpointer, callbacks: Sequence[Any]) -> int:
+        """Load the job's checkpoint, including the counters of `callbacks`, and return its step."""
+        ckpt.callbacks = CallbackCounters(callbacks)
+        return ckpt.resume(keep=self._keep, **self._resume)
 
     def nothing_left(self) -> None:
         """Handle a `train()` call whose epochs were all trained by earlier runs."""
@@ -289,7 +303,7 @@ class BaftCallback(Callback):  # type: ignore[misc]
         if done >= length:
             self._undo_startup_changes()
             return epochs
-        self._on_first_batch = data.seek(dataset, start, done, steps)
+        self._seek(dataset, start, done, steps)
         if done:
             self._last_step_num = params.cur_step_num = done
             initial_epoch += (self._epoch_offset + done) // steps
@@ -297,6 +311,17 @@ class BaftCallback(Callback):  # type: ignore[misc]
         else:
             self._undo_begin_hooks = None
         return initial_epoch
+
+    def _seek(self, dataset: Any, start: int, done: int, steps: int) -> None:
+        """Make `dataset` begin `done` batches after batch `start`. Raise UsageError if it is already being read."""
+        assert self.ckpt is not None
+        if is_warmed_up(dataset):
+            reason = "Model.build() has already started sending the dataset to the device"
+            hint = "Create the BaftCallback before calling model.build()."
+            if start + done != int(dataset.get_init_step()):
+                raise UsageError(f"cannot resume the data at batch {start + done}: {reason}.", hint=hint)
+            self._log.warning("dataset_started", note=f"a restart will fail because {reason}. {hint}")
+        self._on_first_batch = self.ckpt.data.seek(dataset, start, done, steps)
 
     def _undo_startup_changes(self) -> None:
         if self._undo_begin_hooks is not None and (names := self._undo_begin_hooks()):
@@ -315,15 +340,6 @@ def _optimizers(given: Any, network: Any) -> list[Any]:
             hint="Pass one to Model(optimizer=...), or use baft_mindspore.attach() in a custom training loop.",
         )
     return found
-
-
-def _patch_model(model: Any, callback: BaftCallback) -> None:
-    """Patch `model` to call `callback` before it creates the data iterator, whose position cannot be set later."""
-    for name in ("_train_process", "_train_dataset_sink_process"):
-        process = getattr(model, name, None)
-        if process is None:
-            raise UsageError(f"invalid model: expected a mindspore.train.Model, got {type(model).__name__}.")
-        setattr(model, name, _wrap_train_process(model, process, callback, sinks=name == "_train_dataset_sink_process"))
 
 
 def _wrap_train_process(

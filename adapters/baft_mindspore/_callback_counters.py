@@ -1,39 +1,47 @@
-"""Save and restore the counters of MindSpore's own callbacks, such as the best metric and epochs since it."""
+"""Save and restore the counters of other callbacks, such as the best metric or the step of the last checkpoint."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import numpy as np
 from mindspore import Tensor
-from mindspore.train import EarlyStopping, ReduceLROnPlateau
+from mindspore.train import EarlyStopping, ModelCheckpoint, ReduceLROnPlateau
 
-__all__ = ["CallbackCounters"]
+__all__ = ["MINDSPORE_COUNTERS", "CallbackCounters", "CounterTable"]
 
-COUNTER_ATTRIBUTES = ("best", "wait", "cooldown_counter", "stopped_epoch")
-"""Numeric attributes of `EarlyStopping` and `ReduceLROnPlateau` that change between epochs."""
+CounterTable = Mapping[tuple[type, ...], Sequence[str]]
+"""Numeric attributes that change during training, by callback class. Each entry numbers its callbacks from 0."""
+
+MINDSPORE_COUNTERS: CounterTable = {
+    (EarlyStopping, ReduceLROnPlateau): ("best", "wait", "cooldown_counter", "stopped_epoch"),
+    (ModelCheckpoint,): ("_last_triggered_step",),
+}
 
 
 class CallbackCounters:
-    """The counters of a run's `EarlyStopping` and `ReduceLROnPlateau` callbacks."""
+    """The counters of those callbacks of a run that `table` lists."""
 
-    def __init__(self, callbacks: Iterable[Any] = ()) -> None:
-        found = [one for one in callbacks if isinstance(one, (EarlyStopping, ReduceLROnPlateau))]
-        self._callbacks = {f"{type(one).__name__}.{number}": one for number, one in enumerate(found)}
+    def __init__(self, callbacks: Sequence[Any] = (), table: CounterTable = MINDSPORE_COUNTERS) -> None:
+        self._callbacks = {
+            f"{type(callback).__name__}.{number}": (callback, attributes)
+            for classes, attributes in table.items()
+            for number, callback in enumerate(one for one in callbacks if isinstance(one, classes))
+        }
 
     def state(self) -> dict[str, object]:
         """Return the counters as plain data."""
         return {
-            name: {key: _plain(getattr(callback, key)) for key in COUNTER_ATTRIBUTES if hasattr(callback, key)}
-            for name, callback in self._callbacks.items()
+            name: {key: _plain(getattr(callback, key)) for key in attributes if hasattr(callback, key)}
+            for name, (callback, attributes) in self._callbacks.items()
         }
 
     def load(self, saved: Mapping[str, Any]) -> None:
         """Restore the counters. Callbacks that were added or removed since the checkpoint are skipped."""
         for name in self._callbacks.keys() & saved.keys():
             for key, value in saved[name].items():
-                setattr(self._callbacks[name], key, value)
+                setattr(self._callbacks[name][0], key, value)
 
 
 def _plain(value: Any) -> object:

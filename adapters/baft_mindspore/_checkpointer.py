@@ -122,6 +122,9 @@ class Checkpointer(LoopCheckpointer):
         self._launch_identities: list[tuple[int, ...]] = []
         """Identities of the stable sources when the step was launched."""
         self._count = 1
+        self._initial_step = 0
+        self.checkpoint_step: int | None = None
+        """The step of the checkpoint that `resume()` found, or None if the job had none."""
         self.data = DataPosition(self._log)
         self._epoch_checks = EpochLoopChecks(
             self._warn_once,
@@ -171,6 +174,7 @@ class Checkpointer(LoopCheckpointer):
         reshard: bool = False,
         timeout: float | None = None,
         keep: str | Iterable[str] = (),
+        initial_step: int = 0,
     ) -> int:
         """Load the newest checkpoint that all ranks can restore. Call it once on every rank, before the loop.
 
@@ -182,9 +186,11 @@ class Checkpointer(LoopCheckpointer):
                 same value on all ranks.
             timeout: Seconds to wait for the daemon. None uses the `connect_timeout` setting.
             keep: Hyperparameters ("lr", "momentum") for which a value changed in the script replaces the saved one.
+            initial_step: Steps that the attached state has already completed, because the script loaded a checkpoint of
+                its own. If the job's checkpoint is older, the parameters are kept and counting continues from here.
 
         Returns:
-            The number of completed steps, which is the index of the next step to run. A new job returns 0.
+            The number of completed steps, which is the index of the next step to run. A new job returns `initial_step`.
 
         Raises:
             UsageError: `resume()` was already called, or `keep` has an unknown name.
@@ -200,7 +206,11 @@ class Checkpointer(LoopCheckpointer):
             self._registry.refresh()
             self._restorable = {source.entry.name: source.entry for source in self._parameters.sources}
             self._hyperparameters = Hyperparameters(self._optimizers, self._parameters.named, parse_keep(keep))
+            self._initial_step = initial_step
         step = super().resume(fresh=fresh, takeover=takeover, reshard=reshard, timeout=timeout)
+        if step < initial_step:
+            self.data.trained += initial_step - step
+            self._step = step = initial_step
         for event, note in self._hyperparameters.reconcile():
             self._log.warning(event, note=note)
         return step
@@ -433,6 +443,10 @@ class Checkpointer(LoopCheckpointer):
 
     def _load(self, resumed: Resumed) -> None:
         shards, image = resumed.shards, resumed.image
+        self.checkpoint_step = resumed.step
+        if resumed.step < self._initial_step:
+            self._load_data_order(resumed)
+            return
         if shards is not None and shards.world == self.world:
             own_shard = shards.image(self.rank)
             sources, ignored = self._select(_check_format(own_shard.small), own_shard.entries)
@@ -450,6 +464,17 @@ class Checkpointer(LoopCheckpointer):
             return
         assert shards is not None
         self._load_resharded(shards)
+
+    def _load_data_order(self, resumed: Resumed) -> None:
+        """Load only the data position and the seeds, from a checkpoint that is older than the attached state."""
+        image = resumed.image
+        if image is None:
+            assert resumed.shards is not None
+            image = resumed.shards.image(self.rank % resumed.shards.world)
+        aux_state = _check_format(image.small)
+        self.data.load({**aux_state, "epoch_and_batch": None}, resumed.step)
+        if "rng" in aux_state:
+            _seeds.restore(aux_state["rng"])
 
     def _load_resharded(self, shards: SavedShards) -> None:
         """Load from the shards of all saved ranks, resharding them for this rank."""

@@ -16,7 +16,7 @@ try:
 except ImportError:  # before 2.9
     from mindspore.common.api import _pynative_executor
 
-__all__ = ["OPTIMIZERS", "SCHEDULERS", "is_compiling", "wait_for_device"]
+__all__ = ["OPTIMIZERS", "SCHEDULERS", "disable_dataset_warmup", "is_compiling", "is_warmed_up", "wait_for_device"]
 
 OPTIMIZERS = (nn.Optimizer, experimental.Optimizer)
 """The optimizer base classes of `mindspore.nn`, `mindspore.experimental.optim` and `mindspore.mint.optim`."""
@@ -37,6 +37,21 @@ def _on_device() -> bool:
     Cached: it is fixed once computation starts, and the query takes 0.25 ms.
     """
     return bool(ms.get_context("device_target") != "CPU")
+
+
+def disable_dataset_warmup(model: Any) -> None:
+    """Make `model.build()` compile the network without sending data to the device.
+
+    In sink mode, `build()` fills the device queue from the dataset's current position, and `train()` then ignores
+    `set_init_step()`. Without the warm-up, `train()` starts the queue itself, after the position has been restored.
+    """
+    for name in ("_warmup_dataset", "_waiting_for_dataset_warmup_ready"):
+        setattr(model, name, lambda *args, **kwargs: None)
+
+
+def is_warmed_up(dataset: Any) -> bool:
+    """Return True if `Model.build()` has started sending `dataset` to the device."""
+    return hasattr(dataset, "_warmup_epoch")
 
 
 def _function() -> int:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import tempfile
 from collections.abc import Iterator
 from typing import Any
 
@@ -16,11 +17,12 @@ import numpy as np
 import pytest
 from mindspore import dataset, nn, ops
 from mindspore.dataset.vision import RandomHorizontalFlip
-from mindspore.train import Callback, Model, ReduceLROnPlateau
+from mindspore.train import Callback, CheckpointConfig, Model, ModelCheckpoint, ReduceLROnPlateau
 
 import baft_mindspore
 from baftd.errors import UsageError
 from tests.support.programs.mindspore_checks import WIDTH, Logged, Net, run
+from tests.support.programs.mindspore_sink import emulate_sink_mode
 
 EPOCH = 6
 
@@ -263,6 +265,43 @@ def check_a_compiled_cell_may_use_all_that_its_optimizers_have() -> None:
         model.train(1, dataset.NumpySlicesDataset((rows,), ["x"]).batch(4), callbacks=[Settled(baft), baft])
     assert (baft.counters.sealed, baft.counters.torn) == (EPOCH, 0)
     assert "no_gate" not in said.text
+
+
+def check_sink_mode_resumes_the_data_and_checkpoint_interval_after_build() -> None:
+    """Resume the data although `Model.build` runs first, or refuse if it has already started the device queue."""
+    ms.set_context(mode=ms.GRAPH_MODE)
+    dataset.config.set_seed(7)
+    trained: list[Any] = []
+    emulate_sink_mode(trained, build=False)
+
+    def start(*, stop: int = -1, build_first: bool = False) -> tuple[list[float], list[int]]:
+        os.environ["BAFTD_INCARNATION"] = os.urandom(16).hex()
+        model, data = model_and_data()
+        if build_first:
+            model.build(data, sink_size=2, epoch=6)
+        baft = baft_mindspore.BaftCallback("sink", model, takeover=True)
+        if not build_first:
+            model.build(data, sink_size=2, epoch=6)
+
+        def name_checkpoint(params: Any) -> str:
+            if params.cur_step_num == stop:
+                raise KeyboardInterrupt
+            return str(params.cur_step_num)
+
+        trained.clear()
+        with tempfile.TemporaryDirectory() as directory:
+            monitor = ModelCheckpoint(name_checkpoint, directory, CheckpointConfig(save_checkpoint_steps=4))
+            with contextlib.suppress(KeyboardInterrupt):
+                model.train(6, data, [Settled(baft), monitor, baft], dataset_sink_mode=True, sink_size=2)
+            saved = sorted(int(name.removesuffix(".ckpt")) for name in os.listdir(directory) if name.endswith(".ckpt"))
+        return [float(batch[0].asnumpy().sum()) for batch in trained], saved
+
+    first, saved = start(stop=8)
+    assert (len(first), saved) == (8, [4])
+    with pytest.raises(UsageError, match="cannot resume the data at batch 6"):
+        start(build_first=True)
+    rest, saved = start()
+    assert (len(rest), rest[:2], saved) == (6, first[6:], [8, 12])
 
 
 def main() -> None:
