@@ -1,0 +1,34 @@
+"""Checkpoint MindFormers training from its YAML configuration.
+
+Add the callback to the configuration:
+
+    callbacks:
+      - type: BaftCheckpoint
+        auto_register: baft.BaftCheckpoint
+        job: pangu
+
+Then tell MindFormers where to find it, and launch as usual:
+
+    export REGISTER_PATH=$(python -m baft_mindspore.integrations.mindformers)
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from baft_mindspore.integrations.mindformers._callback import BaftCheckpoint
+
+__all__ = ["BaftCheckpoint"]
+
+
+def __getattr__(name: str) -> object:
+    """Import on first use, so that printing the register path neither waits for MindFormers nor includes its log."""
+    if name not in __all__:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    from importlib import import_module
+
+    from baft_mindspore._versions import check_versions
+
+    check_versions()
+    return getattr(import_module(f"{__name__}._callback"), name)

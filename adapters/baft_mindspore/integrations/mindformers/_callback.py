@@ -1,0 +1,204 @@
+"""Save and resume the graph-mode `mindformers.Trainer` with a registered callback."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from mindformers.core.callback.callback import TrainCallBack
+from mindformers.tools.register import MindFormerModuleType, MindFormerRegister
+from mindspore import Model
+
+from baft_mindspore._callback import BaftCallback
+from baft_mindspore._callback_counters import CallbackCounters
+from baft_mindspore._checkpointer import Checkpointer
+from baft_mindspore._framework import disable_dataset_warmup
+from baft_mindspore.integrations.mindformers import _internals
+from baft_mindspore.integrations.mindformers._origin import Origin, resolve_origin
+from baft_mindspore.integrations.mindformers._validation import check_environment, check_training
+from baftd.errors import UsageError
+
+if TYPE_CHECKING:
+    from baftd.settings import Settings
+
+__all__ = ["BaftCheckpoint"]
+
+
+class BaftCheckpoint(BaftCallback):
+    """Checkpoints a run of `mindformers.Trainer`, and resumes it when the same command runs again.
+
+    List it under `callbacks` in the YAML file, or pass it to `Trainer(callbacks=...)`. It runs after all other
+    callbacks. If MindFormers also resumes from a checkpoint of its own, the one with the higher step is used.
+
+    Example:
+        callbacks:
+          - type: BaftCheckpoint
+            auto_register: baft.BaftCheckpoint
+            job: pangu
+    """
+
+    def __init__(
+        self,
+        job: str,
+        *,
+        extra: Mapping[str, Any] | None = None,
+        stable: str | Sequence[str] = (),
+        strategy: str | Path | Sequence[str | Path] | None = None,
+        profile: str | Path | None = None,
+        fresh: bool = False,
+        takeover: bool = False,
+        reshard: bool = False,
+        keep: str | Iterable[str] = (),
+        strict: bool | None = None,
+        audit: int | None = None,
+        settings: Settings | None = None,
+    ) -> None:
+        """Create the callback. It attaches to the daemon when training begins.
+
+        Args:
+            job: Name of the job. A restart with the same name resumes from the job's checkpoints.
+            extra: Other state to save, by name. See `baft_mindspore.attach`.
+            stable: Patterns for frozen parameters, which are then copied in the background.
+            strategy: Strategy files, if the compiled network does not expose its sharding.
+            profile: Profiler output from an earlier run, used to estimate idle time.
+            fresh: Ignore the job's checkpoints, and start where MindFormers would.
+            takeover: Fence a previous run of the job that is still alive, instead of waiting for it.
+            reshard: Accept a checkpoint saved with a different world size or layout, and reshard it.
+            keep: Hyperparameters ("lr", "momentum") for which a changed constant replaces the saved one.
+            strict: If True, snapshot errors are raised instead of only logged. None uses the setting.
+            audit: Compare every byte of every N-th snapshot with the live tensors. None uses the setting.
+            settings: Settings to use instead of those from the environment and baftd.toml.
+
+        Raises:
+            UsageError: An option is invalid, in-process recovery is enabled, or the MindFormers version is unsupported.
+        """
+        super().__init__(
+            job, extra=extra, stable=[stable] if isinstance(stable, str) else stable, strategy=strategy,
+            profile=profile, fresh=fresh, takeover=takeover, reshard=reshard, keep=keep, strict=strict, audit=audit,
+            settings=settings,
+        )  # fmt: skip
+        check_environment()
+        _internals.install_model_class(_ResumableModel)
+        self._config: Any = None
+        self._epochs = 0
+
+    def prepare(self, model: Any, callbacks: Sequence[Any]) -> None:
+        """Validate the trainer's configuration and bind the callback to `model`, which is about to train."""
+        self._config = _internals.trainer_config()
+        _internals.check_monitors(callbacks)
+        check_training(self._config, model.train_network, callbacks)
+        _internals.unregister_initial_loss_scale(model.train_network)
+        self._bind(model)
+
+    # ------------------------------------------------------------ hooks called by Model
+
+    def on_train_begin(self, run_context: Any, *args: Any, **kwargs: Any) -> None:
+        """Raise UsageError unless the stock graph-mode trainer is calling. The PyNative one passes more arguments."""
+        if args or kwargs or self._config is None:
+            raise UsageError(
+                "BaftCheckpoint supports only mindformers.Trainer, not the PyNative trainer (mindformers.pynative) or "
+                "a trainer that creates its own Model.",
+                hint="Train with mindformers.Trainer, or use baft_mindspore.BaftCallback(job=..., model=model).",
+            )
+        super().on_train_begin(run_context)
+
+    def on_train_step_end(self, run_context: Any) -> None:
+        """Mark a step boundary, unless training ends here."""
+        if not run_context.get_stop_requested():
+            super().on_train_step_end(run_context)
+
+    def on_train_epoch_end(self, run_context: Any) -> None:
+        """Mark the step boundary of the epoch's last step, unless training ends here."""
+        if not run_context.get_stop_requested() and run_context.original_args().cur_epoch_num < self._epochs:
+            super().on_train_epoch_end(run_context)
+
+    def on_train_end(self, run_context: Any) -> None:
+        """Mark the last step boundary and finish the job.
+
+        The boundary is deferred until now so that a run that dies while MindFormers writes its final checkpoint still
+        has a step to train, and writes that checkpoint again.
+        """
+        self._step_boundary(run_context.original_args())
+        super().on_train_end(run_context)
+
+    # ------------------------------------------------------------ resume
+
+    def _restore(self, ckpt: Checkpointer, callbacks: Sequence[Any]) -> int:
+        ckpt.callbacks = CallbackCounters(callbacks, _internals.COUNTERS)
+        own_step, own_path = int(self._config.runner_config.initial_step), self._config.checkpoint.load_path
+        step = ckpt.resume(keep=self._keep, initial_step=own_step, **self._resume)
+        if ckpt.checkpoint_step is not None and ckpt.checkpoint_step < own_step:
+            note = f"resuming from {own_path}, which is newer than the job's checkpoint at step {ckpt.checkpoint_step}"
+            self._log.warning("load_checkpoint_newer", step=step, note=note)
+        elif ckpt.checkpoint_step is not None and own_path:
+            note = (
+                f"resuming from the job's checkpoint instead of {own_path} (step {own_step}). To start from that one, "
+                "use a new job name"
+            )
+            self._log.warning("load_checkpoint_superseded", step=step, note=note)
+        return step
+
+    def place(
+        self, epochs: int, params: Any, dataset: Any, initial_epoch: int, steps: int, *, sinks: bool = False
+    ) -> int:
+        """Move the dataset, the step counter and the monitors to the resumed step. Return the epoch to continue with.
+
+        In sink mode an epoch is one sink: MindFormers has multiplied `epochs` by the number of sinks in the dataset,
+        and `steps` is `sink_size`.
+        """
+        assert self.ckpt is not None
+        data, callbacks = self.ckpt.data, params.list_callback
+        data.resolve_import(steps)
+        configured = Origin.from_config(self._config, int(dataset.get_init_step()), steps, sinks=sinks)
+        origin = resolve_origin(configured, data.origin, data.trained, steps, sinks=sinks)
+        counters_restored = data.origin == origin.state_dict() and self.ckpt.checkpoint_step == self.ckpt.steps
+        data.origin = origin.state_dict()
+        done = data.trained - origin.initial_step
+        epoch = (origin.loop_step + done) // steps
+        stop_steps = [one.stop_step for one in callbacks if isinstance(one, TrainCallBack) and one.stop_step]
+        if epoch >= epochs or any(done >= stop_step for stop_step in stop_steps):
+            return epochs
+        if sinks and ((origin.loop_step + done) % steps or (origin.init_step + done) % steps):
+            raise UsageError(
+                f"cannot resume at step {data.trained} with sink_size {steps}: sink mode starts only at a whole sink.",
+                hint="Use the sink_size that the checkpoint was saved with, or sink_size: 1.",
+            )
+
+        # With cur_step_num counted from the origin, every callback sees the numbers of an uninterrupted run.
+        self._last_step_num = params.cur_step_num = done
+        self._epochs, params.epoch_num = epochs, epochs - epoch
+        self._epoch_offset = origin.init_step % steps
+        _internals.set_initial_step(callbacks, origin.initial_step)
+        if not counters_restored:
+            _internals.reset_intervals(callbacks, done)
+        self._undo_begin_hooks = self.ckpt.remember() if done else None
+        if sinks:
+            data.epoch_steps = steps  # a new sink_size does not mean that the dataset changed
+        self._seek(dataset, origin.init_step, done, steps)
+        return epoch
+
+    def nothing_left(self) -> None:
+        """Finish a job whose steps were all trained by earlier runs."""
+        assert self.ckpt is not None
+        self._log.warning("nothing_left", step=self.ckpt.steps, note="all steps are trained")
+        self.finish()
+
+
+MindFormerRegister.register_cls(BaftCheckpoint, MindFormerModuleType.CALLBACK)
+
+
+class _ResumableModel(Model):  # type: ignore[misc]
+    """The `Model` that the trainer creates once a `BaftCheckpoint` exists. It hands itself to that callback."""
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        disable_dataset_warmup(self)  # the trainer calls build() before train() to load a sharded checkpoint
+
+    def train(self, epoch: int, train_dataset: Any, callbacks: Any = None, *args: Any, **kwargs: Any) -> None:
+        for callback in callbacks if isinstance(callbacks, list) else ():
+            if isinstance(callback, BaftCheckpoint):
+                callback.prepare(self, callbacks)
+                # The callback sets the epoch. Model.train would reject the initial_epoch of a finished run.
+                kwargs.pop("initial_epoch", None)
+        super().train(epoch, train_dataset, callbacks, *args, **kwargs)

@@ -1,0 +1,229 @@
+"""Kill and resume `mindformers.Trainer`, with the callback enabled from YAML. An epoch has 6 steps, and a run 18."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from scripts.harness.daemon import ROOT, Daemon, RunDirs
+from scripts.harness.zygote import Zygote
+from tests.support.framework_jobs import Jobs, Run, framework_path
+
+pytestmark = pytest.mark.slow
+
+PROGRAM = "tests.support.programs.mindformers_job"
+GRAPH, PYNATIVE = 0, 1
+"""Values of `context.mode`. PYNATIVE is the same trainer without graph compilation, which saves time."""
+RESUME_TRAINING = {"load_checkpoint": "output/checkpoint", "resume_training": True}
+
+
+class Launcher:
+    """Runs the program with the documented REGISTER_PATH."""
+
+    def __init__(self, jobs: Jobs, register_path: str) -> None:
+        self.jobs, self.register_path = jobs, register_path
+
+    def run(self, env: dict[str, str] | None = None, **options: Any) -> Run:
+        return self.jobs.run(env={"REGISTER_PATH": self.register_path, **(env or {})}, **{"job": "tiny", **options})
+
+    def finish(self, **options: Any) -> Any:
+        run = self.run(**options).check()
+        return {**run.reports[0], "output": run.output}
+
+    def kill(self, **options: Any) -> Any:
+        run = self.run(**options).check_killed()
+        return {**run.reports[0], "output": run.output}
+
+    def import_job(self, directory: Path, *arguments: str) -> None:
+        command = [sys.executable, "-m", "baftd.cli.main", "import", str(directory), "--job", "tiny", *arguments]
+        env = self.jobs.dirs.environ()
+        result = subprocess.run(command, env=env, cwd=ROOT, capture_output=True, text=True, timeout=60, check=False)
+        assert result.returncode == 0, result.stdout + result.stderr
+
+    def refuse(self, reason: str, **options: Any) -> None:
+        run = self.run(**options)
+        assert run.codes == [1], run.output[-4000:]
+        assert not (run.reports[0] or {}).get("steps")
+        assert reason in run.output.rpartition("UsageError: ")[2], run.output[-4000:]
+
+
+@pytest.fixture(scope="module")
+def zygote(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Zygote]:
+    with pytest.MonkeyPatch.context() as patch:
+        # Importing MindFormers creates log files, by default in the working directory.
+        patch.setenv("LOCAL_DEFAULT_PATH", str(tmp_path_factory.mktemp("mindformers")))
+        running = Zygote(PROGRAM, path=[framework_path("mindformers")])
+    with running:
+        yield running
+
+
+@pytest.fixture(scope="module")
+def register_path() -> str:
+    command = [sys.executable, "-m", "baft_mindspore.integrations.mindformers"]
+    return subprocess.run(command, check=True, capture_output=True, text=True, timeout=60).stdout.strip()
+
+
+@pytest.fixture
+def launcher(zygote: Zygote, daemon: Daemon, register_path: str) -> Launcher:
+    return Launcher(Jobs(zygote, PROGRAM, daemon.dirs), register_path)
+
+
+@pytest.fixture(scope="module")
+def reference_dirs() -> Iterator[RunDirs]:
+    dirs = RunDirs()
+    yield dirs
+    assert not dirs.close()
+
+
+@pytest.fixture(scope="module")
+def reference(zygote: Zygote, reference_dirs: RunDirs) -> Any:
+    """Return the report of an uninterrupted run without baftd."""
+    result = Jobs(zygote, PROGRAM, reference_dirs).run().check().reports[0]
+    assert result["logged"] == list(range(1, 19))
+    assert samples(result)[:24] != samples(result)[24:48], "each epoch must have its own order"
+    assert any(step["overflow"] for step in result["steps"][1:])
+    return result
+
+
+def sink(size: int) -> dict[str, Any]:
+    return {"runner_config.sink_mode": True, "runner_config.sink_size": size}
+
+
+def samples(*results: Any) -> list[int]:
+    return [sample for result in results for step in result["steps"] for sample in step["samples"]]
+
+
+def joined(name: str, *results: Any) -> list[Any]:
+    return [item for result in results for item in result[name]]
+
+
+def test_resumes_mid_epoch_and_at_an_epoch_end(launcher: Launcher, reference: Any) -> None:
+    runs = [launcher.kill(kill=9), launcher.kill(kill=12), launcher.finish()]
+    assert [run["resumed"] for run in runs] == [0, 9, 12]
+    assert runs[-1]["weights"] == reference["weights"]
+    for name in ("steps", "logged", "saved", "model_checkpoints"):
+        assert joined(name, *runs) == reference[name], name
+    assert reference["saved"] == [4, 8, 12, 16]
+    assert reference["model_checkpoints"] == [5, 10, 15]
+
+
+def test_resumes_with_the_default_interval_and_extends_a_finished_job(launcher: Launcher, reference: Any) -> None:
+    # REGISTER_PATH belongs to the user's model here, so the YAML file names the directory.
+    options: dict[str, Any] = {
+        "env": {"BAFTD_INTERVAL": "auto", "REGISTER_PATH": str(launcher.jobs.dirs.base)},
+        "auto_register": f"{launcher.register_path}--baft.BaftCheckpoint",
+    }
+    launcher.kill(commit=9, kill=11, **options)
+    second = launcher.kill(commit=17, kill_in_final_save=True, set=RESUME_TRAINING, **options)
+    assert 9 <= second["resumed"] <= 11
+    assert "load_checkpoint_superseded" in second["output"]
+    assert second["steps"] == reference["steps"][second["resumed"] :]
+    assert second["logged"] == reference["logged"][second["resumed"] :]
+    assert second["saved"] == [12, 16]
+
+    third = launcher.finish(**options)
+    assert (third["resumed"], third["weights"]) == (17, reference["weights"])
+    assert list(launcher.jobs.dirs.base.glob("output/checkpoint/rank_0/*-3_6.ckpt"))
+
+    for overrides in ({}, RESUME_TRAINING):
+        assert launcher.finish(set=overrides, **options)["steps"] == []
+    extended = launcher.finish(set={"runner_config.epochs": 4}, mode=PYNATIVE, **options)
+    assert extended["logged"] == list(range(19, 25))
+
+
+def test_a_newer_mindformers_checkpoint_wins(launcher: Launcher, reference: Any) -> None:
+    options: dict[str, Any] = {"mode": PYNATIVE, "log_every": 2}
+    first = launcher.kill(commit=6, kill_before_boundary=8, **options)
+    failed = launcher.run(fail=11, set=RESUME_TRAINING, **options)
+    assert failed.codes == [1]
+    assert "injected failure" in failed.output
+    assert "load_checkpoint_newer" in failed.output
+    second, third = failed.reports[0], launcher.finish(set=RESUME_TRAINING, **options)
+    assert (second["resumed"], third["resumed"]) == (8, 11)
+    assert samples(first, second, third) == samples(reference)
+    assert joined("logged", first, second, third) == list(range(2, 19, 2))
+    assert joined("saved", first, second, third) == reference["saved"]
+    assert second["steps"][0]["loss"] == pytest.approx(reference["steps"][8]["loss"], rel=1e-5)
+
+
+@pytest.mark.parametrize(
+    ("overrides", "first_batch", "mode"),
+    [
+        pytest.param({"data_skip_steps": 3}, 3, PYNATIVE, id="data_skip_steps"),
+        pytest.param({"ignore_data_skip": True}, 0, PYNATIVE, id="ignore_data_skip", marks=pytest.mark.full),
+        pytest.param(sink(4), 8, GRAPH, id="sink"),
+    ],
+)
+def test_a_job_that_starts_from_a_mindformers_checkpoint(
+    launcher: Launcher, reference: Any, reference_dirs: RunDirs, overrides: dict[str, Any], first_batch: int, mode: int
+) -> None:
+    directory = reference_dirs.base / "output/checkpoint"
+    step_8 = {"load_checkpoint": str(directory), "resume_training": "CKP_rank_0-2_2.ckpt"}
+    options: dict[str, Any] = {"set": step_8 | overrides, "mode": mode}
+    expected = launcher.jobs.run(**options).check().reports[0]
+    assert samples(expected)[:4] == reference["steps"][first_batch]["samples"]
+    runs = [launcher.kill(kill=12 if mode == GRAPH else 13, **options), launcher.finish(**options)]
+    assert [run["resumed"] for run in runs] == [8, 12 if mode == GRAPH else 13]
+    assert runs[-1]["weights"] == expected["weights"]
+    for name in ("steps", "logged", "saved", "model_checkpoints"):
+        assert joined(name, *runs) == expected[name], name
+
+
+def test_sink_mode(launcher: Launcher, reference: Any) -> None:
+    first = launcher.kill(kill=10, set=sink(2))
+    launcher.refuse("cannot resume at step 10 with sink_size 3", set=sink(3))
+    second = launcher.finish(set=sink(1), build=True)
+    assert second["resumed"] == 10
+    assert samples(first, second) == samples(reference)
+    assert joined("logged", first, second) == [2, 4, 6, 8, *range(10, 19)]
+    assert joined("saved", first, second) == reference["saved"]
+    assert second["weights"] == reference["weights"]
+
+
+def test_resumes_from_an_imported_legacy_checkpoint(
+    launcher: Launcher, reference: Any, reference_dirs: RunDirs
+) -> None:
+    launcher.import_job(reference_dirs.base / "output", "--name", "*-2_2.ckpt")
+    run = launcher.finish()
+    assert run["resumed"] == 8
+    assert run["steps"] == reference["steps"][8:]
+    assert (run["logged"], run["saved"]) == (reference["logged"][8:], [12, 16])
+    assert run["weights"] == reference["weights"]
+
+
+def test_resumes_from_an_imported_iteration_checkpoint_in_sink_mode(launcher: Launcher, reference: Any) -> None:
+    overrides = {"use_legacy_format": False, **sink(2)}
+    launcher.kill(job="earlier", kill=10, set=overrides)
+    launcher.import_job(launcher.jobs.dirs.base / "output")
+    runs = [launcher.kill(kill=14, set=overrides), launcher.finish(set=overrides)]
+    assert [run["resumed"] for run in runs] == [8, 14]
+    assert samples(*runs) == samples(reference)[8 * 4 :]
+    assert (joined("logged", *runs), joined("saved", *runs)) == ([10, 12, 14, 16, 18], [12, 16])
+
+
+def test_a_stopped_job_stays_stopped_and_refuses_changes_to_its_data(launcher: Launcher) -> None:
+    options: dict[str, Any] = {"mode": PYNATIVE, "callbacks": [{"type": "TrainCallBack", "stop_step": 3}]}
+    assert launcher.finish(**options)["logged"] == [1, 2, 3]
+    assert launcher.finish(**options)["logged"] == []
+    launcher.refuse("'data_skip_steps: 5' was set after the job started", set={"data_skip_steps": 5})
+    launcher.refuse("global batch size changed from 4 to 8", set={"runner_config.batch_size": 4})
+
+
+@pytest.mark.parametrize(
+    ("reason", "options"),
+    [
+        ("AdamW(swap=True)", {"set": {"optimizer.swap": True}}),
+        ("MS_ENABLE_TFT enables TRE:2", {"env": {"MS_ENABLE_TFT": "{TRE:2}"}}),
+        ("streaming: True", {"streaming": True}),
+        ("expert relocation", {"relocate_experts": True}),
+        ("not the PyNative trainer", {"pynative_trainer": True}),
+    ],
+    ids=["swap", "in_process_recovery", "streaming", "expert_relocation", "pynative_trainer"],
+)
+def test_refuses_before_the_first_step(launcher: Launcher, reason: str, options: dict[str, Any]) -> None:
+    launcher.refuse(reason, **options)
