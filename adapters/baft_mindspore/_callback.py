@@ -15,7 +15,7 @@ from baft_mindspore import _seeds
 from baft_mindspore._attach import attach, scalers_of
 from baft_mindspore._callback_counters import CallbackCounters
 from baft_mindspore._checkpointer import Checkpointer
-from baft_mindspore._framework import OPTIMIZERS, disable_dataset_warmup, is_warmed_up
+from baft_mindspore._framework import OPTIMIZERS, disable_dataset_warmup, has_device_queue, is_warmed_up
 from baft_mindspore._gate import insert_gates, remove_gates
 from baft_mindspore._hyperparameters import parse_keep
 from baft_mindspore._parallel import GRAPH_PARALLEL, parallel_of
@@ -355,7 +355,7 @@ def _wrap_train_process(
             return
         epoch_index = 1 if sinks else 0  # index of initial_epoch, which follows sink_size
         args = [*rest, *([-1, 0] if sinks else [0])[len(rest) :]]
-        if parallel_of(cb_params.train_network).mode in GRAPH_PARALLEL:
+        if parallel_of(cb_params.train_network).mode in GRAPH_PARALLEL and not has_device_queue(train_dataset):
             # The network is sharded, and its parameters get their shapes, only when it is compiled.
             model.build(train_dataset, sink_size=args[0] if sinks else -1, epoch=epoch, sink_mode=sinks)
         callback.begin_run(cb_params)

@@ -47,6 +47,8 @@ LOAD_TIMEOUT = 60.0
 """Timeout in seconds for copying one tensor to the device."""
 FORMAT = 1
 """Version of the auxiliary state that this adapter writes."""
+_PER_ITEM = ("extra", "callbacks")
+"""Parts of the auxiliary state that are resharded item by item, so that one rank-specific item does not drop all."""
 
 
 class Checkpointer(LoopCheckpointer):
@@ -491,11 +493,12 @@ class Checkpointer(LoopCheckpointer):
             if name in interchangeable:
                 self._put(source.address, nbytes, partial(copy_tensor, source_shard, name, nbytes))
         self._report_unloaded(first, selected, ignored)
-        carried, dropped = split_aux_state({rank: _flatten_extra(aux_state) for rank, aux_state in aux_states.items()})
-        aux_state: dict[str, Any] = {"imported": first.get("imported", False), "extra": {}}
+        carried, dropped = split_aux_state({rank: _flatten(aux_state) for rank, aux_state in aux_states.items()})
+        aux_state: dict[str, Any] = {"imported": first.get("imported", False), **{key: {} for key in _PER_ITEM}}
         for name, value in carried.items():
-            if name.startswith("extra."):
-                aux_state["extra"][name.removeprefix("extra.")] = value
+            key, _, item = name.partition(".")
+            if key in _PER_ITEM:
+                aux_state[key][item] = value
             else:
                 aux_state[name] = value
         if shards.world != self.world:
@@ -561,10 +564,10 @@ def _device_writer(copier: StreamCopier) -> Put:
     return put
 
 
-def _flatten_extra(aux_state: Mapping[str, Any]) -> dict[str, object]:
-    """Return the auxiliary state with each value of `extra` as a top-level item."""
-    rest = {name: value for name, value in aux_state.items() if name != "extra"}
-    return rest | {f"extra.{name}": value for name, value in aux_state.get("extra", {}).items()}
+def _flatten(aux_state: Mapping[str, Any]) -> dict[str, object]:
+    """Return the auxiliary state with each value of `extra` and each callback as a top-level item."""
+    rest = {name: value for name, value in aux_state.items() if name not in _PER_ITEM}
+    return rest | {f"{key}.{name}": value for key in _PER_ITEM for name, value in aux_state.get(key, {}).items()}
 
 
 def _check_format(aux_state: Any) -> dict[str, Any]:

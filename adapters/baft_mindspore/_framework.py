@@ -16,7 +16,15 @@ try:
 except ImportError:  # before 2.9
     from mindspore.common.api import _pynative_executor
 
-__all__ = ["OPTIMIZERS", "SCHEDULERS", "disable_dataset_warmup", "is_compiling", "is_warmed_up", "wait_for_device"]
+__all__ = [
+    "OPTIMIZERS",
+    "SCHEDULERS",
+    "disable_dataset_warmup",
+    "has_device_queue",
+    "is_compiling",
+    "is_warmed_up",
+    "wait_for_device",
+]
 
 OPTIMIZERS = (nn.Optimizer, experimental.Optimizer)
 """The optimizer base classes of `mindspore.nn`, `mindspore.experimental.optim` and `mindspore.mint.optim`."""
@@ -47,6 +55,11 @@ def disable_dataset_warmup(model: Any) -> None:
     """
     for name in ("_warmup_dataset", "_waiting_for_dataset_warmup_ready"):
         setattr(model, name, lambda *args, **kwargs: None)
+
+
+def has_device_queue(dataset: Any) -> bool:
+    """Return True if a sink-mode `build()` or `train()` has used `dataset`. Another `build()` would send its data."""
+    return hasattr(dataset, "__transfer_dataset__")
 
 
 def is_warmed_up(dataset: Any) -> bool:

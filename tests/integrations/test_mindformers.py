@@ -208,7 +208,7 @@ def test_resumes_from_an_imported_iteration_checkpoint_in_sink_mode(launcher: La
 
 def test_a_stopped_job_stays_stopped_and_refuses_changes_to_its_data(launcher: Launcher) -> None:
     options: dict[str, Any] = {"mode": PYNATIVE, "callbacks": [{"type": "TrainCallBack", "stop_step": 3}]}
-    assert launcher.finish(**options)["logged"] == [1, 2, 3]
+    assert launcher.finish(from_python=True, **options)["logged"] == [1, 2, 3]
     assert launcher.finish(**options)["logged"] == []
     launcher.refuse("'data_skip_steps: 5' was set after the job started", set={"data_skip_steps": 5})
     launcher.refuse("global batch size changed from 4 to 8", set={"runner_config.batch_size": 4})

@@ -1,6 +1,6 @@
 """Train a tiny model with `mindformers.Trainer` from a YAML file, as run_mindformer.py does.
 
-The program never imports the integration: MindFormers loads it through `auto_register`.
+MindFormers loads the integration through `auto_register`. The program imports it only with `from_python`.
 """
 
 from __future__ import annotations
@@ -183,7 +183,7 @@ def make_config(given: dict[str, Any]) -> dict[str, Any]:
             *given.get("callbacks", ()),
         ],
     }
-    if "job" in given:
+    if "job" in given and not given.get("from_python"):
         reference = given.get("auto_register", "baft.BaftCheckpoint")
         config["callbacks"].insert(0, {"type": "BaftCheckpoint", "auto_register": reference, "job": given["job"]})
     for path, value in given.get("set", {}).items():
@@ -218,6 +218,10 @@ def main() -> None:
         emulate_sink_mode(recorder.batches, build=given.get("build", False))
     every_fifth_step = ms.CheckpointConfig(save_checkpoint_steps=5)
     callbacks = [ms.ModelCheckpoint("plain", "plain", every_fifth_step), recorder]
+    if given.get("from_python"):
+        from baft_mindspore.integrations.mindformers import BaftCheckpoint
+
+        callbacks.append(BaftCheckpoint(given["job"]))
     if given.get("relocate_experts"):  # the constructor needs a communication group
         callbacks.append(ExpertMigrateCallback.__new__(ExpertMigrateCallback))
         callbacks[-1].enable_expert_relocation = True

@@ -16,7 +16,7 @@ from mindspore.train import model as model_module
 
 
 class HostQueue:
-    """Stands in for `TransferDataset`. Like it, `send` reads the dataset's position once."""
+    """Stands in for `TransferDataset`. Like it, `send` reads the dataset's position once and keeps queued data."""
 
     queue_name = "host"
 
@@ -27,7 +27,8 @@ class HostQueue:
     def send(self, num_epochs: int) -> None:
         iterator = self.dataset.create_tuple_iterator(num_epochs=num_epochs)
         first_epoch = self.dataset.get_init_step() // self.dataset.get_dataset_size()
-        self.batches = itertools.chain.from_iterable(iterator for _ in range(first_epoch, num_epochs))
+        queued = list(itertools.islice(self.batches, 1))
+        self.batches = itertools.chain(queued, *(iterator for _ in range(first_epoch, num_epochs)))
 
     def get_mbuf_queue_size(self) -> int:
         return 1

@@ -20,6 +20,8 @@ from mindspore.dataset.vision import RandomHorizontalFlip
 from mindspore.train import Callback, CheckpointConfig, Model, ModelCheckpoint, ReduceLROnPlateau
 
 import baft_mindspore
+from baft_mindspore import _callback
+from baft_mindspore._parallel import ParallelConfig
 from baftd.errors import UsageError
 from tests.support.programs.mindspore_checks import WIDTH, Logged, Net, run
 from tests.support.programs.mindspore_sink import emulate_sink_mode
@@ -273,14 +275,16 @@ def check_sink_mode_resumes_the_data_and_checkpoint_interval_after_build() -> No
     dataset.config.set_seed(7)
     trained: list[Any] = []
     emulate_sink_mode(trained, build=False)
+    # In this mode the callback itself builds the model, unless the script has done so.
+    pytest.MonkeyPatch().setattr(_callback, "parallel_of", lambda network: ParallelConfig("semi_auto_parallel"))
 
-    def start(*, stop: int = -1, build_first: bool = False) -> tuple[list[float], list[int]]:
+    def start(*, stop: int = -1, build: str = "") -> tuple[list[float], list[int]]:
         os.environ["BAFTD_INCARNATION"] = os.urandom(16).hex()
         model, data = model_and_data()
-        if build_first:
+        if build == "before the callback":
             model.build(data, sink_size=2, epoch=6)
         baft = baft_mindspore.BaftCallback("sink", model, takeover=True)
-        if not build_first:
+        if build == "after the callback":
             model.build(data, sink_size=2, epoch=6)
 
         def name_checkpoint(params: Any) -> str:
@@ -299,9 +303,11 @@ def check_sink_mode_resumes_the_data_and_checkpoint_interval_after_build() -> No
     first, saved = start(stop=8)
     assert (len(first), saved) == (8, [4])
     with pytest.raises(UsageError, match="cannot resume the data at batch 6"):
-        start(build_first=True)
-    rest, saved = start()
-    assert (len(rest), rest[:2], saved) == (6, first[6:], [8, 12])
+        start(build="before the callback")
+    second, saved = start(stop=10, build="after the callback")
+    assert (len(second), second[:2], saved) == (4, first[6:], [8])
+    third, saved = start()
+    assert (len(third), third[:2], saved) == (4, second[2:], [12])
 
 
 def main() -> None:
