@@ -20,9 +20,13 @@ from baft_torch._aux_state import from_tree, to_tree, walk_values
 from baft_torch._loader import (
     base_loader,
     components,
+    drop_initial_iterator,
     generators_of,
+    has_initial_iterator,
     has_state,
+    is_persistent,
     length_of,
+    prepared_loader,
     stream_is_stateless,
     unsaved_sampler,
 )
@@ -49,6 +53,8 @@ class _Position:
     """RNG state just before this epoch's iterator was created."""
     workers_running: bool = False
     """Persistent workers existed when this epoch began."""
+    initial_iterator: bool = False
+    """This epoch uses the iterator that `accelerator.prepare()` created for a stateful loader."""
     first_batch: int | None = None
     """Digest of this epoch's first batch, which verifies a replay."""
     prefetch_rng: dict[str, Any] | None = None
@@ -161,7 +167,8 @@ class BatchCursor:
         """Yield the remaining batches of the first `epochs` epochs."""
         self.loader, self.has_position = loader, True
         self._generators = generators_of(loader)
-        prefetches = base_loader(loader) is not loader  # Accelerate reads one batch ahead
+        prepared = prepared_loader(loader)
+        prefetches = prepared is not None  # Accelerate reads one batch ahead
         self._seekable = has_state(loader) and not prefetches and unsaved_sampler(loader) is None
         if self._restoring and self.epoch + bool(self._position.index) <= epochs:
             self._restore()
@@ -171,9 +178,12 @@ class BatchCursor:
             if trained:
                 self._rewind = replace(position, rng=rng)
             if self._iterator is None:
-                self._drop_unused_iterator()
+                # Replacing Accelerate's iterator would draw a seed that a plain loop does not draw.
+                position.initial_iterator = has_initial_iterator(prepared)
+                if not position.initial_iterator:
+                    drop_initial_iterator(loader)  # it was created from an RNG state that was not recorded
                 position.epoch_rng, position.length = rng, length_of(loader)
-                position.workers_running = _persistent(loader) and loader._iterator is not None
+                position.workers_running = is_persistent(loader) and loader._iterator is not None
                 self._set_epoch(position.epoch)
                 self._iterator = iter(loader)
             batch = next(self._iterator, _END)
@@ -208,11 +218,6 @@ class BatchCursor:
             if callable(getattr(part, "set_epoch", None)):
                 part.set_epoch(epoch)
 
-    def _drop_unused_iterator(self) -> None:
-        """Drop an iterator that `StatefulDataLoader.state_dict()` created from an RNG state that was not recorded."""
-        if getattr(self.loader, "_initial_iter_for_state_dict", False):
-            self.loader.load_state_dict({})
-
     def _set_rng(self, state: Mapping[str, Any]) -> None:
         generators = {name: each for name, each in _saved_generators(state).items() if name in self._generators}
         for message in _rng.restore({**state, "generators": generators}, self._generators):
@@ -223,7 +228,9 @@ class BatchCursor:
         position, loader = self._position, self.loader
         rng = {**_rng.capture(self._generators), **(self._checkpoint_rng if position.index else {})}
         rng.update(position.rng or {})
-        self._drop_unused_iterator()
+        if not position.initial_iterator:
+            prepared = prepared_loader(loader)
+            drop_initial_iterator(loader if prepared is None else prepared)
         if hasattr(loader, "next_iter_state"):
             base_loader(loader).next_iter_state = None  # left by attach(dataloader=) for an estimated position
         self._rescale()
@@ -240,12 +247,12 @@ class BatchCursor:
                     next(self._seek(position.previous_epoch), None)
                 else:
                     loader.load_state_dict(from_tree(position.previous_epoch))
-            elif _persistent(loader) and (position.workers_running if position.index else position.epoch):
+            elif is_persistent(loader) and (position.workers_running if position.index else position.epoch):
                 iter(base_loader(loader))  # starting workers draws a seed, reusing them does not
             if position.index:
                 self._replay(rng)
         workers = getattr(loader, "num_workers", 0)
-        if (seek and workers) or (_persistent(loader) and position.epoch):
+        if (seek and workers) or (is_persistent(loader) and position.epoch):
             self._inexact(
                 "the batch order is restored, but the RNG state inside the loader's workers is not, so random "
                 "transforms, if any, differ from an uninterrupted run"
@@ -311,10 +318,6 @@ class BatchCursor:
 
 def _saved_generators(rng: Mapping[str, Any] | None) -> dict[str, bytes]:
     return dict((rng or {}).get("generators", {}))
-
-
-def _persistent(loader: Any) -> bool:
-    return isinstance(loader, DataLoader) and loader.persistent_workers and loader.num_workers > 0
 
 
 def _digest(batch: object) -> int | None:

@@ -26,8 +26,9 @@ if TYPE_CHECKING:
     from baft_torch._waits import WaitTracker
 
 __all__ = [
-    "USE_BATCHES", "LoaderState", "base_loader", "components", "generators_of", "has_state", "length_of",
-    "stream_is_stateless", "unsaved_sampler", "watch_loader",
+    "USE_BATCHES", "LoaderState", "base_loader", "components", "drop_initial_iterator", "generators_of",
+    "has_initial_iterator", "has_state", "is_persistent", "length_of", "prepared_loader", "stream_is_stateless",
+    "unsaved_sampler", "watch_loader",
 ]  # fmt: skip
 
 USE_BATCHES = "Iterate with `for batch in ckpt.batches(loader, epochs)`"
@@ -82,8 +83,7 @@ class LoaderState:
     @property
     def started(self) -> bool:
         """Return True if the script has created an iterator. One created only by `state_dict()` does not count."""
-        unused = getattr(self._loader, "_initial_iter_for_state_dict", False)
-        return getattr(self._loader, "_iterator", None) is not None and not unused
+        return getattr(self._loader, "_iterator", None) is not None and not has_initial_iterator(self._loader)
 
     def steps_per_epoch(self) -> set[int]:
         """Return the possible numbers of steps per epoch: a last, partial accumulation may or may not be a step."""
@@ -182,6 +182,28 @@ def base_loader(loader: Any) -> Any:
     return loader.base_dataloader if hasattr(loader, "end_of_dataloader") else loader
 
 
+def prepared_loader(loader: Any) -> Any:
+    """Return the Accelerate loader that `loader` is or that a progress bar wraps, or None."""
+    inner = getattr(loader, "__dict__", {}).get("iterable", loader)
+    return inner if base_loader(inner) is not inner else None
+
+
+def has_initial_iterator(loader: Any) -> bool:
+    """Return True if a StatefulDataLoader's next pass reuses the iterator that `state_dict()` created."""
+    return bool(getattr(loader, "_initial_iter_for_state_dict", False))
+
+
+def drop_initial_iterator(loader: Any) -> None:
+    """Make a StatefulDataLoader create a new iterator for its next pass."""
+    if has_initial_iterator(loader):
+        loader.load_state_dict({})
+
+
+def is_persistent(loader: Any) -> bool:
+    """Return True if the loader keeps its workers between passes."""
+    return isinstance(loader, DataLoader) and loader.persistent_workers and loader.num_workers > 0
+
+
 def has_state(loader: Any) -> bool:
     """Return True if the loader can save and load its position."""
     return all(callable(getattr(base_loader(loader), name, None)) for name in ("state_dict", "load_state_dict"))
@@ -200,7 +222,7 @@ def components(loader: Any) -> dict[str, Any]:
     found = [("loader", loader)]
     for path, part in found:
         for name in ("sampler", "batch_sampler", "dataset", "iterable"):  # tqdm keeps its loader in `iterable`
-            child = getattr(base_loader(part) if part is loader else part, "__dict__", {}).get(name)
+            child = getattr(base_loader(part) if path in ("loader", "iterable") else part, "__dict__", {}).get(name)
             if child is not None and all(child is not each for _, each in found):
                 found.append((name if part is loader else f"{path}.{name}", child))
     return dict(found)
