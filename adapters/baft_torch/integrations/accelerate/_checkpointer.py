@@ -1,0 +1,184 @@
+"""The `Checkpointer` classes for an Accelerate training loop."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any
+
+from accelerate.data_loader import SkipBatchSampler
+
+from baft_client.session import Session
+from baft_client.source import Resumed
+from baft_torch import _resolve_parallel, _rng
+from baft_torch._checkpointer import Checkpointer, describe_rank
+from baft_torch._extra import ExtraState
+from baft_torch._layout import JobLayout
+from baft_torch._loader import USE_BATCHES, components, prepared_loader
+from baft_torch._models import ModelTree
+from baft_torch._state import TrainingState
+from baft_torch._unwrap import unwrap_optimizers
+from baft_torch.integrations.accelerate._prepared import Prepared
+from baft_torch.integrations.deepspeed import DeepSpeedCheckpointer
+from baft_torch.integrations.deepspeed._engine import check_supported
+from baft_torch.integrations.deepspeed._partitions import partitions_of
+from baftd.errors import ModelMismatch, UsageError
+
+__all__ = ["AccelerateCheckpointer", "AccelerateDeepSpeedCheckpointer"]
+
+
+class _PreparedCheckpointer(Checkpointer):
+    """Tracks the prepared loaders, and refuses loops whose state would not be saved completely."""
+
+    _prepared: Prepared
+    _loop_checked = False
+
+    def batches(self, loader: Any, epochs: int) -> Iterator[Any]:
+        """Iterate over the micro-batches that the job has not trained yet. See `Checkpointer.batches`."""
+        if (prepared := prepared_loader(loader)) is not None:
+            if prepared.skip_batches or any(isinstance(part, SkipBatchSampler) for part in components(loader).values()):
+                raise UsageError(
+                    "ckpt.batches() got a loader from skip_first_batches(), which would skip batches in every epoch.",
+                    hint="Pass the prepared loader itself. ckpt.batches() skips the trained batches.",
+                )
+            with _rng.preserved(self._generators):
+                self._prepared.loaders.restore_pending()
+            self._prepared.loaders.training.add(id(prepared))
+        return super().batches(loader, epochs)
+
+    def _check_loop(self) -> None:
+        """Raise UsageError at the first `step()` if a restart would not continue this loop. Later, only warn."""
+        for change in self._prepared.added():
+            problem, hint = f"{change} after attach(), so it is not saved", "Call attach() after all such calls"
+            if not self._loop_checked:
+                raise UsageError(f"{problem}.", hint=f"{hint}.")
+            self._warn_once("state_not_saved", f"{problem}. {hint}")
+        if self._loop_checked:
+            return
+        if any(id(loader) not in self._prepared.loaders.training for loader in self._prepared.active_loaders()):
+            problem = "the loop iterates over a prepared data loader directly, so its position is not saved"
+            if self._data.cursor.loader is None:
+                raise UsageError(f"{problem}.", hint=f"{USE_BATCHES}.")
+            self._warn_once("dataloader_not_resumable", f"{problem}. Only the loader of ckpt.batches() is resumed")
+        self._loop_checked = True
+
+
+class AccelerateCheckpointer(_PreparedCheckpointer):
+    """Saves and restores the prepared objects of a single-process, DDP or FSDP2 job."""
+
+    def __init__(self, session: Session, prepared: Prepared, stable: Sequence[str]) -> None:
+        self._prepared = prepared
+        self._calls = 0
+        self._restored = self._overwritten = False
+        optimizers = unwrap_optimizers(prepared.optimizers)
+        layout = JobLayout(session.rank, session.world, _resolve_parallel(None, session))
+        given = prepared.models[0] if len(prepared.models) == 1 else prepared.models
+        models = ModelTree(given, world=session.world, layout=layout)
+        state = TrainingState(models, optimizers.optimizers, stable)
+        describe_rank(session, state)
+        super().__init__(session, state, optimizers, None, ExtraState(prepared.extra))
+        self._load_hook = prepared.accelerator.register_load_state_pre_hook(self._before_load_state)
+
+    def resume(
+        self,
+        *,
+        fresh: bool = False,
+        takeover: bool = False,
+        reshard: bool = False,
+        timeout: float | None = None,
+        keep: Iterable[str] = (),
+    ) -> int:
+        """Load the newest checkpoint. See `Checkpointer.resume` for the arguments and other errors.
+
+        Returns:
+            The number of `step()` calls before the checkpoint, which is the index of the loop's next iteration.
+
+        Raises:
+            ModelMismatch: `accelerator.load_state()` has already loaded a newer checkpoint.
+        """
+        super().resume(fresh=fresh, takeover=takeover, reshard=reshard, timeout=timeout, keep=keep)
+        self._calls = self._prepared.counters.calls
+        return self._calls
+
+    def step(self, count: int = 1) -> None:
+        """Mark the end of a loop iteration. If it ends an accumulation, start a snapshot when one is due.
+
+        Args:
+            count: Number of iterations to add. See `Checkpointer.step`.
+
+        Raises:
+            UsageError: Called before `resume()`, `count` is invalid, or the run could not be resumed correctly.
+            BaftError: In strict mode, a snapshot failed.
+        """
+        if self._step is None or not isinstance(count, int) or count < 1:
+            super().step(count)  # raises
+        if self._overwritten:
+            raise UsageError(
+                "accelerator.load_state() replaced the state that ckpt.resume() had restored.",
+                hint="Call accelerator.load_state() before ckpt.resume().",
+            )
+        self._check_loop()
+        if self._accumulating and count > 1:
+            raise UsageError(
+                "step(count=) was called during gradient accumulation.",
+                hint="Pass a count only if accelerator.sync_gradients is true.",
+            )
+        self._calls += count
+        if self._accumulating:
+            self._raise_pending()
+            return
+        self._prepared.counters.record(self._calls)
+        super().step(count)
+
+    @property
+    def _accumulating(self) -> bool:
+        return not self._prepared.accelerator.sync_gradients
+
+    def _unready(self) -> str:
+        if self._accumulating:
+            return "gradient accumulation is in progress: save when accelerator.sync_gradients is true"
+        return super()._unready()
+
+    def _before_load_state(self, models: list[Any], input_dir: str) -> None:
+        if self._step is not None:
+            self._before_update()
+            self._overwritten = self._restored and not self._since_resume
+            self._fingerprint = None  # the last step can no longer be saved
+
+    def _load(self, resumed: Resumed) -> None:
+        loaded = self._prepared.progress()
+        super()._load(resumed)
+        self._restored = True
+        if loaded > (saved := self._prepared.progress()):
+            raise ModelMismatch(
+                f"the optimizer or scheduler was already at step {loaded}, but at step {saved} in the job's newest "
+                "baftd checkpoint.",
+                hint="To continue from the loaded state, call resume(fresh=True) once. To continue from baftd's, do "
+                "not call accelerator.load_state().",
+            )
+        if loaded:
+            self._warn_once(
+                "state_replaced",
+                f"the optimizer or scheduler was at step {loaded}, and continues from baftd's checkpoint instead",
+            )
+
+    def _detach(self) -> None:
+        self._load_hook.remove()
+        super()._detach()
+
+
+class AccelerateDeepSpeedCheckpointer(_PreparedCheckpointer, DeepSpeedCheckpointer):
+    """Saves and restores the prepared objects of a job that uses the DeepSpeed plugin."""
+
+    def __init__(self, session: Session, prepared: Prepared, stable: Sequence[str]) -> None:
+        self._prepared = prepared
+        (engine,) = prepared.models
+        check_supported(engine)
+        super().__init__(session, engine, partitions_of(engine), None, prepared.extra, stable)
+
+    def step(self, count: int = 1) -> None:
+        """Mark the end of a loop iteration. See `DeepSpeedCheckpointer.step`."""
+        if self._step is not None:
+            self._check_loop()
+            if self._prepared.accelerator.sync_gradients:
+                self._prepared.counters.record(self._loop_steps + 1)
+        super().step(count)

@@ -1,0 +1,159 @@
+"""Kill Accelerate training loops, and compare the resumed runs with uninterrupted runs that do not use baftd."""
+
+from __future__ import annotations
+
+import itertools
+import re
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import pytest
+
+from scripts.harness.daemon import Daemon
+from scripts.harness.zygote import Zygote
+from tests.support.framework_jobs import Jobs, Run, framework_path
+
+pytestmark = pytest.mark.slow
+
+PROGRAM = "tests.support.programs.accelerate_job"
+KILLS = {3: 1, 10: 6}
+"""The step to resume from, by the micro-batch after which the run is killed: during an accumulation in the first
+epoch, and at the end of the second."""
+OTHER_KILLS = {5: 3, 7: 4}
+"""The end of the first epoch, and an update in the second."""
+LOADERS = [
+    pytest.param(
+        {"dispatch": dispatch, "stateful": stateful, "seedable": seedable, "every_batch": stateful == seedable},
+        id="-".join(["dispatcher" if dispatch else "shard", *["stateful"] * stateful, *["seedable"] * seedable]),
+    )
+    for dispatch, stateful, seedable in itertools.product((False, True), repeat=3)
+]
+
+
+@pytest.fixture(scope="module")
+def program_zygote() -> Iterator[Zygote]:
+    with Zygote(PROGRAM) as running:
+        yield running
+
+
+@pytest.fixture
+def jobs(program_zygote: Zygote, daemon: Daemon) -> Jobs:
+    return Jobs(program_zygote, PROGRAM, daemon.dirs)
+
+
+def finals(run: Run) -> list[Any]:
+    assert all("final" in each for each in run.check().reports), run.reports
+    return [(each["steps"], each["final"]) for each in run.reports]
+
+
+def check_resumes(jobs: Jobs, kills: Mapping[int, int] = KILLS, **options: Any) -> Run:
+    """Kill one job at each of `kills`, check where it resumes, and compare its result with a reference run."""
+    expected = finals(jobs.run(**options))
+    start = 0
+    for kill_at, step in kills.items():
+        killed = jobs.run(job="job", kill_at=kill_at, **options)
+        assert killed.reports[0] is None or "error" not in killed.reports[0], killed.reports
+        assert killed.check_killed().reports[0]["start"] == start
+        start = step
+    resumed = jobs.run(job="job", **options)
+    assert finals(resumed) == expected
+    assert resumed.reports[0]["start"] == start
+    assert not re.search("inexact|not_resumable|not_saved|not_restorable|rng_used|state_replaced", resumed.output)
+    return resumed
+
+
+@pytest.mark.parametrize("world", [1, 2])
+@pytest.mark.parametrize("options", LOADERS)
+def test_resume_is_exact(jobs: Jobs, options: dict[str, Any], world: int) -> None:
+    resumed = check_resumes(jobs, world=world, **options)
+    assert resumed.reports[0]["resumed"] == (10 if options["every_batch"] else 6)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"stream": True, "dispatch": True, "stateful": True, "world": 2},
+        {"workers": 1, "stateful": True},
+        {"progress_bar": True, "stateful": True},
+        {"scaler": True},
+        {"backend": "fsdp2", "world": 2},
+    ],
+    ids=["stream", "workers", "progress_bar", "scaler", "fsdp2"],
+)
+def test_other_configurations(jobs: Jobs, options: dict[str, Any]) -> None:
+    check_resumes(jobs, {2: 1, 7: 4} if "workers" in options else OTHER_KILLS, **options)
+
+
+def test_accumulation_across_epochs(jobs: Jobs) -> None:
+    check_resumes(jobs, {5: 2, 7: 3}, sync_with_dataloader=False)
+
+
+def test_finish_during_accumulation(jobs: Jobs) -> None:
+    """The trailing micro-batch has changed the buffers and the registered object, and must not be saved as step 2."""
+    options: dict[str, Any] = {"sync_with_dataloader": False, "wait": False, "env": {"BAFTD_INTERVAL": "auto"}}
+    finals(jobs.run(job="job", epochs=1, **options))
+    assert finals(jobs.run(job="job", **options)) == finals(jobs.run(**options))
+
+
+@pytest.mark.parametrize("stage", [2, 3])
+def test_deepspeed_plugin(daemon: Daemon, deepspeed_zygote: Zygote, stage: int) -> None:
+    jobs = Jobs(deepspeed_zygote, PROGRAM, daemon.dirs)
+    check_resumes(jobs, {8: 4} if stage == 2 else {5: 3}, world=2, backend=f"deepspeed{stage}", every_batch=stage == 2)
+
+
+@pytest.fixture(scope="module")
+def deepspeed_zygote() -> Iterator[Zygote]:
+    with Zygote("tests.support.programs.deepspeed_job", PROGRAM, path=[framework_path("deepspeed")]) as running:
+        yield running
+
+
+def test_default_interval_then_rerun_and_extend(jobs: Jobs) -> None:
+    options: dict[str, Any] = {"job": "job", "env": {"BAFTD_INTERVAL": "auto"}}
+    expected = finals(jobs.run(epochs=2))
+    jobs.run(kill_at=2, **options).check_killed()
+    jobs.run(kill_at=8, wait=False, **options).check_killed()
+    resumed = jobs.run(epochs=2, **options)
+    assert finals(resumed) == expected
+    assert 1 <= resumed.reports[0]["start"] <= 4
+    rerun = jobs.run(epochs=2, **options)
+    assert (rerun.reports[0]["start"], finals(rerun)) == (6, expected)
+    assert finals(jobs.run(**options)) == finals(jobs.run())
+
+
+def test_seedable_sampler_keeps_its_seed(jobs: Jobs) -> None:
+    jobs.run(job="job", seedable=True, kill_at=2).check_killed()
+    assert finals(jobs.run(job="job", seedable=True, seed=7)) == finals(jobs.run(seedable=True))
+
+
+def test_ddp_job_can_be_resharded(jobs: Jobs) -> None:
+    jobs.run(job="job", world=2, kill_at=5, reshard=True).check_killed()
+    resumed = jobs.run(job="job", reshard=True)
+    assert (finals(resumed)[0][0], resumed.reports[0]["start"]) == (9, 3)
+
+
+def test_load_state(jobs: Jobs) -> None:
+    expected = finals(jobs.run(save_state_at=5))
+    jobs.run(job="job", kill_at=2).check_killed()
+    assert "already at step 3" in jobs.run(job="job", load_state="before").reports[0]["error"]
+    assert "load_state() replaced" in jobs.run(job="job", load_state="after").reports[0]["error"]
+    jobs.run(job="job", kill_at=7).check_killed()
+    resumed = jobs.run(job="job", load_state="before")
+    assert (resumed.reports[0]["start"], finals(resumed)) == (4, expected)
+    assert "state_replaced" in resumed.output
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"mistake": "direct"}, "ckpt.batches(loader, epochs)"),
+        ({"mistake": "skip"}, "skip_first_batches"),
+        ({"mistake": "late"}, "after attach()"),
+        ({"mistake": "unprepared"}, "no prepared model"),
+        ({"backend": "fsdp1"}, "FSDP1 is not supported"),
+    ],
+    ids=["direct", "skip", "late", "unprepared", "fsdp1"],
+)
+def test_refusals(jobs: Jobs, options: dict[str, Any], message: str) -> None:
+    error = jobs.run(job="job", **options).check().reports[0]["error"]
+    assert error.startswith("UsageError")
+    assert message in error
