@@ -1,0 +1,39 @@
+"""Detect gradient accumulation that spans the steps of other optimizers under manual optimization."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import ExitStack
+from typing import Any
+
+from baft_torch._checkpointer import _is_nonzero
+
+__all__ = ["ManualAccumulation"]
+
+
+class ManualAccumulation:
+    """Tracks whether one of several optimizers holds gradients that a checkpoint would lose.
+
+    Gradients count only for an optimizer that clears them after its step. Other optimizers clear them before the
+    backward pass, so what is left between batches is never used.
+    """
+
+    def __init__(self, optimizers: Sequence[Any], cleanup: ExitStack) -> None:
+        self._optimizers = optimizers if len(optimizers) > 1 else ()
+        self._stepped: set[Any] = set()
+        self._clears_after_step = dict.fromkeys(self._optimizers, True)
+        for optimizer in self._optimizers:
+            handle = optimizer.register_step_post_hook(lambda each, args, kwargs: self._stepped.add(each))
+            cleanup.callback(handle.remove)
+
+    def in_progress(self) -> bool:
+        """Return True if an optimizer is accumulating. Call it once after every batch."""
+        while self._stepped:
+            optimizer = self._stepped.pop()
+            self._clears_after_step[optimizer] = not _has_gradients(optimizer)
+        return any(self._clears_after_step[each] and _has_gradients(each) for each in self._optimizers)
+
+
+def _has_gradients(optimizer: Any) -> bool:
+    grads = (param.grad for group in optimizer.param_groups for param in group["params"])
+    return any(grad is not None and _is_nonzero(grad) for grad in grads)

@@ -1,0 +1,354 @@
+"""Track and restore the position of Lightning's loaders without changing the order in which they use the RNGs.
+
+Each training loader is tracked separately, because a `CombinedLoader` restarts short loaders within an epoch. A loader
+that can restore its own position does so. Any other is replayed from the RNG state that its current pass began with.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from typing import Any
+
+from torch.utils.data import DataLoader, IterableDataset
+
+from baft_torch import _rng
+from baft_torch._aux_state import to_tree
+from baft_torch._batches import _digest, _persistent
+from baft_torch._loader import (
+    components,
+    generators_of,
+    has_state,
+    length_of,
+    stream_is_stateless,
+    unsaved_sampler,
+    watch_loader,
+)
+from baft_torch._waits import WaitTracker
+from baft_torch.integrations.lightning._hooks import MethodHooks, Warn
+from baftd.checkpoint.serialization.state_tree import encode
+
+__all__ = ["TrainingData"]
+
+_END = object()
+
+
+class TrackedLoader:
+    """Iterates over one loader and records how to reproduce the current pass."""
+
+    def __init__(self, loader: Any, warn: Warn) -> None:
+        self.loader = loader
+        self.generators = _generators_of(loader)
+        self._warn = warn
+        self._seekable = has_state(loader) and unsaved_sampler(loader) is None and not _wrapped_samplers(loader)
+        self._iterator: Iterator[Any] = iter(())
+        self._pass: dict[str, Any] = {}
+        self._keep_iterator = False
+
+    def __len__(self) -> int:
+        return len(self.loader)
+
+    def __iter__(self) -> TrackedLoader:
+        if self._keep_iterator:
+            self._keep_iterator = False
+            return self
+        self._pass = {
+            "index": 0,
+            "exhausted": False,
+            "iter_rng": _rng.capture(self.generators),
+            "workers_running": _workers_running(self.loader),
+        }
+        self._iterator = iter(())  # stops the previous pass's workers
+        self._iterator = iter(self.loader)
+        return self
+
+    def __next__(self) -> Any:
+        current = self._pass
+        if not current["index"]:  # samplers draw their seed at the first fetch
+            current["fetch_rng"] = _rng.capture(self.generators)
+        batch = next(self._iterator, _END)
+        if batch is _END:
+            current["exhausted"] = True
+            raise StopIteration
+        if not current["index"]:
+            current["first_batch"] = _digest(batch)
+        current["index"] += 1
+        return batch
+
+    def state(self) -> dict[str, Any]:
+        """Return the position after the batches fetched so far."""
+        return {**self._pass, "loader": to_tree(self.loader.state_dict(), "dataloader") if self._seekable else None}
+
+    def restore_pass(self, saved: Mapping[str, Any], final_rng: Mapping[str, Any]) -> None:
+        """Make the next `iter()` continue the saved pass. `final_rng` is the RNG state at the saved position."""
+        if self._can_seek(saved):
+            _set_rng(saved["iter_rng"], self.generators)
+            self._iterator = self._seek(saved["loader"])
+            if getattr(self.loader, "num_workers", 0):
+                self._warn_about_workers()
+        else:
+            self._replay(saved, final_rng)
+        if getattr(self.loader, "num_workers", 0) and not getattr(self.loader, "in_order", True):
+            self._inexact("the loader has in_order=False, so batches may be repeated or skipped")
+        self._pass = {key: value for key, value in saved.items() if key != "loader"}
+        self._keep_iterator = True
+
+    def restore_between_passes(self, saved: Mapping[str, Any]) -> None:
+        """Restore the state that the loader carries from the saved pass into the next one."""
+        if _persistent(self.loader):
+            self._warn_about_workers()
+        if not self._can_seek(saved):
+            return
+        if not hasattr(self.loader, "next_iter_state"):
+            self.loader.load_state_dict(saved["loader"])
+            return
+        iterator = self._seek(saved["loader"])
+        # Samplers and datasets may apply a loaded state at their first fetch, which must not be the next pass's.
+        if saved["exhausted"] or saved["index"] == length_of(self.loader) or _is_map_style(self.loader):
+            next(iterator, None)
+
+    def _can_seek(self, saved: Mapping[str, Any]) -> bool:
+        if getattr(self.loader, "next_iter_state", None) is not None:
+            self.loader.next_iter_state = None  # loaded by a DataModule or from ckpt_path
+        state = saved["loader"]
+        return self._seekable and state is not None and not stream_is_stateless(self.loader, state)
+
+    def _seek(self, state: Any) -> Iterator[Any]:
+        if isinstance(state, dict) and state.get("_iterator_finished"):
+            state = {**state, "_iterator_finished": False}  # otherwise iter() would start the next pass
+        self.loader.load_state_dict(state)
+        return iter(self.loader)
+
+    def _replay(self, saved: Mapping[str, Any], final_rng: Mapping[str, Any]) -> None:
+        if saved["workers_running"] and _persistent(self.loader):
+            iter(self.loader)  # starting workers draws a seed, reusing them does not
+            self._warn_about_workers()
+        _set_rng(saved["iter_rng"], self.generators)
+        self._iterator = iter(self.loader)
+        if not saved["index"]:
+            return
+        _set_rng(saved["fetch_rng"], self.generators)
+        if saved["first_batch"] not in (_digest(next(self._iterator, None)), None):
+            self._inexact(
+                "the loader did not reproduce the first batch of the epoch: the data has changed, or the sampler or "
+                "dataset has state that is not saved"
+            )
+        after_first = _rng.capture({})
+        for index in range(1, saved["index"]):
+            if next(self._iterator, _END) is _END:
+                self._inexact(f"the loader now has {index} batches, but {saved['index']} were fetched")
+                return
+        if _is_map_style(self.loader):
+            return
+        for name, state in _rng.capture({}).items():
+            if encode(state) not in (encode(after_first.get(name)), encode(final_rng.get(name))):
+                self._inexact(
+                    f"the data stream and the training step both draw from the global {name} RNG, so the rest of this "
+                    "epoch may differ. Give the dataset its own generator"
+                )
+
+    def _warn_about_workers(self) -> None:
+        self._inexact("the RNG state inside the loader's workers is not restored, so random transforms, if any, differ")
+
+    def _inexact(self, message: str) -> None:
+        self._warn("dataloader_inexact", message)
+
+
+class TrainingData:
+    """The training and validation loaders of one `fit()`, and the RNGs that they share with the model."""
+
+    def __init__(self, trainer: Any, hooks: MethodHooks, warn: Warn) -> None:
+        self._trainer = trainer
+        self._loop = trainer.fit_loop
+        self._val_loop = trainer.fit_loop.epoch_loop.val_loop
+        self._warn = warn
+        self._loaders: list[TrackedLoader] = []
+        self._created: dict[str, Any] | None = None
+        """The epoch and RNG state with which `train_dataloader()` was called."""
+        self._before_prefetch: dict[str, Any] | None = None
+        """The position before the latest fetch. Lightning reads one batch ahead if the length is unknown."""
+        self._cycled: list[bool] | None = None
+        """Which loaders `max_size_cycle` had restarted in the saved epoch. The next iterator takes this over."""
+        self._waits: WaitTracker | None = None
+        self._tracking = hooks.enter_context(ExitStack())
+        self._watching = hooks.enter_context(ExitStack())
+        hooks.wrap(self._loop, "setup_data", self._setup_data)
+        # setup_data() calls this between creating the loaders and creating their first iterator.
+        hooks.wrap(self._loop, "_load_combined_loader_states", self._before_first_iter)
+
+    @contextmanager
+    def watched(self, waits: WaitTracker) -> Iterator[None]:
+        """Copy snapshots while training waits for the loaders' workers."""
+        self._waits = waits
+        self._watch()
+        try:
+            yield
+        finally:
+            self._waits = None
+            self._watch()
+
+    def ensure_tracked(self) -> None:
+        """Track loaders that were created before the callback's `setup`. This restarts their first pass."""
+        if self._loop._combined_loader is not None and not self._loaders:
+            self._track()
+            with _rng.preserved(self._generators()):
+                iter(self._loop._data_fetcher)
+
+    def state(self) -> dict[str, Any]:
+        """Return the position of the next batch to train, and the RNG state."""
+        fetcher, val_loop = self._loop._data_fetcher, self._val_loop
+        prefetched = self._before_prefetch if fetcher.batches else None
+        return {
+            "created": self._created,
+            "length": self._loop.max_batches,
+            "fetched": fetcher.fetched,
+            "position": prefetched or self._position(),
+            "val_workers_running": [_workers_running(each) for each in self._val_loaders()],
+            "val_reload_epoch": val_loop._last_val_dl_reload_epoch,
+            "rng": _rng.capture(self._generators()),
+        }
+
+    def create_loaders(self, saved: Mapping[str, Any] | None) -> bool:
+        """Create the training loaders as the saved run did. Return True if the saved position applies to them."""
+        loop, progress = self._loop, self._loop.epoch_progress.current
+        if self._trainer.reload_dataloaders_every_n_epochs:
+            loop._combined_loader = None
+        epochs = progress.processed, progress.completed
+        if saved is not None and saved["created"] is not None:
+            progress.processed = progress.completed = saved["created"]["epoch"]
+            _set_rng(saved["created"]["rng"], {})
+        loop.setup_data()
+        progress.processed, progress.completed = epochs
+        self.ensure_tracked()
+        if saved is None:
+            return False
+        if (saved["length"], len(saved["position"]["loaders"])) != (loop.max_batches, len(self._loaders)):
+            return False
+        loop._last_train_dl_reload_epoch = self._trainer.current_epoch  # no reload until restore()
+        return True
+
+    def restore(self, saved: Mapping[str, Any], *, mid_epoch: bool) -> None:
+        """Move the loaders to the saved position and restore the RNGs."""
+        if saved["created"] is not None:
+            self._loop._last_train_dl_reload_epoch = saved["created"]["epoch"]
+        self._restore_validation(saved)
+        position = saved["position"]
+        if mid_epoch:
+            combined, fetcher = self._loop._combined_loader, self._loop._data_fetcher
+            combined.reset()  # stops persistent workers, which have the wrong seed
+            for tracked, state in zip(self._loaders, position["loaders"], strict=True):
+                tracked.restore_pass(state, position["rng"])
+            _set_rng(position["rng"], self._generators())
+            self._cycled = position["cycled"]
+            iter(fetcher)
+            fetcher.fetched = saved["fetched"]
+        else:
+            for tracked, state in zip(self._loaders, position["loaders"], strict=True):
+                tracked.restore_between_passes(state)
+        self.restore_rng(saved)
+
+    def restore_rng(self, saved: Mapping[str, Any]) -> None:
+        """Restore the global RNGs and the loaders' generators."""
+        _set_rng(saved["rng"], self._generators())
+
+    def _restore_validation(self, saved: Mapping[str, Any]) -> None:
+        """Create the validation loaders and their persistent workers now, if the saved run had. Both use the RNG."""
+        if not saved["val_workers_running"] or not self._trainer.enable_validation:
+            return
+        self._trainer.validating = True
+        self._val_loop.setup_data()
+        self._trainer.training = True
+        self._val_loop._last_val_dl_reload_epoch = saved["val_reload_epoch"]
+        for loader, running in zip(self._val_loaders(), saved["val_workers_running"], strict=False):
+            if running and _persistent(loader) and not _workers_running(loader):
+                iter(loader)
+
+    def _val_loaders(self) -> list[Any]:
+        combined = self._val_loop._combined_loader
+        return [] if combined is None else list(combined.flattened)
+
+    def _generators(self) -> dict[str, Any]:
+        groups = {f"train{i}": each.generators for i, each in enumerate(self._loaders)}
+        groups.update({f"val{i}": _generators_of(each) for i, each in enumerate(self._val_loaders())})
+        return {f"{prefix}.{name}": each for prefix, group in groups.items() for name, each in group.items()}
+
+    def _position(self) -> dict[str, Any]:
+        return {
+            "loaders": [each.state() for each in self._loaders],
+            "cycled": list(getattr(self._loop._combined_loader._iterator, "_consumed", ())),
+            "rng": _rng.capture(self._generators()),
+        }
+
+    def _setup_data(self, setup_data: Callable[[], None]) -> None:
+        if self._loop._combined_loader is None or self._loop._should_reload_train_dl:
+            self._created = {"epoch": self._trainer.current_epoch, "rng": _rng.capture({})}
+        setup_data()
+
+    def _before_first_iter(self, load_states: Callable[[], None]) -> None:
+        load_states()
+        self._track()
+
+    def _track(self) -> None:
+        """Make the CombinedLoader iterate over tracked loaders. All other code still sees the user's own loaders."""
+        self._tracking.close()
+        combined, data = self._loop._combined_loader, self
+        base: Any = type(combined)
+        self._loaders = [TrackedLoader(each, self._warn) for each in combined.flattened]
+
+        class TrackedCombinedLoader(base):  # type: ignore[misc]
+            def __iter__(self) -> Any:
+                loaders = combined._flattened
+                combined._flattened = data._loaders
+                try:
+                    super().__iter__()
+                finally:
+                    combined._flattened = loaders
+                if data._cycled:
+                    self._iterator._consumed = list(data._cycled)
+                data._cycled = None
+                return self
+
+            def __next__(self) -> Any:
+                if data._loop._data_fetcher.length is None:
+                    data._before_prefetch = data._position()
+                return super().__next__()
+
+        combined.__class__ = TrackedCombinedLoader
+        self._tracking.callback(self._untrack, combined, base)
+        self._watch()
+
+    def _untrack(self, combined: Any, base: type) -> None:
+        combined.__class__ = base
+        self._loaders, self._before_prefetch = [], None
+
+    def _watch(self) -> None:
+        self._watching.close()
+        if self._waits is not None:
+            for each in self._loaders:
+                self._watching.callback(watch_loader(each.loader, self._waits))
+
+
+def _set_rng(state: Mapping[str, Any], generators: dict[str, Any]) -> None:
+    """Restore an RNG state. `Checkpointer.resume()` has already reported devices that this run lacks."""
+    _rng.restore(dict(state), generators)
+
+
+def _wrapped_samplers(loader: Any) -> dict[str, Any]:
+    """Return the samplers inside Lightning's DistributedSamplerWrapper, which hides their state, by path."""
+    parts = components(loader).items()
+    return {path: part._sampler for path, part in parts if type(part).__name__ == "_DatasetSamplerWrapper"}
+
+
+def _generators_of(loader: Any) -> dict[str, Any]:
+    found = generators_of(loader)
+    for path, sampler in _wrapped_samplers(loader).items():
+        found.update({f"{path}.{name}": each for name, each in generators_of(sampler).items()})
+    return found
+
+
+def _workers_running(loader: Any) -> bool:
+    return _persistent(loader) and loader._iterator is not None
+
+
+def _is_map_style(loader: Any) -> bool:
+    return isinstance(loader, DataLoader) and not isinstance(loader.dataset, IterableDataset)

@@ -1,0 +1,204 @@
+"""Resume Lightning's fit loop and mark its step boundaries.
+
+A step ends after the validation that follows it, and an epoch's last step after the epoch's end. A checkpoint is
+therefore either just before a fetch or just before an epoch, and no work of a saved step is left to redo. Lightning's
+own restart logic stays off: a resumed loop starts the saved epoch normally, and is then moved to the saved batch.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any
+
+from baft_torch import Checkpointer, _rng, attach
+from baft_torch.integrations.lightning._accumulation import ManualAccumulation
+from baft_torch.integrations.lightning._data import TrainingData
+from baft_torch.integrations.lightning._hooks import MethodHooks
+from baft_torch.integrations.lightning._state import TrainerState, limit_reached
+from baft_torch.integrations.lightning._support import lightning_of, overrides
+from baftd.errors import BaftError, UsageError
+from baftd.telemetry import get_logger
+
+__all__ = ["FitHooks", "FitOptions"]
+
+
+@dataclass(frozen=True)
+class FitOptions:
+    """The options of `BaftCallback`. `attach` and `resume` are keyword arguments of those functions."""
+
+    extra: dict[str, Any]
+    checkpoint_hooks: bool
+    attach: dict[str, Any]
+    resume: dict[str, Any]
+
+
+class FitHooks:
+    """Checkpoints one call of `Trainer.fit()`."""
+
+    def __init__(self, trainer: Any, job: str, options: FitOptions) -> None:
+        self.checkpointer: Checkpointer | None = None
+        self.save_requests: list[dict[str, Any]] = []
+        self._trainer = trainer
+        self._job = job
+        self._options = options
+        self._lightning = lightning_of(trainer)
+        self._log = get_logger("torch").bind(job=job, rank=trainer.global_rank)
+        self._warned: set[str] = set()
+        self._hooks = MethodHooks()
+        self._data = TrainingData(trainer, self._hooks, self._warn)
+        self._previous_global_step = 0
+        self._step_ends_with_epoch = False
+        self._has_epoch_start_hooks = False
+        self._sigterm: BaseException | None = None
+
+    def install(self) -> None:
+        """Attach to the daemon when the fit loop starts, which is after Lightning has loaded `ckpt_path`."""
+        self._hooks.wrap(self._trainer.fit_loop, "run", self._run)
+
+    def remove(self) -> None:
+        """Remove all hooks."""
+        self._hooks.close()
+
+    def _run(self, run: Callable[[], None]) -> None:
+        if self.checkpointer is not None:
+            raise UsageError(
+                "BaftCallback does not support a tuner run in the middle of training.", hint="Tune before fit()."
+            )
+        trainer, loop = self._trainer, self._trainer.fit_loop
+        optimizers = [each for each in trainer.optimizers if type(each).__name__ != "_MockOptimizer"]
+        with MethodHooks() as hooks:
+            self._state = TrainerState(trainer, self._data, hooks, self._warn, self._options.checkpoint_hooks)
+            self._accumulation = ManualAccumulation(optimizers, hooks)
+            extra = self._state.extra()
+            if reserved := sorted(extra.keys() & self._options.extra.keys()):
+                raise UsageError(f"extra uses names that BaftCallback reserves: {reserved}.", hint="Rename them.")
+            extra.update(self._options.extra)
+            checkpointer = attach(self._state.models, optimizers, job=self._job, extra=extra, **self._options.attach)
+            self.checkpointer = hooks.enter_context(checkpointer)
+            hooks.callback(setattr, self, "checkpointer", None)
+            hooks.enter_context(self._data.watched(checkpointer.waits))
+            resumed = self._resume(checkpointer)
+            self._previous_global_step = trainer.global_step
+            hooks.wrap(loop, "on_run_start", self._on_train_start)
+            hooks.wrap(loop, "on_advance_end", self._on_epoch_end)
+            hooks.wrap(loop.epoch_loop, "on_run_start", self._on_epoch_start)
+            hooks.wrap(loop.epoch_loop, "on_advance_end", self._on_batch_end)
+            hooks.wrap(loop.epoch_loop.val_loop, "run", self._validate)
+            if resumed and loop.done:
+                # Lightning would skip on_train_end, where callbacks such as WeightAveraging set the final weights.
+                loop.reset()
+                loop.on_run_start()
+                loop.on_run_end()
+            else:
+                run()
+            if self.save_requests:
+                self._warn("save_not_taken", "request_save() was called after the last step had ended")
+
+    def _resume(self, checkpointer: Checkpointer) -> bool:
+        """Continue from the newer of baftd's checkpoint and `ckpt_path`. Return True if that is baftd's."""
+        trainer = self._trainer
+        path, file_step = trainer.ckpt_path, trainer.global_step
+        rng = _rng.capture({})
+        step = checkpointer.resume(**self._options.resume)
+        if path and 0 < step < file_step:
+            self._warn(
+                "ckpt_path_newer",
+                f"resuming from {path} (step {file_step}), which is newer than baftd's checkpoint (step {step}). "
+                "Lightning does not restore the RNG state or the exact data position. Omit ckpt_path to resume exactly",
+            )
+            # resume() has overwritten the weights. Lightning has already loaded this file with the caller's options.
+            trainer._checkpoint_connector.restore(path, weights_only=False)
+            _rng.restore(rng, {})
+        elif step:
+            if path and file_step:
+                self._warn(
+                    "ckpt_path_superseded",
+                    f"resuming from baftd's checkpoint (step {step}) instead of {path} (step {file_step}). To go back "
+                    "to the file, use a new job name or BaftCallback(fresh=True)",
+                )
+            self._state.begin_restore()
+            return True
+        self._data.ensure_tracked()
+        return False
+
+    def _on_train_start(self, on_run_start: Callable[[], None]) -> None:
+        on_run_start()
+        self._state.finish_restore(mid_epoch=False)
+        self._state.check_savable()
+        self._has_epoch_start_hooks = overrides(self._trainer, "on_train_epoch_start")
+
+    def _on_epoch_start(self, on_run_start: Callable[[Any], None], fetcher: Any) -> None:
+        on_run_start(fetcher)
+        self._state.finish_restore(mid_epoch=True)
+
+    def _validate(self, run: Callable[[], Any]) -> Any:
+        assert self.checkpointer is not None
+        with self.checkpointer.paused():  # callbacks may swap in averaged weights
+            return run()
+
+    def _on_batch_end(self, on_advance_end: Callable[[Any], None], fetcher: Any) -> None:
+        trainer = self._trainer
+        with self._defer_sigterm():
+            on_advance_end(fetcher)
+        stepped, self._previous_global_step = trainer.global_step > self._previous_global_step, trainer.global_step
+        if self._accumulation.in_progress() or not stepped:
+            if not trainer.global_step and self.checkpointer is not None and self.checkpointer.updates:
+                self._warn(
+                    "no_global_step",
+                    "an optimizer ran but trainer.global_step did not advance, so no checkpoint is taken. Step the "
+                    "optimizers that self.optimizers() returns by default",
+                )
+        elif trainer.fit_loop.epoch_loop._num_ready_batches_reached():
+            self._step_ends_with_epoch = True
+        elif limit_reached(trainer):
+            self._state.record_unfinished_epoch()
+            self._step_ends_with_epoch = True
+        else:
+            self._end_step(mid_epoch=True)
+        self._raise_sigterm()
+
+    def _on_epoch_end(self, on_advance_end: Callable[[], None]) -> None:
+        assert self.checkpointer is not None
+        with self._defer_sigterm(), self._state.metrics.complete_epoch():
+            on_advance_end()
+        if self._step_ends_with_epoch:
+            self._step_ends_with_epoch = False
+            self._end_step(mid_epoch=False)
+        if self._has_epoch_start_hooks:
+            with self.checkpointer.paused():  # completes the snapshot, because those hooks may change weights
+                pass
+        self._raise_sigterm()
+
+    def _end_step(self, *, mid_epoch: bool) -> None:
+        checkpointer = self.checkpointer
+        assert checkpointer is not None
+        with self._state.at_boundary(mid_epoch=mid_epoch):
+            checkpointer.step(self._trainer.global_step - checkpointer.steps)
+            while self.save_requests:
+                checkpointer.save(**self.save_requests.pop(0))
+            if limit_reached(self._trainer):  # on_train_end may change the weights before finish() takes its snapshot
+                try:
+                    checkpointer.save(durable=False)
+                except BaftError as error:  # in strict mode, finish() raises if the step is still not saved
+                    self._warn("last_step_not_saved", str(error))
+
+    @contextmanager
+    def _defer_sigterm(self) -> Iterator[None]:
+        """Hold back the exception that Lightning raises at the end of a batch or epoch, until the step is marked."""
+        try:
+            yield
+        except self._lightning.utilities.exceptions.SIGTERMException as exception:
+            if self._trainer.validating:  # validation was cut short, so the step is not complete
+                raise
+            self._sigterm = exception
+
+    def _raise_sigterm(self) -> None:
+        if self._sigterm is not None:
+            raise self._sigterm
+
+    def _warn(self, event: str, message: str) -> None:
+        if message not in self._warned:
+            self._warned.add(message)
+            self._log.warning(event, reason=message)

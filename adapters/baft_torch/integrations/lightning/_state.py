@@ -1,0 +1,299 @@
+"""Save and restore the Trainer's state other than weights, optimizers and schedulers.
+
+A restore has two phases. The first runs before `on_train_start`, so that hooks see the saved state. The second runs
+just before training continues, and undoes what the start hooks did, because the saved run had already called them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from copy import deepcopy
+from itertools import chain
+from operator import attrgetter
+from typing import Any
+
+import torch
+
+from baft_torch import _rng
+from baft_torch._aux_state import to_tree, walk_values
+from baft_torch._state import LARGE_BUFFER
+from baft_torch._tensors import local_tensor
+from baft_torch.integrations.lightning._components import ComponentState
+from baft_torch.integrations.lightning._data import TrainingData
+from baft_torch.integrations.lightning._hooks import MethodHooks, Warn
+from baft_torch.integrations.lightning._metrics import MetricState
+from baft_torch.integrations.lightning._support import overrides
+from baftd.checkpoint.serialization.state_tree import validate
+from baftd.errors import FormatError, ModelMismatch, StateTreeError, UsageError
+
+__all__ = ["TrainerState", "limit_reached"]
+
+VERSION = 1
+"""Version of the saved state."""
+
+_TRACKERS = (
+    "epoch_progress",
+    "epoch_loop.batch_progress",
+    "epoch_loop.scheduler_progress",
+    "epoch_loop.automatic_optimization.optim_progress",
+    "epoch_loop.manual_optimization.optim_step_progress",
+    "epoch_loop.val_loop.batch_progress",
+)
+
+
+def limit_reached(trainer: Any) -> bool:
+    """Return True if no further batch will be trained. Unlike `fit_loop.done`, this logs and changes nothing."""
+    loop = trainer.fit_loop
+    return bool(
+        0 <= trainer.max_steps <= trainer.global_step
+        or 0 <= trainer.max_epochs <= loop.epoch_progress.current.processed
+        or (trainer.should_stop and loop._can_stop_early)
+    )
+
+
+class _Section:
+    """One entry of `attach(extra=)`. Resharding keeps only the entries that are equal on all ranks."""
+
+    def __init__(self, capture: Callable[[], dict[str, Any]]) -> None:
+        self.capture = capture
+        self.readable: bool | None = None
+        """True at a step boundary, False within a step, and None before training."""
+        self.unfinished_epoch: object = None
+        """The state before Lightning ended the epoch early. A run with a higher limit continues from it."""
+        self.loaded: dict[str, Any] = {}
+
+    def state_dict(self) -> dict[str, Any]:
+        if self.readable is None:  # attach() reads every entry
+            return {}
+        if not self.readable:
+            raise UsageError(
+                "the Trainer has advanced past its last complete step, which can no longer be saved.",
+                hint="To save from a hook, call BaftCallback.request_save().",
+            )
+        return {"version": VERSION, "state": self.capture(), "unfinished_epoch": self.unfinished_epoch}
+
+    def load_state_dict(self, saved: dict[str, Any]) -> None:
+        if saved.get("version") != VERSION:
+            raise FormatError(
+                f"unsupported Trainer state in the checkpoint: expected version {VERSION}, got {saved.get('version')}.",
+                hint="Resume with the baftd version that wrote the checkpoint.",
+            )
+        self.loaded = saved
+
+
+class TrainerState:
+    """Loop progress, components, metrics and data position of one `fit()`."""
+
+    def __init__(
+        self, trainer: Any, data: TrainingData, hooks: MethodHooks, warn: Warn, checkpoint_hooks: bool
+    ) -> None:
+        self.metrics = MetricState(trainer, hooks, warn)
+        self._trainer = trainer
+        self._loop = trainer.fit_loop
+        self._data = data
+        self._warn = warn
+        self._components = ComponentState(trainer, warn, checkpoint_hooks)
+        self._sections = {
+            "progress": _Section(self._progress_state),
+            "components": _Section(self._components.state),
+            "rank": _Section(lambda: {"data": data.state(), "metrics": self.metrics.state()}),
+        }
+        module = trainer.lightning_module
+        self._flags = {
+            "requires_grad": [(name, each, each.requires_grad) for name, each in module.named_parameters()],
+            "training": [(name, each, each.training) for name, each in module.named_modules()],
+        }
+        """Flags as they were before training. Hooks that freeze or unfreeze layers change them."""
+        averages = {f"average{i}": each._average_model for i, each in enumerate(self._components.averaging)}
+        self.models = {"current": trainer.model, **averages} if averages else trainer.model
+        self._saving_mid_epoch = False
+        self._restoring: dict[str, Any] = {}
+        self._restoring_mid_epoch = False
+        self._undo_start_hooks: Callable[[], None] | None = None
+
+    def extra(self) -> dict[str, Any]:
+        """Return the objects to pass to `attach(extra=)`."""
+        configs = self._trainer.lr_scheduler_configs
+        schedulers = {f"lightning.scheduler{i}": config.scheduler for i, config in enumerate(configs)}
+        return {**schedulers, **{f"lightning.{name}": each for name, each in self._sections.items()}}
+
+    # ------------------------------------------------------------ save
+
+    def check_savable(self) -> None:
+        """Raise UsageError if a component's state cannot be saved. Call it after `on_train_start`."""
+        self._set_readable(False)
+        with _rng.preserved({}):
+            state = self._components.state()
+        try:
+            validate(to_tree(state, "trainer"))
+        except StateTreeError as error:
+            raise UsageError(
+                f"BaftCallback cannot save the Trainer's state: {error.message}",
+                hint="Return only tensors and plain data from state_dict() and on_save_checkpoint(). To skip the "
+                "checkpoint hooks, pass BaftCallback(checkpoint_hooks=False).",
+            ) from error
+        if sum(each.nbytes for _, each in walk_values(state) if isinstance(each, torch.Tensor)) > LARGE_BUFFER:
+            self._warn(
+                "large_custom_state",
+                "callbacks or checkpoint hooks save large tensors, and training waits while they are copied. Register "
+                "them in the LightningModule, or use Lightning's WeightAveraging callback for averaged weights",
+            )
+
+    @contextmanager
+    def at_boundary(self, *, mid_epoch: bool) -> Iterator[None]:
+        """Allow snapshots inside the block. At any other time, the state does not belong to a complete step."""
+        self._saving_mid_epoch = mid_epoch
+        self._set_readable(True)
+        try:
+            yield
+        finally:
+            self._set_readable(False)
+
+    def record_unfinished_epoch(self) -> None:
+        """Keep the current state in the last checkpoint. Call it when a limit is about to end the epoch early."""
+        self._saving_mid_epoch = True
+        for name, section in self._sections.items():
+            section.unfinished_epoch = to_tree(section.capture(), name)
+
+    def _set_readable(self, readable: bool) -> None:
+        for section in self._sections.values():
+            section.readable = readable
+
+    def _progress_state(self) -> dict[str, Any]:
+        loop, val_loop = self._loop, self._loop.epoch_loop.val_loop
+        return {
+            "world": self._trainer.world_size,
+            "mid_epoch": self._saving_mid_epoch,
+            "trackers": {path: attrgetter(path)(loop).state_dict() for path in _TRACKERS},
+            "logger_step": loop.epoch_loop._batches_that_stepped,
+            "val_logger_steps": dict(val_loop._seen_batches_per_dataloader),
+            "validated": val_loop._has_run,
+            "restarting": loop._restarting,
+            "flags": {
+                flag: {name: not initial for name, each, initial in items if getattr(each, flag) != initial}
+                for flag, items in self._flags.items()
+            },
+        }
+
+    # ------------------------------------------------------------ restore
+
+    def begin_restore(self) -> None:
+        """Apply the state that `resume()` has loaded, and position the loop at the start of the saved epoch."""
+        trainer, loop = self._trainer, self._loop
+        loaded = {name: each.loaded for name, each in self._sections.items() if each.loaded}
+        if "progress" not in loaded:
+            raise ModelMismatch(
+                "the checkpoint has no Trainer progress that applies to this run.",
+                hint="Resume with the number of ranks that saved it.",
+            )
+        epoch_loop = loop.epoch_loop
+        for each in (loop, epoch_loop, epoch_loop.val_loop):
+            each.on_iteration_done()  # clears the restart flags that loading ckpt_path has set
+        loop._combined_loader_states_to_load = []
+        saved = {name: each["state"] for name, each in loaded.items()}
+        if loaded["progress"]["unfinished_epoch"] is not None:
+            unfinished = {name: each["unfinished_epoch"] for name, each in loaded.items()}
+            _keep_model_checkpoints(saved, unfinished)
+            self._load(unfinished)
+            trainer.should_stop = self._components.stop_requested()
+            saved = saved if limit_reached(trainer) else unfinished
+        self._load(saved)
+        trainer.should_stop = self._components.stop_requested()
+        if saved["progress"]["world"] != trainer.world_size:
+            saved.pop("rank", None)
+        self._restoring_mid_epoch = saved["progress"]["mid_epoch"] and not limit_reached(trainer)
+        if not self._data.create_loaders(saved["rank"]["data"] if "rank" in saved else None):
+            saved.pop("rank", None)
+            self._restoring_mid_epoch = False
+            self._warn(
+                "dataloader_inexact",
+                f"the number of ranks, loaders or batches has changed, so training continues from the beginning of "
+                f"epoch {trainer.current_epoch}",
+            )
+        loop._resuming_from_checkpoint = (
+            self._restoring_mid_epoch
+        )  # Lightning then leaves the iterator to finish_restore()
+        self._restoring = saved
+        if overrides(trainer, "on_train_start", *(["on_train_epoch_start"] if self._restoring_mid_epoch else [])):
+            self._undo_start_hooks = self._back_up()
+
+    def finish_restore(self, *, mid_epoch: bool) -> None:
+        """Complete a restore that continues at this point: before an epoch or, with `mid_epoch`, before a fetch."""
+        if not self._restoring or mid_epoch != self._restoring_mid_epoch:
+            return
+        saved, self._restoring = self._restoring, {}
+        if self._undo_start_hooks is not None:
+            self._undo_start_hooks()
+            self._undo_start_hooks = None
+        self._load(saved)
+        if mid_epoch:
+            self._loop._restarting = saved["progress"]["restarting"]
+        elif saved["progress"]["mid_epoch"]:  # the interrupted epoch starts over
+            for tracker in (self._loop.epoch_progress.total, self._loop.epoch_progress.current):
+                tracker.reset_on_restart()
+        if "rank" in saved:
+            self.metrics.load(saved["rank"]["metrics"], mid_epoch=mid_epoch)
+            if limit_reached(self._trainer):
+                self._data.restore_rng(saved["rank"]["data"])
+            else:
+                self._data.restore(saved["rank"]["data"], mid_epoch=mid_epoch)
+        val_steps = self._loop.epoch_loop.val_loop._seen_batches_per_dataloader  # creating the loaders resets it
+        val_steps.clear()
+        val_steps.update(saved["progress"]["val_logger_steps"])
+
+    def _load(self, saved: Mapping[str, Any]) -> None:
+        loop, progress = self._loop, saved["progress"]
+        for path, state in progress["trackers"].items():
+            attrgetter(path)(loop).load_state_dict(state)
+        loop.epoch_loop._batches_that_stepped = progress["logger_step"]
+        loop.epoch_loop.val_loop._has_run = progress["validated"]
+        for flag, changed in progress["flags"].items():
+            for name, each, _ in self._flags[flag]:
+                if name in changed:
+                    setattr(each, flag, changed[name])
+        if "components" in saved:
+            self._components.load(saved["components"])
+
+    def _back_up(self) -> Callable[[], None]:
+        """Copy the weights, optimizer options and scheduler states. Return a function that puts them back."""
+        trainer = self._trainer
+        modules = [trainer.lightning_module, *(each._average_model for each in self._components.averaging)]
+        weights = {key: each.to("cpu", copy=True) for key, each in _local_tensors(modules)}
+        groups = [group for each in trainer.optimizers for group in each.param_groups]
+        options = [deepcopy({key: value for key, value in group.items() if key != "params"}) for group in groups]
+        schedulers = [(each.scheduler, deepcopy(each.scheduler.state_dict())) for each in trainer.lr_scheduler_configs]
+
+        def restore() -> None:
+            for key, tensor in _local_tensors(modules):
+                if key in weights and tensor.shape == weights[key].shape:
+                    tensor.copy_(weights[key])
+            for group, saved in zip(groups, options, strict=True):
+                if group.get("lr") != saved.get("lr"):
+                    self._warn(
+                        "start_hook_undone",
+                        "a start hook changed the learning rate after the resume, and the checkpoint's rate was put "
+                        "back. To change it, edit configure_optimizers() and pass BaftCallback(keep=('lr',))",
+                    )
+                group.update(saved)
+            for scheduler, state in schedulers:
+                scheduler.load_state_dict(state)
+
+        return restore
+
+
+def _local_tensors(modules: list[Any]) -> Iterator[tuple[tuple[int, str], torch.Tensor]]:
+    """Yield this rank's shard of every parameter and persistent buffer."""
+    for index, module in enumerate(modules):
+        persistent = module.state_dict().keys()
+        for name, tensor in chain(module.named_parameters(), module.named_buffers()):
+            if name in persistent or isinstance(tensor, torch.nn.Parameter):
+                yield (index, name), local_tensor(tensor, name)
+
+
+def _keep_model_checkpoints(final: Mapping[str, Any], unfinished: Mapping[str, Any]) -> None:
+    """Copy the final ModelCheckpoint states into `unfinished`, because they describe the files that exist now."""
+    if "components" in final:
+        source, target = final["components"], unfinished["components"]
+        target["model_checkpoints"] = source["model_checkpoints"]
+        target["callbacks"].update({key: source["callbacks"][key] for key in source["model_checkpoints"]})

@@ -1,0 +1,97 @@
+"""Check that the installed Lightning version and the Trainer's configuration are supported."""
+
+from __future__ import annotations
+
+import inspect
+from importlib import import_module
+from operator import attrgetter
+from typing import Any
+
+from baftd.errors import UsageError
+
+__all__ = ["PACKAGES", "check_trainer", "lightning_of", "overrides"]
+
+PACKAGES = ("lightning.pytorch", "pytorch_lightning")
+
+# No callback hook runs between the end of validation and the next fetch, and Lightning's own restart logic is not
+# exact, so the integration depends on these private attributes.
+_PRIVATE_API = {
+    "fit_loop": (
+        "run reset setup_data on_run_start on_advance_end on_run_end on_iteration_done epoch_progress max_batches "
+        "_can_stop_early _combined_loader _combined_loader_states_to_load _data_fetcher _last_train_dl_reload_epoch "
+        "_load_combined_loader_states _restarting _resuming_from_checkpoint _should_reload_train_dl"
+    ),
+    "fit_loop.epoch_loop": (
+        "on_run_start on_advance_end batch_progress scheduler_progress automatic_optimization.optim_progress "
+        "manual_optimization.optim_step_progress _batches_that_stepped _num_ready_batches_reached "
+        "_results.update_metrics"
+    ),
+    "fit_loop.epoch_loop.val_loop": (
+        "run setup_data batch_progress _combined_loader _has_run _last_val_dl_reload_epoch _seen_batches_per_dataloader"
+    ),
+    "_logger_connector": "_callback_metrics _first_loop_iter _logged_metrics _progress_bar_metrics",
+    "_checkpoint_connector": "restore",
+}
+
+_UNSUPPORTED_CALLBACKS = {
+    "StochasticWeightAveraging": ("replaces the LR scheduler", "Use Lightning's WeightAveraging callback instead."),
+    "BaseFinetuning": (
+        "adds parameter groups",
+        "Give the optimizer all parameters up front, and change requires_grad in on_train_epoch_start.",
+    ),
+    "ModelPruning": ("replaces parameters", "Prune the model before fit(), or in a separate run."),
+}
+
+
+def lightning_of(trainer: Any) -> Any:
+    """Return the Lightning package that defines `trainer`."""
+    modules = [kind.__module__ for kind in type(trainer).__mro__]
+    return import_module(next(name for name in PACKAGES if f"{name}.trainer.trainer" in modules))
+
+
+def overrides(trainer: Any, *hooks: str) -> bool:
+    """Return True if the module or a callback has an implementation of one of `hooks` from outside Lightning."""
+    methods = [getattr(owner, hook) for owner in (trainer.lightning_module, *trainer.callbacks) for hook in hooks]
+    return any(not str(getattr(method, "__module__", "")).startswith(PACKAGES) for method in methods)
+
+
+def check_trainer(trainer: Any) -> None:
+    """Raise UsageError if training with `trainer` could not be resumed correctly."""
+    lightning = lightning_of(trainer)
+    for path in (f"{owner}.{name}" for owner, names in _PRIVATE_API.items() for name in names.split()):
+        try:
+            attrgetter(path)(trainer)
+        except AttributeError:
+            raise UsageError(
+                f"BaftCallback does not support Lightning {lightning.__version__}: Trainer.{path} is missing.",
+                hint="Install Lightning 2.6.",
+            ) from None
+    _check_strategy(trainer.strategy, lightning.strategies)
+    for name, (effect, hint) in _UNSUPPORTED_CALLBACKS.items():
+        for callback in trainer.callbacks:
+            if isinstance(callback, getattr(lightning.callbacks, name)):
+                raise UsageError(
+                    f"BaftCallback does not support {type(callback).__name__}: it {effect} during training, so a "
+                    "restart could not load the checkpoint.",
+                    hint=hint,
+                )
+    if "dataloader_iter" in inspect.signature(trainer.lightning_module.training_step).parameters:
+        raise UsageError(
+            "BaftCallback does not support training_step(dataloader_iter): it cannot tell which batches were trained.",
+            hint="Use training_step(batch, batch_idx).",
+        )
+
+
+def _check_strategy(strategy: Any, strategies: Any) -> None:
+    supported = (strategies.SingleDeviceStrategy, strategies.DDPStrategy, strategies.ModelParallelStrategy)
+    unsupported = (strategies.DeepSpeedStrategy, strategies.XLAStrategy, strategies.SingleDeviceXLAStrategy)
+    if not isinstance(strategy, supported) or isinstance(strategy, unsupported):
+        raise UsageError(
+            f"BaftCallback does not support {type(strategy).__name__}.",
+            hint="Use a single device or DDP. To shard the model, use ModelParallelStrategy with fully_shard().",
+        )
+    if getattr(strategy, "_model_averaging_period", None) is not None:
+        raise UsageError(
+            "BaftCallback does not support post-local SGD: the ranks' weights differ, but DDP weights are saved once.",
+            hint="Remove model_averaging_period and the post-local SGD hook from DDPStrategy.",
+        )
