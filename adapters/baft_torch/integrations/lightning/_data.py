@@ -14,11 +14,12 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from baft_torch import _rng
 from baft_torch._aux_state import to_tree
-from baft_torch._batches import _digest, _persistent
+from baft_torch._batches import _digest
 from baft_torch._loader import (
     components,
     generators_of,
     has_state,
+    is_persistent,
     length_of,
     stream_is_stateless,
     unsaved_sampler,
@@ -95,7 +96,7 @@ class TrackedLoader:
 
     def restore_between_passes(self, saved: Mapping[str, Any]) -> None:
         """Restore the state that the loader carries from the saved pass into the next one."""
-        if _persistent(self.loader):
+        if is_persistent(self.loader):
             self._warn_about_workers()
         if not self._can_seek(saved):
             return
@@ -120,7 +121,7 @@ class TrackedLoader:
         return iter(self.loader)
 
     def _replay(self, saved: Mapping[str, Any], final_rng: Mapping[str, Any]) -> None:
-        if saved["workers_running"] and _persistent(self.loader):
+        if saved["workers_running"] and is_persistent(self.loader):
             iter(self.loader)  # starting workers draws a seed, reusing them does not
             self._warn_about_workers()
         _set_rng(saved["iter_rng"], self.generators)
@@ -260,7 +261,7 @@ class TrainingData:
         self._trainer.training = True
         self._val_loop._last_val_dl_reload_epoch = saved["val_reload_epoch"]
         for loader, running in zip(self._val_loaders(), saved["val_workers_running"], strict=False):
-            if running and _persistent(loader) and not _workers_running(loader):
+            if running and is_persistent(loader) and not _workers_running(loader):
                 iter(loader)
 
     def _val_loaders(self) -> list[Any]:
@@ -347,7 +348,7 @@ def _generators_of(loader: Any) -> dict[str, Any]:
 
 
 def _workers_running(loader: Any) -> bool:
-    return _persistent(loader) and loader._iterator is not None
+    return is_persistent(loader) and loader._iterator is not None
 
 
 def _is_map_style(loader: Any) -> bool:
