@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
 from functools import partial
 from threading import get_ident
 from typing import Any
@@ -25,7 +23,6 @@ from baft_client.adapter.loading import (
 from baft_client.loop import LoopCheckpointer
 from baft_client.restore.checkpoint_reader import SavedShards, split_aux_state
 from baft_client.session import Session
-from baft_client.snapshot.controller import ScheduleInfo
 from baft_client.source import Outcome, Resumed, Source
 from baft_mindspore import _seeds
 from baft_mindspore._callback_counters import CallbackCounters
@@ -37,9 +34,7 @@ from baft_mindspore._parameters import Parameters
 from baft_mindspore._registry import StateRegistry
 from baft_mindspore._updates import OptimizerUpdates
 from baftd.checkpoint.serialization.shard import TensorEntry
-from baftd.errors import FormatError, ModelMismatch, UsageError
-from baftd.pipeline.events import EventKind
-from baftd.pipeline.schedules import build
+from baftd.errors import FormatError, ModelMismatch
 
 __all__ = ["Checkpointer"]
 
@@ -216,65 +211,6 @@ class Checkpointer(LoopCheckpointer):
         for event, note in self._hyperparameters.reconcile():
             self._log.warning(event, note=note)
         return step
-
-    @contextmanager
-    def window(self, kind: EventKind = EventKind.WAIT_RECV) -> Iterator[None]:
-        """Mark a block in which the loop is idle, so that the pending snapshot can be copied during it.
-
-        Use it around every wait for another stage or for data, in every step.
-
-        Args:
-            kind: What the loop waits for. It is used in reports.
-
-        Example:
-            with ckpt.window(EventKind.WAIT_RECV):
-                activations = receive_from_previous_stage()
-        """
-        windows = self._session.windows
-        windows.register("loop")
-        began = windows.enter(kind)
-        try:
-            yield
-        finally:
-            windows.waited(kind, began)
-
-    @contextmanager
-    def operation(self, kind: EventKind, stage: int, micro: int) -> Iterator[None]:
-        """Mark a block that runs the forward or backward pass of one micro-batch. This never blocks.
-
-        The timing appears in `baftd show --bubbles` and `baftd trace`, and the daemon uses it to estimate the cost of
-        copying.
-
-        Args:
-            kind: The operation, such as `EventKind.FORWARD` or `EventKind.BACKWARD`.
-            stage: Index of the pipeline stage.
-            micro: Index of the micro-batch.
-        """
-        began = time.monotonic_ns()
-        try:
-            yield
-        finally:
-            self._session.recorder.add(kind, stage, micro, began, time.monotonic_ns())
-
-    def pipeline(self, stage: int, stages: int, micro: int, schedule: str = "1F1B") -> None:
-        """Register this rank as one stage of a pipeline that the loop implements itself. Call before the first step.
-
-        Args:
-            stage: This rank's stage, counted from 0.
-            stages: Total number of stages.
-            micro: Number of micro-batches per step.
-            schedule: "1F1B", "GPipe", or another schedule name that `baftd plan` accepts.
-
-        Raises:
-            UsageError: The arguments do not describe a valid pipeline.
-        """
-        build(schedule, stages, micro, 1)
-        if not 0 <= stage < stages:
-            raise UsageError(f"invalid pipeline stage: expected 0 <= stage < {stages}, got {stage}.")
-        self._session.stages = (stage,)
-        self._session.schedule = ScheduleInfo(
-            name=schedule, ranks=stages, place=stage, stages=stages, own=[stage], micro=micro
-        )
 
     def batches(self, dataset: Any, epochs: int, *, prefetch: bool | None = None) -> Iterator[Any]:
         """Yield the batches that the job has not trained yet. Call it after `resume()`.
