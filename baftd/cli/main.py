@@ -37,7 +37,7 @@ VERBS = {
     "unpin": "remove pins from a checkpoint",
     "fork": "create a new job from a copy of a checkpoint",
     "rm": "remove a checkpoint or a whole job",
-    "import": "import a MindSpore checkpoint as a step of a job",
+    "import": "import a MindSpore or DCP checkpoint as a step of a job",
     "adopt": "migrate single-node jobs to Redis",
     "keygen": "generate this node's key for connecting to other nodes",
     "gc": "remove unused slots and checkpoints",

@@ -37,7 +37,8 @@ def test_links_and_paths_exist(page):
 
 
 def test_every_page_is_in_a_table_of_contents():
-    listed = {target for page in (ROOT / "README.md", DOCS / "architecture.md") for target, _ in links(page)}
+    indexes = (ROOT / "README.md", DOCS / "architecture.md", DOCS / "integrations.md")
+    listed = {target for page in indexes for target, _ in links(page)}
     assert set(DOCS.rglob("*.md")) <= listed
 
 
