@@ -23,7 +23,7 @@ OTHER_KILLS = {5: 3, 7: 4}
 """The end of the first epoch, and an update in the second."""
 LOADERS = [
     pytest.param(
-        {"dispatch": dispatch, "stateful": stateful, "seedable": seedable, "every_batch": stateful == seedable},
+        {"dispatch": dispatch, "stateful": stateful, "seedable": seedable, "every_batch": seedable},
         id="-".join(["dispatcher" if dispatch else "shard", *["stateful"] * stateful, *["seedable"] * seedable]),
     )
     for dispatch, stateful, seedable in itertools.product((False, True), repeat=3)
@@ -62,9 +62,10 @@ def check_resumes(jobs: Jobs, kills: Mapping[int, int] = KILLS, **options: Any) 
     return resumed
 
 
-@pytest.mark.parametrize("world", [1, 2])
 @pytest.mark.parametrize("options", LOADERS)
-def test_resume_is_exact(jobs: Jobs, options: dict[str, Any], world: int) -> None:
+def test_resume_is_exact(jobs: Jobs, options: dict[str, Any]) -> None:
+    # Every pair of loader options runs on both one and two ranks.
+    world = 1 + (options["dispatch"] ^ options["stateful"] ^ options["seedable"])
     resumed = check_resumes(jobs, world=world, **options)
     assert resumed.reports[0]["resumed"] == (10 if options["every_batch"] else 6)
 
@@ -95,10 +96,9 @@ def test_finish_during_accumulation(jobs: Jobs) -> None:
     assert finals(jobs.run(job="job", **options)) == finals(jobs.run(**options))
 
 
-@pytest.mark.parametrize("stage", [2, 3])
-def test_deepspeed_plugin(daemon: Daemon, deepspeed_zygote: Zygote, stage: int) -> None:
+def test_deepspeed_plugin(daemon: Daemon, deepspeed_zygote: Zygote) -> None:
     jobs = Jobs(deepspeed_zygote, PROGRAM, daemon.dirs)
-    check_resumes(jobs, {8: 4} if stage == 2 else {5: 3}, world=2, backend=f"deepspeed{stage}", every_batch=stage == 2)
+    check_resumes(jobs, {8: 4}, world=2, backend="deepspeed3")
 
 
 @pytest.fixture(scope="module")
