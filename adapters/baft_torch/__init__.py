@@ -18,13 +18,12 @@ from typing import TYPE_CHECKING, Any
 from baft_client.session import Session
 from baft_torch._checkpointer import Checkpointer, describe_rank
 from baft_torch._extra import ExtraState
-from baft_torch._group import identify
+from baft_torch._group import identify, resolve_parallel
 from baft_torch._layout import Declared, JobLayout, LayoutSource
 from baft_torch._models import ModelLike, ModelTree
 from baft_torch._state import TrainingState
 from baft_torch._unwrap import refuse_framework_wrappers, unwrap_optimizers
 from baftd.checkpoint.sharding.mesh import ParallelDescription
-from baftd.errors import UsageError
 from baftd.pipeline.events import EventKind
 
 if TYPE_CHECKING:
@@ -122,7 +121,7 @@ def attach(
         job, **identity._asdict(), settings=settings, strict=strict, framework="torch", audit=audit
     )  # fmt: skip
     try:
-        job_layout = JobLayout(session.rank, session.world, _resolve_parallel(parallel, session), names, layout)
+        job_layout = JobLayout(session.rank, session.world, resolve_parallel(parallel, session), names, layout)
         models = ModelTree(model, schedule, world=session.world, layout=job_layout)
         state = TrainingState(models, optimizers.optimizers, stable)
         describe_rank(session, state)
@@ -130,23 +129,3 @@ def attach(
     except BaseException:
         session.close()
         raise
-
-
-def _resolve_parallel(parallel: str | ParallelDescription | None, session: Session) -> ParallelDescription | None:
-    """Parse `attach(parallel=)` or the setting. Raise UsageError if it is invalid or does not match the world size."""
-    given = session.settings.parallel if parallel is None else parallel
-    if isinstance(given, ParallelDescription):
-        return given
-    if not isinstance(given, str):
-        raise UsageError(
-            f"invalid attach(parallel=): expected a string or a ParallelDescription, got {type(given).__name__}.",
-            hint='Pass a string such as "tp=2,pp=2,dp=2", or omit it.',
-        )
-    try:
-        return ParallelDescription.parse(given, session.world) if given else None
-    except UsageError as error:
-        if parallel is not None:
-            raise
-        raise UsageError(
-            error.message, hint=f"{error.hint} Check the `parallel` setting (BAFTD_PARALLEL or baftd.toml).".lstrip()
-        ) from None

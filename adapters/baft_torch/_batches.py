@@ -33,7 +33,7 @@ from baft_torch._loader import (
 from baftd.checkpoint.serialization.state_tree import encode
 from baftd.errors import FormatError, StateTreeError, UnsupportedTensor, UsageError
 
-__all__ = ["BatchCursor"]
+__all__ = ["BatchCursor", "batch_digest"]
 
 VERSION = 1
 """Version of the saved position."""
@@ -195,7 +195,7 @@ class BatchCursor:
                     self._rewind = None
                 continue
             if not position.index:
-                position.first_batch = _digest(batch)
+                position.first_batch = batch_digest(batch)
             position.index += 1
             position.prefetch_rng = rng if prefetches else None
             self._yielded = True
@@ -296,7 +296,7 @@ class BatchCursor:
             if batch is _END:
                 self._inexact(f"epoch {position.epoch} now has {index} batches, but {position.index} were trained")
                 return
-            if index == 0 and position.first_batch not in (None, _digest(batch)):
+            if index == 0 and position.first_batch not in (None, batch_digest(batch)):
                 self._inexact(
                     f"the loader did not reproduce the first batch of epoch {position.epoch}: the data has changed, or "
                     "the sampler or dataset has state that is not saved. Derive such state from set_epoch()"
@@ -320,7 +320,7 @@ def _saved_generators(rng: Mapping[str, Any] | None) -> dict[str, bytes]:
     return dict((rng or {}).get("generators", {}))
 
 
-def _digest(batch: object) -> int | None:
+def batch_digest(batch: object) -> int | None:
     """Hash the tensors, arrays and scalars in a batch. Return None if one of them cannot be serialized."""
     kinds = (torch.Tensor, np.ndarray, int, float, str, bytes)
     leaves = [item for _, item in walk_values(batch) if isinstance(item, kinds)]

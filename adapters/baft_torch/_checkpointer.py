@@ -7,8 +7,6 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
-import torch
-
 from baft_client.adapter.epoch_loop import EpochLoopChecks
 from baft_client.loop import LoopCheckpointer
 from baft_client.restore.checkpoint_reader import SavedShards
@@ -29,7 +27,7 @@ from baft_torch._restore import find_mismatches, load
 from baft_torch._schedulers import saved_schedulers
 from baft_torch._shared_state import SharedState
 from baft_torch._state import TrainingState
-from baft_torch._tensors import is_dtensor
+from baft_torch._tensors import is_nonzero
 from baft_torch._unwrap import OptimizerSet, merges_states
 from baft_torch._waits import WaitTracker
 from baftd.errors import FormatError, ModelMismatch, UsageError
@@ -335,7 +333,7 @@ class Checkpointer(LoopCheckpointer):
         """
         groups = [group for each in self._optimizers for group in each.param_groups]
         grads = [param.grad for group in groups for param in group["params"] if param.grad is not None]
-        return any(_is_nonzero(grad) for grad in grads)
+        return any(is_nonzero(grad) for grad in grads)
 
     def _small(self) -> dict[str, object]:
         aux_state = self._state.aux_state()
@@ -503,9 +501,3 @@ def _check_format(aux_state: Any) -> dict[str, Any]:
         actual = aux_state.get("format") if isinstance(aux_state, dict) else type(aux_state).__name__
         raise FormatError(f"unsupported auxiliary state in the checkpoint: expected format {FORMAT}, got {actual!r}.")
     return aux_state
-
-
-def _is_nonzero(grad: torch.Tensor) -> bool:
-    """Return True if this rank's shard of a gradient has a nonzero element. Does not communicate."""
-    local = grad._local_tensor if is_dtensor(grad) else grad
-    return local.layout is not torch.strided or bool(local.count_nonzero())

@@ -1,4 +1,4 @@
-"""Determine the rank, world size and attempt ID from the torch process group."""
+"""Determine the rank, world size, attempt ID and parallelism degrees of the job."""
 
 from __future__ import annotations
 
@@ -9,9 +9,11 @@ from typing import Any
 import torch
 
 from baft_client.process.group import GroupIdentity, agree_on_identity
+from baft_client.session import Session
+from baftd.checkpoint.sharding.mesh import ParallelDescription
 from baftd.errors import RankError, UsageError
 
-__all__ = ["identify"]
+__all__ = ["identify", "resolve_parallel"]
 
 
 def identify(group: Any = None, rank: int | None = None, world: int | None = None) -> GroupIdentity:
@@ -48,3 +50,23 @@ def _broadcast_bytes(dist: Any, group: Any, own: bytes) -> bytes:
     buffer = torch.tensor(list(own), dtype=torch.uint8, device=device)
     dist.broadcast(buffer, src=0 if group is None else dist.get_global_rank(group, 0), group=group)
     return bytes(buffer.cpu().tolist())
+
+
+def resolve_parallel(parallel: str | ParallelDescription | None, session: Session) -> ParallelDescription | None:
+    """Parse `attach(parallel=)` or the setting. Raise UsageError if it is invalid or does not match the world size."""
+    given = session.settings.parallel if parallel is None else parallel
+    if isinstance(given, ParallelDescription):
+        return given
+    if not isinstance(given, str):
+        raise UsageError(
+            f"invalid attach(parallel=): expected a string or a ParallelDescription, got {type(given).__name__}.",
+            hint='Pass a string such as "tp=2,pp=2,dp=2", or omit it.',
+        )
+    try:
+        return ParallelDescription.parse(given, session.world) if given else None
+    except UsageError as error:
+        if parallel is not None:
+            raise
+        raise UsageError(
+            error.message, hint=f"{error.hint} Check the `parallel` setting (BAFTD_PARALLEL or baftd.toml).".lstrip()
+        ) from None

@@ -19,6 +19,7 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset, RandomSampler, SubsetRandomSampler, WeightedRandomSampler
 
 from baft_torch._aux_state import from_tree, to_tree, walk_values
+from baft_torch._patching import override_method
 from baftd.errors import UsageError
 from baftd.pipeline.events import EventKind
 
@@ -145,7 +146,7 @@ class LoaderState:
                     next(iterator, None)  # StatefulDataLoader.__iter__ replaces a finished iterator
                 return iterator
 
-            self._undo_iter_hook = _override(loader, "_get_iterator", get_iterator)
+            self._undo_iter_hook = override_method(loader, "_get_iterator", get_iterator)
             return
         loader_type = type(loader)
         original_iter = getattr(loader_type, "__iter__", None)
@@ -263,7 +264,7 @@ def watch_loader(loader: Any, waits: WaitTracker) -> Callable[[], None]:
     make = loader._get_iterator
     if getattr(loader, "_iterator", None) is not None:
         _watch_iterator(loader._iterator, waits)
-    return _override(loader, "_get_iterator", lambda: _watch_iterator(make(), waits))
+    return override_method(loader, "_get_iterator", lambda: _watch_iterator(make(), waits))
 
 
 def _batches_yielded(state: Mapping[str, Any]) -> int:
@@ -285,20 +286,6 @@ def _first_nonempty_pass(iterator: Iterator[Any], loader: Any) -> Iterator[Any]:
 def _has_no_iterator(loader: Any) -> bool:
     """Return True for a StatefulDataLoader that has not created an iterator yet."""
     return hasattr(loader, "next_iter_state") and getattr(loader, "_iterator", 0) is None
-
-
-def _override(owner: Any, name: str, method: Callable[..., Any]) -> Callable[[], None]:
-    """Override a method on one instance, and return a function that undoes the override."""
-    before = owner.__dict__.get(name)
-    setattr(owner, name, method)
-
-    def undo() -> None:
-        if before is None:
-            owner.__dict__.pop(name, None)
-        else:
-            setattr(owner, name, before)
-
-    return undo
 
 
 def _watch_iterator(iterator: Any, waits: WaitTracker) -> Any:

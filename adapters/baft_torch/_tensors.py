@@ -20,7 +20,7 @@ from baftd.errors import UnsupportedTensor
 
 __all__ = [
     "USE_DEEPSPEED_ATTACH", "MemoryLayout", "collapse_expanded", "freeze_storage", "is_dense", "is_dtensor",
-    "is_sparse", "local_tensor",
+    "is_nonzero", "is_sparse", "local_tensor",
 ]  # fmt: skip
 
 USE_DEEPSPEED_ATTACH = "Use baft_torch.integrations.deepspeed.attach(engine, job=...)."
@@ -155,3 +155,9 @@ def freeze_storage(tensor: torch.Tensor) -> None:
     """
     if tensor.device.type == "cpu" and tensor.untyped_storage().resizable():
         torch.empty(0, dtype=torch.uint8).set_(tensor.untyped_storage()).numpy()
+
+
+def is_nonzero(grad: torch.Tensor) -> bool:
+    """Return True if this rank's shard of a gradient has a nonzero element. Does not communicate."""
+    local = grad._local_tensor if is_dtensor(grad) else grad
+    return local.layout is not torch.strided or bool(local.count_nonzero())

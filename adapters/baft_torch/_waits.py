@@ -25,6 +25,7 @@ import torch
 from torch import nn
 
 from baft_client.windows.tracker import is_native_thread
+from baft_torch._patching import patch_attribute
 from baft_torch._tail import BackwardEndHook, ForwardBeginHook
 from baftd.pipeline.events import EventKind
 from baftd.telemetry import get_logger
@@ -33,7 +34,7 @@ if TYPE_CHECKING:
     from baft_client.windows.recorder import Recorder
     from baft_client.windows.tracker import Windows
 
-__all__ = ["WaitTracker", "patch_attribute"]
+__all__ = ["WaitTracker"]
 
 _COLLECTIVE = EventKind.WAIT_COLLECTIVE
 _KINDS = {12: EventKind.WAIT_SEND, 13: EventKind.WAIT_RECV, 14: EventKind.WAIT_RECV}
@@ -254,21 +255,6 @@ def _wrap_functional() -> Callable[[], None]:
 
     wait_tensor.__wrapped__ = original  # type: ignore[attr-defined]
     return patch_attribute(functional, "wait_tensor", wait_tensor)
-
-
-def patch_attribute(owner: Any, name: str, wrapped: Callable[..., Any]) -> Callable[[], None]:
-    """Replace an attribute with `wrapped`, and return a function that restores the original.
-
-    If other code has wrapped it again by then, the wrapper stays and passes calls through, since no job is attached.
-    """
-    original = getattr(owner, name)
-    setattr(owner, name, wrapped)
-
-    def undo() -> None:
-        if getattr(owner, name) is wrapped:
-            setattr(owner, name, original)
-
-    return undo
 
 
 def _kind(work: Any, kind_of: Callable[[Any], int] | None) -> EventKind:

@@ -9,9 +9,10 @@ from accelerate.data_loader import SkipBatchSampler
 
 from baft_client.session import Session
 from baft_client.source import Resumed
-from baft_torch import _resolve_parallel, _rng
+from baft_torch import _rng
 from baft_torch._checkpointer import Checkpointer, describe_rank
 from baft_torch._extra import ExtraState
+from baft_torch._group import resolve_parallel
 from baft_torch._layout import JobLayout
 from baft_torch._loader import USE_BATCHES, components, prepared_loader
 from baft_torch._models import ModelTree
@@ -70,7 +71,7 @@ class AccelerateCheckpointer(_PreparedCheckpointer):
         self._calls = 0
         self._restored = self._overwritten = False
         optimizers = unwrap_optimizers(prepared.optimizers)
-        layout = JobLayout(session.rank, session.world, _resolve_parallel(None, session))
+        layout = JobLayout(session.rank, session.world, resolve_parallel(None, session))
         given = prepared.models[0] if len(prepared.models) == 1 else prepared.models
         models = ModelTree(given, world=session.world, layout=layout)
         state = TrainingState(models, optimizers.optimizers, stable)

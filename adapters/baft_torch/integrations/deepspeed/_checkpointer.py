@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
-from functools import partial, update_wrapper
 from typing import Any
 
 import torch
@@ -17,6 +16,7 @@ from baft_torch._aux_state import to_tree
 from baft_torch._checkpointer import Checkpointer, describe_rank
 from baft_torch._extra import ExtraState
 from baft_torch._loader import USE_BATCHES
+from baft_torch._patching import MethodHooks
 from baft_torch._state import TrainingState
 from baft_torch._unwrap import unwrap_optimizers
 from baft_torch.integrations.deepspeed._engine import engine_state, is_instance, load_engine_state
@@ -86,7 +86,7 @@ class DeepSpeedCheckpointer(Checkpointer):
         """Value of `engine.micro_steps` after the last update."""
         self._boundary_state: _BoundaryState | None = None
         self._rewound = False
-        self._patches = ExitStack()
+        self._patches = MethodHooks()
         with partitions.exposed():
             optimizers = unwrap_optimizers(partitions.optimizer)
             models = partitions.model_tree(session.rank, session.world)
@@ -95,12 +95,12 @@ class DeepSpeedCheckpointer(Checkpointer):
             super().__init__(session, state, optimizers, None if self._needs_batches else loader, ExtraState(extra))
         # DeepSpeed has no hook around an update. The inner optimizer's hooks do not fire for a step that overflows,
         # and fire once per sub-group otherwise.
-        self._wrap("_take_model_step", self._update)
-        self._wrap("backward", self._backward)
-        self._wrap("load_checkpoint", self._load_checkpoint)
-        self._wrap("offload_states", self._offload_states)
+        self._patches.wrap(engine, "_take_model_step", self._update)
+        self._patches.wrap(engine, "backward", self._backward)
+        self._patches.wrap(engine, "load_checkpoint", self._load_checkpoint)
+        self._patches.wrap(engine, "offload_states", self._offload_states)
         if hasattr(engine, "_zero3_consolidated_16bit_state_dict"):
-            self._wrap("_zero3_consolidated_16bit_state_dict", self._gather_weights)
+            self._patches.wrap(engine, "_zero3_consolidated_16bit_state_dict", self._gather_weights)
 
     def resume(
         self,
@@ -196,15 +196,6 @@ class DeepSpeedCheckpointer(Checkpointer):
         super()._detach()
 
     # ------------------------------------------------------------ engine methods
-
-    def _wrap(self, name: str, wrapper: Callable[..., Any]) -> None:
-        """Route an engine method through `wrapper(original, *args, **kwargs)` until `close()`."""
-        attributes, original = vars(self._engine), getattr(self._engine, name)
-        if name in attributes:
-            self._patches.callback(attributes.__setitem__, name, original)
-        else:
-            self._patches.callback(attributes.pop, name, None)
-        attributes[name] = update_wrapper(partial(wrapper, original), original)
 
     def _update(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         with self._hooks.update():

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from contextlib import ExitStack
 from typing import Any
 
-from baft_torch._checkpointer import _is_nonzero
+from baft_torch._tensors import is_nonzero
 
 __all__ = ["ManualAccumulation"]
 
@@ -36,4 +36,4 @@ class ManualAccumulation:
 
 def _has_gradients(optimizer: Any) -> bool:
     grads = (param.grad for group in optimizer.param_groups for param in group["params"])
-    return any(grad is not None and _is_nonzero(grad) for grad in grads)
+    return any(grad is not None and is_nonzero(grad) for grad in grads)

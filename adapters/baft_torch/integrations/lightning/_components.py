@@ -6,8 +6,7 @@ from collections.abc import Mapping
 from copy import deepcopy
 from typing import Any
 
-from baft_torch.integrations.lightning._hooks import Warn
-from baft_torch.integrations.lightning._support import lightning_of, overrides
+from baft_torch.integrations.lightning._support import Warn, lightning_of, overrides
 
 __all__ = ["ComponentState"]
 

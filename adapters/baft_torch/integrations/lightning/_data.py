@@ -14,7 +14,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from baft_torch import _rng
 from baft_torch._aux_state import to_tree
-from baft_torch._batches import _digest
+from baft_torch._batches import batch_digest
 from baft_torch._loader import (
     components,
     generators_of,
@@ -25,8 +25,9 @@ from baft_torch._loader import (
     unsaved_sampler,
     watch_loader,
 )
+from baft_torch._patching import MethodHooks
 from baft_torch._waits import WaitTracker
-from baft_torch.integrations.lightning._hooks import MethodHooks, Warn
+from baft_torch.integrations.lightning._support import Warn
 from baftd.checkpoint.serialization.state_tree import encode
 
 __all__ = ["TrainingData"]
@@ -72,7 +73,7 @@ class TrackedLoader:
             current["exhausted"] = True
             raise StopIteration
         if not current["index"]:
-            current["first_batch"] = _digest(batch)
+            current["first_batch"] = batch_digest(batch)
         current["index"] += 1
         return batch
 
@@ -129,7 +130,7 @@ class TrackedLoader:
         if not saved["index"]:
             return
         _set_rng(saved["fetch_rng"], self.generators)
-        if saved["first_batch"] not in (_digest(next(self._iterator, None)), None):
+        if saved["first_batch"] not in (batch_digest(next(self._iterator, None)), None):
             self._inexact(
                 "the loader did not reproduce the first batch of the epoch: the data has changed, or the sampler or "
                 "dataset has state that is not saved"

@@ -13,9 +13,9 @@ from dataclasses import dataclass
 from typing import Any
 
 from baft_torch import Checkpointer, _rng, attach
+from baft_torch._patching import MethodHooks
 from baft_torch.integrations.lightning._accumulation import ManualAccumulation
 from baft_torch.integrations.lightning._data import TrainingData
-from baft_torch.integrations.lightning._hooks import MethodHooks
 from baft_torch.integrations.lightning._state import TrainerState, limit_reached
 from baft_torch.integrations.lightning._support import lightning_of, overrides
 from baftd.errors import BaftError, UsageError

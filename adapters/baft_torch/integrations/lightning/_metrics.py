@@ -9,7 +9,8 @@ from typing import Any
 
 import torch
 
-from baft_torch.integrations.lightning._hooks import MethodHooks, Warn
+from baft_torch._patching import MethodHooks
+from baft_torch.integrations.lightning._support import Warn
 
 __all__ = ["MetricState"]
 

@@ -17,13 +17,13 @@ import torch
 
 from baft_torch import _rng
 from baft_torch._aux_state import to_tree, walk_values
+from baft_torch._patching import MethodHooks
 from baft_torch._state import LARGE_BUFFER
 from baft_torch._tensors import local_tensor
 from baft_torch.integrations.lightning._components import ComponentState
 from baft_torch.integrations.lightning._data import TrainingData
-from baft_torch.integrations.lightning._hooks import MethodHooks, Warn
 from baft_torch.integrations.lightning._metrics import MetricState
-from baft_torch.integrations.lightning._support import overrides
+from baft_torch.integrations.lightning._support import Warn, overrides
 from baftd.checkpoint.serialization.state_tree import validate
 from baftd.errors import FormatError, ModelMismatch, StateTreeError, UsageError
 

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import inspect
+from collections.abc import Callable
 from importlib import import_module
 from operator import attrgetter
-from typing import Any
+from typing import Any, TypeAlias
 
 from baftd.errors import UsageError
 
-__all__ = ["PACKAGES", "check_trainer", "lightning_of", "overrides"]
+__all__ = ["PACKAGES", "Warn", "check_trainer", "lightning_of", "overrides"]
+
+Warn: TypeAlias = Callable[[str, str], None]
+"""Logs a warning, given its event name and message."""
 
 PACKAGES = ("lightning.pytorch", "pytorch_lightning")
 

@@ -16,8 +16,8 @@ from baft_client.source import Resumed
 from baft_torch._aux_state import from_tree, to_tree
 from baft_torch._checkpointer import Checkpointer, describe_rank
 from baft_torch._extra import ExtraState
+from baft_torch._patching import patch_attribute
 from baft_torch._unwrap import unwrap_optimizers
-from baft_torch._waits import patch_attribute
 from baft_torch.integrations.megatron._optimizer import OptimizerParts
 from baft_torch.integrations.megatron._pipeline import ScheduleObserver
 from baft_torch.integrations.megatron._state import FlattenedShard, MegatronState

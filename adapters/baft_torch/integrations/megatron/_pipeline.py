@@ -12,7 +12,8 @@ from megatron.core.pipeline_parallel import schedules
 from megatron.core.pipeline_parallel.p2p_communication import P2PCommunicator
 
 from baft_client.session import Session
-from baft_torch._waits import WaitTracker, patch_attribute
+from baft_torch._patching import patch_attribute
+from baft_torch._waits import WaitTracker
 from baftd.errors import UsageError
 from baftd.pipeline.events import EventKind
 

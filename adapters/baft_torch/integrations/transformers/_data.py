@@ -14,7 +14,7 @@ from torch.utils.data import DataLoader, IterableDataset
 from transformers import Trainer
 
 from baft_torch import _rng
-from baft_torch._batches import _digest
+from baft_torch._batches import batch_digest
 from baft_torch._loader import base_loader, generators_of
 from baftd.checkpoint.serialization.state_tree import encode
 
@@ -97,7 +97,7 @@ class DataPosition:
             if (batch := next(iterator, _END)) is _END:
                 return
             if not self.batches:
-                self._first_batch = _digest(batch)
+                self._first_batch = batch_digest(batch)
             self.batches += 1
             self._fetch_rng = rng
             yield batch
@@ -167,7 +167,7 @@ class DataPosition:
                     self._check_first_batch(batch)
 
     def _check_first_batch(self, batch: Any) -> None:
-        if self._first_batch not in (None, _digest(batch)):
+        if self._first_batch not in (None, batch_digest(batch)):
             self._inexact(
                 f"the first batch of epoch {self.epoch} was not reproduced: the data has changed, or the dataset, "
                 "sampler or collator has state that is not saved. Derive such state from set_epoch()"

@@ -5,14 +5,14 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from functools import wraps
 from typing import Any
 
 import transformers
 
+from baft_torch._patching import MethodHooks
 from baftd.errors import UsageError
 
-__all__ = ["check_configuration", "check_loop_attributes", "check_trainer", "override", "wrap"]
+__all__ = ["check_configuration", "check_loop_attributes", "check_trainer", "override"]
 
 _METHODS = {
     "_inner_training_loop": ("batch_size", "resume_from_checkpoint", "trial"),
@@ -92,26 +92,10 @@ def check_configuration(trainer: Any, trial: Any = None) -> None:
         )
 
 
-def wrap(trainer: Any, name: str, wrapper: Callable[..., Any]) -> None:
-    """Route calls of a method of this instance to `wrapper(original, *args, **kwargs)`."""
-    original = getattr(trainer, name)
-
-    @wraps(original)
-    def method(*args: Any, **kwargs: Any) -> Any:
-        return wrapper(original, *args, **kwargs)
-
-    setattr(trainer, name, method)
-
-
 @contextmanager
 def override(trainer: Any, **wrappers: Callable[..., Any]) -> Iterator[None]:
-    """Apply `wrap` to the named methods for the duration of the block."""
-    previous = {name: vars(trainer)[name] for name in wrappers if name in vars(trainer)}
-    for name, wrapper in wrappers.items():
-        wrap(trainer, name, wrapper)
-    try:
+    """Apply `wrap_method` to the named methods for the duration of the block."""
+    with MethodHooks() as hooks:
+        for name, wrapper in wrappers.items():
+            hooks.wrap(trainer, name, wrapper)
         yield
-    finally:
-        for name in wrappers:
-            delattr(trainer, name)
-        vars(trainer).update(previous)

@@ -1,0 +1,53 @@
+"""Replace methods and attributes of framework objects, and restore them afterwards."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import ExitStack
+from functools import partial, update_wrapper
+from typing import Any
+
+__all__ = ["MethodHooks", "override_method", "patch_attribute", "wrap_method"]
+
+
+def patch_attribute(owner: Any, name: str, wrapped: Callable[..., Any]) -> Callable[[], None]:
+    """Replace an attribute with `wrapped`, and return a function that restores the original.
+
+    If other code has wrapped it again by then, the wrapper stays and passes calls through, since no job is attached.
+    """
+    original = getattr(owner, name)
+    setattr(owner, name, wrapped)
+
+    def undo() -> None:
+        if getattr(owner, name) is wrapped:
+            setattr(owner, name, original)
+
+    return undo
+
+
+def override_method(owner: Any, name: str, method: Callable[..., Any]) -> Callable[[], None]:
+    """Override a method on one instance, and return a function that undoes the override."""
+    before = owner.__dict__.get(name)
+    setattr(owner, name, method)
+
+    def undo() -> None:
+        if before is None:
+            owner.__dict__.pop(name, None)
+        else:
+            setattr(owner, name, before)
+
+    return undo
+
+
+def wrap_method(owner: Any, name: str, wrapper: Callable[..., Any]) -> Callable[[], None]:
+    """Route an instance's method to `wrapper(original, *args, **kwargs)`, and return a function that undoes this."""
+    original = getattr(owner, name)
+    return override_method(owner, name, update_wrapper(partial(wrapper, original), original))
+
+
+class MethodHooks(ExitStack):
+    """A set of wrapped methods. `close()` restores the originals."""
+
+    def wrap(self, owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
+        """Apply `wrap_method` until `close()`."""
+        self.callback(wrap_method(owner, name, wrapper))
