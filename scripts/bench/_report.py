@@ -15,7 +15,7 @@ import statistics
 import sys
 import textwrap
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Literal
@@ -71,11 +71,15 @@ def median(samples: Sequence[float]) -> tuple[float, float]:
     )
 
 
-def ratio(numerator: Sequence[float], denominator: Sequence[float]) -> tuple[float, float]:
-    """Return the ratio of the medians of two paired, non-empty series, and its standard error."""
+def ratio(
+    numerator: Sequence[float],
+    denominator: Sequence[float],
+    average: Callable[[Iterable[float]], float] = statistics.median,
+) -> tuple[float, float]:
+    """Return the ratio of the averages of two paired, non-empty series, and its standard error."""
 
     def statistic(picked: Sequence[int]) -> float:
-        return statistics.median(numerator[i] for i in picked) / statistics.median(denominator[i] for i in picked)
+        return average(numerator[i] for i in picked) / average(denominator[i] for i in picked)
 
     if len(numerator) != len(denominator):
         raise ValueError(f"expected series of equal length, got {len(numerator)} and {len(denominator)} samples")

@@ -45,15 +45,19 @@ def bench_framework(report: Report, framework: str, disk: Path, *, rounds: int, 
     idle = {}
     for method, skipped in warm_up.items():
         with Service(durable=disk) as service:
-            steps = skipped + (max(3, rounds // 3) if method == "none" else rounds)
+            steps = skipped + (max(3, rounds // 4) if method == "none" else rounds)
             spec = {"framework": framework, "method": method, "steps": steps, "tiny": quick}
             result = run_rank(service, "framework_stall.py", disk, **spec)
         idle[method] = result["idle"][skipped:]
+    first_snapshot = result["idle"][1]
     base = statistics.median(idle["none"])
     own, ours = ([value - base for value in idle[method]] for method in ("own", "baftd"))
     add_stall(report, f"{framework}_own_ms", own, "stall per save with the framework's own checkpointing")
     add_stall(report, f"{framework}_baftd_ms", ours, "stall per snapshot with baftd")
-    report.add(f"{framework}_stall_ratio", ratio(ours, own), unit="", goal=GOAL, better="lower", how="baftd / own")
+    for name, average in (("stall_ratio", statistics.median), ("mean_stall_ratio", statistics.mean)):
+        how = f"baftd / own, {average.__name__}s"
+        report.add(f"{framework}_{name}", ratio(ours, own, average), unit="", goal=GOAL, better="lower", how=how)
+    report.note(f"{framework}: baftd's first snapshot, which allocates the slots, stalled {first_snapshot:.1f} s")
 
 
 def bench_dcp(report: Report, disk: Path, *, rounds: int, quick: bool) -> None:
@@ -73,7 +77,7 @@ def main() -> None:
     parser.add_argument("--only", choices=["transformers", "lightning", "dcp"], help="run only this part")
     options = parser.parse_args()
     report = Report("frameworks")
-    rounds = 3 if options.quick else 12
+    rounds = 3 if options.quick else 24
     for framework in ("transformers", "lightning"):
         if options.only in (None, framework):
             bench_framework(report, framework, options.disk, rounds=rounds, quick=options.quick)
