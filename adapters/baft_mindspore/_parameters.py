@@ -22,6 +22,7 @@ from baft_mindspore._optimizers import unwrap
 from baftd.checkpoint.serialization.shard import TensorEntry, TensorKind, check_entries
 from baftd.checkpoint.sharding.ranges import Box
 from baftd.errors import UnsupportedTensor, UsageError
+from baftd.formats.mindformers import is_never_saved
 from baftd.formats.mindspore_types import tag_of
 
 __all__ = ["TRANSIENT_PATTERNS", "NamedParameter", "Parameters", "find_parameters", "parameters_in"]
@@ -195,8 +196,11 @@ class Parameters:
         ]
 
     def sources_for_import(self, saved: Collection[str]) -> dict[str, Source]:
-        """Return the sources to load from an imported checkpoint: all weights, and the other state that it has."""
-        weights = {one.name for one in self.named if one.weight}
+        """Return the sources to load from an imported checkpoint: all weights, and the other state that it has.
+
+        Statistics that MindFormers never saves, such as `expert_load`, do not count as weights.
+        """
+        weights = {one.name for one in self.named if one.weight and (one.updated or not is_never_saved(one.name))}
         return {name: source for name, source in self.stored.items() if name in saved or source.entry.name in weights}
 
     def read_addresses(self) -> list[int]:

@@ -356,6 +356,15 @@ def check_an_imported_checkpoint_may_have_weights_alone_and_more_than_the_job() 
     loop.ckpt.close()
 
 
+def check_an_import_may_lack_statistics_that_mindformers_never_saves() -> None:
+    from baft_mindspore._parameters import Parameters, find_parameters
+
+    net = nn.Dense(2, 2)
+    optimizer = nn.SGD(net.trainable_params(), 0.1)
+    net.expert_load = ms.Parameter(ms.ops.zeros(2), name="expert_load", requires_grad=False)
+    assert set(Parameters(find_parameters(net, [optimizer])).sources_for_import(())) == {"weight", "bias"}
+
+
 def check_wrong_arguments_get_one_sentence() -> None:
     """Say what is wrong and how to fix it."""
     net = Net()
