@@ -1,6 +1,7 @@
 """Write the MindFormers samples in this directory, with MindFormers 2.1.0 on a CPU.
 
-    PYTHONPATH=.venv/frameworks/mindformers python tests/data/mindformers/make_samples.py ckpt|safetensors|iteration|sharded
+    export PYTHONPATH=.venv/frameworks/mindformers
+    python tests/data/mindformers/make_samples.py ckpt|safetensors|iteration|sharded
 
 The first three train a tiny model for 6 steps and save at steps 2, 4 and 6. The first updates overflow, so
 `global_step` is lower than the step. A CPU cannot run a sharded job: `sharded` passes the layouts of four ranks to
@@ -59,7 +60,8 @@ class CpuTrainCell(MFTrainOneStepCell):
 
 def train(kind):
     output = Path.cwd() / "output"
-    monitor = {"prefix": "tiny", "save_checkpoint_steps": 2, "checkpoint_format": kind.replace("iteration", "safetensors")}
+    file_format = kind.replace("iteration", "safetensors")
+    monitor = {"prefix": "tiny", "save_checkpoint_steps": 2, "checkpoint_format": file_format}
     scale = {"type": "DynamicLossScaleUpdateCell", "loss_scale_value": 16384, "scale_factor": 2, "scale_window": 100}
     model = {"type": "TinyConfig", "seq_length": 1, "vocab_size": 4, "hidden_size": 2, "num_layers": 1}
     config = {
@@ -104,7 +106,8 @@ def write_sharded():
             layout = layouts[name].to_dict()
             block = _load_tensor(full, list(layout["device_matrix"]), list(layout["tensor_map"]), rank_id=rank)
             blocks.append({"name": name, "data": ms.Tensor(np.ascontiguousarray(block))})
-        ms.save_checkpoint(blocks, get_checkpoint_name(str(directory), "tiny", index, count, kind), format="safetensors")
+        path = get_checkpoint_name(str(directory), "tiny", index, count, kind)
+        ms.save_checkpoint(blocks, path, format="safetensors")
 
     redundant, balanced = (HERE / name / "iteration_00000008" for name in ("sharded", "sharded_balanced"))
     for directory in (redundant, balanced):
