@@ -291,7 +291,10 @@ class QueryHandler:
             slots = job.machine.describe(rank)
             if client is None:  # the slots predate this daemon; a live trainer reconnects within seconds
                 pid = lock_holder(job.arena.lock_path(rank)) or 0
-                statuses.append(ClientStatus(rank=rank, pid=pid, state="joining" if pid else "dead", slots=slots))
+                head = job.machine.history.head
+                removed = head is not None and rank >= head.world  # by resharding to fewer ranks
+                state = "joining" if pid else "left" if removed else "dead"
+                statuses.append(ClientStatus(rank=rank, pid=pid, state=state, slots=slots))
             else:
                 statuses.append(
                     ClientStatus(rank=rank, pid=client.pid, state=client.state, step=client.step, slots=slots)

@@ -104,6 +104,7 @@ def test_four_ranks_saved_and_two_go_on(run_dirs: RunDirs, daemon: Daemon) -> No
             assert plan.epoch == 1
         # The slots of ranks 2 and 3 that hold nothing of it are gone at once, the others when step 4 is committed.
         assert len([name for name in shm_names(run_dirs) if name.startswith("rank-00003.slot")]) == 1
+        assert "dead" not in {client.state for client in daemon.status().jobs[0].clients}
         train(ranks, 4, 4)
         wait_until(lambda: ranks_in_memory(run_dirs) == {0, 1}, lambda: f"still there: {shm_names(run_dirs)}")
         train(ranks, 5, 6)
