@@ -24,7 +24,7 @@ import secrets
 import threading
 import time
 import zlib
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Literal, TypeVar, cast
 
@@ -257,6 +257,11 @@ class Session:
         """
         check_job_name(job)
         settings = settings if settings is not None else load_settings()
+        if isinstance(settings, Mapping | str | os.PathLike):
+            raise UsageError(
+                f"invalid settings=: expected a Settings object, got {type(settings).__name__}.",
+                hint="Create one with baftd.settings.load_settings(), or set BAFTD_* variables or baftd.toml instead.",
+            )
         rank_info = find_rank(os.environ, rank=rank, world=world, incarnation=incarnation)
         attempt_id = find_attempt_id(os.environ, rank_info.world, given=incarnation, random_bytes=secrets.token_bytes)
         strict = settings.strict if strict is None else strict

@@ -12,6 +12,7 @@ from msgspec import structs
 from safetensors.numpy import load_file
 
 from baft_client.restore.shard_reader import ShardReader
+from baft_client.session import Session
 from baft_client.source import OutcomeKind
 from baftd.checkpoint.model.slot_state import SlotState
 from baftd.errors import (
@@ -507,3 +508,9 @@ def test_misuse_is_an_error_of_its_own(where: Places, daemon: ScriptedDaemon) ->
         trainer.session.resume()
         with pytest.raises(UsageError, match="twice"):
             trainer.session.resume()
+
+
+@pytest.mark.parametrize("settings", [{"interval": "1 step"}, "baftd.toml", Path("baftd.toml")])
+def test_settings_of_the_wrong_type_are_refused(settings) -> None:
+    with pytest.raises(UsageError, match=f"expected a Settings object, got {type(settings).__name__}"):
+        Session.attach("job", settings=settings)
