@@ -139,7 +139,13 @@ def test_finished_job_reruns_and_extends_with_weight_averaging(jobs: Jobs) -> No
 
 def test_more_epochs_extend_a_finished_job(jobs: Jobs) -> None:
     jobs.run(job="gpt", trainer={"max_epochs": 1}).check()
+    assert "no steps remain" in jobs.run(job="gpt", trainer={"max_epochs": 1}).check().output
     assert_resumed(jobs.run(job="gpt"), reference(jobs), 4)
+
+
+def test_the_first_run_warns_of_a_metric_that_is_not_saved(jobs: Jobs) -> None:
+    run = jobs.run(job="gpt", features=["list_metric"], trainer={"max_epochs": 1}).check()
+    assert run.output.count("the metric 'losses' keeps a list") == 1
 
 
 def test_early_stopping_and_best_models_survive(jobs: Jobs) -> None:

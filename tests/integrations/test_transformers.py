@@ -112,9 +112,12 @@ def test_completes_the_evaluation_and_save_of_the_resumed_step(trainers: Trainer
 
 
 def test_resumes_a_subclass_with_peft_whose_optimizer_swaps_weights(trainers: Trainers) -> None:
-    config: Any = {"trainer": "custom", "lora": True, "args": EVERY_STEPS, "enable": {"strict": True}}
-    trainers.check_resume([4, 7], **config, env={"BAFTD_INTERVAL": "5 steps"})
-    assert trainers.finish(**config)["result"] == trainers.reference(**config)
+    config: Any = {"trainer": "custom", "lora": True, "args": EVERY_STEPS}
+    run = trainers.check_resume([4, 7], **config, env={"BAFTD_INTERVAL": "5 steps"})
+    assert "torn" not in run.output  # `strict` would also raise when a loaded machine has no free slot
+    again = trainers.run(**config).check()
+    assert "no steps remain" in again.output
+    assert again.reports[0]["result"] == trainers.reference(**config)
 
 
 def test_completes_the_end_of_an_epoch(trainers: Trainers) -> None:

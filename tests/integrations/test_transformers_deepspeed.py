@@ -42,7 +42,8 @@ def arguments(stage: int, **config: Any) -> dict[str, Any]:
 
 
 def test_resumes_zero2_on_two_ranks(trainers: Trainers) -> None:
-    trainers.check_resume([4, 7], world=2, samples=56, args=arguments(2), enable={"strict": True})
+    run = trainers.check_resume([4, 7], world=2, samples=56, args=arguments(2))
+    assert "torn" not in run.output
 
 
 def test_resumes_zero3_with_the_engines_optimizer_and_scheduler(trainers: Trainers) -> None:

@@ -113,6 +113,7 @@ class ModuleMixin:
         self.config = config
         self.net = nn.Sequential(nn.Linear(8, 16), nn.Dropout(0.3), nn.Tanh(), nn.Linear(16, 8))
         self.mean = torchmetrics.MeanMetric()
+        self.losses = torchmetrics.CatMetric() if "list_metric" in config.features else None
         self.automatic_optimization = config.optimization == "automatic"
         self.scale = 1.0
 
@@ -138,6 +139,8 @@ class ModuleMixin:
         self.scale *= 0.99
         loss = (self.net(inputs) - inputs).pow(2).mean() * self.scale * self.trainer.datamodule.next_weight()
         self.mean(loss.detach())
+        if self.losses is not None:
+            self.losses.update(loss.detach())
         self.log("loss", loss, on_step=True, on_epoch=True, batch_size=4, sync_dist=True)
         self.log("mean", self.mean, on_step=False, on_epoch=True)
         if index == 0:

@@ -87,6 +87,11 @@ class FitHooks:
             hooks.wrap(loop.epoch_loop, "on_advance_end", self._on_batch_end)
             hooks.wrap(loop.epoch_loop.val_loop, "run", self._validate)
             if resumed and loop.done:
+                self._warn(
+                    "already_trained",
+                    f"no steps remain: the job finished at step {trainer.global_step}. To train again, use a new job "
+                    "name or BaftCallback(fresh=True) once",
+                )
                 # Lightning would skip on_train_end, where callbacks such as WeightAveraging set the final weights.
                 loop.reset()
                 loop.on_run_start()

@@ -38,11 +38,22 @@ class MetricState:
     def state(self) -> dict[str, Any]:
         """Return the metrics as plain data and tensors."""
         running = {key: each for key, each in self._results.items() if each.meta.on_epoch and not each.has_reset}
+        metrics = {name: _metric_state(each) for name, each in self._metrics.items() if each.update_called}
+        self._warn_if_not_saved(metrics)
         return {
             "latest": {name: getattr(self._trainer._logger_connector, name) for name in _LATEST},
             "results": {**self._pending, **{key: _result_state(each) for key, each in running.items()}},
-            "torchmetrics": {name: _metric_state(each) for name, each in self._metrics.items() if each.update_called},
+            "torchmetrics": metrics,
         }
+
+    def _warn_if_not_saved(self, metrics: Mapping[str, Any]) -> None:
+        for name, state in metrics.items():
+            if state is None:
+                self._warn(
+                    "metric_not_restored",
+                    f"the metric {name!r} keeps a list or a large state, which is not saved. After a restart, its next "
+                    "value covers only the later batches. Curve metrics such as AUROC avoid this with `thresholds`",
+                )
 
     def load(self, saved: Mapping[str, Any], *, mid_epoch: bool) -> None:
         """Restore the result of `state()`."""
@@ -50,14 +61,9 @@ class MetricState:
             self._trainer._logger_connector._first_loop_iter = False
         for name, values in saved["latest"].items():
             setattr(self._trainer._logger_connector, name, dict(values))
+        self._warn_if_not_saved(saved["torchmetrics"])
         for name, state in saved["torchmetrics"].items():
-            if state is None:
-                self._warn(
-                    "metric_not_restored",
-                    f"the metric {name!r} keeps a list or a large state, which is not saved. Its next value covers "
-                    "only the batches after the restart",
-                )
-            elif name in self._metrics:
+            if state is not None and name in self._metrics:
                 for key, value in state.items():
                     setattr(self._metrics[name], key, value)
                 self._metrics[name]._computed = None

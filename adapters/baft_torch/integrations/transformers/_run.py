@@ -21,7 +21,7 @@ from baft_torch.integrations import deepspeed
 from baft_torch.integrations.transformers._data import DataPosition
 from baft_torch.integrations.transformers._state import LoopState
 from baft_torch.integrations.transformers._support import check_loop_attributes, override
-from baftd.errors import UsageError
+from baftd.errors import BaftError, UsageError
 from baftd.telemetry import get_logger
 
 __all__ = ["BatchSizeFoundError", "Options", "TrainingRun"]
@@ -184,6 +184,11 @@ class TrainingRun:
 
     def _evaluate_paused(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         assert self.checkpointer is not None
+        if self._last_step >= self._trainer.state.max_steps:
+            try:  # after the pause, finish() could no longer retry a snapshot that found no free slot
+                self.checkpointer.save(durable=False)
+            except BaftError as error:
+                self._warn("last_step_not_saved", str(error))
         with self.checkpointer.paused():
             return original(*args, **kwargs)
 
@@ -263,6 +268,12 @@ class TrainingRun:
             self._warn("data_position_reset", "; ".join([*changes, f"step {step + 1} starts epoch {epoch} again"]))
         if epoch >= trainer.state.num_train_epochs:  # the limit was lowered
             epoch, steps = trainer.state.num_train_epochs - 1, self._steps_per_epoch
+        if step >= trainer.state.max_steps:
+            self._warn(
+                "already_trained",
+                f"no steps remain: the job is at step {step}, and the limit is {trainer.state.max_steps}. To train "
+                "again, use a new job name or pass fresh=True to enable() once",
+            )
         self._start_epoch.value, self._epoch_first_step = epoch, step - steps
         self._previous_runtime = self._state.local.get("runtime", 0.0)
         self._resuming = True
