@@ -131,7 +131,7 @@ class Hyperparameters:
             yield (
                 "hyperparameters_overridden",
                 f"the checkpoint overrides {_join(messages[False])}. "
-                f"To use the script's values, call ckpt.resume(keep={names!r})",
+                f"To use the script's values, pass keep={names!r} to resume(), enable() or BaftCallback",
             )
 
     def _may_advance(self, setting: _Setting) -> bool:

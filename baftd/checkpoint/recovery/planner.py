@@ -343,7 +343,7 @@ def _world_size_error(checkpoint: CheckpointId, saved: int, starting: int) -> Us
     current = "1 rank" if starting == 1 else f"{starting} ranks"
     return UsageError(
         f"step {checkpoint.step} (epoch {checkpoint.epoch}) was saved by {saved_by}, but the job now has {current}.",
-        hint=f"Call resume(reshard=True) to reshard it, or restart with {saved_by}.",
+        hint=f"Reshard it with resume(reshard=True) or the integration's `reshard` option, or restart with {saved_by}.",
     )
 
 

@@ -85,8 +85,8 @@ class ClockWindows:
         if not self.believed:
             if not self._warned and not self._first_launch:
                 self._warned = True
-                note = "each snapshot is copied before the launch, while training waits"
-                self._log.warning("no_gate", why="no gate has fired before the optimizer update", note=note)
+                note = "training waits while each snapshot is copied"
+                self._log.warning("no_gate", why="the start of the optimizer update has not been observed", note=note)
             updates = snapshots.snapshot.updates
             snapshots.guard(snapshots.snapshot.step, lambda: snapshots.seal(updates))
             return False
@@ -131,7 +131,7 @@ class ClockWindows:
         self.believed = False
         if not self._warned:
             self._warned = True
-            self._log.warning("no_gate", why=why, note="the next snapshot is copied before the launch")
+            self._log.warning("no_gate", why=why, note="training waits while the next snapshot is copied")
 
     def missed(self) -> bool:
         """Return whether a launch overlapped the copy without firing its gate.
