@@ -15,10 +15,9 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from baft_client.session import Session
 from baft_torch._checkpointer import Checkpointer, describe_rank
 from baft_torch._extra import ExtraState
-from baft_torch._group import identify, resolve_parallel
+from baft_torch._group import new_session, resolve_parallel
 from baft_torch._layout import Declared, JobLayout, LayoutSource
 from baft_torch._models import ModelLike, ModelTree
 from baft_torch._state import TrainingState
@@ -116,16 +115,9 @@ def attach(
     refuse_framework_wrappers(optimizer)
     optimizers = unwrap_optimizers(optimizer)
     extras = ExtraState(extra)
-    identity = identify(group, rank, world)
-    session = Session.attach(
-        job, **identity._asdict(), settings=settings, strict=strict, framework="torch", audit=audit
-    )  # fmt: skip
-    try:
+    with new_session(job, group, rank, world, settings=settings, strict=strict, audit=audit) as session:
         job_layout = JobLayout(session.rank, session.world, resolve_parallel(parallel, session), names, layout)
         models = ModelTree(model, schedule, world=session.world, layout=job_layout)
         state = TrainingState(models, optimizers.optimizers, stable)
         describe_rank(session, state)
         return Checkpointer(session, state, optimizers, dataloader, extras, group, schedule=schedule)
-    except BaseException:
-        session.close()
-        raise

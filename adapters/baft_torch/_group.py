@@ -1,8 +1,10 @@
-"""Determine the rank, world size, attempt ID and parallelism degrees of the job."""
+"""Determine the rank, world size, attempt ID and parallelism degrees of the job, and open its session."""
 
 from __future__ import annotations
 
 import os
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
@@ -13,7 +15,7 @@ from baft_client.session import Session
 from baftd.checkpoint.sharding.mesh import ParallelDescription
 from baftd.errors import RankError, UsageError
 
-__all__ = ["identify", "resolve_parallel"]
+__all__ = ["identify", "new_session", "resolve_parallel"]
 
 
 def identify(group: Any = None, rank: int | None = None, world: int | None = None) -> GroupIdentity:
@@ -41,6 +43,22 @@ def identify(group: Any = None, rank: int | None = None, world: int | None = Non
                     hint="Pass the group whose ranks are the job's ranks as attach(group=).",
                 )
     return agree_on_identity(group_rank, size, partial(_broadcast_bytes, dist, group), rank=rank, world=world)
+
+
+@contextmanager
+def new_session(
+    job: str, group: Any = None, rank: int | None = None, world: int | None = None, **options: Any
+) -> Iterator[Session]:
+    """Open this rank's session for the block that builds its checkpointer. It is closed only if the block raises.
+
+    Every rank of the group must call this. `options` are passed to `Session.attach`.
+    """
+    session = Session.attach(job, **identify(group, rank, world)._asdict(), framework="torch", **options)
+    try:
+        yield session
+    except BaseException:
+        session.close()
+        raise
 
 
 def _broadcast_bytes(dist: Any, group: Any, own: bytes) -> bytes:

@@ -18,9 +18,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from baft_client.session import Session
 from baft_torch._checkpointer import Checkpointer
-from baft_torch._group import identify
+from baft_torch._group import new_session
 from baft_torch.integrations.accelerate._checkpointer import AccelerateCheckpointer, AccelerateDeepSpeedCheckpointer
 from baft_torch.integrations.accelerate._prepared import Prepared
 
@@ -67,14 +66,7 @@ def attach(
             invalid. See `baft_torch.attach`.
     """
     prepared = Prepared(accelerator, extra or {})
-    identity = identify(None, None, None)
-    session = Session.attach(
-        job, **identity._asdict(), settings=settings, strict=strict, framework="torch", audit=audit
-    )  # fmt: skip
-    try:
+    with new_session(job, settings=settings, strict=strict, audit=audit) as session:
         if prepared.uses_deepspeed:
             return AccelerateDeepSpeedCheckpointer(session, prepared, stable)
         return AccelerateCheckpointer(session, prepared, stable)
-    except BaseException:
-        session.close()
-        raise

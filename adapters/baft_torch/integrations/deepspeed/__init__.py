@@ -15,8 +15,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from baft_client.session import Session
-from baft_torch._group import identify
+from baft_torch._group import new_session
 from baft_torch.integrations.deepspeed._checkpointer import DeepSpeedCheckpointer
 from baft_torch.integrations.deepspeed._engine import check_supported
 from baft_torch.integrations.deepspeed._partitions import partitions_of
@@ -61,12 +60,5 @@ def attach(
     """
     check_supported(engine)
     partitions = partitions_of(engine)
-    identity = identify(None, None, None)
-    session = Session.attach(
-        job, **identity._asdict(), settings=settings, strict=strict, framework="torch", audit=audit
-    )  # fmt: skip
-    try:
+    with new_session(job, settings=settings, strict=strict, audit=audit) as session:
         return DeepSpeedCheckpointer(session, engine, partitions, dataloader, extra or {}, stable)
-    except BaseException:
-        session.close()
-        raise

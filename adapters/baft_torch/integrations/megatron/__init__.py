@@ -12,8 +12,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from baft_client.session import Session
-from baft_torch._group import identify
+from baft_torch._group import new_session
 from baft_torch.integrations.megatron._checkpointer import MegatronCheckpointer
 from baft_torch.integrations.megatron._optimizer import OptimizerParts
 from baft_torch.integrations.megatron._state import MegatronState, unwrap_chunks
@@ -67,12 +66,6 @@ def attach(
     """
     chunks = unwrap_chunks(model_chunks)
     parts = OptimizerParts.from_optimizer(optimizer)
-    session = Session.attach(
-        job, **identify(None, None, None)._asdict(), settings=settings, strict=strict, framework="torch", audit=audit
-    )
-    try:
+    with new_session(job, settings=settings, strict=strict, audit=audit) as session:
         state = MegatronState(chunks, parts, rank=session.rank, world=session.world, rank_local=rank_local)
         return MegatronCheckpointer(session, state, parts, scheduler=scheduler, dataloader=dataloader, extra=extra)
-    except BaseException:
-        session.close()
-        raise
