@@ -186,10 +186,15 @@ class Checkpointer(LoopCheckpointer):
             UsageError: Called before `resume()`, or `count` is not a positive integer.
             BaftError: In strict mode, a snapshot failed.
         """
-        if not isinstance(count, int) or count < 1:
-            raise UsageError(f"invalid step(count=): expected a positive integer, got {count!r}.")
+        self._check_step(count)
         self._count = count
         super().step()
+
+    def _check_step(self, count: int) -> None:
+        """Raise UsageError if `count` is invalid or `resume()` was not called."""
+        if not isinstance(count, int) or count < 1:
+            raise UsageError(f"invalid step(count=): expected a positive integer, got {count!r}.")
+        self._completed_steps()
 
     def batches(self, loader: Any, epochs: int) -> Iterator[Any]:
         """Iterate over the batches that the job has not trained yet. Call it after `resume()`.

@@ -193,10 +193,14 @@ class LoopCheckpointer(ABC):
             BaftError: In strict mode, a snapshot failed.
         """
         self._raise_pending()
+        self._pass(self._completed_steps() + 1)
+        self._raise_pending()
+
+    def _completed_steps(self) -> int:
+        """Return the step that `step()` continues from. Raise UsageError before `resume()`."""
         if self._step is None:
             raise UsageError("step() was called before resume().", hint="Call ckpt.resume() once, before the loop.")
-        self._pass(self._step + 1)
-        self._raise_pending()
+        return self._step
 
     def _pass(self, step: int) -> None:
         """Process the boundary of `step`, deferring errors to `_raise_pending`."""

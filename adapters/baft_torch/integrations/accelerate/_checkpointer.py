@@ -110,8 +110,7 @@ class AccelerateCheckpointer(_PreparedCheckpointer):
             UsageError: Called before `resume()`, `count` is invalid, or the run could not be resumed correctly.
             BaftError: In strict mode, a snapshot failed.
         """
-        if self._step is None or not isinstance(count, int) or count < 1:
-            super().step(count)  # raises
+        self._check_step(count)
         if self._overwritten:
             raise UsageError(
                 "accelerator.load_state() replaced the state that ckpt.resume() had restored.",

@@ -138,8 +138,7 @@ class DeepSpeedCheckpointer(Checkpointer):
             UsageError: Called before `resume()`, `count` is invalid, or the run could not be resumed correctly.
             BaftError: In strict mode, a snapshot failed.
         """
-        if self._step is None or not isinstance(count, int) or count < 1:
-            super().step(count)  # raises
+        self._check_step(count)
         if not self._since_resume:
             self._check_first_step()
         self._loop_steps += count
