@@ -23,6 +23,7 @@ from baft_torch._loader import (
     drop_initial_iterator,
     generators_of,
     has_initial_iterator,
+    has_running_workers,
     has_state,
     is_persistent,
     length_of,
@@ -183,7 +184,7 @@ class BatchCursor:
                 if not position.initial_iterator:
                     drop_initial_iterator(loader)  # it was created from an RNG state that was not recorded
                 position.epoch_rng, position.length = rng, length_of(loader)
-                position.workers_running = is_persistent(loader) and loader._iterator is not None
+                position.workers_running = has_running_workers(loader)
                 self._set_epoch(position.epoch)
                 self._iterator = iter(loader)
             batch = next(self._iterator, _END)

@@ -27,7 +27,7 @@ from baft_torch._restore import find_mismatches, load
 from baft_torch._schedulers import saved_schedulers
 from baft_torch._shared_state import SharedState
 from baft_torch._state import TrainingState
-from baft_torch._tensors import is_nonzero
+from baft_torch._tensors import has_nonzero_gradients
 from baft_torch._unwrap import OptimizerSet, merges_states
 from baft_torch._waits import WaitTracker
 from baftd.errors import FormatError, ModelMismatch, UsageError
@@ -336,9 +336,7 @@ class Checkpointer(LoopCheckpointer):
         After an update this is harmless, because the loop may clear gradients at the start of the next step. Without an
         update, the gradients hold accumulated micro-batches that a resumed run would lose.
         """
-        groups = [group for each in self._optimizers for group in each.param_groups]
-        grads = [param.grad for group in groups for param in group["params"] if param.grad is not None]
-        return any(is_nonzero(grad) for grad in grads)
+        return any(map(has_nonzero_gradients, self._optimizers))
 
     def _small(self) -> dict[str, object]:
         aux_state = self._state.aux_state()

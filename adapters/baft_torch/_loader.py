@@ -28,8 +28,8 @@ if TYPE_CHECKING:
 
 __all__ = [
     "USE_BATCHES", "LoaderState", "base_loader", "components", "drop_initial_iterator", "generators_of",
-    "has_initial_iterator", "has_state", "is_persistent", "length_of", "prepared_loader", "stream_is_stateless",
-    "unsaved_sampler", "watch_loader",
+    "has_initial_iterator", "has_running_workers", "has_state", "is_persistent", "length_of", "prepared_loader",
+    "stream_is_stateless", "unsaved_sampler", "watch_loader",
 ]  # fmt: skip
 
 USE_BATCHES = "Iterate with `for batch in ckpt.batches(loader, epochs)`"
@@ -203,6 +203,11 @@ def drop_initial_iterator(loader: Any) -> None:
 def is_persistent(loader: Any) -> bool:
     """Return True if the loader keeps its workers between passes."""
     return isinstance(loader, DataLoader) and loader.persistent_workers and loader.num_workers > 0
+
+
+def has_running_workers(loader: Any) -> bool:
+    """Return True if the loader's persistent workers have started."""
+    return is_persistent(loader) and loader._iterator is not None
 
 
 def has_state(loader: Any) -> bool:

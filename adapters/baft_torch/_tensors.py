@@ -19,8 +19,8 @@ from baft_torch._dtypes import tag_of
 from baftd.errors import UnsupportedTensor
 
 __all__ = [
-    "USE_DEEPSPEED_ATTACH", "MemoryLayout", "collapse_expanded", "freeze_storage", "is_dense", "is_dtensor",
-    "is_nonzero", "is_sparse", "local_tensor",
+    "USE_DEEPSPEED_ATTACH", "MemoryLayout", "collapse_expanded", "freeze_storage", "has_nonzero_gradients", "is_dense",
+    "is_dtensor", "is_sparse", "local_tensor",
 ]  # fmt: skip
 
 USE_DEEPSPEED_ATTACH = "Use baft_torch.integrations.deepspeed.attach(engine, job=...)."
@@ -157,7 +157,13 @@ def freeze_storage(tensor: torch.Tensor) -> None:
         torch.empty(0, dtype=torch.uint8).set_(tensor.untyped_storage()).numpy()
 
 
-def is_nonzero(grad: torch.Tensor) -> bool:
+def has_nonzero_gradients(optimizer: Any) -> bool:
+    """Return True if a parameter of `optimizer` has a nonzero gradient on this rank."""
+    grads = (param.grad for group in optimizer.param_groups for param in group["params"])
+    return any(grad is not None and _is_nonzero(grad) for grad in grads)
+
+
+def _is_nonzero(grad: torch.Tensor) -> bool:
     """Return True if this rank's shard of a gradient has a nonzero element. Does not communicate."""
     local = grad._local_tensor if is_dtensor(grad) else grad
     return local.layout is not torch.strided or bool(local.count_nonzero())

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from contextlib import ExitStack
 from typing import Any
 
-from baft_torch._tensors import is_nonzero
+from baft_torch._tensors import has_nonzero_gradients
 
 __all__ = ["ManualAccumulation"]
 
@@ -30,10 +30,5 @@ class ManualAccumulation:
         """Return True if an optimizer is accumulating. Call it once after every batch."""
         while self._stepped:
             optimizer = self._stepped.pop()
-            self._clears_after_step[optimizer] = not _has_gradients(optimizer)
-        return any(self._clears_after_step[each] and _has_gradients(each) for each in self._optimizers)
-
-
-def _has_gradients(optimizer: Any) -> bool:
-    grads = (param.grad for group in optimizer.param_groups for param in group["params"])
-    return any(grad is not None and is_nonzero(grad) for grad in grads)
+            self._clears_after_step[optimizer] = not has_nonzero_gradients(optimizer)
+        return any(self._clears_after_step[each] and has_nonzero_gradients(each) for each in self._optimizers)

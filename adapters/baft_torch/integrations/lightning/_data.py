@@ -18,6 +18,7 @@ from baft_torch._batches import batch_digest
 from baft_torch._loader import (
     components,
     generators_of,
+    has_running_workers,
     has_state,
     is_persistent,
     length_of,
@@ -58,7 +59,7 @@ class TrackedLoader:
             "index": 0,
             "exhausted": False,
             "iter_rng": _rng.capture(self.generators),
-            "workers_running": _workers_running(self.loader),
+            "workers_running": has_running_workers(self.loader),
         }
         self._iterator = iter(())  # stops the previous pass's workers
         self._iterator = iter(self.loader)
@@ -205,7 +206,7 @@ class TrainingData:
             "length": self._loop.max_batches,
             "fetched": fetcher.fetched,
             "position": prefetched or self._position(),
-            "val_workers_running": [_workers_running(each) for each in self._val_loaders()],
+            "val_workers_running": [has_running_workers(each) for each in self._val_loaders()],
             "val_reload_epoch": val_loop._last_val_dl_reload_epoch,
             "rng": _rng.capture(self._generators()),
         }
@@ -262,7 +263,7 @@ class TrainingData:
         self._trainer.training = True
         self._val_loop._last_val_dl_reload_epoch = saved["val_reload_epoch"]
         for loader, running in zip(self._val_loaders(), saved["val_workers_running"], strict=False):
-            if running and is_persistent(loader) and not _workers_running(loader):
+            if running and is_persistent(loader) and not has_running_workers(loader):
                 iter(loader)
 
     def _val_loaders(self) -> list[Any]:
@@ -346,10 +347,6 @@ def _generators_of(loader: Any) -> dict[str, Any]:
     for path, sampler in _wrapped_samplers(loader).items():
         found.update({f"{path}.{name}": each for name, each in generators_of(sampler).items()})
     return found
-
-
-def _workers_running(loader: Any) -> bool:
-    return is_persistent(loader) and loader._iterator is not None
 
 
 def _is_map_style(loader: Any) -> bool:
