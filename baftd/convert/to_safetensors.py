@@ -9,10 +9,10 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 from baftd.convert.consolidate import ConsolidatedTensor
 from baftd.convert.shard_files import ExportContext, Progress, ShardLocation, open_export
@@ -20,7 +20,9 @@ from baftd.convert.tensor_reader import TensorReader
 from baftd.convert.torch_state import TorchState
 from baftd.storage.io.file_ops import FileOps
 
-__all__ = ["FILE_LIMIT", "ExportResult", "export_shards", "write_safetensors", "write_sharded"]
+__all__ = ["FILE_LIMIT", "ExportResult", "export_shards", "group_by_size", "write_safetensors", "write_sharded"]
+
+_Item = TypeVar("_Item")
 
 FILE_LIMIT = 5_000_000_000
 """Maximum tensor bytes per file, unless a single tensor is larger."""
@@ -88,16 +90,22 @@ def write_sharded(
     return [*files, INDEX]
 
 
-def _split(tensors: Sequence[ConsolidatedTensor], limit: int) -> dict[str, list[ConsolidatedTensor]]:
-    """Assign tensors to files in name order."""
-    groups: list[list[ConsolidatedTensor]] = [[]]
+def group_by_size(items: Sequence[_Item], nbytes: Callable[[_Item], int], limit: int) -> list[list[_Item]]:
+    """Split `items` into consecutive groups of at most `limit` bytes, unless a single item is larger."""
+    groups: list[list[_Item]] = [[]]
     size = 0
-    for tensor in tensors:
-        if groups[-1] and size + tensor.nbytes > limit:
+    for item in items:
+        if groups[-1] and size + nbytes(item) > limit:
             groups.append([])
             size = 0
-        groups[-1].append(tensor)
-        size += tensor.nbytes
+        groups[-1].append(item)
+        size += nbytes(item)
+    return groups
+
+
+def _split(tensors: Sequence[ConsolidatedTensor], limit: int) -> dict[str, list[ConsolidatedTensor]]:
+    """Assign tensors to files in name order."""
+    groups = group_by_size(tensors, lambda tensor: tensor.nbytes, limit)
     if len(groups) == 1:
         return {"model.safetensors": groups[0]}
     return {f"model-{n:05d}-of-{len(groups):05d}.safetensors": group for n, group in enumerate(groups, 1)}

@@ -139,7 +139,6 @@ def run(arguments: argparse.Namespace) -> int:
 def _open_mindspore(
     arguments: argparse.Namespace, check_step: Callable[[int], None], line: ProgressLine
 ) -> Iterator[ImportPlan]:
-    from baftd.convert.importer import ImportPlan
     from baftd.convert.mindspore.source import open_source
 
     _refuse_options(arguments, ("for", *_ATTACH_OPTIONS), f"{arguments.dir}, which has no .metadata or .distcp files")
@@ -151,7 +150,7 @@ def _open_mindspore(
         check_step=check_step,
         progress=lambda done, files: line.show("checking", done, files),
     ) as source:
-        yield ImportPlan(source.shards, source.step, source.updates, source.notes)
+        yield source
 
 
 @contextmanager

@@ -25,7 +25,7 @@ from baftd.convert.dcp.pickling import Call, Global
 from baftd.convert.rank_files import PlannedFile, write_files
 from baftd.convert.shard_files import ExportContext, Progress, ShardLocation, open_export
 from baftd.convert.tensor_reader import TensorReader
-from baftd.convert.to_safetensors import FILE_LIMIT, ExportResult
+from baftd.convert.to_safetensors import FILE_LIMIT, ExportResult, group_by_size
 from baftd.convert.torch_state import AUX_KIND, MODEL_PREFIX, TorchState
 from baftd.display import join_limited
 from baftd.errors import UsageError
@@ -100,7 +100,8 @@ def export_dcp(
                 builder.add_extra(export.shards[0].image.step)
         leaves = builder.leaves()
         export.count.total += sum(leaf.nbytes for leaf in leaves)
-        files = {f"__0_{number}.distcp": part for number, part in enumerate(_split_files(leaves, file_limit))}
+        parts = group_by_size(leaves, lambda leaf: leaf.nbytes, file_limit)
+        files = {f"__0_{number}.distcp": part for number, part in enumerate(parts)}
         reader = TensorReader(export.shards)
         items = []
         for name, part in files.items():
@@ -318,18 +319,6 @@ def _has_structure(value: Any) -> bool:
 
 
 # ---------------------------------------------------------------------------------------------- the files
-
-
-def _split_files(leaves: Sequence[_Leaf], limit: int) -> list[list[_Leaf]]:
-    files: list[list[_Leaf]] = [[]]
-    size = 0
-    for leaf in leaves:
-        if files[-1] and size + leaf.nbytes > limit:
-            files.append([])
-            size = 0
-        files[-1].append(leaf)
-        size += leaf.nbytes
-    return files
 
 
 class _DataFileWriter:

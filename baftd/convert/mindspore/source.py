@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING
 
+from baftd.convert.importer import ImportPlan
 from baftd.convert.mindspore.importer import OpenCheckpoint, build_shards, opened_checkpoints
 from baftd.convert.mindspore.iteration import open_iteration
 from baftd.convert.mindspore.progress import read_progress
@@ -15,9 +15,6 @@ from baftd.convert.mindspore.steps import SavedStep, default_strategy, list_step
 from baftd.convert.mindspore.strategy_files import StrategyFiles, find_strategy
 from baftd.errors import FormatError, UsageError, VerificationFailed
 from baftd.formats.mindformers import is_never_saved
-
-if TYPE_CHECKING:
-    from baftd.convert.importer import ForeignShard
 
 __all__ = ["ImportSource", "open_source"]
 
@@ -27,13 +24,9 @@ _SELECT_HINT = "Select one with --name, e.g. --name '*-5_100.ckpt' or --name ite
 
 
 @dataclass(frozen=True)
-class ImportSource:
-    """A validated step: its number, its optimizer updates, each rank's shard and notes for the user."""
+class ImportSource(ImportPlan):
+    """The plan for a validated step, with the open files that its shards read."""
 
-    step: int
-    updates: int
-    shards: list[ForeignShard]
-    notes: list[str]
     files: Sequence[OpenCheckpoint]
 
 
@@ -127,7 +120,7 @@ def _open_files(stack: ExitStack, saved: SavedStep, step: int | None, strategy: 
             notes.append(
                 "The files could not be checked for truncation: they have no CRC, and there are no strategy files."
             )
-    return ImportSource(trained.step, trained.updates, shards, notes, files)
+    return ImportSource(shards, trained.step, trained.updates, notes, files)
 
 
 def _check_truncation(files: Sequence[OpenCheckpoint], previous: Sequence[Path]) -> None:
@@ -163,4 +156,4 @@ def _open_iteration(
     if strategy is not None:
         notes.append("--strategy is not used: an iteration directory describes its own sharding.")
     updates = step if common.global_step is None else common.global_step
-    return ImportSource(step, updates, iteration.shards, notes, iteration.files)
+    return ImportSource(iteration.shards, step, updates, notes, iteration.files)
