@@ -201,6 +201,20 @@ def _size_or_off(value: object) -> int:
     return 0 if _keyword(value) == "off" else parse_size(value)
 
 
+_SAVE_SIGNALS = ("SIGUSR1", "SIGUSR2", "SIGHUP", "SIGXCPU", "SIGURG")
+"""The signals that schedulers send ahead of a time limit."""
+
+
+def _save_signal(value: object) -> str:
+    """Parse a signal name, with or without its "SIG" prefix."""
+    if _keyword(value) in ("", "off"):
+        return ""
+    name = "SIG" + str(_keyword(value)).upper().removeprefix("SIG")
+    if name not in _SAVE_SIGNALS:
+        raise ValueError(f"{value!r} is not one of {', '.join(_SAVE_SIGNALS)} or off; SIGTERM always saves")
+    return name
+
+
 def _rate(value: object) -> int:
     return 0 if _keyword(value) == "off" else parse_rate(value)
 
@@ -449,7 +463,7 @@ class Settings:
     slots: int | str = _setting(
         _slots,
         "auto",
-        "snapshot buffers per rank; auto: 3, or 4 with a durable tier, or 5 with peer replicas",
+        "snapshot buffers per rank; auto: two, and more while a durable write or a replication needs them",
         kind="auto or number",
     )
     redundancy: str = _setting(
@@ -459,6 +473,12 @@ class Settings:
         "group's shards, which is smaller and survives one failure per group; none: replicate no tensors, and on a "
         "single node save duplicated ranges only once",
         kind="auto, replicas, peer, parity or none",
+    )  # fmt: skip
+    deduplicate: str = _setting(
+        _choice("auto", "always", "never"), "auto",
+        "save tensors that several ranks hold only once; auto: when full copies exceed the memory or "
+        "`overhead_budget`, or with `redundancy` none on a single node",
+        kind="auto, always or never",
     )  # fmt: skip
     parity_group: int = _setting(_integer(2, 64), "4", "maximum nodes per parity group", kind="number")
     copies: int = _setting(_integer(1, 16), "1", "peer replicas of each node's shards", kind="number")
@@ -470,6 +490,11 @@ class Settings:
         _copies_rate, "off",
         'rate limit for receiving replicas from other nodes; at least "4 MB/s"',
         kind="size/s or off", show=lambda rate: f"{format_size(rate)}/s" if rate else "off",
+    )  # fmt: skip
+    memory_limit: int = _setting(
+        _size_or_off, "off",
+        "maximum shared memory for the slots, replicas and parity of all jobs on this node; off: whatever is free",
+        kind="size or off", show=lambda size: format_size(size) if size else "off",
     )  # fmt: skip
     memory_reserve: int = _setting(
         parse_size, "16 MiB", "space that slots leave free in `shm_dir` and in memory", kind="size", show=_show_size
@@ -521,6 +546,11 @@ class Settings:
         kind="true or false",
         show=_show_boolean,
     )
+    durable_incremental: bool = _setting(
+        _boolean, "false",
+        "write only the bytes that changed since an earlier durable checkpoint; such shards are not safetensors files",
+        kind="true or false", show=_show_boolean,
+    )  # fmt: skip
     durable_rate: int = _setting(
         _rate, "off", 'rate limit for writes to the durable tier, such as "500 MB/s"',
         kind="size/s or off", show=lambda rate: f"{format_size(rate)}/s" if rate else "off",
@@ -547,6 +577,15 @@ class Settings:
         parse_duration, "20 s",
         "how long a trainer that exits early (SIGTERM, an error) waits for its newest step to be saved",
         kind="duration", reader="trainer", show=format_duration,
+    )  # fmt: skip
+    on_demand: bool = _setting(
+        _boolean, "true",
+        "keep each finished step ready to be saved after a signal, an exception or a rank's death, at any `interval`",
+        kind="true or false", reader="trainer", show=_show_boolean,
+    )  # fmt: skip
+    save_signal: str = _setting(
+        _save_signal, "off", "signal on which a trainer saves its newest step and continues, such as SIGUSR1",
+        kind="signal or off", reader="trainer", show=_show_off,
     )  # fmt: skip
     strict: bool = _setting(
         _boolean, "false", "raise in the training loop instead of skipping a snapshot with a warning",
