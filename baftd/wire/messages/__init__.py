@@ -92,6 +92,7 @@ from baftd.wire.messages.pipeline import (
     TraceReply,
     TraceRequest,
 )
+from baftd.wire.messages.saving import SaveReply, SaveRequest, SaveSignalNotice, SnapshotRequest
 from baftd.wire.messages.training import (
     Begin,
     Declare,
@@ -176,6 +177,9 @@ __all__ = [
     "ResumePlan",
     "ResumeProgress",
     "Save",
+    "SaveReply",
+    "SaveRequest",
+    "SaveSignalNotice",
     "Saved",
     "ScheduleInfo",
     "ScheduleSaid",
@@ -188,6 +192,7 @@ __all__ = [
     "SlotInfo",
     "SlotPlace",
     "SlotShard",
+    "SnapshotRequest",
     "StatusReply",
     "StatusRequest",
     "StopRequest",
@@ -206,11 +211,11 @@ __all__ = [
     "WireToken",
 ]
 
-ManagementRequest: TypeAlias = PinRequest | UnpinRequest | ForkRequest | RemoveRequest
+ManagementRequest: TypeAlias = PinRequest | UnpinRequest | ForkRequest | RemoveRequest | SaveRequest
 
 Request: TypeAlias = (
     Hello | Resume | Restored | Declare | Begin | Seal | Skip | Save | Finish
-    | TerminationNotice | TerminationRequest | Leave | Ping | Pong
+    | TerminationNotice | TerminationRequest | SaveSignalNotice | Leave | Ping | Pong
     | Timings | StatusRequest | ListRequest | LayoutRequest | BubblesRequest | TraceRequest | VerifyRequest
     | RestoreRequest | GcRequest | StopRequest | ManagementRequest
 )  # fmt: skip
@@ -220,6 +225,7 @@ Reply: TypeAlias = (
     Ack | ErrorReply | Welcome | ResumeProgress | ResumePlan | Declared | Grant | NoGrant | Cadence | Committed
     | CopyPlan | Fence | RankLost | Saved | Ping | Pong | StatusReply | ListReply | LayoutReply | BubblesReply
     | TraceReply | Progress | VerifyReply | RestoreReply | GcReply | PinReply | UnpinReply | ForkReply | RemoveReply
+    | SnapshotRequest | SaveReply
 )  # fmt: skip
 """Messages that a daemon sends to clients."""
 
