@@ -17,7 +17,7 @@ from baftd.display import format_bytes
 from baftd.errors import NoRoom
 from baftd.memory import freeing
 
-__all__ = ["CgroupLimit", "Headroom", "MemoryLimits", "MemoryRequest", "check", "format_bytes", "read"]
+__all__ = ["CgroupLimit", "Headroom", "MemoryLimits", "MemoryRequest", "available", "check", "format_bytes", "read"]
 
 DOCKER_SHM = 64 << 20
 """The default size of /dev/shm in Docker and Kubernetes containers."""
@@ -46,7 +46,8 @@ class MemoryLimits:
     """The host's memory limits and usage.
 
     `fs_type` is "" if unknown, and `memlock` is -1 if unlimited. `accelerator` is set if there is a GPU or NPU, whose
-    driver pins the slots that it copies into.
+    driver pins the slots that it copies into. The last three fields come from the daemon's `MemoryBudget`: the bytes
+    that are reserved but not allocated yet, the `memory_limit` setting (0 for none), and the bytes that count toward it.
     """
 
     shm_dir: str
@@ -60,6 +61,9 @@ class MemoryLimits:
     memlock: int = -1
     accelerator: bool = False
     cgroups: tuple[CgroupLimit, ...] = ()
+    reserved: int = 0
+    memory_limit: int = 0
+    arena_used: int = 0
 
 
 @dataclass(frozen=True)
@@ -129,25 +133,33 @@ def check(
     """
     found = readings if readings is not None else read(shm_dir)
     need = MemoryRequest(own, others, reserve, held, fetched)
-    limits = [(name, available + held, advice) for name, available, advice in _limits(found, need)]
-    exceeded = [(name, available, advice) for name, available, advice in limits if available < need.total]
+    limits = [(name, free + held, advice) for name, free, advice in _limits(found, need)]
+    exceeded = [(name, free, advice) for name, free, advice in limits if free < need.total]
     if exceeded:
         details = "; ".join(
-            f"{name}: {format_bytes(available, rounding='down')} available" for name, available, _ in exceeded
+            f"{name}: {format_bytes(max(0, free), rounding='down')} available" for name, free, _ in exceeded
         )
+        if found.reserved:
+            details += f" ({format_bytes(found.reserved, rounding='up')} more is reserved for other allocations)"
         advice = " ".join(dict.fromkeys(advice for _, _, advice in exceeded))
         raise NoRoom(
             f"not enough shared memory: {need}, but {details}.",
             hint=f"{advice} Or use fewer slots, lower memory_reserve, or remove old slots (baftd gc --dry-run).",
-            missing=need.total - min(available for _, available, _ in exceeded),
+            missing=need.total - min(free for _, free, _ in exceeded),
         )
-    name, available, _ = min(limits, key=lambda limit: limit[1])
-    return Headroom(available - held, name, tuple(_warnings(found, need)))
+    name, free, _ = min(limits, key=lambda limit: limit[1])
+    return Headroom(free - held, name, tuple(_warnings(found, need)))
+
+
+def available(readings: MemoryLimits, reserve: int = 0) -> int:
+    """Return the size of the largest allocation that `check` accepts. It is negative if a limit is exceeded."""
+    return min(free for _, free, _ in _limits(readings, MemoryRequest(0, reserve=reserve))) - reserve
 
 
 def _limits(found: MemoryLimits, need: MemoryRequest) -> list[tuple[str, int, str]]:
     """Return (name, available bytes, advice) for every limit."""
-    want = _size_flag(found.fs_total - found.fs_free - need.held + need.total)
+    extra = found.reserved + need.total - need.held
+    want = _size_flag(found.fs_total - found.fs_free + extra)
     if found.fs_total <= DOCKER_SHM:
         enlarge = (
             f"{found.shm_dir} has the {format_bytes(found.fs_total)} that containers get by default: start the "
@@ -165,7 +177,7 @@ def _limits(found: MemoryLimits, need: MemoryRequest) -> list[tuple[str, int, st
         ),
     ]
     for group in found.cgroups:
-        wanted, unit = _whole_units(group.used - group.reclaimable - need.held + need.total)
+        wanted, unit = _whole_units(group.used - group.reclaimable + extra)
         limits.append(
             (
                 f"memory limit of the daemon's cgroup {group.path}, {format_bytes(group.limit)} total",
@@ -174,7 +186,16 @@ def _limits(found: MemoryLimits, need: MemoryRequest) -> list[tuple[str, int, st
                 "resources.limits.memory; systemd: MemoryMax); beyond the limit, the daemon would be killed.",
             )
         )
-    return limits
+    if found.memory_limit:  # The reserve protects other users of the host, so it does not count toward this limit.
+        wanted, unit = _whole_units(found.arena_used + extra - need.reserve)
+        limits.append(
+            (
+                f"memory_limit of {format_bytes(found.memory_limit)}{' plus the reserve' if need.reserve else ''}",
+                found.memory_limit - found.arena_used + need.reserve,
+                f"Raise memory_limit to {wanted} {unit} or more.",
+            )
+        )
+    return [(name, free - found.reserved, advice) for name, free, advice in limits]
 
 
 def _warnings(found: MemoryLimits, need: MemoryRequest) -> list[str]:

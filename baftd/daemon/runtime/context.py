@@ -12,6 +12,7 @@ from baftd.daemon.runtime.throttle import TransferThrottle
 from baftd.daemon.runtime.workers import WorkerPools
 from baftd.errors import BaftError, Unreachable
 from baftd.memory.arena import ArenaRoot
+from baftd.memory.budget import MemoryBudget
 from baftd.memory.journal import FileOps
 from baftd.peers.server import BulkServer
 from baftd.settings import Settings
@@ -110,6 +111,9 @@ class DaemonContext:
     log: Logger = field(default_factory=lambda: get_logger("daemon"))
     counters: Counters = field(default_factory=lambda: Counters(DAEMON_COUNTERS))
     tasks: BackgroundTasks = field(init=False)
+    memory: MemoryBudget = field(init=False)
+    """Admits every allocation of shared memory."""
+
     loop: asyncio.AbstractEventLoop = field(default_factory=asyncio.get_running_loop)
     allocation_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     """Held while slots are allocated, so that two ranks do not count the same free memory."""
@@ -131,8 +135,16 @@ class DaemonContext:
 
     def __post_init__(self) -> None:
         self.tasks = BackgroundTasks(self.counters, self.log)
+        self.memory = MemoryBudget(self.root, limit=self.settings.memory_limit, reserve=self.settings.memory_reserve)
         rate = self.settings.copies_rate
         self.replication_limit = TokenBucket(rate, rate, self.clock) if rate else None
+
+    def available_memory(self, job: str) -> int:
+        """Return the bytes that the job may hold on this node in total, including those that it holds now.
+
+        Blocks briefly. Memory of other jobs is excluded even if they are idle.
+        """
+        return self.memory.available(job)
 
     def transfer_throttle(self) -> TransferThrottle:
         """Return a throttle for one background shard transfer."""

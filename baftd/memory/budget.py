@@ -1,0 +1,103 @@
+"""Account for a node's shared memory: what is in use, what is reserved and what `memory_limit` allows.
+
+Slots get their memory in the background, so the free memory alone overstates what is available. A *reservation* says
+that a group of files may grow to a total size. The part that they do not occupy yet counts as used.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import threading
+from collections.abc import Hashable, Iterable
+from dataclasses import dataclass, replace
+
+from baftd.memory import preflight
+from baftd.memory.arena import ArenaRoot
+
+__all__ = ["MemoryBudget"]
+
+
+@dataclass(frozen=True)
+class _Reservation:
+    job: str
+    paths: tuple[str, ...]
+    nbytes: int
+
+    def unused(self) -> int:
+        """Return the reserved bytes that the files do not occupy yet."""
+        used = 0
+        for path in self.paths:
+            with contextlib.suppress(FileNotFoundError):
+                used += os.stat(path).st_blocks * 512
+        return max(0, self.nbytes - used)
+
+
+class MemoryBudget:
+    """Admits the allocations of all jobs on a node. Thread-safe. All methods except `cancel` can block briefly."""
+
+    def __init__(self, root: ArenaRoot, *, limit: int = 0, reserve: int = 0) -> None:
+        """Create the budget. `limit` is `memory_limit`, or 0 for none, and `reserve` is `memory_reserve`."""
+        self._root = root
+        self._limit = limit
+        self._reserve = reserve
+        self._reservations: dict[tuple[str, Hashable], _Reservation] = {}
+        self._lock = threading.Lock()
+
+    def check(self, *, own: int = 0, others: int = 0, held: int = 0, fetched: int = 0) -> preflight.Headroom:
+        """Raise `NoRoom` unless an allocation fits. See `preflight.check` for the arguments."""
+        return self._check(self._reservations.copy().values(), own=own, others=others, held=held, fetched=fetched)
+
+    def reserve(
+        self,
+        job: str,
+        key: Hashable,
+        paths: Iterable[str],
+        nbytes: int,
+        *,
+        held: int = 0,
+        margin: int = 0,
+        replica: bool = False,
+    ) -> preflight.Headroom | None:
+        """Reserve memory so that `paths` can grow to `nbytes` in total, replacing the job's reservation under `key`.
+
+        Args:
+            held: Bytes in the slots of the restored checkpoint, for the error message.
+            margin: Bytes that must stay available in addition.
+            replica: The files hold data of other nodes.
+
+        Returns:
+            The headroom before this reservation, or None if the files already occupy `nbytes`.
+
+        Raises:
+            NoRoom: The memory is not available. The previous reservation is kept.
+        """
+        reservation = _Reservation(job, tuple(paths), nbytes)
+        with self._lock:
+            headroom = None
+            if unused := reservation.unused():
+                rest = [other for name, other in self._reservations.copy().items() if name != (job, key)]
+                own, others = (0, unused + margin) if replica else (unused, margin)
+                headroom = self._check(rest, own=own, others=others, held=held)
+            self._reservations[job, key] = reservation
+        return headroom
+
+    def cancel(self, job: str, key: Hashable) -> None:
+        """Drop a reservation, if it exists. Memory that its files occupy stays in use."""
+        self._reservations.pop((job, key), None)
+
+    def available(self, job: str | None = None) -> int:
+        """Return the bytes that can still be allocated, plus those that `job` already holds or has reserved."""
+        rest = [other for other in self._reservations.copy().values() if other.job != job]
+        held = 0 if job is None else self._root.job(job).usage()
+        return max(0, preflight.available(self._read(rest), self._reserve) + held)
+
+    def _check(self, reservations: Iterable[_Reservation], **sizes: int) -> preflight.Headroom:
+        return preflight.check(self._root.shm_dir, reserve=self._reserve, readings=self._read(reservations), **sizes)
+
+    def _read(self, reservations: Iterable[_Reservation]) -> preflight.MemoryLimits:
+        # Reservations are read first: memory that is allocated meanwhile then counts twice instead of not at all.
+        reserved = sum(reservation.unused() for reservation in reservations)
+        readings = preflight.read(self._root.shm_dir)
+        used = self._root.usage() if self._limit else 0
+        return replace(readings, reserved=reserved, memory_limit=self._limit, arena_used=used)
