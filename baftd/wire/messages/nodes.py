@@ -304,6 +304,8 @@ class ReplicateReply(Message, tag="kept"):
     """Everything requested is stored and verified."""
     fetched: Count = 0
     """Bytes received so far. The rest was already present or is still pending."""
+    reused: Count = 0
+    """Bytes taken from earlier replicas so far, instead of being received."""
     away: Text = ""
     """The node that blocks the rebuild by not sending its data. `why` has the details."""
     why: Text = ""
