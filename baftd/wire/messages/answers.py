@@ -97,6 +97,8 @@ class SlotShard(Struct, frozen=True):
     """Root digest of the shard."""
     chunk_digests: Annotated[bytes, Meta(max_length=1 << 26)] = b""
     """16 bytes per chunk in storage order, to identify a corrupt tensor. If empty, only the root digest is checked."""
+    partial: bool = False
+    """The file is not a slot. It holds the header, the auxiliary state and the chunks requested with `FetchChunks`."""
 
 
 class RankShard(Struct, frozen=True):

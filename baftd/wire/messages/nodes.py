@@ -194,6 +194,10 @@ class LoadShardsRequest(NodeMessage, tag="bring"):
     token: WireToken
     plan: bytes
     reshard: bool = False
+    chunk_sources: bytes = b""
+    """If set, shards that are not in the receiver's slots may be opened as partial shards. It is an inventory record
+    with the sources of their chunks, best first.
+    """
 
 
 class BadShard(Struct, frozen=True, kw_only=True):

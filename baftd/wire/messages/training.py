@@ -66,6 +66,8 @@ class Resume(Message, tag="resume"):
     """Allow a world size or layout that differs from the checkpoint's. `ResumePlan.shards` then lists the shards of all
     saving ranks. If one rank sets it, it applies to all.
     """
+    partial_shards: bool = False
+    """The trainer accepts partial shards and requests their chunks with `FetchChunks`."""
 
 
 class Restored(Message, tag="restored"):
@@ -79,6 +81,8 @@ class Restored(Message, tag="restored"):
     step: Count
     ok: bool
     reason: Text = ""
+    keep_open: bool = False
+    """The rank may read the checkpoint until it registers its layout."""
 
 
 class Entry(Struct, frozen=True, omit_defaults=True):
