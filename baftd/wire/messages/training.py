@@ -49,6 +49,8 @@ class Hello(Message, tag="hello"):
     token: WireToken | None = None
     """Set when the process already trains under a token (the daemon or the connection was restarted)."""
     strict: bool = False
+    accepts_snapshot_requests: bool = False
+    """The trainer decodes `SnapshotRequest`. Release 0.1.0 disconnects on a message type that it does not know."""
 
 
 class Resume(Message, tag="resume"):
