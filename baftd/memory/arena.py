@@ -32,6 +32,7 @@ __all__ = ["ArenaRoot", "JobArena", "JobLiveness", "SlotRef", "SweptJob", "sweep
 _RANK_FILE = re.compile(r"rank-([0-9]{5,7})\.(control|lock|slot-([0-9]{1,9}))")
 _REPLICA_FILE = re.compile(r"rank-([0-9]{5,7})\.copy-([0-9])(\.facts(\.new)?)?")
 _PARITY_FILE = re.compile(r"parity-([0-9])(\.facts(\.new)?)?")
+_PARTIAL_FILE = re.compile(r"rank-([0-9]{5,7})\.partial")
 _JOURNAL_FILES = frozenset({"journal", "journal.new", "journal.damaged"})
 _INSTANCE_ID_FILE = "incarnation"
 
@@ -141,6 +142,10 @@ class JobArena:
         """Return the path of a peer replica's buffer."""
         return os.path.join(self.path, f"rank-{rank:05d}.copy-{buffer}")
 
+    def partial_path(self, rank: int) -> str:
+        """Return the path of a partial shard, which holds the ranges that local ranks read during a restore."""
+        return os.path.join(self.path, f"rank-{rank:05d}.partial")
+
     def parity_path(self, buffer: int) -> str:
         """Return the path of a parity buffer."""
         return os.path.join(self.path, f"parity-{buffer}")
@@ -234,12 +239,20 @@ class JobArena:
         with contextlib.suppress(FileNotFoundError):
             freeing.unlink(self.slot_path(rank, index))
 
+    def remove_partial_shards(self) -> None:
+        """Unlink all partial shards."""
+        for entry in _entries(self.path):
+            if _PARTIAL_FILE.fullmatch(entry.name) and not entry.is_dir(follow_symlinks=False):
+                with contextlib.suppress(FileNotFoundError):
+                    freeing.unlink(entry.path)
+
     def remove_rank(self, rank: int) -> None:
         """Remove all files of a local rank."""
         self._remove(lambda match: match is not None and int(match[1]) == rank)
 
     def remove(self) -> list[str]:
         """Remove baftd's files and the directory. Return any unknown files, which are kept with the directory."""
+        self.remove_partial_shards()
         self._remove(lambda match: True)
         unknown = sorted(entry.path for entry in _entries(self.path))
         if not unknown:
