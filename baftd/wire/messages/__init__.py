@@ -92,6 +92,7 @@ from baftd.wire.messages.pipeline import (
     TraceReply,
     TraceRequest,
 )
+from baftd.wire.messages.restoring import FetchChunks
 from baftd.wire.messages.saving import SaveReply, SaveRequest, SaveSignalNotice, SnapshotRequest
 from baftd.wire.messages.training import (
     Begin,
@@ -132,6 +133,7 @@ __all__ = [
     "Entry",
     "ErrorReply",
     "Fence",
+    "FetchChunks",
     "Finish",
     "ForkReply",
     "ForkRequest",
@@ -214,7 +216,7 @@ __all__ = [
 ManagementRequest: TypeAlias = PinRequest | UnpinRequest | ForkRequest | RemoveRequest | SaveRequest
 
 Request: TypeAlias = (
-    Hello | Resume | Restored | Declare | Begin | Seal | Skip | Save | Finish
+    Hello | Resume | FetchChunks | Restored | Declare | Begin | Seal | Skip | Save | Finish
     | TerminationNotice | TerminationRequest | SaveSignalNotice | Leave | Ping | Pong
     | Timings | StatusRequest | ListRequest | LayoutRequest | BubblesRequest | TraceRequest | VerifyRequest
     | RestoreRequest | GcRequest | StopRequest | ManagementRequest
