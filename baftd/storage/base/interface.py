@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import ctypes
 import os
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from typing import Any, Literal, Protocol
@@ -23,6 +23,7 @@ from baftd.storage.base.tags import Tag
 __all__ = [
     "BufferSink",
     "Cancel",
+    "ChunkSelector",
     "ChunkTable",
     "DurableCheckpoint",
     "FetchedShard",
@@ -39,6 +40,9 @@ __all__ = [
 
 ChunkTable = Sequence[tuple[int, int]]
 """The (offset, length) of every chunk of a shard, in order, covering [0, length) without gaps."""
+
+ChunkSelector = Callable[[ChunkTable], Container[int]]
+"""Called with the chunk table of a shard; returns the indices of the chunks to read."""
 
 Limiter = Callable[[int], float]
 """Called with the number of bytes about to be written; returns the seconds to wait before writing them."""
@@ -383,6 +387,7 @@ class Tier(Protocol):
         sink: Sink,
         *,
         saved_as: str = "",
+        select: ChunkSelector | None = None,
         cancel: Cancel | None = None,
         deadline: float | None = None,
         progress: Callable[[int], None] | None = None,
@@ -390,7 +395,7 @@ class Tier(Protocol):
         """Read a shard of a complete checkpoint into `sink`, verifying every chunk.
 
         The sink's contents are valid only after the call returns. `saved_as` is the job name to expect in the manifests
-        of a renamed or copied directory.
+        of a renamed or copied directory. With `select`, only the selected chunks are read and written to the sink.
 
         Raises `VerificationFailed` if the shard is missing or damaged, and `NoRoom` if it does not fit in the sink.
         """

@@ -19,6 +19,7 @@ from baftd.checkpoint.model.ids import CheckpointId, FencingToken, check_job_nam
 from baftd.errors import Degraded, JobNameError, NoRoom, UsageError
 from baftd.storage.base.interface import (
     Cancel,
+    ChunkSelector,
     DurableCheckpoint,
     FetchedShard,
     Limiter,
@@ -293,6 +294,7 @@ class DirectoryTier:
         sink: Sink,
         *,
         saved_as: str = "",
+        select: ChunkSelector | None = None,
         cancel: Cancel | None = None,
         deadline: float | None = None,
         progress: Callable[[int], None] | None = None,
@@ -318,7 +320,11 @@ class DirectoryTier:
 
             bounds = TransferControl(self._clock, None, cancel, deadline, on_progress)
             label = f"rank {rank}: {shard}"
-            BulkReader(self._ops, table, manifest.digests, bounds, label, sink, threads=self._threads).read(shard)
+            only = select(table) if select is not None else None
+            reader = BulkReader(
+                self._ops, table, manifest.digests, bounds, label, sink, threads=self._threads, only=only
+            )
+            reader.read(shard)
         return FetchedShard(record, manifest.updates, manifest.world, tuple(table), manifest.digests)
 
     @contextmanager

@@ -11,7 +11,7 @@ import errno
 import mmap
 import os
 import threading
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from dataclasses import dataclass, field
 
 import xxhash
@@ -61,6 +61,8 @@ class BulkReader:
     stop_at_first: bool = True
     """Raise at the first damaged chunk instead of collecting them all. If False, the sink may receive bad data."""
     threads: int = THREADS
+    only: Container[int] | None = None
+    """The indices of the chunks to read, or None for all."""
     _lock: threading.Lock = field(default_factory=threading.Lock)
     _next: int = 0
     _read: int = 0
@@ -92,7 +94,7 @@ class BulkReader:
         self._size = self.ops.size(fd)
         if not self._direct:
             self.ops.finish_writeback(fd, 0, self._size)  # drop cached pages, so that reads hit the device
-        runs = chunk_runs(self.table)
+        runs = chunk_runs(self.table, self.only)
         run_niced(max(1, min(self.threads, len(runs))), lambda stop: self._work(fd, runs, stop))
         return sorted(self._bad)
 
@@ -162,16 +164,19 @@ class BulkReader:
             self.sink.write(start, view)
 
 
-def chunk_runs(table: ChunkTable) -> list[tuple[int, int]]:
-    """Group chunks into runs of at most `MAX_RUN_BYTES`, and return each run's first and last index."""
+def chunk_runs(table: ChunkTable, only: Container[int] | None = None) -> list[tuple[int, int]]:
+    """Group all chunks, or those in `only`, into runs of at most `MAX_RUN_BYTES`.
+
+    Return each run's first and last index.
+    """
     runs: list[tuple[int, int]] = []
-    first = 0
     for number, (offset, size) in enumerate(table):
-        if offset + size - table[first][0] > MAX_RUN_BYTES and number > first:
-            runs.append((first, number - 1))
-            first = number
-    if table:
-        runs.append((first, len(table) - 1))
+        if only is not None and number not in only:
+            continue
+        if runs and runs[-1][1] == number - 1 and offset + size - table[runs[-1][0]][0] <= MAX_RUN_BYTES:
+            runs[-1] = (runs[-1][0], number)
+        else:
+            runs.append((number, number))
     return runs
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Container
 from dataclasses import dataclass, field
 
 from baftd.errors import VerificationFailed
@@ -34,6 +35,8 @@ class Download:
     sink: Sink | None = None
     stop_at_first: bool = True
     stall_timeout: float = STALL_TIMEOUT
+    only: Container[int] | None = None
+    """The indices of the chunks to read, or None for all."""
     _done: int = 0
     _bad: list[int] = field(default_factory=list)
 
@@ -44,7 +47,7 @@ class Download:
         the sink propagate.
         """
         watchdog = TransferWatchdog(f"reading {self.label}", self.bounds, self.stall_timeout)
-        runs = iter(chunk_runs(self.table))
+        runs = iter(chunk_runs(self.table, self.only))
 
         async def worker() -> None:
             for first, last in runs:  # all workers share this iterator

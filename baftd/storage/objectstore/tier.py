@@ -28,6 +28,7 @@ from baftd.checkpoint.serialization.header import header_length
 from baftd.errors import BaftError, Degraded, FormatError, JobNameError, NoRoom, UsageError, VerificationFailed
 from baftd.storage.base.interface import (
     Cancel,
+    ChunkSelector,
     DurableCheckpoint,
     FetchedShard,
     Limiter,
@@ -395,6 +396,7 @@ class ObjectTier:
         sink: Sink,
         *,
         saved_as: str = "",
+        select: ChunkSelector | None = None,
         cancel: Cancel | None = None,
         deadline: float | None = None,
         progress: Callable[[int], None] | None = None,
@@ -414,9 +416,10 @@ class ObjectTier:
             raise NoRoom(f"{label} has {manifest.nbytes} bytes, but the destination holds only {sink.capacity}.")
         table = manifest.chunks()
         bounds = TransferControl(self._clock, None, cancel, deadline, progress)
-        Download(inventory.store, table, manifest.digests, bounds, label, sink, stall_timeout=self._stall_timeout).run(
-            name
-        )
+        only = select(table) if select is not None else None
+        Download(
+            inventory.store, table, manifest.digests, bounds, label, sink, stall_timeout=self._stall_timeout, only=only
+        ).run(name)
         return FetchedShard(record, manifest.updates, manifest.world, tuple(table), manifest.digests)
 
     @contextmanager
