@@ -6,7 +6,7 @@ no special handling, and a wiped coordinator is rebuilt by the nodes rejoining a
 
 A memory commit requires a verified shard of every rank under the current token, each held by the live instance of a
 node. It supersedes all older steps. A step is aborted as soon as a rank has passed it without holding it, or if ranks
-saved it under different deduplication plans, which could leave ranges unsaved.
+that share a deduplication plan saved it under different ones, which could leave ranges unsaved.
 
 `PeerCommitTracker` and `DurableCommitTracker` select committed steps for the other two tiers.
 """
@@ -37,6 +37,7 @@ from baftd.checkpoint.commit.events import (
 )
 from baftd.checkpoint.commit.peer import PeerCommitTracker
 from baftd.checkpoint.model.cadence import CadenceProposal
+from baftd.checkpoint.model.dedup_groups import job_plan
 from baftd.checkpoint.model.history import BadSource, History
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken, ReplicatedCheckpoint
 from baftd.checkpoint.model.metadata import (
@@ -104,9 +105,11 @@ class _ProgressGroup:
 
 @dataclass
 class _UncommittedStep:
-    """An uncommitted step. `first` is the first rank that reported it, with that rank's deduplication plan."""
+    """An uncommitted step. `first` is the first rank that reported it, with its job-wide deduplication plan."""
 
     first: tuple[int, bytes]
+    first_on_node: dict[str, tuple[int, bytes]] = field(default_factory=dict)
+    """For each node, the first of its ranks that reported the step, and that rank's deduplication plan."""
     memory: dict[int, ReportedShard] = field(default_factory=dict)
     replicas: dict[bytes, tuple[bytes, ReportedShard]] = field(default_factory=dict)
     """For each set of replicated ranges, the digest from the first rank that reported it."""
@@ -687,7 +690,7 @@ class JobCoordinator:
         state = self._steps.get(shard.step)
         if state is None:
             missed = self._rank_that_missed(shard.step)
-            state = self._steps[shard.step] = _UncommittedStep((shard.rank, shard.plan))
+            state = self._steps[shard.step] = _UncommittedStep((shard.rank, job_plan(shard.plan)))
             if missed is not None:
                 state.abort_reason = f"rank {missed} passed this step without a snapshot"
                 events.append(StepAborted(checkpoint, missed, "the rank passed this step without a snapshot"))
@@ -707,6 +710,8 @@ class JobCoordinator:
             return Verdict.QUARANTINED, reason
         state.memory[shard.rank] = part
         first, plan = state.first
+        if job_plan(shard.plan) == plan:
+            first, plan = state.first_on_node.setdefault(report.node, (shard.rank, shard.plan))
         if shard.plan != plan:
             state.abort_reason = f"ranks {first} and {shard.rank} saved it under different plans"
             events.append(StepAborted(checkpoint, shard.rank, state.abort_reason))

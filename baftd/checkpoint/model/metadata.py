@@ -121,8 +121,8 @@ class ShardMetadata:
         digests: The chunk digests in file order, opaque to this module.
         replicas: (key, digest) for each set of stable ranges. Ranks of one step that have the same key must have the
             same digest, or the step is quarantined.
-        plan: Identifies the deduplication plan, which all shards of a step must share. Empty if the rank saved
-            everything that it holds.
+        plan: Identifies the deduplication plan, see `dedup_groups`. Empty if the rank saved everything that it
+            holds.
     """
 
     token: FencingToken

@@ -17,8 +17,8 @@ Keys of `__metadata__`, whose values are all strings:
     baft.time         optional: the snapshot time in seconds since 1970, decimal. It replaces padding of the four
                       fields above, so offsets are the same with and without it
     baft.entries      a JSON object: stored name -> attributes that safetensors cannot express (keys below)
-    baft.plan         only with deduplication: the plan ID, 32 hexadecimal digits. All shards of a step have the same
-                      ID, and only together do they contain its state
+    baft.plan         only with deduplication: the plan ID, 32 hexadecimal digits. Only together do the shards with one
+                      ID contain their ranks' state (see `baftd.checkpoint.model.dedup_groups`)
     baft.held         with baft.plan: a JSON list of the tensors that the rank held, in registration order. Each has
                       `dtype`, `name`, `nbytes` and `shape`, and optionally the keys below
 

@@ -214,6 +214,22 @@ local function find_differing(checkpoint, report)
   end
 end
 
+-- Return the plan ID that all shards of a step must agree on. See `baftd.checkpoint.model.dedup_groups`.
+local function job_plan(plan)
+  return string.sub(plan, 1, 4) == 'nod1' and '' or plan
+end
+
+-- Return the first rank of this node that reported the step, and its deduplication plan.
+local function first_on_node(checkpoint, report)
+  local name, field = key('replicas:' .. checkpoint), 'plan of node ' .. args.node
+  local known = call('HGET', name, field)
+  if not known then
+    call('HSET', name, field, report.rank .. ' ' .. report.plan)
+    return report.rank, report.plan
+  end
+  return string.match(known, '^(%d+) (.*)$')
+end
+
 -- Handle a report of a verified shard in the node's memory. `rank_progress` is the rank's progress.
 local function on_memory_report(report, rank_progress)
   local checkpoint, step = state.epoch .. '.' .. report.step, report.step
@@ -239,7 +255,7 @@ local function on_memory_report(report, rank_progress)
   end
   local entry = steps()[step]
   if not entry then
-    entry = { parts = 0, plan = report.plan, first = report.rank }
+    entry = { parts = 0, plan = job_plan(report.plan), first = report.rank }
     open[step], open_dirty[step] = entry, true
     touch()
     local missed
@@ -265,8 +281,12 @@ local function on_memory_report(report, rank_progress)
   if not before then
     entry.parts, open_dirty[step] = entry.parts + 1, true
   end
-  if entry.plan ~= report.plan then
-    local reason = 'ranks ' .. entry.first .. ' and ' .. report.rank .. ' saved it under different plans'
+  local first, plan = entry.first, entry.plan
+  if job_plan(report.plan) == plan then
+    first, plan = first_on_node(checkpoint, report)
+  end
+  if plan ~= report.plan then
+    local reason = 'ranks ' .. first .. ' and ' .. report.rank .. ' saved it under different plans'
     abort_step(step, report.rank, reason, reason)
     return 'dead', reason
   end

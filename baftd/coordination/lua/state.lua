@@ -9,7 +9,8 @@
 --   standings        progress -> the number of ranks with that progress, and one of them: "32 5"
 --   steps            uncommitted step -> {shard count, plan, a rank that used this plan, abort reason}
 --   parts:<e>.<s>    rank -> node and digests of its verified shard
---   replicas:<e>.<s> set of ranges -> the first rank that reported it, its node, and the digest
+--   replicas:<e>.<s> set of ranges -> the first rank that reported it, its node, and the digest;
+--                    'plan of node <n>' -> the node's first rank that reported, and its deduplication plan
 --   committed        the parts of the newest step committed in memory
 --   loaded           rank -> node, for ranks that have loaded the checkpoint that the epoch resumed from
 --   brought          saving rank -> the node that holds its shard of that checkpoint
