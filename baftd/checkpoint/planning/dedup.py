@@ -15,32 +15,17 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
 from math import prod
 
 from baftd.checkpoint.planning.assignment import assign_deduplicated
 from baftd.checkpoint.planning.commit_plan import CommitPlan
+from baftd.checkpoint.planning.node_dedup import DedupPlan
 from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.checkpoint.sharding.layout import Layout
 from baftd.checkpoint.sharding.ranges import Box, contains
 from baftd.checkpoint.sharding.slicing import EntrySlice
 
-__all__ = ["DedupPlan", "plan_dedup"]
-
-
-@dataclass(frozen=True)
-class DedupPlan:
-    """The slices that each rank saves.
-
-    Attributes:
-        plan: A 16-byte ID of the plan.
-        slices: The slices of each rank.
-        nbytes: The bytes that each rank saves, excluding auxiliary state.
-    """
-
-    plan: bytes
-    slices: tuple[tuple[EntrySlice, ...], ...]
-    nbytes: tuple[int, ...]
+__all__ = ["plan_dedup"]
 
 
 def plan_dedup(

@@ -1,0 +1,85 @@
+"""Decide what a node does when full copies exceed its memory. The daemon and `baftd plan` share these rules.
+
+A node first deduplicates the tensors that several of its ranks hold. If the peak still does not fit, ranks get fewer
+slots, and snapshots are skipped while a durable write or a replication holds one. Below two slots the job does not fit.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from baftd.checkpoint.redundancy.replica_buffers import NUM_BUFFERS
+
+__all__ = ["MemoryPolicy", "SlotCounts", "slot_counts"]
+
+MIN_SAVING = 0.05
+"""The smallest share of the memory that deduplication must save, unless the job would not fit at all without it."""
+
+
+class SlotCounts(NamedTuple):
+    """The slots of one rank that occupy memory.
+
+    Attributes:
+        minimum: The newest commit and the slot being filled.
+        steady: In addition, the newest replicated step.
+        peak: In addition, the steps that are being replicated and written to the durable tier.
+    """
+
+    minimum: int
+    steady: int
+    peak: int
+
+
+def slot_counts(mode: str, *, nodes: int, durable: bool, configured: int | None = None) -> SlotCounts:
+    """Return the slot counts of a job on `nodes` nodes. A `configured` number is always allocated."""
+    if configured is not None:
+        return SlotCounts(configured, configured, configured)
+    if nodes > 1:
+        return SlotCounts(2, 3, 5 if durable and mode in ("auto", "peer", "parity") else 4)
+    return SlotCounts(2, 2, 3 if durable else 2)
+
+
+@dataclass(frozen=True)
+class MemoryPolicy:
+    """Estimates a node's memory from its own shards, assuming that other nodes are similar.
+
+    In the methods, `shards` is the size of one slot of each local rank together, and `unique` is the part of it that is
+    not replicated among those ranks. Tensors that are replicated within a node are assumed to be data-parallel, so that
+    the node's replica holders already have them.
+
+    Attributes:
+        mode: The `redundancy` setting.
+        group: The maximum size of a parity group.
+    """
+
+    slots: SlotCounts
+    mode: str
+    nodes: int
+    copies: int = 1
+    group: int = 4
+
+    def replica_bytes(self, shards: int, unique: int) -> int:
+        """Return the expected size of the buffers for other nodes' replicas or parity."""
+        if self.nodes < 2 or self.mode == "none":
+            return 0
+        if self.mode == "parity":
+            return NUM_BUFFERS * shards // (min(self.group, self.nodes) - 1)
+        return NUM_BUFFERS * min(self.copies, self.nodes - 1) * (shards if self.mode == "peer" else unique)
+
+    def peak_bytes(self, shards: int, unique: int) -> int:
+        """Return the memory with which no snapshot waits for a slot, and replicas fit even if nodes share nothing."""
+        return max(self.slots.peak * shards + self.replica_bytes(shards, unique), self._safe_minimum(shards))
+
+    def slots_within(self, available: int, shards: int, unique: int) -> int:
+        """Return how many slots per rank fit into `available` bytes, up to the peak count."""
+        return max(0, min(self.slots.peak, (available - self.replica_bytes(shards, unique)) // max(1, shards)))
+
+    def should_deduplicate(self, available: int, shards: int, unique: int, deduplicated: int) -> bool:
+        """Return whether to deduplicate, which reduces `shards` to `deduplicated` bytes."""
+        if self.peak_bytes(shards, unique) <= available or deduplicated >= shards:
+            return False
+        return deduplicated <= (1 - MIN_SAVING) * shards or self._safe_minimum(shards) > available
+
+    def _safe_minimum(self, shards: int) -> int:
+        return self.slots.minimum * shards + self.replica_bytes(shards, shards)
