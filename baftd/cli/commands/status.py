@@ -169,6 +169,8 @@ def _print_job(job: JobStatus, reply: StatusReply, *, verbose: bool) -> None:
     lines = [*_checkpoint_lines(job, has_coordinator=has_coordinator), _snapshot_summary(job)]
     if job.pacing is not None:
         lines += device_lines(job.pacing)
+    if job.adaptation:
+        lines.append(job.adaptation)
     if job.node_loss is not None:
         lines.append(node_loss_line(job.node_loss, [node.name for node in reply.nodes if not node.alive]))
     lines += _job_problems(job)

@@ -185,6 +185,8 @@ class JobStatus(Struct):
     """Ranks on other nodes whose replicas this node holds."""
     copies_bytes: Count = 0
     """Memory used by those replicas."""
+    adaptation: Text = ""
+    """How this node adapted the job's snapshots to its memory or the overhead budget, and why."""
     problems: list[Text] = []
     """Why the job is not protected. `baftd status` exits with 5 if there is any."""
 

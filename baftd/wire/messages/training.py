@@ -131,6 +131,8 @@ class Declare(Message, tag="declare"):
     """The pipeline schedule that this rank runs. None if there is no pipeline or the adapter does not recognize it."""
     dedup: bool = True
     """If False, the rank saves all of its entries, whatever the `redundancy` setting. All ranks must agree."""
+    node_dedup: bool = False
+    """The rank can restore checkpoints whose nodes have different deduplication plans."""
     device: DeviceInfo | None = None
     spare_slots: Count = 0
     """Additional slots for a host that starts the next snapshot before its device has finished the previous one. They
