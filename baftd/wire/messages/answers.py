@@ -202,6 +202,8 @@ class NoGrant(Message, tag="no_grant"):
 
     token: WireToken
     reason: Text
+    allocating: bool = False
+    """The daemon is allocating the memory of a slot and will then grant it."""
 
 
 class Fence(Message, tag="fence"):

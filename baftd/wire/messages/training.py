@@ -10,6 +10,7 @@ from baftd.wire.messages.common import Count, Incarnation, Job, Message, Name, R
 from baftd.wire.messages.pipeline import ScheduleInfo
 
 __all__ = [
+    "MAX_SPARE_SLOTS",
     "Begin",
     "Declare",
     "DeviceInfo",
@@ -112,6 +113,9 @@ class DeviceInfo(Struct, frozen=True, kw_only=True):
     """Device memory that the rank offers for staging (the `device_staging` setting)."""
 
 
+MAX_SPARE_SLOTS = 2
+
+
 class Declare(Message, tag="declare"):
     """Register the rank's layout, and again whenever it changes. Reply: `Declared` or `ErrorReply` (no_room)."""
 
@@ -136,7 +140,11 @@ class Declare(Message, tag="declare"):
     device: DeviceInfo | None = None
     spare_slots: Count = 0
     """Additional slots for a host that starts the next snapshot before its device has finished the previous one. They
-    are allocated only if the `slots` setting is auto and they fit.
+    are allocated only if the `slots` setting is auto and they fit, and at most `MAX_SPARE_SLOTS` of them.
+    """
+    sparse_slots: bool = False
+    """The trainer accesses a slot only while it is granted, and pins none. The daemon may then back slots with memory
+    in the background and release them, so `Declared` may carry no grant.
     """
 
 
