@@ -165,9 +165,11 @@ class JobArena:
 
     # ------------------------------------------------------------------------------------ files
 
-    def create_slot(self, rank: int, index: int, image_capacity: int, *, numa_node: int = -1) -> SlotFile:
+    def create_slot(
+        self, rank: int, index: int, image_capacity: int, *, numa_node: int = -1, sparse: bool = False
+    ) -> SlotFile:
         """Create a slot that the job's clients can access. Raise `NoRoom`, `FileExistsError` or `UsageError`."""
-        slot = SlotFile.create(self.slot_path(rank, index), image_capacity, numa_node=numa_node)
+        slot = SlotFile.create(self.slot_path(rank, index), image_capacity, numa_node=numa_node, sparse=sparse)
         try:
             self.grant_access(slot.path)
         except BaseException:

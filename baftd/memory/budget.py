@@ -1,7 +1,7 @@
 """Account for a node's shared memory: what is in use, what is reserved and what `memory_limit` allows.
 
 Slots get their memory in the background, so the free memory alone overstates what is available. A *reservation* says
-that a group of files may grow to a total size. The part that they do not occupy yet counts as used.
+that some number of files in a group may grow to a given size. The part that they do not occupy yet counts as used.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import os
 import threading
-from collections.abc import Hashable, Iterable
+from collections.abc import Hashable, Iterable, Iterator
 from dataclasses import dataclass, replace
 
 from baftd.memory import preflight
@@ -23,18 +23,19 @@ class _Reservation:
     job: str
     paths: tuple[str, ...]
     nbytes: int
+    count: int = 1
 
     def unused(self) -> int:
         """Return the reserved bytes that the files do not occupy yet."""
         used = 0
         for path in self.paths:
             with contextlib.suppress(FileNotFoundError):
-                used += os.stat(path).st_blocks * 512
-        return max(0, self.nbytes - used)
+                used += min(self.nbytes, os.stat(path).st_blocks * 512)
+        return max(0, self.count * self.nbytes - used)
 
 
 class MemoryBudget:
-    """Admits the allocations of all jobs on a node. Thread-safe. All methods except `cancel` can block briefly."""
+    """Admits the allocations of all jobs on a node. Thread-safe. Checks and reservations can block briefly."""
 
     def __init__(self, root: ArenaRoot, *, limit: int = 0, reserve: int = 0) -> None:
         """Create the budget. `limit` is `memory_limit`, or 0 for none, and `reserve` is `memory_reserve`."""
@@ -55,11 +56,12 @@ class MemoryBudget:
         paths: Iterable[str],
         nbytes: int,
         *,
+        count: int = 1,
         held: int = 0,
         margin: int = 0,
         replica: bool = False,
     ) -> preflight.Headroom | None:
-        """Reserve memory so that `paths` can grow to `nbytes` in total, replacing the job's reservation under `key`.
+        """Reserve memory so that `count` of `paths` can grow to `nbytes` each. Replaces the reservation under `key`.
 
         Args:
             held: Bytes in the slots of the restored checkpoint, for the error message.
@@ -67,12 +69,12 @@ class MemoryBudget:
             replica: The files hold data of other nodes.
 
         Returns:
-            The headroom before this reservation, or None if the files already occupy `nbytes`.
+            The headroom before this reservation, or None if the files are large enough already.
 
         Raises:
             NoRoom: The memory is not available. The previous reservation is kept.
         """
-        reservation = _Reservation(job, tuple(paths), nbytes)
+        reservation = _Reservation(job, tuple(paths), nbytes, count)
         with self._lock:
             headroom = None
             if unused := reservation.unused():
@@ -81,6 +83,35 @@ class MemoryBudget:
                 headroom = self._check(rest, own=own, others=others, held=held)
             self._reservations[job, key] = reservation
         return headroom
+
+    @contextlib.contextmanager
+    def growing(self, job: str, key: Hashable, path: str, nbytes: int) -> Iterator[None]:
+        """Reserve memory while a block grows the file `path` to `nbytes`. Raises `NoRoom`.
+
+        The unused part of the job's reservation under `key` pays first, if that reservation includes the file.
+        """
+        growth = _Reservation(job, (path,), nbytes)
+        with self._lock:
+            reservations = self._reservations.copy()
+            group = reservations.get((job, key))
+            if group is not None and path in group.paths:
+                del reservations[job, key]
+                covered = group.unused() >= growth.unused()
+            else:
+                covered = False
+            if not covered:
+                self._check(reservations.values(), own=growth.unused())
+                self._reservations[job, growth] = growth
+        try:
+            yield
+        finally:
+            self.cancel(job, growth)
+
+    def cancel_all(self, job: str) -> None:
+        """Drop all reservations of a job."""
+        for owner, key in self._reservations.copy():
+            if owner == job:
+                self.cancel(job, key)
 
     def cancel(self, job: str, key: Hashable) -> None:
         """Drop a reservation, if it exists. Memory that its files occupy stays in use."""

@@ -47,7 +47,7 @@ class MemoryLimits:
 
     `fs_type` is "" if unknown, and `memlock` is -1 if unlimited. `accelerator` is set if there is a GPU or NPU, whose
     driver pins the slots that it copies into. The last three fields come from the daemon's `MemoryBudget`: the bytes
-    that are reserved but not allocated yet, the `memory_limit` setting (0 for none), and the bytes that count toward it.
+    that are reserved but not yet allocated, `memory_limit` (0 for none), and the bytes that count toward that limit.
     """
 
     shm_dir: str

@@ -1,7 +1,10 @@
 """A slot: a tmpfs file that contains a header block and one serialized shard.
 
-The daemon creates the file, reserves all its pages and reads it with `preadv`. The trainer maps it. A slot is never
-truncated, because accessing a truncated mapping raises SIGBUS, whereas a short `preadv` is an ordinary error.
+The daemon creates the file and reads it with `preadv`. The trainer maps it. A slot is never truncated, because
+accessing a truncated mapping raises SIGBUS, whereas a short `preadv` is an ordinary error.
+
+A *sparse* slot has memory only for its header. Accessing the rest of its mapping raises SIGBUS if the file system is
+full, so the daemon reserves all pages (`back`) before it grants the slot.
 """
 
 from __future__ import annotations
@@ -19,7 +22,7 @@ import xxhash
 
 from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.serialization.shard import CHUNK, DIGEST_BYTES, PAGE, ShardChunk
-from baftd.errors import FormatError, NoRoom, UsageError
+from baftd.errors import Degraded, FormatError, NoRoom, UsageError
 from baftd.memory.header import (
     CHECKSUM_OFFSET,
     HEADER_BYTES,
@@ -43,12 +46,14 @@ IMAGE_OFFSET = HEADER_BYTES
 RESERVE_STEP = 256 << 20
 PREFAULT_STEP = 64 << 20
 _MADV_POPULATE_WRITE = 23  # Linux 5.14
+_PUNCH_HOLE = 0x03  # FALLOC_FL_KEEP_SIZE | FALLOC_FL_PUNCH_HOLE
 _MPOL_DEFAULT, _MPOL_PREFERRED = 0, 1
 _SET_MEMPOLICY = {"x86_64": 238, "aarch64": 237}
 _NO_SPACE_ERRORS = {errno.ENOSPC, errno.EDQUOT, errno.ENOMEM, errno.EFBIG}
 
 _libc = ctypes.CDLL(None, use_errno=True)
 _libc.madvise.argtypes = [ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int]
+_libc.fallocate.argtypes = [ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c_int64]
 
 
 def file_size(image_capacity: int) -> int:
@@ -77,9 +82,15 @@ class SlotFile:
 
     @classmethod
     def create(
-        cls, path: str | os.PathLike[str], image_capacity: int, *, mode: int = 0o600, numa_node: int = -1
+        cls,
+        path: str | os.PathLike[str],
+        image_capacity: int,
+        *,
+        mode: int = 0o600,
+        numa_node: int = -1,
+        sparse: bool = False,
     ) -> SlotFile:
-        """Create a FREE slot for shards of up to `image_capacity` bytes and reserve all its memory.
+        """Create a FREE slot for shards of up to `image_capacity` bytes and, unless `sparse`, reserve all its memory.
 
         Pages are reserved but not touched; see `prefault`. The file appears only once it is complete, so a crash or an
         error leaves nothing behind. Raises `NoRoom` or `FileExistsError`.
@@ -103,8 +114,10 @@ class SlotFile:
         try:
             with _preferred_node(numa_node):
                 # Reserve in steps: a signal restarts only one call, and a full tmpfs fails early.
-                for offset in range(0, size, RESERVE_STEP):
-                    os.posix_fallocate(fd, offset, min(RESERVE_STEP, size - offset))
+                reserved = IMAGE_OFFSET if sparse else size
+                for offset in range(0, reserved, RESERVE_STEP):
+                    os.posix_fallocate(fd, offset, min(RESERVE_STEP, reserved - offset))
+            os.ftruncate(fd, size)
             _write(fd, MAGIC + pack_state(SlotState.FREE, 0), 0)
             if not linked:
                 _link_file(fd, path)
@@ -235,6 +248,52 @@ class SlotFile:
         _write(self.fd, MAGIC + pack_state(SlotState.FREE, generation), 0)
 
     # ------------------------------------------------------------------------------------ memory
+
+    @property
+    def is_backed(self) -> bool:
+        """Whether memory is reserved for every page."""
+        return os.fstat(self.fd).st_blocks * 512 >= self.size
+
+    def back(
+        self,
+        *,
+        cancel: Callable[[], bool] = lambda: False,
+        numa_node: int = -1,
+        pace: Callable[[int], object] | None = None,
+    ) -> None:
+        """Reserve and prefault all pages of a slot that holds nothing. If that fails, release them again.
+
+        See `prefault` for the arguments. Raises `NoRoom`, `Degraded` if cancelled, or `OSError`.
+        """
+        offset = 0
+
+        def reserve(length: int) -> None:
+            nonlocal offset
+            if pace is not None:
+                pace(length)
+            try:
+                os.posix_fallocate(self.fd, offset, length)
+            except OSError as error:
+                if error.errno not in _NO_SPACE_ERRORS:
+                    raise
+                message = f"slot {self.path} needs {self.size / 1e6:.1f} MB, but {_format_free_space(self.fd)}."
+                raise NoRoom(message, hint="Enlarge the tmpfs.", missing=self.size - offset) from error
+            offset += length
+
+        try:
+            if self.prefault(cancel=cancel, numa_node=numa_node, pace=reserve) < self.size:
+                raise Degraded(f"the allocation of slot {self.path} was canceled.")
+        except BaseException:
+            with contextlib.suppress(OSError):  # the original error is the one to report
+                self.release()
+            raise
+
+    def release(self) -> None:
+        """Free the memory of everything but the header. The size and all mappings stay valid. Raises `OSError`."""
+        for offset in range(IMAGE_OFFSET, self.size, RESERVE_STEP):
+            while _libc.fallocate(self.fd, _PUNCH_HOLE, offset, min(RESERVE_STEP, self.size - offset)) != 0:
+                if (code := ctypes.get_errno()) != errno.EINTR:
+                    raise OSError(code, f"the memory of slot {self.path} cannot be released: {os.strerror(code)}")
 
     def prefault(
         self,

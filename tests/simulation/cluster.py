@@ -38,7 +38,8 @@ from tests.simulation.oracle import Oracle
 from tests.simulation.parity import read_kept
 from tests.simulation.parity_groups import Agreement, Grouping
 from tests.simulation.replication import Copying
-from tests.simulation.scheduler import Scheduler
+from tests.simulation.scheduler import Scheduler, Violation
+from tests.simulation.slot_memory import SlotMemory
 from tests.simulation.trace_format import show
 from tests.simulation.world import Bytes, DurableDirectory, Machine, digest
 
@@ -99,6 +100,8 @@ class Cluster:
     """Shards that were brought back from parity."""
     plans: random.Random = field(default_factory=random.Random)
     """Draws when what ranks hold is divided anew."""
+    memory: SlotMemory | None = None
+    """Backs sparse slots. None if all slots are created with memory."""
 
 
 class SimCoordinator:
@@ -280,9 +283,11 @@ class SimNode:
         headers: dict[tuple[int, int], SlotHeaderInfo | None] = {
             key: held.header for key, held in machine.slots.items()
         }
+        unbacked = [key for key, held in machine.slots.items() if not held.backed]
         core, ready = cluster.rules.node.rebuild(
-            "job", self.name, machine.incarnation, history=history, records=machine.journal, headers=headers
-        )
+            "job", self.name, machine.incarnation, history=history, records=machine.journal, headers=headers,
+            unbacked=unbacked,
+        )  # fmt: skip
         self.core = core
         if cluster.sched.tracing:
             cluster.sched.trace(self.name, f"daemon starts, slots: {self._slots()}")
@@ -298,6 +303,8 @@ class SimNode:
             if self.core is None:
                 return
         self._timer(self.life)
+        if cluster.memory is not None:
+            cluster.memory.tick(self, self.life)
         for process in cluster.processes.values():
             if process.node is self and process.alive:
                 cluster.sched.at(0.05, process.reconnect)
@@ -382,8 +389,11 @@ class SimNode:
         """What the daemon does on a Declare: make the slot files, then tell the core."""
         if self.core is None:
             return
+        memory, files = self.cluster.memory, self.machine.slots
         for slot in indices if process.token == self.core.token else ():
-            self.machine.slots.setdefault((process.rank, slot), Bytes())
+            files.setdefault((process.rank, slot), Bytes(backed=memory is None))
+        known = {slot.index for slot in self.core.tables.get(process.rank) or ()}
+        new = [slot for slot in indices if slot not in known and (process.rank, slot) in files]
         self.execute(
             self.core.register(
                 process.rank,
@@ -392,6 +402,8 @@ class SimNode:
                 world=process.run.world,
                 tree_digest=process.tree,
                 slots=list(indices),
+                unbacked=[slot for slot in new if not files[(process.rank, slot)].backed],
+                minimum=None if memory is None else memory.minimum,
             )
         )
 
@@ -419,6 +431,8 @@ class SimNode:
             kind = record["k"]
             if kind == "grant":
                 writer = WriterId(*record["writer"])
+                if not machine.slots[(record["rank"], record["slot"])].backed:
+                    raise Violation(f"memory: {self.name} grants a slot without memory: {record}")
                 oracle.granted(self.name, record["rank"], record["slot"], record["gen"], writer)
             elif kind == "free":
                 oracle.freed(self.name, record["rank"], record["slot"])
@@ -455,6 +469,14 @@ class SimNode:
     def _free(self, order: commands.FreeSlot) -> None:
         held = self.machine.slots[(order.rank, order.slot)]
         held.header = SlotHeaderInfo(SlotState.FREE, order.generation)
+
+    def _back(self, order: commands.BackSlot) -> None:
+        assert self.cluster.memory is not None
+        self.cluster.memory.back(self, order)
+
+    def _release(self, order: commands.ReleaseSlot) -> None:
+        assert self.cluster.memory is not None
+        self.cluster.memory.release(self, order)
 
     def _remove(self, order: commands.RemoveSlot) -> None:
         del self.machine.slots[(order.rank, order.slot)]
@@ -510,7 +532,7 @@ class SimNode:
         if core is None:
             done("gone")
             return
-        usable = [slot.index for slot in core.tables.get(rank) or () if not slot.retired]
+        usable = [slot.index for slot in core.tables.get(rank) or () if slot.is_backed and not slot.retired]
         place = None
         for made in ([], [max((index + 1 for owner, index in machine.slots if owner == rank), default=0)]):
             if not usable and not made:
@@ -579,6 +601,8 @@ _ORDERS: dict[type, Callable[[SimNode, Any], None]] = {
     commands.FenceWriter: SimNode._to_process,
     commands.RejectMessage: SimNode._to_process,
     commands.FreeSlot: SimNode._free,
+    commands.BackSlot: SimNode._back,
+    commands.ReleaseSlot: SimNode._release,
     commands.RemoveSlot: SimNode._remove,
     commands.RemoveRank: SimNode._nothing,
     commands.VerifySlot: SimNode._digest,

@@ -6,10 +6,12 @@ import random
 from dataclasses import dataclass, field
 
 from baftd.checkpoint.commit.machine import CommitPolicy
+from baftd.checkpoint.node.pool import MIN_SLOTS
 from tests.simulation.cluster import Cluster, Rules, SimCoordinator, SimNode
 from tests.simulation.fault_model import Weather
 from tests.simulation.oracle import Oracle
 from tests.simulation.scheduler import Scheduler, Violation
+from tests.simulation.slot_memory import SlotMemory
 from tests.simulation.training import Launcher
 from tests.simulation.world import DurableDirectory, Machine
 
@@ -35,6 +37,7 @@ class Outcome:
     """Nodes that were lost for good."""
     rebuilt: int = 0
     """Shards that came back from parity."""
+    memory: SlotMemory | None = None
     violation: str = ""
     trace: list[str] = field(default_factory=list)
 
@@ -47,12 +50,13 @@ def simulate(
     trouble: float = 14.0,
     stress: tuple[str, ...] = (),
     parity: bool = False,
+    sparse: bool = False,
 ) -> Outcome:
     """Run one seed for `trouble` seconds of virtual time with faults, then until it has committed again.
 
     `stress` names kinds of faults (`_Faults.kinds`, "loss", "late", "reshard" or "plans") that are to strike more than
     others; with "copies" or "parity" among them other nodes keep that, else nothing. `parity`: they keep parity,
-    whatever the seed draws.
+    whatever the seed draws. With `sparse`, slots get their memory on demand, and not all of them may fit.
     """
     sched = Scheduler(seed, trace=trace)
     rng = sched.rng
@@ -111,6 +115,9 @@ def simulate(
     cluster.plans = plans
     if count > 1 and random.Random(f"{seed} light").random() < 0.4:
         cluster.light = seed
+    if sparse:
+        draw, minimum = random.Random(f"{seed} memory"), MIN_SLOTS + copying
+        cluster.memory = SlotMemory(draw, minimum, affordable=draw.choice([minimum, slots]))
     cluster.coordinator = SimCoordinator(cluster)
     for name, machine in machines.items():
         cluster.nodes[name] = SimNode(cluster, machine)
@@ -142,7 +149,7 @@ def simulate(
     outcome.runs, outcome.rollbacks, outcome.reshards = launcher.runs, launcher.rollbacks, launcher.reshards
     outcome.changes = sum(record["k"] == "cadence" for record in cluster.coordinator.journal)
     outcome.copied, outcome.replaced = oracle.copied_commits, len(machines) - count
-    outcome.lighted = cluster.lighted
+    outcome.lighted, outcome.memory = cluster.lighted, cluster.memory
     outcome.rebuilt, outcome.trace = cluster.rebuilt, sched.lines
     return outcome
 

@@ -135,10 +135,10 @@ class Process:
             self.grants.clear()
             self.declare()
         if not self.grants:
-            if self.cluster.copies and not self.cluster.policy.durable:
+            if self.cluster.copies and not self.cluster.policy.durable and self.cluster.memory is None:
                 self.cluster.oracle.starves(self.rank, step, sched.now)
             if self.cluster.plans.random() < 0.5:  # else the next one says it: see `baft_client.snapshot.backoff`
-                self.say(step, "skip", self.rank, self.writer, self.token, step, "no slot")
+                self.say(step, "skip", self.rank, self.writer, self.token, step, "no slot", no_slot=True)
             self.run.passed(self, step)
             return
         if self.cluster.weather.divisions and self.cluster.plans.random() < 0.6:

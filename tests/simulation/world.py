@@ -63,6 +63,7 @@ class Bytes:
 
     header: SlotHeaderInfo = FREE_HEADER
     content: Content = (-1, 0)
+    backed: bool = True
 
 
 @dataclass(frozen=True)

@@ -23,6 +23,7 @@ from baftd.checkpoint.model.metadata import (
 )
 
 __all__ = [
+    "BackSlot",
     "CancelPersist",
     "DropShard",
     "EffectsBuilder",
@@ -36,6 +37,7 @@ __all__ = [
     "ReceiveSlot",
     "RefuseGrant",
     "RejectMessage",
+    "ReleaseSlot",
     "RemoveRank",
     "RemoveSlot",
     "SalvageSlot",
@@ -121,12 +123,16 @@ class GrantSlot:
 
 @dataclass(frozen=True)
 class RefuseGrant:
-    """Notify the trainer that no slot is available, until the next grant. `reason` says what each slot holds."""
+    """Notify the trainer that no slot is available, until the next grant. `reason` says what each slot holds.
+
+    `allocating` says that a slot is being backed and will then be granted.
+    """
 
     rank: int
     writer: WriterId
     token: FencingToken
     reason: str
+    allocating: bool = False
 
 
 @dataclass(frozen=True)
@@ -178,6 +184,24 @@ class RejectMessage:
 @dataclass(frozen=True)
 class FreeSlot:
     """Mark the slot FREE in its header, which invalidates its contents."""
+
+    rank: int
+    slot: int
+    generation: int
+
+
+@dataclass(frozen=True)
+class BackSlot:
+    """Allocate the memory of a sparse slot, then call `backed` or `backing_failed`."""
+
+    rank: int
+    slot: int
+    generation: int
+
+
+@dataclass(frozen=True)
+class ReleaseSlot:
+    """Free the memory of an empty slot but keep its file, then call `released`."""
 
     rank: int
     slot: int
@@ -305,6 +329,8 @@ NodeCommand: TypeAlias = (
     | FenceWriter
     | RejectMessage
     | FreeSlot
+    | BackSlot
+    | ReleaseSlot
     | RemoveSlot
     | RemoveRank
     | VerifySlot

@@ -5,7 +5,10 @@ Events come from trainers (`register`, `begin`, `seal`, `skip`, `writer_dead`), 
 
 Guarantees:
 
-- A slot is granted only if its contents are no longer needed (`SlotTable.disposition`).
+- A slot is granted only if its contents are no longer needed (`SlotTable.disposition`), and only if it has memory.
+  Only free slots lose their memory (`baftd.checkpoint.node.pool`).
+- A trainer whose grant of a slot directly follows its previous one finds the bytes that it left there. Any other use of
+  the slot, and any doubt about its contents, consumes a generation.
 - Every verified shard, skip and restore of the current attempt is reported until the coordinator acknowledges it. Each
   coordinator view is a full snapshot, so lost or late views need no special handling.
 - A step that was reported as missing never reappears.
@@ -46,6 +49,7 @@ from baftd.checkpoint.model.metadata import (
 )
 from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.node.commands import (
+    BackSlot,
     DropShard,
     EffectsBuilder,
     FenceWriter,
@@ -58,6 +62,7 @@ from baftd.checkpoint.node.commands import (
     ReceiveSlot,
     RefuseGrant,
     RejectMessage,
+    ReleaseSlot,
     RemoveRank,
     RemoveSlot,
     SalvageSlot,
@@ -69,9 +74,11 @@ from baftd.checkpoint.node.commands import (
     VerifySlot,
 )
 from baftd.checkpoint.node.durable import NodeDurableWrites
+from baftd.checkpoint.node.pool import SlotPool, slots_needed
 from baftd.checkpoint.node.replication import NodeReplication
 from baftd.checkpoint.node.slots import (
     DAEMON,
+    Backing,
     Disposition,
     DispositionReason,
     Slot,
@@ -101,6 +108,12 @@ class RegisteredTrainer:
     """The process takes no more snapshots."""
     device: bool = False
     """Its copies run asynchronously on an accelerator, so its slots are reserved when they are granted."""
+    missed_slot: bool = False
+    """It has just lacked a slot. The next `_reconcile` adds one."""
+    new_slot: bool = False
+    """A slot was backed since its last `begin`, which may explain a skip that is reported late."""
+    starved_ticks: int = 0
+    """The number of ticks since it last had a slot to fill."""
 
 
 class NodeStateMachine:
@@ -119,6 +132,7 @@ class NodeStateMachine:
         self.incarnation = incarnation
         self.history = history or History()
         self.tables: dict[int, SlotTable] = {}
+        self._pools: dict[int, SlotPool] = {}
         self._view: JobView | None = None
         self._unreachable = False
         self._joined = False
@@ -144,6 +158,7 @@ class NodeStateMachine:
         history: History,
         records: Iterable[Record],
         headers: Mapping[tuple[int, int], SlotHeaderInfo | None],
+        unbacked: Collection[tuple[int, int]] = (),
     ) -> tuple[NodeStateMachine, Effects[NodeCommand]]:
         """Rebuild the state after a daemon restart that preserved the slots.
 
@@ -153,6 +168,7 @@ class NodeStateMachine:
         Args:
             records: The job's journal.
             headers: The header of each existing slot file by (rank, slot), or None if it is unreadable.
+            unbacked: The slot files that lack some of their memory.
         """
         self = cls(job, node, incarnation, history=history)
         out = EffectsBuilder()
@@ -172,6 +188,9 @@ class NodeStateMachine:
                     out.actions.append(VerifySlot(rank, slot.index, slot.generation, slot.shard))
                 elif slot.state is SlotState.VERIFIED:
                     slot.reported = True  # It may have been reported before the restart.
+                elif slot.state is SlotState.FREE and (rank, slot.index) in unbacked:
+                    slot.backing = Backing.RELEASING  # The daemon may have died with a part of it allocated.
+                    out.actions.append(ReleaseSlot(rank, slot.index, slot.generation))
                 if slot.shard is not None:
                     out.records += self.history.observe_step(slot.shard.step)
         return self, out.build()
@@ -268,11 +287,17 @@ class NodeStateMachine:
         tree_digest: bytes,
         slots: Sequence[int],
         device: bool = False,
+        unbacked: Collection[int] = (),
+        minimum: int | None = None,
     ) -> Effects[NodeCommand]:
         """Register a trainer's layout, which uses the existing slot files `slots`. The rank's other slots are retired.
 
         A trainer registers again after a reconnect or a layout change. Its unused grants are then repeated.
-        `device` says that its copies run asynchronously on an accelerator.
+
+        Args:
+            device: The trainer's copies run asynchronously on an accelerator.
+            unbacked: The new files among `slots` that have no memory yet.
+            minimum: The number of slots that stay backed whatever the need. By default, all of them.
 
         Raises:
             RankError: Another process with the same token has registered the rank.
@@ -295,6 +320,9 @@ class NodeStateMachine:
         self._record_loaded(rank, token, out)
         table = self._table(rank)
         table.set_active(slots)
+        for index in unbacked:
+            table.slots[index].backing = Backing.UNBACKED
+        self._pools[rank] = SlotPool(table, len(slots) if minimum is None else minimum)
         self._drop_unused(rank, table, writer, out)
         for slot in table:
             if slot.writer != writer or slot.state is not SlotState.FILLING:
@@ -335,7 +363,7 @@ class NodeStateMachine:
         return self._reconcile(EffectsBuilder())
 
     def add_slots(self, rank: int, slots: Sequence[int]) -> Effects[NodeCommand]:
-        """Add slots to the rank's current ones, either for a fetch or because they are now ready to be filled."""
+        """Add slots to the rank's current ones. They must have memory."""
         self._table(rank).set_active({*slots, *(slot.index for slot in self._table(rank) if not slot.retired)})
         return self._reconcile(EffectsBuilder())
 
@@ -354,6 +382,8 @@ class NodeStateMachine:
             )
         if fenced:
             return out.build()
+        if granted is not None and rank in self._trainers:
+            self._trainers[rank].new_slot = False
         out.records += self.history.observe_step(step)
         return self._reconcile(out)
 
@@ -393,7 +423,7 @@ class NodeStateMachine:
             return out.build()
         problem = self._validate_shard(trainer, shard, rank)
         if problem:
-            self._clear(rank, granted, out)
+            self._clear(rank, granted, out, damaged=True)
             out.actions.append(DropShard(rank, shard.checkpoint, problem))
             return self._reconcile(out)
         granted.state, granted.shard, granted.step = SlotState.SEALED, shard, shard.step
@@ -435,7 +465,7 @@ class NodeStateMachine:
         if sealed is not None and sealed.shard is not None:
             shard = sealed.shard
             out.actions.append(DropShard(rank, shard.checkpoint, reason))
-            self._clear(rank, sealed, out)
+            self._clear(rank, sealed, out, damaged=True)
             self._skip(rank, shard.token, shard.step, reason, out)
         return self._reconcile(out)
 
@@ -448,12 +478,23 @@ class NodeStateMachine:
         reason: str,
         slot: int | None = None,
         generation: int = 0,
+        *,
+        damaged: bool = False,
+        no_slot: bool = False,
     ) -> Effects[NodeCommand]:
-        """Record that the rank skipped `step`. `slot` and `generation` are set if it had started to fill a slot."""
+        """Record that the rank skipped `step`. `slot` and `generation` are set if it had started to fill a slot.
+
+        Args:
+            damaged: The slot's contents failed verification.
+            no_slot: The trainer had no slot for the step.
+        """
         out = EffectsBuilder()
         granted = self._granted_slot(rank, writer, slot, generation) if slot is not None else None
         if granted is not None:
-            self._clear(rank, granted, out)
+            self._clear(rank, granted, out, damaged=damaged)
+        trainer = self._trainers.get(rank)
+        if no_slot and trainer is not None and trainer.writer == writer:
+            trainer.missed_slot = not trainer.new_slot and not self._pool(rank).is_growing
         if not self._reject_if_stale(rank, writer, token, out) and step not in self._table(rank).live_steps(token):
             out.records += self.history.observe_step(step)
             self._skip(rank, token, step, reason, out)
@@ -467,7 +508,7 @@ class NodeStateMachine:
         out = EffectsBuilder()
         granted = self._granted_slot(rank, writer, slot, generation)
         if granted is not None:
-            self._clear(rank, granted, out)
+            self._clear(rank, granted, out, damaged=True)
         return self._reconcile(out)
 
     def finish(self, rank: int, writer: WriterId) -> Effects[NodeCommand]:
@@ -530,6 +571,7 @@ class NodeStateMachine:
                 self._clear(rank, granted, out)
         for rank in [rank for rank, trainer in self._trainers.items() if trainer.writer == writer]:
             del self._trainers[rank]
+            del self._pools[rank]
         return self._reconcile(out)
 
     def salvaged(self, rank: int, slot: int, generation: int, shard: ShardMetadata) -> Effects[NodeCommand]:
@@ -549,6 +591,96 @@ class NodeStateMachine:
             else:
                 self._clear(rank, granted, out)
         return self._reconcile(out)
+
+    # ------------------------------------------------------------ slot memory
+
+    def backed(self, rank: int, slot: int, generation: int) -> Effects[NodeCommand]:
+        """Record that a slot has its memory and can be granted."""
+        if self._pool(rank).finish(slot, generation, Backing.BACKING) and rank in self._trainers:
+            self._trainers[rank].new_slot = True
+        return self._reconcile(EffectsBuilder())
+
+    def backing_failed(self, rank: int, slot: int, generation: int, reason: str) -> Effects[NodeCommand]:
+        """Record that a slot did not get its memory. The rank continues without it until a later `tick` retries."""
+        self._pool(rank).finish(slot, generation, Backing.BACKING, error=reason)
+        return self._reconcile(EffectsBuilder())
+
+    def released(self, rank: int, slot: int, generation: int) -> Effects[NodeCommand]:
+        """Record that a slot's memory is free."""
+        self._pool(rank).finish(slot, generation, Backing.RELEASING)
+        return self._reconcile(EffectsBuilder())
+
+    def tick(self, idle: Collection[int] = ()) -> Effects[NodeCommand]:
+        """Release the slots that are no longer needed, and add one for a starved rank. Call every `TICK_SECONDS`.
+
+        Args:
+            idle: The ranks in `unregistered_ranks` that have no process, which could have their slots pinned.
+        """
+        out = EffectsBuilder()
+        for rank, trainer in self._trainers.items():
+            starved = self.lacks_slot(rank) and not self._restore_holds and not self._pool(rank).is_growing
+            trainer.starved_ticks = trainer.starved_ticks + 1 if starved else 0
+            if trainer.starved_ticks > 1:  # A caller of `save` waits for a slot without reporting a skip.
+                trainer.missed_slot = True
+                self._evict_last_finite(rank, out)
+        for pool in self._shrinkable_pools(idle):
+            pool.tick(out)
+        return self._reconcile(out)
+
+    def release_unused(self, idle: Collection[int] = ()) -> Effects[NodeCommand]:
+        """Release every slot that is not needed right now. See `tick` for `idle`."""
+        out = EffectsBuilder()
+        for pool in self._shrinkable_pools(idle):
+            pool.shrink(out)
+        return out.build()
+
+    def unregistered_ranks(self) -> list[int]:
+        """Return the ranks that have slots but no registered trainer."""
+        return [rank for rank, table in self.tables.items() if table.slots and rank not in self._trainers]
+
+    def lacks_slot(self, rank: int) -> bool:
+        """Return True if the rank's trainer takes snapshots but has no slot to fill."""
+        trainer = self._trainers.get(rank)
+        return trainer is not None and self._wants_slots(trainer) and self._table(rank).filling(trainer.writer) is None
+
+    def is_pending(self, command: BackSlot | ReleaseSlot) -> bool:
+        """Return True unless the command's slot has been removed since."""
+        return self._generation(command.rank, command.slot) == command.generation
+
+    def denial(self, rank: int) -> str:
+        """Return why the rank cannot get a slot that it needs, or an empty string."""
+        return self._pools[rank].denial if rank in self._trainers else ""
+
+    def ranks_short_of_memory(self) -> list[int]:
+        """Return the ranks that have lacked a slot since they were denied one."""
+        return [rank for rank in sorted(self._trainers) if self._pools[rank].is_short]
+
+    def _pool(self, rank: int) -> SlotPool:
+        if rank not in self._pools:
+            self._pools[rank] = SlotPool(self._table(rank))
+        return self._pools[rank]
+
+    def _shrinkable_pools(self, idle: Collection[int]) -> list[SlotPool]:
+        return [self._pool(rank) for rank in self.tables if rank in self._trainers or rank in idle]
+
+    def _update_pool(self, rank: int, trainer: RegisteredTrainer, out: EffectsBuilder) -> None:
+        table, pool, needed = self._table(rank), self._pool(rank), 0
+        if pool.minimum < len(table.slots) and self._wants_slots(trainer):
+            needed = slots_needed(table, self.history, self._view, trainer.writer, missed=trainer.missed_slot)
+        pool.require(needed, out, missed=trainer.missed_slot)
+        trainer.missed_slot = False
+
+    def _evict_last_finite(self, rank: int, out: EffectsBuilder) -> None:
+        """Free the last finite checkpoint if it is durable and its slot is the only one that the rank can ever get."""
+        table, view = self._table(rank), self._view
+        reasons = {table.reason(s, self.history, view): s for s in table if s.is_backed and not s.retired}
+        slot = reasons.get(DispositionReason.LAST_FINITE)
+        stuck = set(reasons) == {DispositionReason.LAST_FINITE, DispositionReason.COMMITTED}
+        can_grow = not self.denial(rank) and any(not s.is_backed and not s.retired for s in table)
+        if not stuck or can_grow or slot is None or slot.shard is None or view is None or slot.sending:
+            return
+        if slot.shard.checkpoint == view.durable != view.peer and view.replicating is None and not slot.in_doubt:
+            self._clear(rank, slot, out)
 
     # ------------------------------------------------------------ restore
 
@@ -634,7 +766,7 @@ class NodeStateMachine:
         out = EffectsBuilder()
         slot = self.find_slot(rank, checkpoint)
         if slot is not None and not slot.persisting and not slot.sending:
-            self._clear(rank, slot, out)
+            self._clear(rank, slot, out, damaged=True)
             out.actions.append(DropShard(rank, checkpoint, reason))
         return self._reconcile(out)
 
@@ -837,6 +969,7 @@ class NodeStateMachine:
         token = self.token
         for rank in [rank for rank, trainer in self._trainers.items() if trainer.token != token]:
             trainer = self._trainers.pop(rank)
+            del self._pools[rank]
             out.actions.append(FenceWriter(rank, trainer.writer, self._fence_reason()))
         self._last_steps = {key: step for key, step in self._last_steps.items() if key[0] == token}
         self._skips.clear()
@@ -1181,10 +1314,13 @@ class NodeStateMachine:
                 if slot.retired and slot.state is empty:
                     table.remove(slot.index)
                     out.actions.append(RemoveSlot(rank, slot.index))
+                    if rank in self._pools:
+                        self._pools[rank].retry()
             if rank_is_gone and not table.slots and not table.rank_removed:
                 table.rank_removed = True
                 out.actions.append(RemoveRank(rank))
         for rank, trainer in self._trainers.items():
+            self._update_pool(rank, trainer, out)
             self._grant_next(rank, trainer, out)
         return out.build()
 
@@ -1225,31 +1361,37 @@ class NodeStateMachine:
             slot.retired and reason is DispositionReason.LEFT
         )
 
+    def _wants_slots(self, trainer: RegisteredTrainer) -> bool:
+        finished = trainer.finished or (self._view is not None and self._view.finished)
+        return not finished and trainer.token == self.token
+
     def _grant_next(self, rank: int, trainer: RegisteredTrainer, out: EffectsBuilder) -> None:
         """Grant the trainer its next slot.
 
         While another slot is being filled, grant only one that is free or kept only for auxiliary-state replicas,
         because overwriting any other slot would cost a snapshot.
         """
-        if trainer.finished or trainer.token != self.token or (self._view is not None and self._view.finished):
+        if not self._wants_slots(trainer):
             return
-        table = self._table(rank)
+        table, pool = self._table(rank), self._pool(rank)
         granted = [s for s in table if s.state is SlotState.FILLING and s.writer == trainer.writer]
         if any(slot.step is None for slot in granted):
+            return
+        if granted and pool.is_shrinking:  # A slot must stay free long enough for a `tick` to release it.
             return
         slot = self._choose(table, trainer.writer)
         spare = (DispositionReason.EMPTY, DispositionReason.LIGHT)
         if slot is not None and granted and table.reason(slot, self.history, self._view) not in spare:
-            return
+            slot = None
         if slot is not None:
             self._grant(rank, slot, trainer.writer, trainer.token, out, reserve=trainer.device)
             out.actions.append(GrantSlot(rank, trainer.writer, trainer.token, slot.index, slot.generation))
-            trainer.refusal_reason = ""
-        elif not granted:
-            reason = self._explain_no_slot(rank)
+            trainer.refusal_reason, trainer.starved_ticks = "", 0
+        elif not granted or pool.is_growing:
+            reason = f"a slot of rank {rank} is being allocated" if pool.is_growing else self._explain_no_slot(rank)
             if reason != trainer.refusal_reason:
                 trainer.refusal_reason = reason
-                out.actions.append(RefuseGrant(rank, trainer.writer, trainer.token, reason))
+                out.actions.append(RefuseGrant(rank, trainer.writer, trainer.token, reason, pool.is_growing))
 
     def _choose(self, table: SlotTable, writer: WriterId, fitting: Collection[int] | None = None) -> Slot | None:
         usable = {slot.index for slot in table if slot.accepts(writer) and (fitting is None or slot.index in fitting)}
@@ -1258,13 +1400,14 @@ class NodeStateMachine:
 
     def _explain_no_slot(self, rank: int) -> str:
         table = self._table(rank)
-        usable = [slot for slot in table if not slot.retired]
+        denial = f"; no memory for another slot: {self.denial(rank)}" if self.denial(rank) else ""
+        usable = [slot for slot in table if slot.is_backed and not slot.retired]
         if not usable:
-            return f"rank {rank} has no slots on node {self.node}"
+            return f"rank {rank} has no slots on node {self.node}{denial}"
         reasons = [f"slot {slot.index}: {table.describe_slot(slot, self.history, self._view)}" for slot in usable]
         prefix = "the coordinator is unreachable; " if not self._is_online else ""
         prefix += "a restore is being planned; " if self._restore_holds else ""
-        return f"{prefix}no slot of rank {rank} is free: {'; '.join(reasons)}"
+        return f"{prefix}no slot of rank {rank} is free: {'; '.join(reasons)}{denial}"
 
     def _grant(
         self,
@@ -1290,7 +1433,9 @@ class NodeStateMachine:
             if slot.writer == writer and slot.state is SlotState.FILLING and slot.retired:
                 self._clear(rank, slot, out)
 
-    def _clear(self, rank: int, slot: Slot, out: EffectsBuilder) -> None:
+    def _clear(self, rank: int, slot: Slot, out: EffectsBuilder, *, damaged: bool = False) -> None:
+        if damaged or (slot.shard is not None and slot.shard.checkpoint in self.history.quarantined):
+            slot.generation += 1  # The trainer must not rely on the bytes that it left in the slot.
         slot.clear()
         out.records.append(slot_record("free", rank, slot))
         out.actions.append(FreeSlot(rank, slot.index, slot.generation))

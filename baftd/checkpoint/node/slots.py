@@ -30,6 +30,7 @@ from baftd.errors import FormatError
 
 __all__ = [
     "DAEMON",
+    "Backing",
     "Disposition",
     "DispositionReason",
     "Slot",
@@ -58,6 +59,15 @@ class SlotHeaderInfo:
     """Bytes of stable tensors that are also present: their copy had finished, and nothing can have modified them
     since.
     """
+
+
+class Backing(Enum):
+    """Whether a slot has memory. See `baftd.checkpoint.node.pool`."""
+
+    UNBACKED = "no memory"
+    BACKING = "being allocated"
+    BACKED = "allocated"
+    RELEASING = "being released"
 
 
 class Disposition(Enum):
@@ -150,6 +160,13 @@ class Slot:
     """The process that died while filling the slot, if the daemon is salvaging it."""
     reserved_for: WriterId | None = None
     """The process whose device may still write to the slot."""
+    backing: Backing = Backing.BACKED
+    """Only a FREE slot can lack memory."""
+
+    @property
+    def is_backed(self) -> bool:
+        """True if the slot has all its memory."""
+        return self.backing is Backing.BACKED
 
     def accepts(self, writer: WriterId) -> bool:
         """Return True unless the slot is reserved for another process."""
@@ -304,7 +321,7 @@ class SlotTable:
         """Describe the slot's contents and the reason why they are kept."""
         reason = self.reason(slot, lineage, view)
         if reason is DispositionReason.EMPTY:
-            return reason.words
+            return reason.words if slot.is_backed else slot.backing.value
         if reason is DispositionReason.GRANTED:
             return f"granted to {slot.writer} for {'its next step' if slot.step is None else f'step {slot.step}'}"
         if slot.shard is None:
@@ -316,11 +333,11 @@ class SlotTable:
 
         Prefer a free slot, then one with abandoned contents, then the one with the oldest unreported step.
 
-        Retired slots are never chosen. If `fitting` is given, only those slots are considered. The newest step is never
-        overwritten before it is reported: a caller may be waiting for it, and its replacement would be overwritten in
-        turn.
+        Retired and unbacked slots are never chosen. If `fitting` is given, only those slots are considered. The newest
+        step is never overwritten before it is reported: a caller may be waiting for it, and its replacement would be
+        overwritten in turn.
         """
-        usable = [s for s in self if not s.retired and (fitting is None or s.index in fitting)]
+        usable = [s for s in self if s.is_backed and not s.retired and (fitting is None or s.index in fitting)]
         free = [s for s in usable if s.state is SlotState.FREE]
         if free:
             return min(free, key=lambda s: (s.generation, s.index))
@@ -353,10 +370,11 @@ class SlotTable:
         return self.live_steps(shard.token)[-1:] == (shard.step,)
 
     def describe(self, lineage: Lineage, view: JobView | None) -> list[str]:
-        """Return one line for each slot, for `baftd status`."""
+        """Return one line for each slot that has memory or is getting it, for `baftd status`."""
         return [
             f"slot {slot.index}: {slot.state.name} {self.describe_slot(slot, lineage, view)}"
             for slot in sorted(self, key=lambda s: s.index)
+            if slot.backing is not Backing.UNBACKED
         ]
 
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterable, Mapping
+from functools import partial
 from types import MappingProxyType
 
 import msgspec
@@ -13,21 +13,17 @@ from baftd.checkpoint.model.metadata import Record, token_from_record, token_rec
 from baftd.checkpoint.serialization.header import ShardLayout, plan_shard
 from baftd.checkpoint.serialization.shard import TensorEntry, aux_capacity_for
 from baftd.checkpoint.sharding.slicing import slice_entry
-from baftd.daemon.durable.allocation import allocate
 from baftd.daemon.durable.persist import persist_parent
 from baftd.daemon.handlers.dedup import DedupHandler
+from baftd.daemon.handlers.provision import RankSlots, SlotProvisioner
 from baftd.daemon.handlers.step_validation import check_step, is_plausible_step
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.job.waiters import SaveWaiters
 from baftd.daemon.runtime.clients import Client
 from baftd.daemon.runtime.context import DaemonContext
-from baftd.daemon.runtime.throttle import ThrottledWork
 from baftd.daemon.runtime.wire_convert import read_token, wire_cadence, wire_token
 from baftd.daemon.scheduling.schedules import schedule_from_record, schedule_to_record
-from baftd.daemon.slots.spare import MAX_SPARE_SLOTS, create_spare_slots, spare_margin
-from baftd.errors import BaftError, Degraded, Fenced, FormatError, NoRoom, RankError, UsageError, VerificationFailed
-from baftd.memory import preflight
-from baftd.memory.control import ControlPage
+from baftd.errors import BaftError, Degraded, Fenced, FormatError, RankError, UsageError, VerificationFailed
 from baftd.memory.slot_file import IMAGE_OFFSET, file_size
 from baftd.wire.messages import (
     Ack,
@@ -54,10 +50,6 @@ from baftd.wire.messages import (
 
 __all__ = ["SnapshotHandler", "layout_record", "to_entry"]
 
-MIN_PREFAULT_RATE = 256 << 20
-"""Minimum bytes per second at which additional slots are prefaulted while the rank uses its first slot."""
-SYNC_PREFAULT_BYTES = 64 << 20
-"""Slots up to this total size are all prefaulted before `Declared` is sent; above it, only the first one is."""
 SCHEDULE_RESEND_DELAY = 1.0
 """Seconds that a rank may follow an outdated snapshot schedule before it is resent. An update may be in flight."""
 
@@ -81,7 +73,7 @@ def layout_record(
     client: Client,
     token: FencingToken,
     layout: ShardLayout,
-    slots: Iterable[int],
+    slots: RankSlots,
     stages: Iterable[int] = (),
     coordinates: Mapping[str, int] = MappingProxyType({}),
     *,
@@ -89,6 +81,7 @@ def layout_record(
     schedule: ScheduleInfo | None = None,
     device: DeviceInfo | None = None,
     numa_node: int = -1,
+    sparse: bool = False,
 ) -> Record:
     """Build the journal record of a registered layout.
 
@@ -103,7 +96,8 @@ def layout_record(
         "tree": layout.tree_digest,
         "room": layout.aux_capacity,
         "capacity": layout.capacity,
-        "slots": list(slots),
+        "slots": list(slots.indices),
+        "minimum": slots.minimum,
         "stages": list(stages),
         "axes": dict(coordinates),
         "stable": sum(one.nbytes for one in layout.placements if one.entry.kind == "stable"),
@@ -116,7 +110,12 @@ def layout_record(
         record["plan"] = layout.plan
     if device is not None:
         record["device"] = msgspec.to_builtins(device)
+    if device is not None or numa_node >= 0:
         record["numa"] = numa_node
+    if sparse:
+        record["sparse"] = True
+    else:
+        record["writer"] = [client.pid, client.pid_start]
     return record
 
 
@@ -152,7 +151,7 @@ class SnapshotHandler:
     # ------------------------------------------------------------------ layout
 
     async def register(self, job: LocalJob, client: Client, message: Declare) -> None:
-        """Plan a rank's shard layout, allocate its slots and grant the first one.
+        """Plan a rank's shard layout, create its slots and grant the first one if it has memory already.
 
         Raises `TryAgain` if tensors are deduplicated and not all ranks have registered yet.
         """
@@ -172,19 +171,18 @@ class SnapshotHandler:
 
         layout = await workers.urgent(plan_layout)
         job.files.layouts[layout.tree_digest] = layout
-        slots, fresh = await allocate(self._context, job, lambda: self._provision(job, client, message, layout))
+        check_active = partial(self._check_active, job, client, message)
+        slots = await SlotProvisioner(self._context, job, client, message, layout.capacity, check_active).provision()
         record = layout_record(
             client, token, layout, slots, message.stages, message.coordinates,
             held=sum(entry.nbytes for entry in held if entry.kind == "stable") if plan else 0,
             schedule=message.schedule, device=message.device, numa_node=message.numa_node,
+            sparse=message.sparse_slots,
         )  # fmt: skip
         job.record_layout(client.rank, record)
         self._dedup.announce_plan(job, token, plan)
         grants: list[Grant] = []
         writer = job.writer_of(client)
-        # A slot that is not prefaulted would stall the trainer at its first staging barrier, so the state machine gets
-        # it only when it is ready.
-        ready = [slot for slot in slots if slot not in fresh]
         job.apply(
             job.machine.register(
                 client.rank,
@@ -192,7 +190,9 @@ class SnapshotHandler:
                 token,
                 world=client.world,
                 tree_digest=layout.tree_digest,
-                slots=ready,
+                slots=slots.indices,
+                unbacked=slots.unbacked,
+                minimum=slots.minimum,
                 device=message.device is not None,
             ),
             keep_grants=grants,
@@ -206,7 +206,7 @@ class SnapshotHandler:
             token=message.token,
             plan_generation=job.layout_generation(),
             control_path=job.arena.control_path(client.rank),
-            slots=[SlotInfo(slot, job.arena.slot_path(client.rank, slot), capacity) for slot in slots],
+            slots=[SlotInfo(slot, job.arena.slot_path(client.rank, slot), capacity) for slot in slots.indices],
             small_room=aux_capacity,
             grants=grants,
             cadence=self.cadence(job, message.token),
@@ -215,97 +215,15 @@ class SnapshotHandler:
         )
         self._context.server.send(client.peer, reply)
         job.log.info(
-            "declared", rank=client.rank, tensors=len(held), bytes=layout.capacity, slots=len(slots),
+            "declared", rank=client.rank, tensors=len(held), bytes=layout.capacity, slots=slots.minimum,
             plan=plan.hex()[:8] or None,
         )  # fmt: skip
-        # A rank that asks for spare slots is already short of them, so their prefaulting is not throttled.
-        within = None if message.spare_slots else size / MIN_PREFAULT_RATE
-        for slot in fresh:
-            with workers.create_work("touch", size, within=within) as work:
-                await workers.prefault(self._prefault, job, client.rank, slot, message.numa_node, work, throttle=work)
-            if job.closed or job.layouts.get(client.rank) != record:
-                async with self._context.allocation_lock:
-                    self._remove_untracked(job, client.rank, fresh)
-                return  # the layout has changed or the job was closed
-            job.apply(job.machine.add_slots(client.rank, [slot]))
-
-    async def _provision(
-        self, job: LocalJob, client: Client, message: Declare, layout: ShardLayout
-    ) -> tuple[list[int], list[int]]:
-        """Reuse or create the slot files of a layout, and return them as `_allocate_slots` does. Raises `NoRoom`."""
-        rank, writer = client.rank, job.writer_of(client)
-
-        async def lay_out(excluded: set[int]) -> tuple[list[int], list[int]]:
-            reused = self._reusable_slots(job, rank, layout, excluded)
-            return await self._context.workers.urgent(
-                self._allocate_slots, job, rank, layout, reused, job.restored_slots(), message.numa_node
-            )
-
-        async with self._context.allocation_lock:
-            self._check_active(job, client, message)
-            job.release_reservations()
-            taken = job.held_by_others(writer, rank)
-            try:
-                slots, fresh = await lay_out(taken | job.machine.undo_slots(rank))
-            except NoRoom:
-                # Reuse the undo slot, and drop the empty slots of old layouts and of ranks that have not registered.
-                self._check_active(job, client, message)
-                keep = {rank: self._reusable_slots(job, rank, layout, taken)}
-                for other in [other for other in job.machine.tables if other in keep or not job.is_registered(other)]:
-                    job.apply(job.machine.shrink_slots(other, writer, keep.get(other, [])))
-                slots, fresh = await lay_out(taken)
-            if message.spare_slots and not isinstance(self._context.settings.slots, int):
-                reused, created = await self._provision_spare(job, message, layout, taken | set(slots))
-                slots, fresh = slots + reused + created, fresh + created
-            try:
-                self._check_active(job, client, message)
-            except BaftError:
-                self._remove_untracked(job, rank, slots)
-                raise
-        return slots, fresh
-
-    async def _provision_spare(
-        self, job: LocalJob, message: Declare, layout: ShardLayout, taken: set[int]
-    ) -> tuple[list[int], list[int]]:
-        """Return the spare slots that the rank already has, and the new ones. There may be fewer than requested."""
-        context, rank, count = self._context, message.rank, min(message.spare_slots, MAX_SPARE_SLOTS)
-        # A retired slot can be removed at any moment.
-        excluded = taken | job.retired_slots(rank) | job.machine.undo_slots(rank)
-        reused = self._reusable_slots(job, rank, layout, excluded)[:count]
-        local = {client.rank for client in job.clients.of_job(job.name) if client.alive} | {rank}
-        unallocated = [
-            other
-            for other in local - {rank}
-            if not job.is_registered(other) or job.layouts[other].get("plan", b"") != layout.plan
-        ]
-        margin = spare_margin(local_ranks=len(local), unallocated_ranks=len(unallocated), slots_per_rank=context.slots)
-        created = await context.workers.urgent(
-            lambda: create_spare_slots(
-                context,
-                job.files,
-                job.log,
-                rank=rank,
-                capacity=layout.capacity,
-                count=count - len(reused),
-                margin=margin,
-                numa_node=message.numa_node,
-            )
-        )
-        return reused, created
 
     def _check_active(self, job: LocalJob, client: Client, message: Declare) -> None:
         """Raise if the process has exited or was fenced: a slot granted after its exit would never be released."""
         if not client.alive or client.state in ("finished", "left"):
             raise Degraded(f"{client} of job {job.name} exited while its slots were being allocated.")
         self.authorize(job, client, message.token, message.rank)
-
-    def _remove_untracked(self, job: LocalJob, rank: int, slots: Iterable[int]) -> None:
-        """Remove the files of an interrupted allocation, unless the state machine or the current layout uses them."""
-        if job.closed:
-            return
-        tracked = {slot.index for slot in job.machine.tables.get(rank) or ()}
-        for slot in set(slots) - tracked - set(job.layouts.get(rank, {}).get("slots", ())):
-            job.files.remove(rank, slot)
 
     def restore_registration(self, job: LocalJob, client: Client) -> bool:
         """Reinstate a rank's registration after a reconnect or daemon restart.
@@ -331,6 +249,7 @@ class SnapshotHandler:
                 tree_digest=record["tree"],
                 slots=slots,
                 device=job.has_device(client.rank),
+                minimum=int(record.get("minimum", len(slots))),
             )
         )
         self._register_with_planner(job, client.rank, record)
@@ -360,72 +279,6 @@ class SnapshotHandler:
         if view is None:
             return Cadence(token=token, from_step=0, every=self._context.settings.first_interval)
         return wire_cadence(view.cadence, token)
-
-    def _reusable_slots(self, job: LocalJob, rank: int, layout: ShardLayout, taken: set[int]) -> list[int]:
-        """Return the existing slots that fit `layout` without wasting much memory.
-
-        Slots in `taken` are excluded: a process of an older attempt may write to them for as long as it lives.
-        """
-        capacity = file_size(layout.capacity) - IMAGE_OFFSET
-        present = job.files.find(rank).items()
-        max_capacity = capacity + capacity // 4 + (1 << 20)
-        found = [slot for slot, size in present if capacity <= size <= max_capacity and slot not in taken]
-        # Prefer the slots in use, which may hold begun snapshots if the rank registers the same layout again.
-        retired = job.retired_slots(rank)
-        return sorted(found, key=lambda slot: slot in retired)[: self._context.slots]
-
-    def _allocate_slots(
-        self,
-        job: LocalJob,
-        rank: int,
-        layout: ShardLayout,
-        slots: list[int],
-        restored: Mapping[tuple[int, int], int],
-        numa_node: int,
-    ) -> tuple[list[int], list[int]]:
-        """Create the slots that are needed in addition to `slots`. Return all, and those that are not prefaulted yet.
-
-        The first new slot is always prefaulted.
-        """
-        settings, count = self._context.settings, self._context.slots
-        missing = count - len(slots)
-        if missing:
-            size = file_size(layout.capacity)
-            held = sum(size for key, size in restored.items() if key not in {(rank, slot) for slot in slots})
-            headroom = preflight.check(settings.shm_dir, own=missing * size, reserve=settings.memory_reserve, held=held)
-            for warning in headroom.warnings:
-                job.log.warning("memory", why=warning)
-        fresh: list[int] = []
-        for slot in range(job.files.next_index(rank), job.files.next_index(rank) + missing):
-            try:
-                job.files.create(rank, slot, layout.capacity, numa_node)
-            except BaseException:
-                for created in fresh:
-                    job.files.remove(rank, created)
-                raise
-            fresh.append(slot)
-        control = job.arena.control_path(rank)
-        if not os.path.exists(control):
-            ControlPage.create(control, rank=rank).close()
-            job.arena.grant_access(control)
-        prefault_count = len(fresh) if missing * file_size(layout.capacity) <= SYNC_PREFAULT_BYTES else 1
-        for slot in fresh[:prefault_count]:
-            job.files.get(rank, slot).prefault(numa_node=numa_node)
-        return slots + fresh, fresh[prefault_count:]
-
-    def _prefault(self, job: LocalJob, rank: int, slot: int, numa_node: int, work: ThrottledWork) -> None:
-        refused = job.counters["no_slot"]
-
-        def pace(nbytes: int) -> None:
-            if job.counters["no_slot"] > refused:
-                work.expedite()  # a rank is already short of slots
-            work(nbytes)
-
-        try:
-            file = job.files.get(rank, slot)
-            file.prefault(cancel=self._context.workers.cancel.is_set, numa_node=numa_node, pace=pace)
-        except (BaftError, OSError) as error:  # the first snapshot will fault the pages in instead
-            job.log.warning("not_prefaulted", rank=rank, slot=slot, why=str(error))
 
     # ------------------------------------------------------------------ every step
 
@@ -458,7 +311,9 @@ class SnapshotHandler:
             job.counters.add("torn")
             job.log.warning("seal_refused", rank=rank, step=message.step, why=str(error))
             if plausible:
-                job.apply(job.machine.skip(rank, writer, token, message.step, str(error), slot, generation))
+                job.apply(
+                    job.machine.skip(rank, writer, token, message.step, str(error), slot, generation, damaged=True)
+                )
             else:
                 job.apply(job.machine.discard_slot(rank, writer, slot, generation))
             raise VerificationFailed(str(error)) from error
@@ -491,8 +346,11 @@ class SnapshotHandler:
         log = job.log.debug if repeated else job.log.info  # a fast job that skips every step must not fill the log
         log("skipped", rank=client.rank, step=message.step, torn=message.torn, why=message.reason)
         job.apply(
-            job.machine.skip(client.rank, writer, token, message.step, message.reason, message.slot, message.generation)
-        )
+            job.machine.skip(
+                client.rank, writer, token, message.step, message.reason, message.slot, message.generation,
+                no_slot=message.reason.startswith("no_slot:"),
+            )
+        )  # fmt: skip
         self.authorize(job, client, message.token, message.rank)
 
     def timings(self, job: LocalJob, client: Client, message: Timings) -> None:

@@ -26,6 +26,7 @@ from baftd.checkpoint.model.metadata import (
 )
 from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.node.commands import (
+    BackSlot,
     CancelPersist,
     DropShard,
     FreeSlot,
@@ -33,6 +34,8 @@ from baftd.checkpoint.node.commands import (
     NodeCommand,
     NodeSuperseded,
     ReceiveSlot,
+    RefuseGrant,
+    ReleaseSlot,
     RemoveRank,
     RemoveSlot,
     SalvageSlot,
@@ -53,6 +56,7 @@ from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.scheduling.planner import SnapshotPlanner
 from baftd.daemon.scheduling.progress import StepProgress
 from baftd.daemon.scheduling.step_stats import StepStats
+from baftd.daemon.slots.backing import SlotBacker
 from baftd.daemon.slots.files import SlotFiles
 from baftd.daemon.slots.parity_store import ParityStore
 from baftd.daemon.slots.replica_store import ReplicaStore
@@ -118,7 +122,7 @@ class LocalJob:
         """Replicas of other nodes' shards."""
         self.copy_watch = ReplicationMonitor()
         self.incomplete = CommitStallTracker()
-        self.parity = ParityStore(machine, arena, context.settings)
+        self.parity = ParityStore(machine, arena, context.memory)
         """Parity of other nodes' shards."""
         self.rank_lost_in: FencingToken | None = None
         """The latest attempt in which a rank died, on any node, and for which all nodes were notified."""
@@ -165,6 +169,7 @@ class LocalJob:
             counters=self.counters,
             spans=self.spans,
         )
+        self.backer = SlotBacker(context, machine, self.apply, self.files, self._has_process)
         self._notifier = ClientNotifier(context, machine, clients, self.counters)
         self._outbox = CoordinatorOutbox(context, machine, self.apply)
 
@@ -254,12 +259,19 @@ class LocalJob:
             self._outbox.put(command)
         elif isinstance(command, ClientCommand):
             self._notifier.notify(command)
+            if isinstance(command, RefuseGrant) and self.machine.lacks_slot(command.rank):
+                self.backer.expedite(command.rank)
         elif isinstance(command, FreeSlot):
             try:
                 self.files.free(command.rank, command.slot, command.generation)
             except (OSError, FormatError) as error:
                 self.log.warning("slot_not_freed", rank=command.rank, slot=command.slot, why=str(error))
+        elif isinstance(command, BackSlot):
+            self.backer.back(command, numa_node=int(self.layouts.get(command.rank, {}).get("numa", -1)))
+        elif isinstance(command, ReleaseSlot):
+            self.backer.release(command)
         elif isinstance(command, RemoveSlot):
+            self.backer.cancel(command.rank, command.slot)
             self.files.remove(command.rank, command.slot)
         elif isinstance(command, RemoveRank):
             self.remove_stale_ranks()
@@ -378,9 +390,22 @@ class LocalJob:
         """Return True if the rank's copies run asynchronously on an accelerator."""
         return "device" in self.layouts.get(rank, {})
 
-    def retired_slots(self, rank: int) -> set[int]:
-        """Return the rank's slots that belong to an older layout."""
-        return {slot.index for slot in self.machine.tables.get(rank) or () if slot.retired}
+    def may_pin_slots(self, rank: int) -> bool:
+        """Return True if a live process may have the slots of the rank's last layout pinned for a device."""
+        record = self.layouts.get(rank)
+        if record is None or record.get("sparse"):
+            return False
+        pid, start = record.get("writer", (0, 0))
+        try:
+            return is_running(pid, start) if pid else self.has_device(rank)
+        except OSError:  # /proc hides the process, so it exists
+            return True
+
+    def _has_process(self, rank: int) -> bool:
+        """Return True if a process of the rank is alive, or may be about to reconnect to a restarted daemon."""
+        if self.orphans or any(client.alive and client.rank == rank for client in self.clients.of_job(self.name)):
+            return True
+        return lock_holder(self.arena.lock_path(rank)) is not None
 
     def restored_slots(self) -> dict[tuple[int, int], int]:
         """Return the size of each (rank, slot) that holds the restored checkpoint and will be removed after a commit.
@@ -452,6 +477,7 @@ class LocalJob:
         """Stop the job's tasks and close its files. Slots and journal are kept."""
         self.closed = True
         self.planner.close()
+        self.backer.close()
         for stop in self.orphans.values():
             stop()
         self.orphans.clear()

@@ -50,9 +50,12 @@ class ClientNotifier:
         if isinstance(command, GrantSlot):
             reply = grant_message(command)
         elif isinstance(command, RefuseGrant):
-            self._counters.add("no_slot")
-            self._log.info("no_slot", rank=command.rank, why=command.reason)
-            reply = NoGrant(token=wire_token(command.token), reason=command.reason[:4000])
+            if not command.allocating:
+                self._counters.add("no_slot")
+                self._log.info("no_slot", rank=command.rank, why=command.reason)
+            reply = NoGrant(
+                token=wire_token(command.token), reason=command.reason[:4000], allocating=command.allocating
+            )
         elif isinstance(command, NotifyCommitted):
             reply = Committed(token=wire_token(command.token), step=command.step, tier=command.tier)
         elif isinstance(command, NotifyCadence):

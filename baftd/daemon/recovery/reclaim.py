@@ -58,18 +58,21 @@ class MemoryReclaimer:
     async def reclaim(self, requester: str, need: int) -> tuple[int, list[str]]:
         """Try to free `need` bytes held by jobs other than `requester`, least recently used first.
 
-        Empty slots go first, then jobs whose newest checkpoint is durable, then jobs that must be persisted first.
-        Nothing is freed if all idle jobs together hold less than `need`.
+        Slots that running jobs, including `requester`, keep only in case they need them again go first. Then follow the
+        empty slots of idle jobs, jobs whose newest checkpoint is durable, and jobs that must be persisted first. No
+        idle job is touched if all of them together hold too little.
 
         Returns:
             The bytes freed, and a description of each job that still holds memory, largest first.
         """
-        root = self._context.root
+        root, freed = self._context.root, 0
+        for job in list(self._jobs.values()):
+            if freed < need and (job.name == requester or self.is_active(job.name)):
+                freed += await job.backer.release_unused()
         others = sorted(set(root.jobs()) - {requester}, key=lambda name: (root.job(name).last_change(), name))
         idle = [name for name in others if not self.is_active(name)]
         reasons = dict.fromkeys(idle, "idle; freeing all idle jobs would not be enough")
-        freed = 0
-        if sum(root.job(name).usage() for name in idle) >= need:
+        if sum(root.job(name).usage() for name in idle) >= need - freed:
             for name in idle:
                 if freed < need:
                     freed += self._remove_free_slots(name)

@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass, field
 from typing import Any, Protocol, TypeVar
 
+from baftd.checkpoint.node.pool import MIN_SLOTS
 from baftd.coordination.interface import Coordinator
 from baftd.daemon.runtime.throttle import TransferThrottle
 from baftd.daemon.runtime.workers import WorkerPools
@@ -164,13 +165,28 @@ class DaemonContext:
 
     @property
     def slots(self) -> int:
-        """Return the number of slots per rank."""
+        """Return the number of slot files per rank, which is the most that can have memory at once."""
         slots = self.settings.slots
         if isinstance(slots, int):
             return slots
         if self.links is not None and self.settings.redundancy in ("auto", "peer", "parity"):
             return 5
         return 4 if self.tier is not None or self.links is not None else 3
+
+    @property
+    def required_slots(self) -> int:
+        """Return the number of slots per rank that must fit into memory for a registration to succeed.
+
+        Replication keeps the last replicated step until the next one is replicated, which may never happen. Snapshots
+        must continue regardless, so it requires one more slot.
+        """
+        slots = self.settings.slots
+        return slots if isinstance(slots, int) else MIN_SLOTS + self.replicates
+
+    @property
+    def replicates(self) -> bool:
+        """Return True if shards are replicated to other nodes."""
+        return self.links is not None and self.settings.redundancy != "none"
 
     @property
     def node(self) -> str:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import os
 import threading
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
 
-from baftd.checkpoint.model.metadata import ShardMetadata, WriterId
+from baftd.checkpoint.model.metadata import Record, ShardMetadata, WriterId
 from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.node.slots import SlotHeaderInfo
 from baftd.checkpoint.serialization.shard import DIGEST_BYTES, ShardMap, root_digest
@@ -58,11 +58,30 @@ class SlotFiles:
                     continue
         return found
 
-    def create(self, rank: int, slot: int, capacity: int, numa_node: int = -1) -> None:
-        """Create a slot file and reserve its memory. Blocks. Raises `NoRoom`."""
-        file = self.arena.create_slot(rank, slot, capacity, numa_node=numa_node)
+    def create(self, rank: int, slot: int, capacity: int, numa_node: int = -1, *, sparse: bool = False) -> None:
+        """Create a slot file and, unless `sparse`, reserve its memory. Blocks. Raises `NoRoom`."""
+        file = self.arena.create_slot(rank, slot, capacity, numa_node=numa_node, sparse=sparse)
         with self._lock:
             self._files[rank, slot] = file
+
+    def unbacked(self, journal: Iterable[Record]) -> set[tuple[int, int]]:
+        """Return (rank, slot) for the slots that lack some of their memory, or cannot be opened.
+
+        Slots of a layout that was registered without sparse slots always count as backed, since they may be pinned.
+        """
+        layouts = {int(record["rank"]): record for record in journal if record["k"] == "layout"}
+        found = set()
+        for ref in self.arena.slots():
+            layout = layouts.get(ref.rank)
+            if layout is not None and not layout.get("sparse") and ref.index in layout["slots"]:
+                continue
+            try:
+                backed = self.get(ref.rank, ref.index).is_backed
+            except (FormatError, OSError):
+                backed = False
+            if not backed:
+                found.add((ref.rank, ref.index))
+        return found
 
     def next_index(self, rank: int) -> int:
         """Return an unused slot index for the rank."""

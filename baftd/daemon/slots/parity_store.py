@@ -14,11 +14,10 @@ from baftd.checkpoint.node.machine import NodeStateMachine
 from baftd.checkpoint.redundancy.parity import ParityBlock, relevant_parity
 from baftd.checkpoint.redundancy.replica_buffers import NUM_BUFFERS, choose_buffer
 from baftd.errors import Degraded
-from baftd.memory import preflight
 from baftd.memory.arena import JobArena
+from baftd.memory.budget import MemoryBudget
 from baftd.memory.parity_files import ParityFiles
 from baftd.peers.xor import XorAccumulator
-from baftd.settings import Settings
 
 __all__ = ["DECODE_BATCH_BYTES", "ParityStore", "ScratchBuffer"]
 
@@ -45,10 +44,10 @@ class ScratchBuffer:
 class ParityStore:
     """Stores one job's parity blocks. Use on the event loop, except for the methods marked as blocking."""
 
-    def __init__(self, machine: NodeStateMachine, arena: JobArena, settings: Settings) -> None:
+    def __init__(self, machine: NodeStateMachine, arena: JobArena, memory: MemoryBudget) -> None:
         self._files = ParityFiles(arena)
         self._machine = machine
-        self._settings = settings
+        self._memory = memory
         self._blocks = self._files.load()
         self._filling: int | None = None
         self._readers: Counter[int] = Counter()
@@ -162,7 +161,7 @@ class ParityStore:
             self._files.remove(index)
 
     def _check_free_space(self, need: int) -> None:
-        preflight.check(self._settings.shm_dir, own=0, others=need, reserve=self._settings.memory_reserve)
+        self._memory.check(others=need)
 
     # ------------------------------------------------------------------ decoding
 

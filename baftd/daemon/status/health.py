@@ -20,7 +20,7 @@ DURABLE_GRACE = 60.0
 
 def job_problems(job: LocalJob, durable: DurableWriter | None) -> list[Problem]:
     """Return the current problems of `job`. This runs on every heartbeat, so it must not do I/O."""
-    problems = [*_commit_problems(job), *_durable_problems(job, durable)]
+    problems = [*_commit_problems(job), *_durable_problems(job, durable), *_memory_problems(job)]
     if divergence := job.divergence.problem:
         problems.append(Problem("diverged", divergence, fatal=False))
     if reason := job.stats.unrestorable(job.token):
@@ -41,6 +41,16 @@ def _commit_problems(job: LocalJob) -> Iterator[Problem]:
         rank = min(stalls)
         others = f" (reported by {format_ranks(sorted(stalls))})" if len(stalls) > 1 else ""
         yield Problem("no_commit", f"rank {rank}: {stalls[rank].message}{others}")
+
+
+def _memory_problems(job: LocalJob) -> Iterator[Problem]:
+    """Yield a problem if ranks have skipped snapshots because another slot does not fit into memory."""
+    ranks = job.machine.ranks_short_of_memory()
+    if ranks:
+        message = (
+            f"snapshots of {format_ranks(ranks)} are skipped while all slots are held, because another does not fit"
+        )
+        yield Problem("memory", f"{message}: {job.machine.denial(ranks[0])}", fatal=False)
 
 
 def _durable_problems(job: LocalJob, durable: DurableWriter | None) -> Iterator[Problem]:

@@ -39,7 +39,7 @@ async def describe_layout(context: DaemonContext, jobs: Mapping[str, LocalJob], 
         epoch=epoch,
         world=world,
         layout=b"",
-        ranks=[_rank_layout(context, record, stall_seconds.get(rank, 0.0)) for rank, record in sorted(records.items())],
+        ranks=[_rank_layout(job, record, stall_seconds.get(rank, 0.0)) for rank, record in sorted(records.items())],
         missing=[rank for rank in range(world) if rank not in records],
         slots=context.slots,
         durable=context.tier is not None,
@@ -96,13 +96,14 @@ def _stall_seconds(job: LocalJob, epoch: int) -> dict[int, float]:
     return {rank: timings.governor.profile(rank).held for rank in timings.setups}
 
 
-def _rank_layout(context: DaemonContext, record: Record, stall_seconds: float) -> RankLayout:
+def _rank_layout(job: LocalJob, record: Record, stall_seconds: float) -> RankLayout:
+    rank = int(record["rank"])
     return RankLayout(
-        rank=int(record["rank"]),
-        node=context.node,
+        rank=rank,
+        node=job.context.node,
         small_room=int(record.get("room", 0)),
         image_bytes=int(record.get("capacity", 0)),
-        slots=len(record["slots"]),
+        slots=sum(slot.is_backed and slot.index in record["slots"] for slot in job.machine.tables.get(rank) or ()),
         stages=[int(stage) for stage in record.get("stages", ())],
         coordinates={str(axis): int(index) for axis, index in record.get("axes", {}).items()},
         held_seconds=stall_seconds,

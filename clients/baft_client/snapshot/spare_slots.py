@@ -6,9 +6,10 @@ are not committed and freed in time. Most jobs never do, and slots are large, so
 
 from __future__ import annotations
 
+from baftd.wire.messages.training import MAX_SPARE_SLOTS
+
 __all__ = ["SpareSlots"]
 
-MAX_SPARE_SLOTS = 2
 MISS_WINDOW = 32
 """A spare is requested at the second miss within this many scheduled snapshots."""
 

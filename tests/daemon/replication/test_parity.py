@@ -213,7 +213,7 @@ def test_a_daemon_that_starts_again_still_has_its_parity(shm_path: Path) -> None
             for node in group.nodes.values():
                 job = node.job
                 before = job.parity.inventory()
-                job.parity = ParityStore(job.machine, job.arena, node.context.settings)
+                job.parity = ParityStore(job.machine, job.arena, node.context.memory)
                 assert job.parity.inventory() == before != ()
             held, new = group.source("a"), await group.add("new", None)
             assert held is not None

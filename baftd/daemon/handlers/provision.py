@@ -1,0 +1,213 @@
+"""Provide the slot files for a rank's layout and reserve the memory that the rank cannot do without.
+
+Slots that have memory are reused if they fit. The other files are created sparse, and the node state machine backs them
+in the background when they are needed (`baftd.checkpoint.node.pool`).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+
+from baftd.checkpoint.model.slot_state import SlotState
+from baftd.daemon.durable.allocation import allocate
+from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.runtime.clients import Client
+from baftd.daemon.runtime.context import DaemonContext
+from baftd.errors import BaftError, NoRoom
+from baftd.memory.control import ControlPage
+from baftd.memory.slot_file import IMAGE_OFFSET, SlotFile, file_size
+from baftd.wire.messages import Declare
+from baftd.wire.messages.training import MAX_SPARE_SLOTS
+
+__all__ = ["RankSlots", "SlotProvisioner"]
+
+SMALL_POOL_BYTES = 64 << 20
+"""Total size up to which a rank's slots are backed before `Declared` is sent, so that it snapshots its first step."""
+SMALL_POOL_SHARE = 1 / 16
+"""All slots of such a rank stay backed if they take at most this share of the available memory."""
+REPLICA_BUFFERS = 2
+"""Slots' worth of memory per local rank that optional slots leave for the replicas of other nodes."""
+
+
+@dataclass(frozen=True)
+class RankSlots:
+    """The slots of a layout. `unbacked` have no memory yet, and `minimum` of `indices` are always kept backed."""
+
+    indices: list[int]
+    unbacked: list[int]
+    minimum: int
+
+
+class SlotProvisioner:
+    """Provisions the slots of one registration."""
+
+    def __init__(
+        self,
+        context: DaemonContext,
+        job: LocalJob,
+        client: Client,
+        message: Declare,
+        capacity: int,
+        check_active: Callable[[], None],
+    ) -> None:
+        """Prepare for shards of `capacity` bytes. `check_active` raises if the trainer has exited or was fenced."""
+        self._context = context
+        self._job = job
+        self._client = client
+        self._message = message
+        self._rank = client.rank
+        self._capacity = capacity
+        self._size = file_size(capacity)
+        self._check_active = check_active
+
+    async def provision(self) -> RankSlots:
+        """Reuse or create the slots. Register them with the state machine before the next `await`. Raises `NoRoom`."""
+        return await allocate(self._context, self._job, self._try_provision)
+
+    async def _try_provision(self) -> RankSlots:
+        job, rank, writer = self._job, self._rank, self._job.writer_of(self._client)
+        async with self._context.allocation_lock:
+            self._check_active()
+            job.release_reservations()
+            taken = job.held_by_others(writer, rank)
+            try:
+                slots = await self._create(self._reusable(taken | job.machine.undo_slots(rank)))
+            except NoRoom:
+                # Reuse the undo slot, and drop the empty slots of old layouts and of ranks that have not registered.
+                self._check_active()
+                await self._shrink(self._reusable(taken))
+                slots = await self._create(self._reusable(taken), tight=True)
+            try:
+                self._check_active()
+            except BaftError:
+                self._remove_untracked(slots.indices)
+                raise
+        return slots
+
+    async def _shrink(self, keep: list[int]) -> None:
+        """Retire the rank's slots except `keep`, and those of ranks that have not registered."""
+        job, rank, writer = self._job, self._rank, self._job.writer_of(self._client)
+        with contextlib.ExitStack() as stack:
+            # Unlinking a slot does not free its memory while the trainer, which waits for the reply, still maps it.
+            mapped = job.files.find(rank) if job.is_registered(rank) and job.layouts[rank].get("sparse") else {}
+            files = {slot: stack.enter_context(SlotFile.open_rw(job.arena.slot_path(rank, slot))) for slot in mapped}
+            for other in [other for other in job.machine.tables if other == rank or not job.is_registered(other)]:
+                job.apply(job.machine.shrink_slots(other, writer, keep if other == rank else []))
+            for slot in files.keys() - job.files.find(rank).keys():
+                await self._context.workers.urgent(files[slot].release)
+
+    def _reusable(self, taken: set[int]) -> list[int]:
+        """Return the backed slots that fit the layout without wasting much memory, most useful first.
+
+        Slots in `taken` are excluded: a process of an older attempt may write to them for as long as it lives.
+        """
+        job, rank = self._job, self._rank
+        if self._message.sparse_slots and job.may_pin_slots(rank):
+            return []  # they could be released while the previous process still has them pinned
+        capacity = self._size - IMAGE_OFFSET
+        max_capacity = capacity + capacity // 4 + (1 << 20)
+        present = job.files.find(rank)
+        found = [
+            slot
+            for slot in job.machine.tables.get(rank) or ()
+            if slot.is_backed and slot.index not in taken and capacity <= present.get(slot.index, 0) <= max_capacity
+        ]
+        # Slots in use may hold begun snapshots if the rank registers the same layout again.
+        found.sort(key=lambda slot: (slot.retired, slot.state is SlotState.FREE, slot.index))
+        return [slot.index for slot in found]
+
+    async def _create(self, reusable: list[int], *, tight: bool = False) -> RankSlots:
+        """Create the slots. If `tight`, one of them may wait for the memory of the old layout's newest commit."""
+        job, rank, view = self._job, self._rank, self._job.view
+        table = job.machine.tables.get(rank) or ()
+        first = max([job.files.next_index(rank), *(slot.index + 1 for slot in table)])
+        held = sum(
+            size for (owner, slot), size in job.restored_slots().items() if owner != rank or slot not in reusable
+        )
+        newest = None if view is None else view.committed or view.restored
+        old = job.machine.find_slot(rank, newest) if tight and newest and self._message.sparse_slots else None
+        inherited = [] if old is None or old.index in reusable else [old.index]
+        return await self._context.workers.urgent(self._create_files, reusable, inherited, first, held, self._margin())
+
+    def _margin(self) -> int:
+        """Return the bytes that optional slots must leave for the job's other local ranks and for replicas."""
+        job, context = self._job, self._context
+        local = {client.rank for client in job.clients.of_job(job.name) if client.alive} | {self._rank}
+        waiting = sum(not job.is_registered(rank) for rank in local - {self._rank})
+        return self._size * (context.required_slots * waiting + REPLICA_BUFFERS * len(local) * context.replicates)
+
+    def _preferred_minimum(self) -> int:
+        """Return the number of slots that should stay backed if there is memory for them."""
+        context, message = self._context, self._message
+        if isinstance(context.settings.slots, int):
+            return context.slots
+        total = context.slots * self._size
+        small = total <= SMALL_POOL_BYTES and total <= SMALL_POOL_SHARE * context.available_memory(self._job.name)
+        if message.device is not None or message.uncut:
+            # One more than required, because the host starts a snapshot while the device still copies the last.
+            return (context.slots if small else context.required_slots + 1) + min(message.spare_slots, MAX_SPARE_SLOTS)
+        # A strict trainer would raise at a snapshot that is skipped while a slot is being backed.
+        return context.slots if small or self._client.strict or not message.sparse_slots else context.required_slots
+
+    def _create_files(self, reusable: list[int], inherited: list[int], first: int, held: int, margin: int) -> RankSlots:
+        """Reserve the rank's memory and create its missing files, numbered from `first`. Blocks. Raises `NoRoom`.
+
+        The memory of the slots in `inherited` counts toward the reservation, because the first commit frees it.
+        """
+        context, job, rank = self._context, self._job, self._rank
+        preferred = context.required_slots if inherited else self._preferred_minimum()
+        candidates = [*reusable, *range(first, first + max(preferred, context.slots))]
+        minimum = self._reserve(candidates, inherited, preferred, held, margin)
+        # A trainer that does not accept sparse slots may pin all of them right away.
+        indices = candidates[: max(minimum, context.slots) if self._message.sparse_slots else minimum]
+        synchronous = not self._message.sparse_slots or minimum * self._size <= SMALL_POOL_BYTES
+        created = [slot for slot in indices if slot not in reusable]
+        unbacked = [slot for slot in created if not synchronous or slot not in indices[: minimum - len(inherited)]]
+        try:
+            for slot in created:
+                job.files.create(rank, slot, self._capacity, self._message.numa_node, sparse=slot in unbacked)
+                if slot not in unbacked:
+                    job.files.get(rank, slot).prefault(numa_node=self._message.numa_node)
+            control = job.arena.control_path(rank)
+            if not os.path.exists(control):
+                ControlPage.create(control, rank=rank).close()
+                job.arena.grant_access(control)
+        except BaseException:
+            for slot in created:
+                job.files.remove(rank, slot)
+            context.memory.cancel(job.name, rank)
+            raise
+        return RankSlots(indices, unbacked, minimum)
+
+    def _reserve(self, candidates: list[int], inherited: list[int], preferred: int, held: int, margin: int) -> int:
+        """Reserve memory for as many of `preferred` slots as fit, and return their number. Raises `NoRoom`."""
+        context, job, rank = self._context, self._job, self._rank
+
+        def reserve(count: int, margin: int) -> None:
+            paths = [job.arena.slot_path(rank, slot) for slot in (*candidates[: max(count, context.slots)], *inherited)]
+            headroom = context.memory.reserve(job.name, rank, paths, self._size, count=count, held=held, margin=margin)
+            for warning in headroom.warnings if headroom is not None else ():
+                job.log.warning("memory", why=warning)
+
+        for count in range(preferred, context.required_slots, -1):
+            try:
+                reserve(count, margin)
+            except NoRoom as error:
+                job.log.info("spare_slots_denied", rank=rank, requested=count, why=error.message)
+            else:
+                return count
+        reserve(context.required_slots, 0)
+        return context.required_slots
+
+    def _remove_untracked(self, slots: Iterable[int]) -> None:
+        """Undo an interrupted allocation, except for files that the state machine or the current layout uses."""
+        job, rank = self._job, self._rank
+        self._context.memory.cancel(job.name, rank)
+        if job.closed:
+            return
+        tracked = {slot.index for slot in job.machine.tables.get(rank) or ()}
+        for slot in set(slots) - tracked - set(job.layouts.get(rank, {}).get("slots", ())):
+            job.files.remove(rank, slot)

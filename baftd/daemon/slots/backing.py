@@ -1,0 +1,151 @@
+"""Give memory to a job's slots and take it away again, as the node state machine commands."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Callable, Collection
+
+from baftd.checkpoint.model.metadata import Effects
+from baftd.checkpoint.node.commands import BackSlot, NodeCommand, ReleaseSlot
+from baftd.checkpoint.node.machine import NodeStateMachine
+from baftd.checkpoint.node.pool import TICK_SECONDS
+from baftd.daemon.runtime.context import DaemonContext
+from baftd.daemon.runtime.throttle import ThrottledWork
+from baftd.daemon.slots.files import SlotFiles
+from baftd.errors import BaftError, NoRoom
+from baftd.memory.slot_file import SlotFile
+
+__all__ = ["SlotBacker"]
+
+MIN_BACKING_RATE = 256 << 20
+"""Bytes per second below which backing a slot ahead of need stops yielding the CPU."""
+
+
+class SlotBacker:
+    """Executes `BackSlot` and `ReleaseSlot`, and drives the state machine's `tick`. Use only on the event loop."""
+
+    def __init__(
+        self,
+        context: DaemonContext,
+        machine: NodeStateMachine,
+        apply: Callable[[Effects[NodeCommand]], None],
+        files: SlotFiles,
+        has_process: Callable[[int], bool],
+    ) -> None:
+        """Create the backer. `has_process` returns whether a live process may have a rank's slots mapped."""
+        self._context = context
+        self._machine = machine
+        self._apply = apply
+        self._files = files
+        self._has_process = has_process
+        self._log = context.log.bind(job=machine.job)
+        self._backing: dict[tuple[int, int], tuple[ThrottledWork, threading.Event]] = {}
+        """(rank, slot) -> the work in progress, and the event that cancels it."""
+        self._releasing: set[asyncio.Task[None]] = set()
+        self._timer = context.loop.call_later(TICK_SECONDS, self._tick)
+
+    def back(self, command: BackSlot, *, numa_node: int = -1) -> None:
+        """Start backing a slot. The work is throttled until the rank runs out of slots."""
+        self._context.tasks.start(self._back(command, numa_node), f"back a slot of {self._machine.job}")
+
+    def expedite(self, rank: int) -> None:
+        """Stop throttling the work for a rank that has no slot."""
+        for (owner, _), (work, _) in self._backing.items():
+            if owner == rank:
+                work.expedite()
+
+    def cancel(self, rank: int, slot: int) -> None:
+        """Stop backing a slot whose file is being removed."""
+        if (rank, slot) in self._backing:
+            work, cancelled = self._backing.pop((rank, slot))
+            cancelled.set()
+            work.expedite()
+
+    def release(self, command: ReleaseSlot) -> None:
+        """Start releasing a slot's memory."""
+        task = self._context.tasks.start(self._release(command), f"release a slot of {self._machine.job}")
+        self._releasing.add(task)
+        task.add_done_callback(self._releasing.discard)
+
+    async def release_unused(self) -> int:
+        """Release all slots that are not needed right now, wait until their memory is free, and return its size."""
+        async with self._context.allocation_lock:
+            effects = self._machine.release_unused(self._idle_ranks())
+            released = {(one.rank, one.slot) for one in effects.actions if isinstance(one, ReleaseSlot)}
+            nbytes = sum(ref.bytes for ref in self._files.arena.slots() if (ref.rank, ref.index) in released)
+            self._apply(effects)
+        if self._releasing:
+            await asyncio.wait(self._releasing)
+        return nbytes
+
+    def close(self) -> None:
+        """Stop all work and drop the job's reservations."""
+        self._timer.cancel()
+        for rank, slot in list(self._backing):
+            self.cancel(rank, slot)
+        self._context.memory.cancel_all(self._machine.job)
+
+    def _tick(self) -> None:
+        self._timer = self._context.loop.call_later(TICK_SECONDS, self._tick)
+        if not self._context.allocation_lock.locked():  # a registration in progress counts on the slots that it reuses
+            self._apply(self._machine.tick(self._idle_ranks()))
+
+    def _idle_ranks(self) -> Collection[int]:
+        """Return the ranks without a process, and drop their reservations."""
+        idle = [rank for rank in self._machine.unregistered_ranks() if not self._has_process(rank)]
+        for rank in idle:
+            self._context.memory.cancel(self._machine.job, rank)
+        return idle
+
+    async def _back(self, command: BackSlot, numa_node: int) -> None:
+        rank, slot, context = command.rank, command.slot, self._context
+        if not self._machine.is_pending(command):
+            return
+        try:
+            # A descriptor of its own stays valid if the slot is removed meanwhile.
+            with SlotFile.open_rw(self._files.arena.slot_path(rank, slot)) as file:
+                await self._fill(command, file, numa_node)
+        except (BaftError, OSError) as error:
+            if not self._machine.is_pending(command):
+                return
+            repeated = bool(self._machine.denial(rank))
+            self._apply(self._machine.backing_failed(rank, slot, command.generation, str(error)))
+            if not repeated:
+                self._log.warning("slot_denied", rank=rank, slot=slot, why=str(error))
+                if isinstance(error, NoRoom) and context.reclaim is not None:  # for the next attempt
+                    await context.reclaim(self._machine.job, max(1, error.missing))
+        else:
+            self._log.debug("slot_backed", rank=rank, slot=slot, bytes=file.size)
+            self._apply(self._machine.backed(rank, slot, command.generation))
+
+    async def _fill(self, command: BackSlot, file: SlotFile, numa_node: int) -> None:
+        """Reserve memory for the slot and allocate it. Raises `NoRoom`, `Degraded` if cancelled, or `OSError`."""
+        rank, workers, memory, job = command.rank, self._context.workers, self._context.memory, self._machine.job
+        cancelled = threading.Event()
+
+        def run() -> None:
+            with memory.growing(job, rank, file.path, file.size):
+                file.back(cancel=lambda: cancelled.is_set() or workers.cancel.is_set(), numa_node=numa_node, pace=work)
+
+        with workers.create_work("touch", file.size, within=file.size / MIN_BACKING_RATE) as work:
+            self._backing[rank, command.slot] = entry = (work, cancelled)
+            if self._machine.lacks_slot(rank):
+                work.expedite()
+            try:
+                await workers.prefault(run, throttle=work)
+            finally:
+                if self._backing.get((rank, command.slot)) is entry:
+                    del self._backing[rank, command.slot]
+
+    async def _release(self, command: ReleaseSlot) -> None:
+        rank, slot = command.rank, command.slot
+        if not self._machine.is_pending(command):
+            return
+        try:
+            with SlotFile.open_rw(self._files.arena.slot_path(rank, slot)) as file:
+                await self._context.workers.urgent(file.release)
+            self._log.debug("slot_released", rank=rank, slot=slot, bytes=file.size)
+        except (BaftError, OSError) as error:  # backing the slot again is harmless if it has kept its memory
+            self._log.warning("slot_not_released", rank=rank, slot=slot, why=str(error))
+        self._apply(self._machine.released(rank, slot, command.generation))

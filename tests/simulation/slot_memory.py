@@ -1,0 +1,76 @@
+"""Simulated backing and release of sparse slots, with limited memory and allocations that fail."""
+
+from __future__ import annotations
+
+import random
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from baftd.checkpoint.model.slot_state import SlotState
+from baftd.checkpoint.node.commands import BackSlot, ReleaseSlot
+from tests.simulation.scheduler import Violation
+from tests.simulation.world import Bytes
+
+if TYPE_CHECKING:
+    from tests.simulation.cluster import SimNode
+
+__all__ = ["SlotMemory"]
+
+TICK_SECONDS = 0.2
+"""Shorter than the daemon's, so that slots are released within a run."""
+
+
+@dataclass
+class SlotMemory:
+    """Executes `BackSlot` and `ReleaseSlot` for all nodes. Each layout of a rank can afford `affordable` slots."""
+
+    rng: random.Random
+    minimum: int
+    affordable: int
+    backed: int = 0
+    released: int = 0
+    denied: int = 0
+
+    def tick(self, node: SimNode, life: int) -> None:
+        """Tick the node's state machine until its daemon dies."""
+        core = node.core
+        if core is None or life != node.life:
+            return
+        running = {process.rank for process in node.cluster.processes.values() if process.node is node}
+        idle = [rank for rank in core.unregistered_ranks() if rank not in running]
+        node.execute(core.release_unused(idle) if self.rng.random() < 0.05 else core.tick(idle))
+        node.cluster.sched.at(TICK_SECONDS, self.tick, node, life)
+
+    def back(self, node: SimNode, command: BackSlot) -> None:
+        """Start backing a slot, or fail if the rank cannot afford it."""
+        assert node.core is not None
+        file = node.machine.slots[(command.rank, command.slot)]
+        files = [node.machine.slots[(command.rank, s.index)] for s in node.core.tables[command.rank] if not s.retired]
+        fits = sum(other.backed for other in files) < self.affordable
+        fits &= not (node.cluster.sched.lossy and self.rng.random() < 0.1)
+        node.cluster.sched.at(self.rng.uniform(0.01, 0.6), self._finish_backing, node, node.life, command, file, fits)
+
+    def release(self, node: SimNode, command: ReleaseSlot) -> None:
+        """Start releasing a slot. Its contents are lost at once."""
+        file = node.machine.slots[(command.rank, command.slot)]
+        key = (node.name, command.rank, command.slot)
+        oracle = node.cluster.oracle
+        if file.backed and (file.header.state is not SlotState.FREE or key in oracle.grants or key in oracle.reading):
+            raise Violation(f"memory: {key} is released while it is in use")
+        self.released += file.backed
+        file.backed, file.content = False, (-1, 0)
+        node.cluster.sched.at(self.rng.uniform(0.01, 0.3), self._finish_release, node, node.life, command, file)
+
+    def _finish_backing(self, node: SimNode, life: int, command: BackSlot, file: Bytes, fits: bool) -> None:
+        if node.core is None or life != node.life:
+            return
+        file.backed = fits
+        self.backed += fits
+        self.denied += not fits
+        key = (command.rank, command.slot, command.generation)
+        node.execute(node.core.backed(*key) if fits else node.core.backing_failed(*key, "no memory"))
+
+    def _finish_release(self, node: SimNode, life: int, command: ReleaseSlot, file: Bytes) -> None:
+        if node.core is not None and life == node.life:
+            file.backed = False
+            node.execute(node.core.released(command.rank, command.slot, command.generation))
