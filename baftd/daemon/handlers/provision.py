@@ -150,7 +150,7 @@ class SlotProvisioner:
             # One more than required, because the host starts a snapshot while the device still copies the last.
             return (context.slots if small else context.required_slots + 1) + min(message.spare_slots, MAX_SPARE_SLOTS)
         # A strict trainer would raise at a snapshot that is skipped while a slot is being backed.
-        return context.slots if small or self._client.strict or not message.sparse_slots else context.required_slots
+        return context.slots if small or not message.sparse_slots or self._client.strict else context.required_slots
 
     def _create_files(self, reusable: list[int], inherited: list[int], first: int, held: int, margin: int) -> RankSlots:
         """Reserve the rank's memory and create its missing files, numbered from `first`. Blocks. Raises `NoRoom`.
