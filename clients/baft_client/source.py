@@ -142,6 +142,9 @@ class Counters:
     last_held_ms: float = 0.0
     """Stall time of the newest sealed snapshot, in milliseconds."""
     bytes_copied: int = 0
+    """Tensor bytes that sealed snapshots wrote to their slots."""
+    bytes_unchanged: int = 0
+    """Tensor bytes of sealed snapshots that were not copied, because the slot already held them."""
 
 
 @dataclass(frozen=True)

@@ -150,12 +150,19 @@ static PyObject *Engine_new(PyTypeObject *type, PyObject *args, PyObject *kwargs
 static PyObject *Engine_start(PyObject *self, PyObject *args) {
     unsigned long long destination, capacity;
     PyObject *table;
-    if (!PyArg_ParseTuple(args, "KKO!:start", &destination, &capacity, table_type, &table)) return NULL;
+    const char *expected;
+    Py_ssize_t length;
+    int populate;
+    if (!PyArg_ParseTuple(args, "KKO!y#p:start", &destination, &capacity, table_type, &table, &expected, &length, &populate)) return NULL;
+    if (length && (size_t)length != as_table(table)->nchunks * BAFT_DIGEST) {
+        return PyErr_Format(PyExc_ValueError, "%zd bytes of expected digests for %zu chunks", length, as_table(table)->nchunks);
+    }
     if (as_table(table)->extent > capacity) {
         return PyErr_Format(PyExc_ValueError, "the segments end at byte %llu, but the destination has only %llu bytes",
                             (unsigned long long)as_table(table)->extent, capacity);
     }
-    if (!baft_engine_start(ENGINE(self), as_table(table), (uint8_t *)(uintptr_t)destination)) {
+    const uint8_t *digests = length ? (const uint8_t *)expected : NULL;
+    if (!baft_engine_start(ENGINE(self), as_table(table), (uint8_t *)(uintptr_t)destination, digests, populate)) {
         PyErr_SetString(PyExc_RuntimeError, "a copy is unfinished, the engine is stopped, or there is no memory");
         return NULL;
     }
@@ -254,6 +261,10 @@ static PyObject *Engine_flush(PyObject *self, PyObject *args) {
 
 static PyObject *Engine_cancel(PyObject *self, PyObject *args) {
     (void)args;
+    if (!baft_engine_pending(ENGINE(self)) && !baft_engine_busy(ENGINE(self))) { /* nothing to wait for: keep the GIL */
+        baft_engine_cancel(ENGINE(self));
+        Py_RETURN_NONE;
+    }
     Py_BEGIN_ALLOW_THREADS
     baft_engine_cancel(ENGINE(self));
     Py_END_ALLOW_THREADS
@@ -280,6 +291,22 @@ static PyObject *Engine_digests(PyObject *self, PyObject *args) {
     return PyBytes_FromStringAndSize((const char *)digests, (Py_ssize_t)(nchunks * BAFT_DIGEST));
 }
 
+static PyObject *Engine_retained(PyObject *self, PyObject *args) {
+    const uint8_t *digests;
+    size_t nchunks;
+    (void)args;
+    if (!baft_engine_retained(ENGINE(self), &digests, &nchunks)) {
+        PyErr_SetString(PyExc_RuntimeError, "a copy is in progress");
+        return NULL;
+    }
+    return PyBytes_FromStringAndSize((const char *)digests, (Py_ssize_t)(nchunks * BAFT_DIGEST));
+}
+
+static PyObject *Engine_unchanged(PyObject *self, void *closure) {
+    (void)closure;
+    return PyLong_FromUnsignedLongLong(baft_engine_unchanged(ENGINE(self)));
+}
+
 static PyObject *Engine_state(PyObject *self, void *closure) {
     (void)closure;
     return PyLong_FromLong(baft_engine_state(ENGINE(self)));
@@ -296,7 +323,7 @@ static PyObject *Engine_busy(PyObject *self, void *closure) {
 }
 
 static PyMethodDef engine_methods[] = {
-    {"start", Engine_start, METH_VARARGS, "start(destination, capacity, table)"},
+    {"start", Engine_start, METH_VARARGS, "start(destination, capacity, table, expected, populate)"},
     {"open", Engine_open, METH_NOARGS, "open the gate indefinitely"},
     {"open_window", (PyCFunction)(void (*)(void))Engine_open_window, METH_FASTCALL, "open_window(budget)"},
     {"close_window", (PyCFunction)(void (*)(void))Engine_close_window, METH_FASTCALL,
@@ -309,11 +336,13 @@ static PyMethodDef engine_methods[] = {
     {"cancel", Engine_cancel, METH_NOARGS, "abort the copy"},
     {"stop", Engine_stop, METH_NOARGS, "cancel the copy and join the thread"},
     {"digests", Engine_digests, METH_NOARGS, "16 bytes for each chunk"},
+    {"retained", Engine_retained, METH_NOARGS, "expected digests of the chunks that were not written"},
     {NULL, NULL, 0, NULL},
 };
 static PyGetSetDef engine_values[] = {
     {"state", Engine_state, NULL, "current EngineState value", NULL},
     {"progress", Engine_progress, NULL, "bytes in the slot", NULL},
+    {"unchanged", Engine_unchanged, NULL, "bytes that matched their expected digests", NULL},
     {"busy", Engine_busy, NULL, "whether a thread is copying a block", NULL},
     {"spans_lost", Engine_lost, NULL, "number of dropped spans", NULL},
     {NULL, NULL, NULL, NULL, NULL},

@@ -116,8 +116,8 @@ typedef struct baft_engine baft_engine;
 /* Create an engine, with a private control page if fd < 0. On failure, return NULL and set errno. */
 baft_engine *baft_engine_new(int fd, int nice, uint64_t throttle, bool hold);
 /* Arm a copy. Return false if a copy is unfinished, memory runs out (see errno), or the engine is absent. The table
- * must outlive the copy. */
-bool baft_engine_start(baft_engine *engine, baft_table *table, uint8_t *destination);
+ * must outlive the copy. `expected` is NULL or has one digest per chunk; see CopyEngine.start. */
+bool baft_engine_start(baft_engine *engine, baft_table *table, uint8_t *destination, const uint8_t *expected, bool populate);
 void baft_engine_open(baft_engine *engine);                     /* copy continuously, at the set rate */
 void baft_engine_window(baft_engine *engine, uint64_t budget);  /* open a window */
 void baft_engine_close(baft_engine *engine, uint64_t outside);  /* close it; then copy at `outside` bytes per second */
@@ -136,6 +136,9 @@ void baft_engine_copied(baft_engine *engine, uint64_t bytes[BAFT_KINDS]);
 size_t baft_engine_spans(baft_engine *engine, baft_span *to);
 uint64_t baft_engine_spans_lost(baft_engine *engine);
 bool baft_engine_digests(baft_engine *engine, const uint8_t **digests, size_t *nchunks); /* false until done */
+uint64_t baft_engine_unchanged(baft_engine *engine);
+/* Return the expected digests of the chunks that the latest copy left alone. False while that copy is pending. */
+bool baft_engine_retained(baft_engine *engine, const uint8_t **digests, size_t *nchunks);
 void baft_engine_stop(baft_engine *engine);
 void baft_engine_free(baft_engine *engine); /* stops the engine first */
 

@@ -13,6 +13,9 @@
  * every relevant event changes it, so no wakeup is lost. The thread is not woken if it has nothing that it may copy.
  * During a flush, the calling thread copies chunks too. A partly copied chunk is "parked" in its lane, and the next
  * available thread continues it.
+ *
+ * A chunk with an expected digest is first only hashed. If the digests match, it is done. Otherwise its expected
+ * digest is cleared and a second pass copies it. Both passes are gated and counted alike.
  */
 #define _GNU_SOURCE
 #include <dirent.h>
@@ -99,6 +102,13 @@ static void wait_until_idle(baft_engine *e) {
 
 /* ------------------------------------------------------------------ copying */
 
+static void begin_pass(baft_engine *e, lane *l) {
+    static const uint8_t none[BAFT_DIGEST];
+    l->at = 0;
+    l->comparing = memcmp(e->expected + l->chunk * BAFT_DIGEST, none, BAFT_DIGEST) != 0;
+    baft_cpu->hash_reset(&l->hash);
+}
+
 static lane *take_lane(baft_engine *e) {
     for (int i = 0; i < LANES; i++) {
         int parked = LANE_PARKED;
@@ -111,8 +121,7 @@ static lane *take_lane(baft_engine *e) {
         lane *l = &e->lanes[i];
         l->chunk = atomic_fetch_add(&e->cursor, 1);
         if (l->chunk < e->table->nchunks) {
-            l->at = 0;
-            baft_cpu->hash_reset(&l->hash);
+            begin_pass(e, l);
             return l;
         }
         atomic_store(&l->state, LANE_FREE);
@@ -129,26 +138,41 @@ static void populate(const uint8_t *begin, size_t n) {
     madvise((void *)from, ((uintptr_t)begin + n - from + inside) & ~inside, MADV_POPULATE_WRITE);
 }
 
-static bool prefaulted(baft_engine *e, uint8_t *destination, uint64_t extent) {
-    for (size_t i = 0; i < MAX_PREFAULTED; i++) {
-        if (e->prefaulted[i].begin == destination && e->prefaulted[i].extent >= extent) return true;
+/* Hash the next `n` bytes of a chunk. Return how many bytes this shows to be in the destination already. */
+static size_t compare_block(baft_engine *e, lane *l, const uint8_t *from, size_t n, size_t length) {
+    uint8_t *found = e->digests + l->chunk * BAFT_DIGEST, *expected = e->expected + l->chunk * BAFT_DIGEST;
+    baft_cpu->hash_update(&l->hash, from, n);
+    l->at += n;
+    if (l->at < length) return 0;
+    baft_cpu->hash_finish(&l->hash, found);
+    if (memcmp(found, expected, BAFT_DIGEST) == 0) {
+        atomic_fetch_add_explicit(&e->unchanged, length, memory_order_relaxed);
+        return length;
     }
-    return false;
+    memset(expected, 0, BAFT_DIGEST);
+    begin_pass(e, l);
+    return 0;
 }
 
-static void copy_block(baft_engine *e, lane *l, size_t n, int kind) {
+static void process_block(baft_engine *e, lane *l, size_t n, int kind) {
     const baft_chunk *c = &e->table->chunks[l->chunk];
     const baft_segment *s = &e->table->segments[c->segment];
-    uint64_t offset = c->start + l->at;
-    if (e->populate) populate(e->destination + s->offset + offset, n);
-    baft_cpu->hash_copy(&l->hash, e->destination + s->offset + offset, (const uint8_t *)(uintptr_t)s->source + offset, n);
-    l->at += n;
-    if (l->at == c->length) baft_cpu->hash_finish(&l->hash, e->digests + l->chunk * BAFT_DIGEST);
-    baft_cpu->fence(); /* nothing else orders streaming stores */
+    const uint8_t *from = (const uint8_t *)(uintptr_t)s->source + c->start + l->at;
+    uint8_t *to = e->destination + s->offset + c->start + l->at;
+    size_t present = n;
+    if (l->comparing) {
+        present = compare_block(e, l, from, n, c->length);
+    } else {
+        if (e->populate) populate(to, n);
+        baft_cpu->hash_copy(&l->hash, to, from, n);
+        l->at += n;
+        if (l->at == c->length) baft_cpu->hash_finish(&l->hash, e->digests + l->chunk * BAFT_DIGEST);
+        baft_cpu->fence(); /* nothing else orders streaming stores */
+    }
     uint64_t of_kind = atomic_fetch_add_explicit(&e->copied[kind], n, memory_order_relaxed) + n;
     if (kind == BAFT_INSIDE) atomic_store_explicit(BAFT_WORD8(e->page, bytes_inside), of_kind, memory_order_relaxed);
     if (kind == BAFT_OUTSIDE) atomic_store_explicit(BAFT_WORD8(e->page, bytes_outside), of_kind, memory_order_relaxed);
-    uint64_t copied = atomic_fetch_add_explicit(&e->done_bytes, n, memory_order_release) + n;
+    uint64_t copied = atomic_fetch_add_explicit(&e->done_bytes, present, memory_order_release) + present;
     atomic_store_explicit(BAFT_WORD8(e->page, bytes_copied), copied, memory_order_release);
 }
 
@@ -160,10 +184,6 @@ static void finish_chunk(baft_engine *e, lane *l) {
     if (chunks < all) return;
     /* Two threads may have published their counts in the wrong order. */
     atomic_store_explicit(BAFT_WORD8(e->page, bytes_copied), atomic_load(&e->total), memory_order_release);
-    if (e->populate) {
-        e->prefaulted[e->prefaulted_next].begin = e->destination, e->prefaulted[e->prefaulted_next].extent = e->table->extent;
-        e->prefaulted_next = (e->prefaulted_next + 1) % MAX_PREFAULTED;
-    }
     atomic_fetch_sub(&e->table->users, 1);
     atomic_store(&e->done, 1);
     publish_state(e, BAFT_DONE);
@@ -213,7 +233,7 @@ static int work(baft_engine *e, uint64_t until) {
                 atomic_store(&l->state, LANE_PARKED);
                 return why;
             }
-            copy_block(e, l, (size_t)g.n, g.kind);
+            process_block(e, l, (size_t)g.n, g.kind);
             uint64_t end = now_ns();
             baft_span_add(spans, &g, job, now, end);
             now = end;
@@ -377,22 +397,26 @@ bool baft_engine_pending(baft_engine *e) { return atomic_load(&e->armed) && !ato
 
 bool baft_engine_busy(baft_engine *e) { return atomic_load(&e->busy) != 0; }
 
-static bool start(baft_engine *e, baft_table *table, uint8_t *destination) {
+static bool start(baft_engine *e, baft_table *table, uint8_t *destination, const uint8_t *expected, bool populate) {
     if (atomic_load(&e->absent) || baft_engine_pending(e)) return false;
     atomic_store(&e->armed, 0);
     wait_until_idle(e); /* a thread may still be reading the finished copy's state */
     if (table->nchunks > e->digest_capacity) {
-        uint8_t *bigger = realloc(e->digests, table->nchunks * BAFT_DIGEST);
+        uint8_t *bigger = realloc(e->digests, 2 * table->nchunks * BAFT_DIGEST);
         if (!bigger) return false;
         e->digests = bigger, e->digest_capacity = table->nchunks;
+        e->expected = bigger + table->nchunks * BAFT_DIGEST;
     }
+    if (table->nchunks && expected && baft_cpu->digests) memcpy(e->expected, expected, table->nchunks * BAFT_DIGEST);
+    else if (table->nchunks) memset(e->expected, 0, table->nchunks * BAFT_DIGEST);
     e->table = table, e->destination = destination, e->nchunks = table->nchunks;
-    e->populate = !prefaulted(e, destination, table->extent);
+    e->populate = populate;
     baft_reset_windows(e);
     for (int i = 0; i < LANES; i++) atomic_store(&e->lanes[i].state, LANE_FREE);
     atomic_store(&e->cursor, 0);
     atomic_store(&e->done_chunks, 0);
     atomic_store(&e->done_bytes, 0);
+    atomic_store(&e->unchanged, 0);
     atomic_store(&e->total, table->total);
     atomic_store(&e->done, table->nchunks == 0);
     if (table->nchunks) atomic_fetch_add(&table->users, 1);
@@ -407,10 +431,10 @@ static bool start(baft_engine *e, baft_table *table, uint8_t *destination) {
     return true;
 }
 
-bool baft_engine_start(baft_engine *e, baft_table *table, uint8_t *destination) {
+bool baft_engine_start(baft_engine *e, baft_table *table, uint8_t *destination, const uint8_t *expected, bool populate) {
     if (atomic_load(&e->absent)) return false; /* in a forked child, the mutex's owner may not exist */
     pthread_mutex_lock(&e->control);
-    bool started = start(e, table, destination);
+    bool started = start(e, table, destination, expected, populate);
     pthread_mutex_unlock(&e->control);
     return started;
 }
@@ -458,6 +482,8 @@ static void cancel(baft_engine *e) {
     if (left && !atomic_load(&e->done)) atomic_fetch_sub(&e->table->users, 1);
     atomic_store(&e->done, 0);
     e->table = NULL;
+    /* The state word alone is not enough, because the thread may still publish the finished copy's DONE. */
+    atomic_store(BAFT_WORD8(e->page, bytes_copied), 0);
     publish_state(e, BAFT_IDLE);
 }
 
@@ -489,6 +515,16 @@ bool baft_engine_digests(baft_engine *e, const uint8_t **digests, size_t *nchunk
     if (!atomic_load(&e->armed) || !atomic_load(&e->done)) return false;
     *nchunks = e->nchunks;
     *digests = e->digests;
+    return true;
+}
+
+uint64_t baft_engine_unchanged(baft_engine *e) { return atomic_load(&e->unchanged); }
+
+bool baft_engine_retained(baft_engine *e, const uint8_t **digests, size_t *nchunks) {
+    if (baft_engine_pending(e)) return false;
+    wait_until_idle(e); /* another thread's cancel may still be waiting for the last block */
+    *nchunks = e->nchunks;
+    *digests = e->expected;
     return true;
 }
 

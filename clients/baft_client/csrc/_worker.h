@@ -8,13 +8,13 @@
 #include "_engine.h"
 
 #define LANES 2    /* the copy thread and one helper */
-#define MAX_PREFAULTED 16
 #define BUDGETS 64 /* windows that can be opened while the thread is reading one budget */
 
 typedef struct {
     baft_hash hash;
     _Atomic int state;
-    size_t chunk, at; /* at: bytes of the chunk copied so far */
+    size_t chunk, at; /* at: bytes of the chunk processed so far in this pass */
+    bool comparing;   /* this pass only hashes the source, to compare it with the expected digest */
 } lane;
 
 /* Permission to copy one block. See baft_next_block. */
@@ -63,17 +63,13 @@ struct baft_engine {
     pthread_mutex_t control; /* serializes start, cancel and stop: the I/O thread may cancel at any time */
     baft_table *table;
     uint8_t *destination, *digests;
+    uint8_t *expected; /* per chunk, the digest of what the destination holds; zero if it is to be overwritten */
     size_t digest_capacity, nchunks;
     _Atomic size_t cursor, done_chunks;
-    _Atomic uint64_t done_bytes, total;
+    _Atomic uint64_t done_bytes, total, unchanged;
     _Atomic uint32_t done;
 
-    bool populate; /* first copy to this destination, so its pages must be prefaulted */
-    struct {
-        uint8_t *begin;
-        uint64_t extent;
-    } prefaulted[MAX_PREFAULTED]; /* ring of destinations that are already prefaulted */
-    size_t prefaulted_next;
+    bool populate; /* the destination is not in the page tables yet */
 
     /* written by the threads that open windows */
     _Atomic uint64_t serial;           /* serial of the newest window */

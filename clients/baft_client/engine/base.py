@@ -138,11 +138,22 @@ class CopyEngine(Protocol):
     def prepare(self, segments: Sequence[Segment]) -> SegmentTable:
         """Build a table for `start`, `canary` and `compare`. Raises `UsageError` for overlaps or invalid sizes."""
 
-    def start(self, destination: int, capacity: int, table: SegmentTable) -> None:
+    def start(
+        self, destination: int, capacity: int, table: SegmentTable, *, expected: bytes = b"", populate: bool = False
+    ) -> None:
         """Arm a copy of `table` to `capacity` writable bytes at `destination`. Does not block or change the gate.
 
+        Args:
+            destination: Address that the segments' offsets are relative to.
+            capacity: Size of the destination in bytes.
+            table: The segments to copy.
+            expected: Empty, or 16 bytes per chunk: the digest of what the destination holds, or zeros. A chunk with a
+                digest is hashed first, and copied in a second pass only if it differs. Budgets, rate limits, `copied`
+                and `spans` count the bytes of both passes. Ignored by an engine without `digests`.
+            populate: The destination is not in the page tables yet. Map it in batches instead of taking page faults.
+
         Raises:
-            UsageError: A copy is unfinished, the table does not fit, or the engine is ABSENT.
+            UsageError: A copy is unfinished, the table or `expected` does not fit, or the engine is ABSENT.
         """
 
     def open(self) -> None:
@@ -189,9 +200,18 @@ class CopyEngine(Protocol):
         """Return how many bytes of the armed copy are in the slot."""
 
     def copied(self) -> tuple[int, int, int]:
-        """Return the bytes of the latest copy that were copied inside windows, outside windows, and in `flush`.
+        """Return the bytes of the latest copy that were processed inside windows, outside windows, and in `flush`.
 
         The counts remain valid after the copy finishes or is canceled. `start` resets them.
+        """
+
+    def unchanged(self) -> int:
+        """Return the bytes of the latest copy that matched their expected digests and were not written."""
+
+    def retained(self) -> bytes:
+        """Return the latest copy's `expected` digests, with zeros for each chunk that it may have written.
+
+        They describe the destination even if the copy was canceled. Raises `UsageError` while it is unfinished.
         """
 
     def spans(self) -> bytes:

@@ -34,6 +34,7 @@ from baft_client.engine.base import (
     pack_segments,
 )
 from baft_client.engine.fallback_gate import BLOCK, BlockGrant, CopyGate, SpanLog
+from baftd.checkpoint.serialization.shard import DIGEST_BYTES
 from baftd.errors import UsageError
 from baftd.memory.control import ControlPage, Gate
 from baftd.pipeline.events import EventKind
@@ -43,6 +44,7 @@ __all__ = ["PythonEngine", "PythonTable", "digest_chunks"]
 _FLUSH_BLOCK = 1 << 20
 """Block size in `flush`, in bytes."""
 _SAMPLES = 16
+_NO_DIGEST = bytes(DIGEST_BYTES)
 
 
 def _memory(address: int, nbytes: int) -> memoryview:
@@ -149,7 +151,8 @@ class PythonEngine:
         self._unpaced = False
         self._table: PythonTable | None = None
         self._destination = 0
-        self._chunk = self._at = self._copied = 0
+        self._chunk = self._at = self._copied = self._unchanged = 0
+        self._expected = bytearray()
         self._hash: Any = None
         self._digests: list[bytes] = []
         self._thread = threading.Thread(
@@ -193,8 +196,10 @@ class PythonEngine:
         """Build a segment table."""
         return PythonTable(segments)
 
-    def start(self, destination: int, capacity: int, table: SegmentTable) -> None:
-        """Arm a copy."""
+    def start(
+        self, destination: int, capacity: int, table: SegmentTable, *, expected: bytes = b"", populate: bool = False
+    ) -> None:
+        """Arm a copy. `populate` is ignored: page faults cost little compared with waiting for the GIL."""
         python_table = _as_python_table(table)
         if self._absent or self._has_remaining:
             raise UsageError(
@@ -204,9 +209,12 @@ class PythonEngine:
             raise UsageError(
                 f"the segments end at byte {python_table.extent}, but the destination has only {capacity} bytes."
             )
+        if expected and len(expected) != DIGEST_BYTES * python_table.chunks:
+            raise UsageError(f"{len(expected)} bytes of expected digests for {python_table.chunks} chunks.")
         with self._changed:
             self._table, self._destination = python_table, destination
-            self._chunk = self._at = self._copied = 0
+            self._chunk = self._at = self._copied = self._unchanged = 0
+            self._expected = bytearray(expected or _NO_DIGEST * python_table.chunks)
             self._digests = []
             self._held = False
             self._copies += 1
@@ -295,6 +303,16 @@ class PythonEngine:
         """Return the bytes copied inside windows, outside windows, and in `flush`."""
         inside, outside, fence = self._gate.copied.values()
         return inside, outside, fence
+
+    def unchanged(self) -> int:
+        """Return the bytes that matched their expected digests."""
+        return self._unchanged
+
+    def retained(self) -> bytes:
+        """Return the expected digests of the chunks that were not written."""
+        if self._has_remaining:
+            raise UsageError("no retained digests: a copy is in progress.")
+        return bytes(self._expected)
 
     def spans(self) -> bytes:
         """Return the periods of copying since the last call."""
@@ -424,12 +442,15 @@ class PythonEngine:
                 segment, begin, length = table.order[self._chunk]
                 source, offset = int(table.rows[segment, 0]), int(table.rows[segment, 1])
                 at, n, copy = self._at, grant.nbytes, self._copies
+                entry = slice(DIGEST_BYTES * self._chunk, DIGEST_BYTES * (self._chunk + 1))
+                comparing = self._expected[entry] != _NO_DIGEST
                 if at == 0:
                     self._hash = xxhash.xxh3_128()
                 self._copying = True
             position = begin + at
             self._hash.update(_memory(source + position, n))
-            ctypes.memmove(self._destination + offset + position, source + position, n)
+            if not comparing:
+                ctypes.memmove(self._destination + offset + position, source + position, n)
             with self._changed:
                 self._copying = False
                 self._spans.add(grant, copy, now, time.monotonic_ns())
@@ -437,7 +458,13 @@ class PythonEngine:
                 if self._table is not table:
                     return True  # canceled meanwhile
                 self._at += n
-                self._copied += n
+                if not comparing:
+                    self._copied += n
+                elif self._at == length and self._hash.digest() == self._expected[entry]:
+                    self._copied += length
+                    self._unchanged += length
+                elif self._at == length:  # copy the chunk in a second pass
+                    self._expected[entry], self._at = _NO_DIGEST, 0
                 if self._at == length:
                     self._digests.append(self._hash.digest())
                     self._at = 0

@@ -97,10 +97,12 @@ class NativeEngine:
         """Build a segment table."""
         return NativeTable(segments)
 
-    def start(self, destination: int, capacity: int, table: SegmentTable) -> None:
+    def start(
+        self, destination: int, capacity: int, table: SegmentTable, *, expected: bytes = b"", populate: bool = False
+    ) -> None:
         """Arm a copy."""
         try:
-            self.native.start(destination, capacity, _as_native_table(table))
+            self.native.start(destination, capacity, _as_native_table(table), expected, populate)
         except (RuntimeError, ValueError) as error:
             raise UsageError(f"the copy engine ({self.state.name}) cannot start: {error}.") from error
 
@@ -136,6 +138,17 @@ class NativeEngine:
     def copied(self) -> tuple[int, int, int]:
         """Return the bytes copied inside windows, outside windows, and in `flush`."""
         return self.native.copied()
+
+    def unchanged(self) -> int:
+        """Return the bytes that matched their expected digests."""
+        return self.native.unchanged
+
+    def retained(self) -> bytes:
+        """Return the expected digests of the chunks that were not written."""
+        try:
+            return self.native.retained()
+        except RuntimeError as error:
+            raise UsageError(f"no retained digests: {error}.") from error
 
     def spans(self) -> bytes:
         """Return the periods of copying since the last call."""

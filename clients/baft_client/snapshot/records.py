@@ -40,6 +40,8 @@ class Snapshot:
     """Bytes that were still uncopied when the staging barrier began."""
     barrier_wait_ns: int = 0
     """Time that the barrier waited for those bytes."""
+    bytes_unchanged: int = 0
+    """Bytes that were not copied because the slot already held them."""
     device: DeviceCopy | None = None
     """The copy of the tensors in accelerator memory, if there are any."""
     device_reference: Sequence[bytes] = ()

@@ -144,8 +144,6 @@ class RegisteredLayout:
             raise
         self.aux_capacity = reply.small_room
         self._on_device = [source.device for source in sources]
-        for grant in reply.grants[:1]:
-            self.writer.prefault(grant.slot)
         return reply
 
     def _open_control(self, path: Path, token: WireToken) -> CopyEngine:

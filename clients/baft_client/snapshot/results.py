@@ -72,7 +72,8 @@ class ResultReporter:
         assert token is not None
         self.last_sealed = snapshot.step
         self._counters.sealed += 1
-        self._counters.bytes_copied += writer.nbytes
+        self._counters.bytes_copied += writer.nbytes - snapshot.bytes_unchanged
+        self._counters.bytes_unchanged += snapshot.bytes_unchanged
         self._counters.last_held_ms = stall * 1e3
         self._layout.publish(held_ns=int(stall * 1e9), held_total_ns=int(self._counters.held_seconds * 1e9))
         self._state.outbox.post(

@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 
 import numpy as np
 import numpy.typing as npt
@@ -20,7 +20,9 @@ from baft_client.device.copier import StreamCopier
 from baft_client.device.interface import SlotMemory
 from baft_client.engine.base import CopyEngine, Segment, first_difference
 from baft_client.snapshot.device_shard import DeviceShard
+from baft_client.snapshot.mapped_slot import MappedSlot
 from baft_client.snapshot.records import Sealed, Snapshot, Torn
+from baft_client.snapshot.unchanged import UnchangedChunks
 from baft_client.source import Source
 from baft_client.windows.step_timings import CopyStats
 from baftd.checkpoint.model.ids import FencingToken
@@ -43,16 +45,6 @@ __all__ = ["ALL_MUTATION_CHECKS", "Sealed", "ShardWriter", "Snapshot", "Torn"]
 
 ALL_MUTATION_CHECKS = frozenset({"updates", "identity", "canary"})
 """The mutation checks that run on every snapshot. Some snapshots are also audited (`baft_client.snapshot.audit`)."""
-
-
-@dataclass
-class _Slot:
-    file: SlotFile
-    address: int
-    view: npt.NDArray[np.uint8]
-    clean: bool = field(default=False)
-    """Whether the padding between tensors is known to be zero."""
-    prefaulted: bool = False
 
 
 class ShardWriter:
@@ -80,11 +72,11 @@ class ShardWriter:
         self._engine = engine
         self._checks = witnesses
         self._files = slots
-        self._slots: dict[int, _Slot] = {}
+        self._slots: dict[int, MappedSlot] = {}
         for number, file in slots.items():
             if file.capacity < layout.capacity:
                 raise UsageError(f"slot {file.path} has {file.capacity} bytes, the layout needs {layout.capacity}.")
-            self._slots[number] = _Slot(file, file.address, file.image())
+            self._slots[number] = MappedSlot(file)
         placements = layout.by_index
         copied = [i for i, source in enumerate(sources) if source.entry.nbytes and not (source.device or caller_copies)]
         self._stable = [i for i in copied if sources[i].entry.kind == "stable"]
@@ -103,6 +95,7 @@ class ShardWriter:
         )
         self._stable_digests = _runs([(placements[i].first_chunk, placements[i].chunk_count) for i in self._stable])
         self._addresses = [sources[i].address for i in self._stable]
+        self._unchanged = UnchangedChunks(engine)
         self._digests = engine.digests and on_device is None
         self._header_chunks = layout.chunks(0)[: layout.header_chunks]
         memory = {number: SlotMemory(slot.address, slot.file.capacity) for number, slot in self._slots.items()}
@@ -122,11 +115,18 @@ class ShardWriter:
         return slot in self._slots
 
     def prefault(self, slot: int) -> None:
-        """Populate the slot's page tables once, so that the first copy does not take page faults."""
+        """Populate a granted slot's page tables, so that the first copy does not take page faults."""
         target = self._slots[slot]
-        if not target.prefaulted:
+        if not target.populated:
             target.file.prefault()
-            target.prefaulted = True
+            target.populated = True
+
+    def _claim(self, slot: int, generation: int) -> MappedSlot:
+        """Mark a granted slot FILLING. Forget what is known about it if anything else has touched it."""
+        target = self._slots[slot]
+        if not target.claim(generation):
+            self._unchanged.forget(slot)
+        return target
 
     def begin(
         self,
@@ -144,9 +144,31 @@ class ShardWriter:
         pace: int | None = None,
         audit: bool = False,
     ) -> Snapshot:
-        """Mark the slot FILLING, copy the volatile tensors, and arm the engine for the stable ones.
+        """Run `stage` and `start_copy`."""
+        snapshot = self.stage(
+            slot, generation, token, step=step, updates=updates, sources=sources, small=small, recheck=recheck,
+            writer=writer, now=now,
+        )  # fmt: skip
+        self.start_copy(snapshot, pace=pace, audit=audit)
+        return snapshot
 
-        Device tensors are left to `DeviceShard.start`.
+    def stage(
+        self,
+        slot: int,
+        generation: int,
+        token: FencingToken,
+        *,
+        step: int,
+        updates: int,
+        sources: Sequence[Source],
+        small: bytes,
+        recheck: Callable[[], Iterable[tuple[int, ...]]] | None,
+        writer: tuple[int, int],
+        now: float,
+    ) -> Snapshot:
+        """Mark the slot FILLING, write everything but the stable tensors, and record the mutation checks' baseline.
+
+        Device tensors are left to `DeviceShard.start`. After `invalidate`, the same grant can be staged again.
 
         Args:
             slot: A granted slot.
@@ -159,13 +181,12 @@ class ShardWriter:
             recheck: See `Session.boundary`.
             writer: PID and start time of this process.
             now: Current time on the session's clock.
-            pace: Copy rate outside windows in bytes per second, or 0 to copy only in windows. If None, copy
-                continuously at full speed.
-            audit: Hash all stable tensors now, for `seal` to compare. This reads the entire state.
         """
-        layout, target = self.layout, self._slots[slot]
+        layout = self.layout
         header = self._new_header(generation, token, step, updates, len(small), writer)
-        target.file.mark_filling(generation)
+        # The control page must not report the previous copy as this snapshot's once the salvage mark is written.
+        self._engine.cancel()
+        target = self._claim(slot, generation)
         snapshot = Snapshot(
             step=step,
             updates=updates,
@@ -181,10 +202,6 @@ class ShardWriter:
             began=now,
             salvageable=not self.has_device_tensors,
         )
-        if audit:
-            began = time.monotonic()
-            snapshot.audited = [self._engine.digest(sources[i].address, sources[i].entry.nbytes) for i in self._stable]
-            snapshot.audit_seconds = time.monotonic() - began
         if self._stable:
             addresses = [sources[i].address for i in self._stable]
             if addresses != self._addresses:
@@ -192,17 +209,37 @@ class ShardWriter:
                 self._addresses = addresses
             if "canary" in self._checks:
                 snapshot.canary = self._engine.canary(self._table)
-            # Close the gate before arming, in case it was left open.
-            self._engine.close_window()
-            self._engine.start(target.address, layout.capacity, self._table)
-            if pace is None:
-                self._engine.open()
-            elif pace:
-                self._engine.close_window(pace)
         self._write_header_and_aux(target, header, snapshot.digests, small)
         self._copy_volatile(target, snapshot)
         self._mark_boundary(target, snapshot)
         return snapshot
+
+    def start_copy(self, snapshot: Snapshot, *, pace: int | None = None, audit: bool = False) -> None:
+        """Arm the engine for the stable tensors of the snapshot that was staged last. Any thread.
+
+        Args:
+            snapshot: The result of `stage`.
+            pace: Copy rate outside windows in bytes per second, or 0 to copy only in windows. If None, copy
+                continuously at full speed.
+            audit: Hash all stable tensors now, for `seal` to compare. This reads the entire state.
+        """
+        if audit:
+            began, sizes = time.monotonic(), [self.entries[i].nbytes for i in self._stable]
+            snapshot.audited = list(map(self._engine.digest, self._addresses, sizes))
+            snapshot.audit_seconds = time.monotonic() - began
+        if not self._stable:
+            return
+        target = self._slots[snapshot.slot]
+        expected = self._unchanged.begin(snapshot.slot)
+        self._engine.close_window()  # in case the gate was left open
+        self._engine.start(
+            target.address, self.layout.capacity, self._table, expected=expected, populate=not target.populated
+        )
+        self._unchanged.record_start(snapshot.slot)
+        if pace is None:
+            self._engine.open()
+        elif pace:
+            self._engine.close_window(pace)
 
     def _new_header(
         self, generation: int, token: FencingToken, step: int, updates: int, aux_length: int, writer: tuple[int, int]
@@ -229,8 +266,7 @@ class ShardWriter:
 
         The slot is never salvaged. It holds no snapshot until `seal_filled`.
         """
-        target = self._slots[slot]
-        target.file.mark_filling(generation)
+        target = self._claim(slot, generation)
         return [target.view[each.offset : each.offset + each.nbytes] for each in self.layout.by_index]
 
     def copy(self, source: int, target: npt.NDArray[np.uint8]) -> None:
@@ -283,7 +319,7 @@ class ShardWriter:
         """Finish copying the tensors in host memory now. Return False if that takes over `deadline` seconds."""
         return not self._stable or self._engine.flush(deadline)
 
-    def _mark_boundary(self, target: _Slot, snapshot: Snapshot) -> None:
+    def _mark_boundary(self, target: MappedSlot, snapshot: Snapshot) -> None:
         """Write the slot header with a mark that all rank-local data is present.
 
         If the process dies before the seal, the daemon can then complete the slot from other ranks' replicas.
@@ -291,7 +327,7 @@ class ShardWriter:
         mark = boundary_digest(snapshot.digests, snapshot.header.image_length) if snapshot.salvageable else NO_DIGEST
         target.file.write_header(snapshot.header.with_state(SlotState.FILLING, root_digest=mark))
 
-    def _write_header_and_aux(self, target: _Slot, header: SlotHeader, digests: bytearray, small: bytes) -> None:
+    def _write_header_and_aux(self, target: MappedSlot, header: SlotHeader, digests: bytearray, small: bytes) -> None:
         layout, view = self.layout, target.view
         head = layout.render_header(
             header.token, step=header.step, updates=header.updates, aux_length=len(small), saved_at=int(time.time())
@@ -309,7 +345,7 @@ class ShardWriter:
             small, [ShardChunk(offset, min(CHUNK, len(small) - offset)) for offset in pieces]
         )
 
-    def _copy_volatile(self, target: _Slot, snapshot: Snapshot) -> None:
+    def _copy_volatile(self, target: MappedSlot, snapshot: Snapshot) -> None:
         placements = self.layout.by_index
         for i in self._volatile:
             source, placement = snapshot.sources[i], placements[i]
@@ -336,6 +372,12 @@ class ShardWriter:
         if problem is not None:
             self._engine.cancel()
             self.invalidate(snapshot)
+            if problem.check == "audit":  # the slot may be damaged where it was not written
+                self._unchanged.forget(snapshot.slot)
+        elif self._stable:
+            self._unchanged.record_copy(snapshot.slot)
+            self._slots[snapshot.slot].populated = True
+            snapshot.bytes_unchanged += self._engine.unchanged()
         return problem
 
     def seal_arrived(self, snapshot: Snapshot) -> Sealed | Torn:

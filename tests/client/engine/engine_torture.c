@@ -126,7 +126,7 @@ int main(int count, char **arguments) {
         memset(destination, 0xAA, end);
         new_sources(&table);
         turn++;
-        CHECK(baft_engine_start(engine, &table, destination));
+        CHECK(baft_engine_start(engine, &table, destination, NULL, copy % 2));
         usleep(next_random(&seed) % 1000);
         bool complete = false;
         switch (next_random(&seed) % 3) {

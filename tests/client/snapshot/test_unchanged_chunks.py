@@ -1,0 +1,168 @@
+"""Test that a shard writer copies only changed chunks, and that its slots always equal a plain copy."""
+
+from __future__ import annotations
+
+import mmap
+import random
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Literal
+
+import pytest
+
+from baft_client.engine.base import CHUNK
+from baft_client.engine.factory import load_engine
+from baft_client.snapshot.shard_writer import Sealed, ShardWriter, Snapshot, Torn
+from baft_client.source import Source
+from baftd.checkpoint.model.ids import FencingToken
+from baftd.checkpoint.serialization.header import parse_shard_header, plan_shard
+from baftd.checkpoint.serialization.shard import TensorEntry
+from baftd.memory.control import ControlPage
+from baftd.memory.slot_file import SlotFile
+from tests.support.engines import MIB, noise, soon
+
+SIZES = (3, 1000, 70_000, MIB + 1, CHUNK + 4096)
+SLOTS = 3
+
+
+class Rank:
+    """A shard writer with its tensors, and the daemon's part of granting and releasing slots."""
+
+    def __init__(self, directory: Path, engine: Literal["native", "python"]) -> None:
+        self.arrays = [noise(size, size) for size in SIZES]
+        self.sources = [
+            Source(TensorEntry(f"t{i}", "U8", array.shape, array.nbytes), array.ctypes.data, array)
+            for i, array in enumerate(self.arrays)
+        ]
+        self.layout = plan_shard([source.entry for source in self.sources], 4096, job="job", rank=0, world=1)
+        self.files = {n: SlotFile.create(directory / f"slot{n}", self.layout.capacity) for n in range(SLOTS)}
+        self.control = ControlPage.create(directory / "control", rank=0)
+        self.engine = load_engine(self.control, prefer=engine)
+        self.writer = ShardWriter(self.layout, self.sources, self.engine, self.files)
+        self.generations = [0] * SLOTS
+        self.step = 0
+
+    def stage(self, slot: int, *, new_grant: bool = True) -> Snapshot:
+        self.generations[slot] += new_grant
+        self.step += 1
+        return self.writer.stage(
+            slot, self.generations[slot], FencingToken(1, "0" * 32), step=self.step, updates=self.step,
+            sources=self.sources, small=b"x" * (self.step % 7), recheck=None, writer=(0, 0), now=0.0,
+        )  # fmt: skip
+
+    def complete(self, snapshot: Snapshot, *, audit: bool = False) -> int:
+        """Copy and seal a staged snapshot, compare the slot with the tensors, and return the bytes copied."""
+        self.writer.start_copy(snapshot, audit=audit)
+        result = self.writer.seal(snapshot, updates=None, deadline=60.0)
+        assert isinstance(result, Sealed)
+        file = self.files[snapshot.slot]
+        for array, placement in zip(self.arrays, self.layout.by_index, strict=True):
+            assert file.pread(placement.offset, placement.nbytes) == array.tobytes()
+        assert file.digest_chunks(self.layout.chunks(snapshot.header.small_length)) == result.digests
+        assert parse_shard_header(file.pread(0, self.layout.data_offset)).step == self.step
+        return sum(SIZES) - snapshot.bytes_unchanged
+
+    def save(self, slot: int) -> int:
+        return self.complete(self.stage(slot))
+
+    def overwrite(self, slot: int) -> None:
+        self.generations[slot] += 1
+        self.files[slot].pwrite(b"\xff" * self.layout.capacity, 0)
+
+    def close(self) -> None:
+        self.writer.close()
+        self.engine.stop()
+        self.control.close()
+
+
+@pytest.fixture(params=["native", "python"])
+def rank(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Rank]:
+    made = Rank(tmp_path, request.param)
+    yield made
+    made.close()
+
+
+def test_frozen_tensors_are_copied_once_per_slot(rank: Rank) -> None:
+    copied = []
+    for step in range(6):
+        rank.arrays[1] += 1
+        copied.append(rank.save(step % 2))
+        assert sum(rank.engine.copied()) == sum(SIZES), "no chunk is read twice"
+    assert copied == [sum(SIZES)] * 2 + [SIZES[1]] * 4
+
+
+def test_a_later_write_reaches_every_slot(rank: Rank) -> None:
+    for step in range(4):
+        rank.save(step % 2)
+    rank.arrays[4][CHUNK + 77] ^= 1
+    assert [rank.save(step % 2) for step in range(4)] == [4096, 4096, 0, 0]
+
+
+def test_a_generation_gap_voids_the_slot(rank: Rank) -> None:
+    assert [rank.save(0) for _ in range(3)][-1] == 0
+    rank.overwrite(0)
+    assert [rank.save(0), rank.save(0)] == [sum(SIZES), 0]
+
+
+def test_a_gap_is_remembered_across_withdrawn_snapshots(rank: Rank) -> None:
+    for _ in range(3):
+        rank.save(0)
+    rank.overwrite(0)
+    rank.writer.invalidate(rank.stage(0))
+    assert rank.complete(rank.stage(0, new_grant=False)) == sum(SIZES)
+    rank.writer.invalidate(rank.stage(0))
+    assert rank.complete(rank.stage(0, new_grant=False)) == 0
+
+
+def test_a_staged_snapshot_does_not_count_as_copied(rank: Rank) -> None:
+    rank.save(0)
+    assert rank.control.copied_by(0, 0) == sum(SIZES)
+    rank.stage(1)
+    assert rank.control.copied_by(0, 0) == 0
+
+
+def test_an_audit_finds_and_repairs_a_damaged_slot(rank: Rank) -> None:
+    for _ in range(3):
+        rank.save(0)
+    rank.files[0].pwrite(bytes(100), rank.layout.by_index[3].offset + 50)
+    snapshot = rank.stage(0)
+    rank.writer.start_copy(snapshot, audit=True)
+    result = rank.writer.seal(snapshot, updates=None, deadline=60.0)
+    assert isinstance(result, Torn)
+    assert (result.check, result.name) == ("audit", "t3")
+    assert rank.save(0) == sum(SIZES)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_any_history_equals_a_plain_copy(rank: Rank, seed: int) -> None:
+    rng, unchanged = random.Random(seed), 0
+    # Each tensor alternates between a few versions, so that a stale digest would match again.
+    flips = [(array, position) for array in rank.arrays for position in (0, array.nbytes - 1)]
+
+    def flip() -> None:
+        array, position = rng.choice(flips)
+        array[position] ^= 1
+
+    for _ in range(60):
+        for _ in range(rng.choice((0, 0, 1, 3))):
+            flip()
+        slot = rng.randrange(SLOTS)
+        if rng.random() < 0.1:
+            rank.overwrite(slot)
+        snapshot = rank.stage(slot)
+        while (action := rng.choice(("seal", "seal", "seal", "withdraw", "cancel", "tear"))) != "seal":
+            if action != "withdraw":
+                rank.writer.start_copy(snapshot, pace=0)
+                budget = rng.randrange(2 * mmap.PAGESIZE, sum(SIZES))
+                rank.engine.open_window(budget)
+                soon(lambda least=budget - mmap.PAGESIZE: rank.engine.copied()[0] >= least, "the window")  # type: ignore[misc]
+            if action == "tear":
+                flip()
+                assert isinstance(rank.writer.seal(snapshot, updates=None, deadline=60.0), Torn)
+            else:
+                rank.engine.cancel()
+                rank.writer.invalidate(snapshot)
+            flip()
+            snapshot = rank.stage(slot, new_grant=rng.random() < 0.5)
+        unchanged += sum(SIZES) - rank.complete(snapshot, audit=rng.random() < 0.2)
+    assert unchanged > 5 * sum(SIZES)
