@@ -57,7 +57,7 @@ class Replicator:
         self.problem = ""
         """Why there are fewer replicas than configured; empty if there are enough."""
         self._bytes_sent = 0
-        """Bytes transferred so far for the current step."""
+        """Bytes that the holders have stored so far for the current step, whether transferred or reused."""
         self._backoff = 0.0
         """The current backoff, in seconds."""
 
@@ -149,7 +149,7 @@ class Replicator:
         message = replication_request(context, context.node, self._job.name, command)
         started_ns = time.monotonic_ns()
         reply = await poll_until_done(context, node, message)
-        self._bytes_sent += reply.fetched
+        self._bytes_sent += reply.fetched + reply.reused
         self._job.counters.add("copy_bytes_sent", reply.fetched)
         self._job.spans.add("copy", started_ns, step=command.shards[0].step, bytes=reply.fetched)
 
@@ -233,7 +233,7 @@ async def poll_until_done(
     context: DaemonContext, node: str, message: ReplicateRequest | EncodeParityRequest | RebuildRequest
 ) -> ReplicateReply | RebuildOffer:
     """Repeat a request until it completes or fails. Raises the remote error, or `Unreachable` if progress stops."""
-    moved, fetched = context.clock(), 0
+    moved, fetched, reused = context.clock(), 0, 0
     while True:
         reply = await context.ask(node, message, timeout=REQUEST_TIMEOUT)
         if isinstance(reply, RebuildOffer) and isinstance(message, RebuildRequest):
@@ -241,10 +241,10 @@ async def poll_until_done(
         if not isinstance(reply, ReplicateReply):
             kinds = f"{type(message).__name__} with {type(reply).__name__}"
             raise ProtocolError(f"node {node} answered {kinds}.", field="type")
-        if reply.fetched > fetched:
-            moved, fetched = context.clock(), reply.fetched
+        if reply.fetched + reply.reused > fetched + reused:
+            moved, fetched, reused = context.clock(), reply.fetched, reply.reused
         if reply.complete or reply.away:
-            return replace_fields(reply, fetched=fetched)  # the final reply may carry no byte count
+            return replace_fields(reply, fetched=fetched, reused=reused)  # the final reply may carry no byte count
         if context.clock() - moved >= STALL_TIMEOUT:
             raise Unreachable(
                 f"node {node} has made no progress for {STALL_TIMEOUT:g} s while replicating or reconstructing shards."
