@@ -112,6 +112,7 @@ class JoinHandler:
             pid_visible=pid > 0,
             peer=peer,
             framework=message.framework,
+            strict=message.strict,
             lock_path=job.arena.create_lock(message.rank),
         )
         if token is None:

@@ -40,6 +40,7 @@ class Client:
     pid_start: int
     peer: Peer
     framework: str = ""
+    strict: bool = False
     token: FencingToken | None = None
     state: str = "joining"
     """One of joining, restoring, training, finished, left, dead."""
