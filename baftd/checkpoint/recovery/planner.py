@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
+from baftd.checkpoint.model.dedup_groups import find_plan_conflict
 from baftd.checkpoint.model.history import History
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.model.metadata import EpochMetadata, ShardInventory, ShardMetadata, StoredShard, TierName
@@ -297,9 +298,8 @@ def _select_sources(
         # Reasons that come from the storage layer already name the rank.
         details = [f"rank {rank}: " + text.removeprefix(f"rank {rank}: ") for rank, text in bad if rank in missing]
         return f"no verified shard of {format_ranks(missing)}" + (f" ({'; '.join(details[:4])})" if details else "")
-    mismatched = next((rank for rank, stored in chosen.items() if stored.shard.plan != chosen[0].shard.plan), None)
-    if mismatched is not None:
-        return f"ranks 0 and {mismatched} saved it under different deduplication plans, so some ranges may be missing"
+    if conflict := find_plan_conflict({rank: stored.shard.plan for rank, stored in chosen.items()}):
+        return f"{conflict}, so some ranges may be missing"
     differing = _replicas_differ([stored.shard for stored in chosen.values()])
     if differing is not None:
         return f"replicas differ: ranks {differing[0]} and {differing[1]} hold the same ranges with different bytes"

@@ -25,6 +25,7 @@ import numpy.typing as npt
 from baft_client.engine.base import CopyEngine
 from baft_client.restore.dedup_reader import DedupShardReader
 from baft_client.restore.shard_reader import ShardReader
+from baftd.checkpoint.model.dedup_groups import find_plan_conflict
 from baftd.checkpoint.planning.reshard import (
     RangeRead,
     ReadGeometry,
@@ -73,10 +74,8 @@ class SavedShards:
                 if (image.world, image.step) != (world, step):
                     found = f"step {image.step} of {image.world} ranks"
                     raise FormatError(f"{shard.image.path} holds {found}, not step {step} of {world}.")
-                if image.plan != self._images[min(self._images)].plan:
-                    raise FormatError(
-                        f"{shard.image.path} was saved under a different deduplication plan than the other shards."
-                    )
+            if conflict := find_plan_conflict(self.plans):
+                raise FormatError(f"step {step} is incomplete: {conflict}.")
         except BaseException:
             self.close()
             raise
@@ -92,6 +91,11 @@ class SavedShards:
     def ranks(self) -> tuple[int, ...]:
         """The ranks whose shards are open, in ascending order."""
         return tuple(self._images)
+
+    @property
+    def plans(self) -> dict[int, bytes]:
+        """The deduplication plan ID of each open shard, by rank."""
+        return {rank: image.plan for rank, image in self._images.items()}
 
     @property
     def _first(self) -> ShardReader:
