@@ -49,6 +49,8 @@ class Client:
     """Whether the last snapshot that the trainer attempted was sealed, which means that it passed the mutation
     check.
     """
+    accepts_snapshot_requests: bool = False
+    """See `Hello.accepts_snapshot_requests`."""
     pid_visible: bool = True
     """Whether the daemon can see the PID. If not, liveness comes from the trainer's lock or heartbeats."""
     lock_path: str = ""
