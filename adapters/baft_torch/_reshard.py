@@ -54,6 +54,7 @@ class ReshardPlan:
 
     def apply(self, state: TrainingState) -> None:
         """Load the planned data into `state`. Raise VerificationFailed on a digest mismatch."""
+        self.shards.prefetch(fill for target in _targets(self) for fill in target.fills)
         for target in self.tensors:
             target.fill(self.shards)
         for tree in self.trees:

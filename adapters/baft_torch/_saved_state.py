@@ -16,7 +16,7 @@ from baft_torch._aux_state import KIND
 from baft_torch._layout import base_name, unregistered_chunks
 from baft_torch._restore import owner_of
 from baft_torch._targets import Reader
-from baftd.checkpoint.planning.reshard import Problem, SavedSet, SavedTensor
+from baftd.checkpoint.planning.reshard import Problem, ReadPlan, SavedSet, SavedTensor
 from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.checkpoint.sharding.ranges import Box, intersection
 from baftd.errors import FormatError
@@ -46,6 +46,9 @@ class Shards(Reader, Protocol):
 
     def same_bytes(self, a: SavedTensor, b: SavedTensor, box: Box) -> bool:
         """Return True if two saved tensors have equal bytes in `box`, a region of the global tensor that both cover."""
+
+    def prefetch(self, fills: Iterable[ReadPlan]) -> None:
+        """Fetch the remote data of all `fills` in one request."""
 
 
 @dataclass(frozen=True)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import ctypes
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
@@ -62,6 +62,9 @@ class MemoryShards:
         wanted = ReadRequest(entry.name, entry.dtype, shape, box, size)
         self._copy(RangeRead(tensor, box), wanted, ctypes.addressof(out))
         return out.raw
+
+    def prefetch(self, fills: Iterable[ReadPlan]) -> None:
+        """Do nothing: all data is local."""
 
     def read(self, fill: ReadPlan, address: int) -> None:
         """Copy the runs of all reads."""

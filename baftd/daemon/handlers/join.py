@@ -7,16 +7,17 @@ The daemon represents the ranks of its node. It reports their state to the rende
 from __future__ import annotations
 
 import asyncio
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Literal
 
 from baftd import __version__
 from baftd.checkpoint.model.ids import FencingToken
-from baftd.checkpoint.model.metadata import EpochMetadata, ShardInventory
-from baftd.checkpoint.recovery.planner import format_ranks
+from baftd.checkpoint.model.metadata import EpochMetadata, ShardInventory, StoredShard
+from baftd.checkpoint.recovery.planner import RestorePlan, format_ranks
 from baftd.daemon.handlers.snapshot import SnapshotHandler
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.job.rendezvous import validate_new_rank
+from baftd.daemon.recovery.partial_shards import PartialShards
 from baftd.daemon.recovery.shard_loader import LoadResult, ShardLoader
 from baftd.daemon.runtime.clients import Client, ClientTable
 from baftd.daemon.runtime.context import DaemonContext, start_optional_task
@@ -29,6 +30,7 @@ from baftd.wire.messages import (
     Ack,
     Committed,
     ErrorReply,
+    FetchChunks,
     Hello,
     Restored,
     Resume,
@@ -43,7 +45,7 @@ from baftd.wire.messages.nodes import (
     RendezvousReply,
     RendezvousRequest,
 )
-from baftd.wire.records import read_plan
+from baftd.wire.records import read_inventory, read_plan
 from baftd.wire.server import Peer
 
 __all__ = ["JoinHandler"]
@@ -71,7 +73,7 @@ class _LocalAttempt:
 
 
 class JoinHandler:
-    """Handles `Hello`, `Resume` and `Restored` for all jobs."""
+    """Handles `Hello`, `Resume`, `FetchChunks` and `Restored` for all jobs."""
 
     def __init__(
         self, context: DaemonContext, clients: ClientTable, loader: ShardLoader, snapshots: SnapshotHandler
@@ -84,6 +86,8 @@ class JoinHandler:
         """Keyed by (job, attempt ID)."""
         self._loaded: dict[str, LoadResult] = {}
         """Job -> the shards that its newest attempt resumes from on this node."""
+        self._partial: dict[str, PartialShards] = {}
+        """Job -> the partial shards among those, while ranks read them."""
 
     # ------------------------------------------------------------------ hello
 
@@ -182,7 +186,13 @@ class JoinHandler:
         """Handle a rank's request for the checkpoint to resume from."""
         client.pending_requests["resume"] = message.id
         loaded = self._loaded.get(job.name)
-        if client.has_restore_plan and loaded is not None and loaded.token.incarnation == client.attempt_id:
+        client.accepts_partial_shards = message.partial_shards
+        if (
+            client.has_restore_plan
+            and loaded is not None
+            and loaded.token.incarnation == client.attempt_id
+            and self._can_read(job, client, loaded)
+        ):
             self._send_plan(job, client, loaded)  # the request was repeated after a reconnect
             return
         if client.token is not None:
@@ -284,11 +294,22 @@ class JoinHandler:
             return False
         loaded = self._loaded.get(job.name)
         waiting = [client for client in self._members(job, attempt.attempt_id) if "resume" in client.pending_requests]
-        attempt.lost = bool(waiting) and (loaded is None or loaded.token.incarnation != attempt.attempt_id)
+        attempt.lost = bool(waiting) and (
+            loaded is None
+            or loaded.token.incarnation != attempt.attempt_id
+            or not all(self._can_read(job, client, loaded) for client in waiting)
+        )
         if loaded is not None and not attempt.lost:
             for client in waiting:
                 self._send_plan(job, client, loaded)
         return False
+
+    def _can_read(self, job: LocalJob, client: Client, loaded: LoadResult) -> bool:
+        """Return True if `loaded` has all shards that the rank needs, and the rank can fetch any missing chunks."""
+        if loaded.needs_all_shards and loaded.plan.checkpoint is not None and len(loaded.images) < loaded.plan.world:
+            return False
+        has_partial = any(image.partial for image in loaded.images.values())
+        return not has_partial or (client.accepts_partial_shards and job.name in self._partial)
 
     def _send_waiting(self, job: LocalJob, attempt: _LocalAttempt, phase: RendezvousReply) -> None:
         """Send the rendezvous progress to the waiting ranks."""
@@ -307,6 +328,8 @@ class JoinHandler:
         """Report the failure of an attempt to all its ranks on this node."""
         job.log.warning("start_failed", why=str(error), code=error.code)
         job.stats.failed_attempt = (job.token, error)
+        if job.token is not None and job.token.incarnation == attempt.attempt_id:
+            self._close_partial_shards(job)
         for client in self._members(job, attempt.attempt_id):
             client.resume_failed = client.state in ("joining", "restoring", "left")
             for kind in ("resume", "restored"):
@@ -345,14 +368,79 @@ class JoinHandler:
         def on_progress(what: str, done: int, total: int) -> None:
             self._context.call_in_loop(self._send_load_progress, job, token.incarnation, what, done, total, started)
 
-        images, bad = await self._loader.load(job, plan, on_progress)
+        loaded = self._loaded.get(job.name)
+        if loaded is None or (loaded.token, loaded.plan.checkpoint) != (token, plan.checkpoint):
+            self._close_partial_shards(job)
+            self._loaded.pop(job.name, None)
+            loaded = LoadResult(token, plan)
+        remote = self._remote_sources(job, token, plan, message.chunk_sources)
+        # Do not verify again what the leader's previous request has just loaded.
+        verified = {rank: image for rank, image in loaded.images.items() if message.chunk_sources and not image.partial}
+        whole = {rank: held for rank, held in plan.sources.items() if rank not in remote and rank not in verified}
+        images, bad = await self._loader.load(job, replace(plan, sources=whole), on_progress)
+        images.update(verified)
         for source in bad:
             if source.tier == "memory" and source.node == self._context.node:
                 assert plan.checkpoint is not None
                 job.apply(job.machine.damaged(source.rank, plan.checkpoint, source.reason))
+        if job.token != token or job.closed:
+            raise Fenced(f"job {job.name}: another run took over while step {plan.step} was being loaded.")
+        if remote and not bad:
+            partial = self._partial.setdefault(job.name, PartialShards(self._context, job, token))
+            opened, bad = await partial.open(remote)
+            images.update(opened)
         if not bad:
             self._loaded[job.name] = LoadResult(token, plan, images, message.reshard)
         return LoadShardsReply(bad=bad)
+
+    def _remote_sources(
+        self, job: LocalJob, token: FencingToken, plan: RestorePlan, record: bytes
+    ) -> dict[int, list[StoredShard]]:
+        """Return the chunk sources of each shard to open as a partial shard. Trainers of 0.1.0 need full shards."""
+        waiting = [client for client in self._members(job, token.incarnation) if "resume" in client.pending_requests]
+        if not record or not all(client.accepts_partial_shards for client in waiting):
+            return {}
+        sources: dict[int, list[StoredShard]] = {}
+        for stored in read_inventory(record).shards:
+            rank, planned = stored.shard.rank, plan.sources.get(stored.shard.rank)
+            if planned is not None and job.machine.find_slot(rank, planned.shard.checkpoint) is None:
+                sources.setdefault(rank, []).append(stored)
+        return sources
+
+    async def fetch_chunks(self, job: LocalJob, client: Client, message: FetchChunks) -> None:
+        """Fetch the chunks of partial shards that a rank is about to read."""
+        self._snapshots.authorize(job, client, message.token, message.rank)
+        context, partial, started = self._context, self._partial.get(job.name), self._context.clock()
+        if partial is None or client.rank not in partial.readers:
+            raise TryAgain(
+                f"job {job.name}: node {context.node} no longer has the shards that {client} is reading, because "
+                "another rank failed or the daemon restarted.",
+                hint="Restart the job; the checkpoint is unchanged.",
+            )
+
+        def send_progress() -> None:
+            now = context.clock()
+            if now - max(started, client.progress_sent_at) >= 1.0:
+                client.progress_sent_at = now
+                progress = ResumeProgress(id=message.id, phase="fetching tensor ranges", waited=now - started)
+                context.server.send(client.peer, progress)
+
+        await partial.fetch(message.chunks, lambda: context.call_in_loop(send_progress))
+        context.server.send(client.peer, Ack(id=message.id))
+
+    def stop_reading(self, job: LocalJob, client: Client) -> None:
+        """Record that a rank has closed its checkpoint, and remove the partial shards after the last one."""
+        partial = self._partial.get(job.name)
+        if partial is not None and job.token is not None and job.token.incarnation == client.attempt_id:
+            partial.readers.discard(client.rank)
+            members = self._members(job, client.attempt_id)
+            if not partial.readers and not any("resume" in one.pending_requests and one.alive for one in members):
+                self._close_partial_shards(job)
+
+    def _close_partial_shards(self, job: LocalJob) -> None:
+        partial = self._partial.pop(job.name, None)
+        if partial is not None:
+            partial.close()
 
     def _send_load_progress(
         self, job: LocalJob, attempt_id: str, what: str, done: int, total: int, started: float
@@ -371,6 +459,8 @@ class JoinHandler:
             return
         plan = loaded.plan
         client.state, client.has_restore_plan = "restoring", True
+        if job.name in self._partial:
+            self._partial[job.name].readers.add(client.rank)
         reply = ResumePlan(
             id=request_id,
             token=wire_token(loaded.token),
@@ -394,6 +484,8 @@ class JoinHandler:
         """Handle a rank's report that it loaded its checkpoint or failed to."""
         token = self._snapshots.authorize(job, client, message.token, message.rank)
         client.pending_requests["restored"] = message.id
+        if not message.keep_open:
+            self.stop_reading(job, client)
         if message.ok:
             job.apply(job.machine.restored(client.rank, token))
             client.loaded = True
@@ -456,6 +548,7 @@ class JoinHandler:
 
     def on_rank_death(self, job: LocalJob, client: Client) -> None:
         """Handle a trainer's death during a rendezvous, aborting the attempt if other ranks wait for it."""
+        self.stop_reading(job, client)
         attempt = self._attempts.get((job.name, client.attempt_id))
         if attempt is None:
             return
@@ -473,6 +566,7 @@ class JoinHandler:
     def close(self, job: LocalJob) -> None:
         """Drop the job's load result and wake its rendezvous tasks."""
         self._loaded.pop(job.name, None)
+        self._close_partial_shards(job)
         for (name, _), attempt in self._attempts.items():
             if name == job.name:
                 attempt.changed.set()

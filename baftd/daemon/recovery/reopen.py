@@ -46,6 +46,7 @@ async def open_job(
     if not context.root.instance_id():
         context.root.set_instance_id(context.instance_id)
     changed = arena.last_change()
+    arena.remove_partial_shards()  # only the previous daemon knew which chunks they hold
     journal, contents = Journal.open(arena.journal_path, fsync=False, ops=context.journal_ops)
     log = context.log.bind(job=name)
     if contents.problem:

@@ -4,8 +4,9 @@ The order matters. The epoch is opened, which fences all older attempts, before 
 fails verification, it is quarantined, the restore is planned again, and the epoch gets an older parent. The ranks
 continue only when every node has all the shards that it needs verified in its slots.
 
-An attempt that may reshard reads from all saved ranks, so each of its nodes loads all shards. The same holds for a
-deduplicated checkpoint, in which only one rank saved each byte.
+An attempt that may reshard reads from all saved ranks. So does one that resumes from a deduplicated checkpoint, in
+which only one rank saved each byte. In a cluster, each node opens the shards that are not in its slots as partial
+shards (`baftd.daemon.recovery.partial_shards`).
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mapping
+from collections.abc import AsyncIterator, Callable, Container, Coroutine, Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import TypeVar
 
@@ -23,7 +24,8 @@ from msgspec import structs
 from baftd.checkpoint.model.history import BadSource, History
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.model.metadata import ShardInventory
-from baftd.checkpoint.recovery.codec import plan_record
+from baftd.checkpoint.recovery.codec import inventory_record, plan_record
+from baftd.checkpoint.recovery.distribution import assign_shards, chunk_sources, split_plan
 from baftd.checkpoint.recovery.planner import RestorePlan, restorable
 from baftd.daemon.durable.lineage import StoredLineage
 from baftd.daemon.durable.persist import persist_newest
@@ -601,7 +603,7 @@ class Restorer:
         notes: list[str] = list(plan.passed_over)
         unreachable: dict[str, str] = {}
         while True:
-            bad = await self._load_plan(job, token, plan, rank_nodes, reshard, on_progress)
+            bad = await self._load_plan(job, token, plan, survey, unreachable, rank_nodes, reshard, on_progress)
             if not bad:
                 return replace(plan, passed_over=tuple(dict.fromkeys(notes)))
             assert plan.checkpoint is not None
@@ -634,16 +636,40 @@ class Restorer:
         job: LocalJob,
         token: FencingToken,
         plan: RestorePlan,
+        survey: JobSurvey,
+        unreachable: Container[str],
         rank_nodes: Mapping[int, str] | None,
         reshard: bool,
         on_progress: Callable[[int], None],
     ) -> list[tuple[str, BadShard]]:
         """Try to load `plan` once. Return (node, shard) for each shard that failed."""
-        parts = _split_plan_by_node(plan, rank_nodes, reshard, self._context.node)
-        requests = {
-            node: self._load_on_node(node, job.name, token, part, reshard, on_progress)
-            for node, part in sorted(parts.items())
-        }
+        context = self._context
+        request = LoadShardsRequest(node=context.node, job=job.name, token=wire_token(token), plan=b"", reshard=reshard)
+        holders, nodes = assign_shards(plan, rank_nodes, context.node), set((rank_nodes or {}).values())
+        if rank_nodes is None or not (reshard or plan.is_deduplicated):
+            return await self._load_parts(job, request, split_plan(plan, holders, nodes), on_progress)
+        if context.coordinator.is_multi_node:
+            # Shards that change nodes are loaded first, so that the other nodes can fetch their chunks from there.
+            current = {rank: held.source.node for rank, held in plan.sources.items() if held.source.tier == "memory"}
+            moving = {rank: node for rank, node in holders.items() if current.get(rank) != node}
+            if moving and (bad := await self._load_parts(job, request, split_plan(plan, moving), on_progress)):
+                return bad
+            history = await context.coordinator.history(job.name)
+            sources = chunk_sources(plan, holders, survey.inventories, history, unreachable)
+            request.chunk_sources = msgpack.packb(
+                inventory_record(ShardInventory(context.node, NO_INSTANCE_ID, sources))
+            )
+        return await self._load_parts(job, request, dict.fromkeys(nodes, plan), on_progress)
+
+    async def _load_parts(
+        self,
+        job: LocalJob,
+        request: LoadShardsRequest,
+        parts: Mapping[str, RestorePlan],
+        on_progress: Callable[[int], None],
+    ) -> list[tuple[str, BadShard]]:
+        """Send `request` to each node with its part of the plan. Return (node, shard) for each shard that failed."""
+        requests = {node: self._load_on_node(node, request, parts[node], on_progress) for node in sorted(parts)}
         bad: list[tuple[str, BadShard]] = []
         for node, result in (await self._gather_from_live_nodes(requests)).items():
             if isinstance(result, LoadShardsReply):
@@ -658,18 +684,9 @@ class Restorer:
         return bad
 
     async def _load_on_node(
-        self,
-        node: str,
-        job: str,
-        token: FencingToken,
-        plan: RestorePlan,
-        reshard: bool,
-        on_progress: Callable[[int], None],
+        self, node: str, request: LoadShardsRequest, plan: RestorePlan, on_progress: Callable[[int], None]
     ) -> LoadShardsReply:
-        record = msgpack.packb(plan_record(plan))
-        message = LoadShardsRequest(
-            node=self._context.node, job=job, token=wire_token(token), plan=record, reshard=reshard
-        )
+        message = structs.replace(request, plan=msgpack.packb(plan_record(plan)))
         reply = await self._context.ask(node, message, timeout=LOAD_TIMEOUT)
         if not isinstance(reply, LoadShardsReply):
             raise ProtocolError(f"unexpected reply to a load request from node {node}: {type(reply).__name__}.")
@@ -702,25 +719,3 @@ def _never_committed(history: History, survey: JobSurvey, nodes_missing: bool) -
         return False
     # Nothing commits while the coordinator is down, so missing nodes may hold the rest of these shards.
     return not (nodes_missing and any(one.shards for one in epoch))
-
-
-def _split_plan_by_node(
-    plan: RestorePlan, rank_nodes: Mapping[int, str] | None, reshard: bool, local_node: str
-) -> dict[str, RestorePlan]:
-    """Return each node's part of the plan: all shards if ranks read from all of them, else its own ranks' shards."""
-    needs_all_shards = reshard or plan.is_deduplicated
-    if rank_nodes is None:
-        wanted: dict[str, list[int]] = {}
-        for rank, held in plan.sources.items():
-            wanted.setdefault(held.source.node if held.source.tier != "durable" else local_node, []).append(rank)
-    else:
-        wanted = {node: [] for node in rank_nodes.values()}
-        for rank, node in rank_nodes.items():
-            if not needs_all_shards and rank in plan.sources:
-                wanted[node].append(rank)
-        if needs_all_shards:
-            wanted = {node: list(plan.sources) for node in wanted}
-    return {
-        node: replace(plan, sources={rank: plan.sources[rank] for rank in sorted(ranks)})
-        for node, ranks in wanted.items()
-    }

@@ -23,13 +23,12 @@ from baftd.daemon.replication.parity_decoder import PartUnavailable, fetch_from_
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.slots.fetch import fetch_shard
 from baftd.errors import BaftError, Degraded, NoRoom, Unreachable, UsageError, VerificationFailed
-from baftd.memory import preflight
 from baftd.memory.slot_file import IMAGE_OFFSET, file_size
 from baftd.storage.base.interface import FileSink
 from baftd.wire.messages import RankShard, SlotShard
 from baftd.wire.messages.nodes import BadShard
 
-__all__ = ["LoadResult", "ProgressCallback", "ShardLoader"]
+__all__ = ["LoadResult", "ProgressCallback", "ShardLoader", "describe_bad_shard", "is_locally_readable"]
 
 ProgressCallback = Callable[[str, int, int], None]
 """Called with (description, bytes done, total bytes)."""
@@ -39,7 +38,7 @@ _FARTHEST_FIRST: tuple[TierName, ...] = ("durable", "peer", "memory")
 
 @dataclass(frozen=True)
 class LoadResult:
-    """The shards of a restore plan that are verified in this node's slots, ready for an attempt to resume from."""
+    """The shards of a restore plan that are verified on this node, ready for an attempt to resume from."""
 
     token: FencingToken
     plan: RestorePlan
@@ -67,6 +66,26 @@ class LoadResult:
 def _slot_capacity(held: StoredShard) -> int:
     """Return the slot size for a fetched shard. Slots reserve more space for auxiliary state than files do."""
     return held.shard.image_length + aux_capacity_for(1 << 19)
+
+
+def describe_bad_shard(
+    context: DaemonContext, rank: int, source: ShardAddress, error: BaftError | OSError, node: str = ""
+) -> BadShard:
+    """Describe a failed shard. One that another node failed to send is absent, not corrupt.
+
+    `node` is the node that failed, if several held parts of the shard.
+    """
+    absent = isinstance(error, Unreachable | Degraded) and (node or source.node) not in ("", context.node)
+    where = node if absent and node else source.node
+    return BadShard(rank=rank, tier=source.tier, node=where, reason=str(error)[:4000], absent=absent)
+
+
+async def is_locally_readable(context: DaemonContext, held: StoredShard) -> bool:
+    """Return True if a durable shard is in a directory that this node can read."""
+    tier, source = context.tier, held.source
+    if source.node in ("", context.node):
+        return True
+    return tier is not None and source.place.get("store") == await context.workers.query_storage(tier.identity)
 
 
 class ShardLoader:
@@ -98,7 +117,9 @@ class ShardLoader:
                 return BadSource(checkpoint, owner, source.tier, source.node, str(damage))
             return None
 
-        found = await asyncio.gather(*(check(owner, image) for owner, image in sorted(images.items())))
+        found = await asyncio.gather(
+            *(check(owner, image) for owner, image in sorted(images.items()) if not image.partial)
+        )
         return [bad for bad in found if bad is not None]
 
     async def load(
@@ -128,21 +149,14 @@ class ShardLoader:
             if isinstance(result, SlotShard):
                 images[rank] = result
             elif isinstance(result, PartUnavailable):
-                bad.append(self._bad_shard(rank, plan.sources[rank].source, result.error, result.node))
+                bad.append(
+                    describe_bad_shard(self._context, rank, plan.sources[rank].source, result.error, result.node)
+                )
             elif isinstance(result, NoRoom) or not isinstance(result, BaftError | OSError):
                 raise result
             else:
-                bad.append(self._bad_shard(rank, plan.sources[rank].source, result))
+                bad.append(describe_bad_shard(self._context, rank, plan.sources[rank].source, result))
         return images, bad
-
-    def _bad_shard(self, rank: int, source: ShardAddress, error: BaftError | OSError, node: str = "") -> BadShard:
-        """Describe a failed shard. One that another node failed to send is absent, not corrupt.
-
-        `node` is the node that failed, if several held parts of the shard.
-        """
-        absent = isinstance(error, Unreachable | Degraded) and (node or source.node) not in ("", self._context.node)
-        where = node if absent and node else source.node
-        return BadShard(rank=rank, tier=source.tier, node=where, reason=str(error)[:4000], absent=absent)
 
     async def _check_free_space(self, job: LocalJob, plan: RestorePlan) -> None:
         """Raise `NoRoom` unless all shards that must be fetched fit in memory."""
@@ -155,10 +169,9 @@ class ShardLoader:
                 fetched += file_size(_slot_capacity(source))
         if not fetched:
             return
-        settings = self._context.settings
 
         def check() -> None:
-            preflight.check(settings.shm_dir, own=0, held=held, fetched=fetched, reserve=settings.memory_reserve)
+            self._context.memory.check(held=held, fetched=fetched)
 
         async with self._context.allocation_lock:
             try:
@@ -197,15 +210,6 @@ class ShardLoader:
                 return job.files.image(rank, known.index, found)
         return await self._fetch(job, rank, held, progress)
 
-    async def _is_locally_readable(self, held: StoredShard) -> bool:
-        """Return True if a durable shard is in a directory that this node can read."""
-        tier, source = self._context.tier, held.source
-        if source.node in ("", self._context.node):
-            return True
-        return tier is not None and source.place.get("store") == await self._context.workers.query_storage(
-            tier.identity
-        )
-
     async def _fetch(
         self, job: LocalJob, rank: int, held: StoredShard, progress: Callable[[int, int], None]
     ) -> SlotShard:
@@ -218,7 +222,7 @@ class ShardLoader:
 
         command = await allocate(self._context, job, receive)
         try:
-            if held.source.tier == "durable" and await self._is_locally_readable(held):
+            if held.source.tier == "durable" and await is_locally_readable(self._context, held):
                 shard = await workers.urgent(self._fetch_from_tier, job, command, held, progress)
             elif decode_plan is not None:
                 shard = await fetch_from_parity(self._context, job, command, held, decode_plan, progress)
@@ -239,8 +243,7 @@ class ShardLoader:
             created: list[int] = []
             if attempt or not usable:
                 slot = job.files.next_index(rank)
-                settings = self._context.settings
-                preflight.check(settings.shm_dir, own=file_size(capacity), reserve=settings.memory_reserve)
+                self._context.memory.check(own=file_size(capacity))
                 await self._context.workers.urgent(job.files.create, rank, slot, capacity)
                 usable = created = [slot]
             ready = job.machine.receive(rank, usable, created=created)

@@ -59,6 +59,8 @@ class Client:
     """Message type -> ID of a request whose reply is deferred."""
     resume_options: tuple[bool, bool, bool] = (False, False, False)
     """The resume options: fresh, takeover, reshard."""
+    accepts_partial_shards: bool = False
+    """Whether the trainer can request the chunks that it reads."""
     resume_requested_at: float = 0.0
     """Time of the resume request."""
     has_restore_plan: bool = False

@@ -77,7 +77,9 @@ def load_resharded(shards: SavedShards, sources: Sequence[Source], rank: int, pu
             wanted.append(request)
             addresses.append(address)
             address += request.nbytes
-    for fill, address in zip(plan_reads(shards.saved(), wanted, rank=rank), addresses, strict=True):
+    fills = plan_reads(shards.saved(), wanted, rank=rank)
+    shards.prefetch(fills)
+    for fill, address in zip(fills, addresses, strict=True):
         put(address, fill.request.nbytes, partial(shards.read, fill))
 
 

@@ -3,10 +3,13 @@
     resumed = session.resume(reshard=True)
     shards = resumed.shards
     fills = plan_reads(shards.saved(), wanted, rank=session.rank)    # raises if any range is missing
+    shards.prefetch(fills)                                           # optional: one request for all remote data
     for fill in fills:
         shards.read(fill, address)                                   # reads only the requested bytes
 
-The daemon has already verified every shard. Headers and auxiliary state are verified again on open. A chunk is verified
+In a cluster, shards from other nodes or the durable tier are partial: the daemon fetches only the chunks that are read.
+
+The daemon has already verified all data. Headers and auxiliary state are verified again on open. A chunk is verified
 again on its first read if at least an eighth of it is requested. Sparser reads, such as a few columns of a large
 matrix, rely on the daemon's check.
 """
@@ -14,7 +17,9 @@ matrix, rely on the daemon's check.
 from __future__ import annotations
 
 import ctypes
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import replace
+from functools import cached_property
 from math import prod
 from types import TracebackType
 from typing import Any
@@ -24,7 +29,7 @@ import numpy.typing as npt
 
 from baft_client.engine.base import CopyEngine
 from baft_client.restore.dedup_reader import DedupShardReader
-from baft_client.restore.shard_reader import ShardReader
+from baft_client.restore.shard_reader import ChunkFetcher, ShardReader
 from baftd.checkpoint.model.dedup_groups import find_plan_conflict
 from baftd.checkpoint.planning.reshard import (
     RangeRead,
@@ -47,7 +52,16 @@ __all__ = ["SavedShards", "split_aux_state"]
 class SavedShards:
     """The open shards of all ranks that saved one step. Not thread-safe."""
 
-    def __init__(self, shards: Sequence[RankShard], engine: CopyEngine, *, job: str, world: int, step: int) -> None:
+    def __init__(
+        self,
+        shards: Sequence[RankShard],
+        engine: CopyEngine,
+        *,
+        job: str,
+        world: int,
+        step: int,
+        fetch: ChunkFetcher | None = None,
+    ) -> None:
         """Map all slots and read their headers and auxiliary state.
 
         Args:
@@ -56,6 +70,7 @@ class SavedShards:
             job: Expected job name.
             world: Expected number of saving ranks.
             step: Expected step.
+            fetch: Requests missing chunks. Required if a shard is partial.
 
         Raises:
             FormatError: A shard is missing, malformed or from another step.
@@ -63,13 +78,14 @@ class SavedShards:
         """
         self.bytes_read = 0
         """Number of bytes copied out of the shards so far."""
+        self._fetch = fetch
         self._images: dict[int, ShardReader] = {}
         missing = sorted(set(range(world)) - {shard.rank for shard in shards})
         if missing or len(shards) != world:
             raise FormatError(f"expected {world} shards for step {step}, got {len(shards)}; missing: {missing[:16]}.")
         try:
             for shard in sorted(shards, key=lambda shard: shard.rank):
-                image = ShardReader(shard.image, engine, job=job, rank=shard.rank)
+                image = ShardReader(shard.image, engine, job=job, rank=shard.rank, fetch=fetch)
                 self._images[shard.rank] = image
                 if (image.world, image.step) != (world, step):
                     found = f"step {image.step} of {image.world} ranks"
@@ -84,7 +100,7 @@ class SavedShards:
     def of_one_rank(cls, rank: int, image: ShardReader) -> SavedShards:
         """Wrap one rank's open shard, to read the tensor ranges that it contains."""
         shards = cls.__new__(cls)
-        shards.bytes_read, shards._images = 0, {rank: image}
+        shards.bytes_read, shards._fetch, shards._images = 0, None, {rank: image}
         return shards
 
     @property
@@ -169,6 +185,49 @@ class SavedShards:
 
     # ------------------------------------------------------------------------------------ reading
 
+    def prefetch(self, fills: Iterable[ReadPlan]) -> None:
+        """Fetch the remote data of all `fills` in one request. Otherwise each read makes its own.
+
+        Raises:
+            NoRoom: The data does not fit in the node's shared memory.
+            Degraded: No source can supply it.
+        """
+        if self._fetch is None:
+            return
+        missing: dict[int, set[int]] = {}
+        for fill in fills:
+            for read in map(self._prefer_local, fill.reads):
+                image, request = self._images[read.source.rank], fill.request
+                if image.is_partial and (
+                    chunks := image.missing_chunks(
+                        read.source.stored_name, read_geometry(read, request), request.itemsize
+                    )
+                ):
+                    missing.setdefault(read.source.rank, set()).update(chunks)
+        if missing:
+            self._fetch({rank: sorted(chunks) for rank, chunks in missing.items()})
+            for rank, fetched in missing.items():
+                self._images[rank].mark_fetched(fetched)
+
+    def _prefer_local(self, read: RangeRead) -> RangeRead:
+        """Redirect a read from a partial shard to a full local shard that has a tensor with the same digests."""
+        source = read.source
+        image = self._images[source.rank]
+        if not image.is_partial:
+            return read
+        local = self._local_tensors.get((_storage_layout(source.entry), image.digests(source.stored_name)))
+        return read if local is None else replace(read, source=SavedTensor(*local, source.entry))
+
+    @cached_property
+    def _local_tensors(self) -> dict[tuple[object, bytes], tuple[int, str]]:
+        """Map the storage layout and digests of each tensor in a full shard to its rank and stored name."""
+        return {
+            (_storage_layout(entry), image.digests(name)): (rank, name)
+            for rank, image in self._images.items()
+            if not image.is_partial
+            for name, entry in image.entries.items()
+        }
+
     def read(self, fill: ReadPlan, address: int) -> None:
         """Copy the requested box to the contiguous, row-major buffer of `fill.wanted.nbytes` bytes at `address`.
 
@@ -195,7 +254,8 @@ class SavedShards:
                 f"{format_box(wanted.box)} of tensor {wanted.name!r} has shape {shape} with {wanted.itemsize}-byte "
                 f"elements, but the array has shape {target.shape} with {target.itemsize}-byte elements."
             )
-        for read in fill.reads:
+        self.prefetch([fill])
+        for read in map(self._prefer_local, fill.reads):
             index: list[Any] = [
                 slice(start - low, stop - low) for (start, stop), (low, _) in zip(read.box, wanted.box, strict=True)
             ]

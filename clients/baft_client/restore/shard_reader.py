@@ -1,16 +1,17 @@
 """Reader for one serialized shard in a slot that the daemon holds for the restore.
 
-Data is verified while it is copied to the caller's memory. Restored tensors never alias the slot.
+Data is verified while it is copied to the caller's memory. Restored tensors never alias the slot. In a partial shard,
+chunks are fetched by the daemon before their first use.
 """
 
 from __future__ import annotations
 
 import ctypes
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import product
 from types import TracebackType
-from typing import Any
+from typing import Any, TypeAlias
 
 import numpy as np
 import numpy.typing as npt
@@ -24,7 +25,10 @@ from baftd.errors import FormatError, ModelMismatch, UsageError, VerificationFai
 from baftd.memory.slot_file import IMAGE_OFFSET, SlotFile
 from baftd.wire.messages import SlotShard
 
-__all__ = ["ShardReader"]
+__all__ = ["ChunkFetcher", "ShardReader"]
+
+ChunkFetcher: TypeAlias = Callable[[Mapping[int, list[int]]], None]
+"""Blocks until the daemon has fetched chunks of partial shards, given as saving rank -> chunk indices."""
 
 MAX_VERIFY_RATIO = 8
 """Maximum number of bytes to hash for each byte that is copied."""
@@ -40,7 +44,16 @@ class ShardReader:
     saved. `stored_names` lists them.
     """
 
-    def __init__(self, source: SlotShard, engine: CopyEngine, *, job: str, rank: int, threads: int = 0) -> None:
+    def __init__(
+        self,
+        source: SlotShard,
+        engine: CopyEngine,
+        *,
+        job: str,
+        rank: int,
+        threads: int = 0,
+        fetch: ChunkFetcher | None = None,
+    ) -> None:
         """Map the slot and read its header.
 
         Args:
@@ -49,11 +62,17 @@ class ShardReader:
             job: Expected job name.
             rank: Expected rank.
             threads: Number of threads for large tensors. 0 uses one per available CPU, up to 4.
+            fetch: Requests missing chunks. Required if the shard is partial.
 
         Raises:
             FormatError: The shard is malformed or belongs to another job or rank.
             VerificationFailed: The header or auxiliary state does not match its digest.
         """
+        if source.partial and (fetch is None or not source.chunk_digests):
+            raise FormatError(f"{source.path} is a partial shard, but its missing chunks cannot be requested.")
+        self.is_partial = source.partial
+        """Whether tensor data must be fetched before it is read."""
+        self._fetch = fetch
         self._engine = engine
         self._threads = threads or min(4, len(os.sched_getaffinity(0)))
         self._root_digest = source.digest
@@ -93,6 +112,7 @@ class ShardReader:
             raise VerificationFailed(f"the chunk digests of {slot.path} do not match its root digest.")
         self._actual_digests = self.parsed.digest_table(self.parsed.aux_length)
         self._verified = np.zeros(len(chunks), dtype=bool)
+        self._present = np.full(len(chunks), not source.partial)
         self._by_name = {placement.stored_name: placement for placement in self.parsed.placements}
         self._address = slot.address
         for pad in self.parsed.pads:
@@ -169,6 +189,7 @@ class ShardReader:
             raise ModelMismatch(f"tensor {name!r} has {nbytes} bytes here and {placement.nbytes} in step {self.step}.")
         self._check_open()
         if nbytes:
+            self._require(placement)
             threads = self._threads if nbytes >= 4 * CHUNK else 1
             digests = self._engine.copy_digest(self._address + placement.offset, address, nbytes, threads=threads)
             self._record(f"tensor {name!r}", placement.first_chunk, digests)
@@ -201,6 +222,7 @@ class ShardReader:
             raise UsageError(f"a region of shape {region.shape} of tensor {name!r} does not fit shape {target.shape}.")
         if not target.size:
             return
+        self._require(placement, region, target.itemsize)
         run = target.nbytes if _is_contiguous(region, target.itemsize) and target.flags.c_contiguous else 0
         if run >= CHUNK:
             self._copy_run(placement, region.source_offset, int(target.ctypes.data), run)
@@ -221,6 +243,7 @@ class ShardReader:
         inside = [(count - 1) * step for count, step in zip(region.shape, region.source_strides, strict=True)]
         if region.source_offset < 0 or region.source_offset + sum(inside) + itemsize > placement.nbytes:
             raise UsageError(f"a region of tensor {name!r} extends outside its {placement.nbytes} bytes.")
+        self._require(placement, region, itemsize)
         return np.ndarray(
             region.shape,
             np.dtype((np.void, itemsize)),
@@ -237,6 +260,32 @@ class ShardReader:
             return bytes(self._expected_digests[start : start + DIGEST_BYTES * placement.chunk_count])
         self._verify(placement, 0, placement.chunk_count)
         return bytes(self._actual_digests[start : start + DIGEST_BYTES * placement.chunk_count])
+
+    def missing_chunks(self, name: str, region: ReadGeometry | None = None, itemsize: int = 1) -> list[int]:
+        """Return the indices of the chunks that must be fetched to read a tensor, or a region of it."""
+        placement = self._placement(name)
+        missing = ~self._present[placement.first_chunk : placement.first_chunk + placement.chunk_count]
+        if region is not None and missing.any():
+            touched = np.zeros_like(missing)
+            for start, stop in _spans(region, itemsize) if all(region.shape) else ():
+                touched[start // CHUNK : -(-stop // CHUNK)] = True
+            missing &= touched
+        return [placement.first_chunk + number for number in np.flatnonzero(missing).tolist()]
+
+    def mark_fetched(self, chunks: Iterable[int]) -> None:
+        """Record that the daemon has fetched these chunks."""
+        self._present[list(chunks)] = True
+
+    def _require(self, placement: TensorPlacement, region: ReadGeometry | None = None, itemsize: int = 1) -> None:
+        """Fetch the missing chunks of a tensor, or of a region of it."""
+        if self.is_partial:
+            self._fetch_chunks(self.missing_chunks(placement.stored_name, region, itemsize))
+
+    def _fetch_chunks(self, chunks: list[int]) -> None:
+        if chunks:
+            assert self._fetch is not None
+            self._fetch({self.parsed.rank: chunks})
+            self.mark_fetched(chunks)
 
     def _copy_run(self, placement: TensorPlacement, start: int, address: int, nbytes: int) -> None:
         """Copy a contiguous byte range of a tensor. Full chunks are hashed during the copy, by several threads."""
@@ -278,6 +327,8 @@ class ShardReader:
             VerificationFailed: A digest does not match. The message names the tensor if the daemon sent chunk digests.
         """
         self._check_open()
+        if self.is_partial:
+            self._fetch_chunks([number for name in self._by_name for number in self.missing_chunks(name)])
         for placement in self.parsed.placements:
             self._verify(placement, 0, placement.chunk_count)
         if root_digest(self._actual_digests, self.parsed.length) != self._root_digest:

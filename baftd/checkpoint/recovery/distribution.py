@@ -1,0 +1,67 @@
+"""Distribute a restore plan over nodes: which node loads which shards, and where other nodes fetch their chunks."""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterable, Mapping
+from dataclasses import replace
+
+from baftd.checkpoint.model.history import History
+from baftd.checkpoint.model.metadata import ShardAddress, ShardInventory, StoredShard
+from baftd.checkpoint.recovery.parity_sources import ParityRebuild
+from baftd.checkpoint.recovery.planner import RestorePlan
+
+__all__ = ["assign_shards", "chunk_sources", "split_plan"]
+
+_NEAREST_FIRST = ("memory", "peer", "durable")
+
+
+def assign_shards(plan: RestorePlan, rank_nodes: Mapping[int, str] | None, local_node: str) -> dict[int, str]:
+    """Map saved ranks to the node that must hold their full shard in a slot.
+
+    With an unchanged world size, that is each rank's node. Otherwise shards stay where they are, except that a lost one
+    is rebuilt from parity on one node. If `rank_nodes` is None, no rank has started and `local_node` loads the durable
+    shards.
+    """
+    sources = {rank: stored.source for rank, stored in plan.sources.items()}
+    if rank_nodes is None:
+        return {rank: local_node if source.tier == "durable" else source.node for rank, source in sources.items()}
+    return {
+        rank: rank_nodes[rank % len(rank_nodes)]
+        for rank, source in sources.items()
+        if len(rank_nodes) == plan.world or ParityRebuild.from_source(source) is not None
+    }
+
+
+def split_plan(plan: RestorePlan, holders: Mapping[int, str], nodes: Iterable[str] = ()) -> dict[str, RestorePlan]:
+    """Return the part of the plan for each node in `holders`, and an empty part for all other `nodes`."""
+    sources: dict[str, dict[int, StoredShard]] = {node: {} for node in nodes}
+    for rank, node in sorted(holders.items()):
+        sources.setdefault(node, {})[rank] = plan.sources[rank]
+    return {node: replace(plan, sources=part) for node, part in sources.items()}
+
+
+def chunk_sources(
+    plan: RestorePlan,
+    holders: Mapping[int, str],
+    inventories: Iterable[ShardInventory],
+    history: History,
+    unreachable: Container[str],
+) -> tuple[StoredShard, ...]:
+    """Return every source that can serve chunks of the plan's shards, best first. `holders` have loaded theirs."""
+    candidates = [
+        StoredShard(plan.sources[rank].shard, ShardAddress("memory", node, {})) for rank, node in holders.items()
+    ]
+    candidates += (stored for one in inventories for stored in one.shards if stored.shard.checkpoint == plan.checkpoint)
+    usable: dict[tuple[int, str, str], StoredShard] = {}
+    for stored in candidates:
+        shard, source = stored.shard, stored.source
+        planned = plan.sources.get(shard.rank)
+        if (
+            planned is not None
+            and shard.root_digest == planned.shard.root_digest
+            and "parity" not in source.place
+            and source.node not in unreachable
+            and history.find_bad_source(shard.checkpoint, shard.rank, source.tier, source.node) is None
+        ):
+            usable.setdefault((shard.rank, source.tier, source.node), stored)
+    return tuple(sorted(usable.values(), key=lambda stored: _NEAREST_FIRST.index(stored.source.tier)))
