@@ -68,6 +68,7 @@ from baftd.wire.messages import (
     BubblesRequest,
     Declare,
     ErrorReply,
+    FetchChunks,
     Finish,
     GcRequest,
     Hello,
@@ -484,9 +485,12 @@ class Service:
             if message.job != client.job or message.rank != client.rank:
                 raise UsageError(f"{client} of job {client.job} asked to resume rank {message.rank} of {message.job}.")
             self.joins.resume(job, client, message)
+        elif isinstance(message, FetchChunks):
+            await self.joins.fetch_chunks(job, client, message)
         elif isinstance(message, Restored):
             await self.joins.restored(job, client, message)
         elif isinstance(message, Declare):
+            self.joins.stop_reading(job, client)
             await self.snapshots.register(job, client, message)
             self.joins.mark_loaded(job, client)
         elif isinstance(message, Begin):
@@ -506,6 +510,7 @@ class Service:
         elif isinstance(message, TerminationRequest):
             await self.terminations.on_ending(job, client, message)
         elif isinstance(message, Leave):
+            self.joins.stop_reading(job, client)
             self.snapshots.leave(job, client, message)
 
     async def _handle_stop(self, peer: Peer, message: StopRequest) -> None:
