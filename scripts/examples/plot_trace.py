@@ -155,7 +155,11 @@ def plot(trace: dict[str, Any], first: int | None = None, count: int = 2) -> str
 
     shapes.append(text(WIDTH - RIGHT, 24, "unshaded: optimizer step and other host work", "end", "#666"))
     shown = f"step {steps[0]}" if count == 1 else f"steps {steps[0]} to {steps[-1]}"
-    title, height = f"Job {trace['otherData']['job']}, {shown}", axis + 62
+    return document(f"Job {trace['otherData']['job']}, {shown}", shapes, axis + 62)
+
+
+def document(title: str, shapes: list[str], height: int) -> str:
+    """Return an SVG document with a title and a white background."""
     header = (
         f'<svg xmlns="http://www.w3.org/2000/svg" width="{WIDTH}" height="{height}" viewBox="0 0 {WIDTH} {height}" '
         'font-family="sans-serif" font-size="12">'

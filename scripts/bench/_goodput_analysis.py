@@ -1,0 +1,233 @@
+"""Turn the goodput benchmark's event logs into checkpoint costs and wasted time. Performs no I/O."""
+
+from __future__ import annotations
+
+import math
+import random
+import statistics
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from itertools import pairwise
+from typing import Any
+
+__all__ = ["Attempt", "Cost", "Failure", "Step", "Waste", "failure_schedule", "measure_cost", "waste_ratio"]
+
+KINDS = ("sigkill", "sigterm", "exception")
+CONTROLS = 4
+"""Number of nearby steps without checkpoint work that a step is compared with."""
+RESAMPLES = 400
+Event = Mapping[str, Any]
+
+
+@dataclass(frozen=True)
+class Failure:
+    """A failure of `rank` at `fraction` of the step that follows the attempt's first `steps` steps.
+
+    SIGTERM goes to all ranks, as in a preemption.
+    """
+
+    kind: str
+    steps: int
+    fraction: float
+    rank: int
+
+
+def failure_schedule(count: int, mean_steps: int, ranks: int, seed: int) -> list[Failure]:
+    """Return failures of each kind in turn, separated by evenly spaced quantiles of an exponential distribution."""
+    rng = random.Random(seed)
+    gaps = [max(1, round(-mean_steps * math.log(1 - (index + 0.5) / count))) for index in range(count)]
+    rng.shuffle(gaps)
+    return [Failure(KINDS[index % 3], gap, rng.random(), rng.randrange(ranks)) for index, gap in enumerate(gaps)]
+
+
+@dataclass(frozen=True)
+class Step:
+    """The time from one update to the next. It begins with the checkpoint call of the earlier step."""
+
+    seconds: float
+    saved: bool
+    busy: bool
+    """An earlier save was still working in the background when the step began."""
+
+
+@dataclass(frozen=True)
+class Attempt:
+    """One launch of all ranks."""
+
+    launched: float
+    exited: float
+    ranks: Sequence[Sequence[Event]]
+    """The events that each rank logged."""
+
+    def events(self, name: str) -> list[list[Event]]:
+        """Return each rank's events of one kind."""
+        return [[event for event in rank if event["event"] == name] for rank in self.ranks]
+
+    def _latest(self, name: str) -> float:
+        return max(rank[0]["at"] for rank in self.events(name))
+
+    @property
+    def startup_seconds(self) -> float:
+        """Time to build the model and to connect."""
+        return self._latest("ready") - self.launched
+
+    @property
+    def load_seconds(self) -> float:
+        """Time until all ranks have resumed."""
+        return self._latest("resumed") - self._latest("ready")
+
+    @property
+    def exit_seconds(self) -> float:
+        """Time from the failure until all ranks have exited."""
+        return self.exited - min(event["at"] for rank in self.events("failure") for event in rank)
+
+    @property
+    def resumed_step(self) -> int:
+        """The step that the attempt started from."""
+        return self.events("resumed")[0][0]["step"]
+
+    @property
+    def finished_step(self) -> int:
+        """The last step whose update completed on all ranks."""
+        return min(rank[-1]["step"] if rank else self.resumed_step for rank in self.events("updated"))
+
+    @property
+    def saves(self) -> int:
+        """Number of checkpoints started."""
+        return sum(event["saved"] for event in self.events("boundary")[0])
+
+    @property
+    def stalls(self) -> list[float]:
+        """Seconds for which saving blocked the worst rank, per step up to the end of its checkpoint call."""
+        totals = [[0.0, *(event["stall"] for event in rank)] for rank in self.events("boundary")]
+        per_rank = [[after - before for before, after in pairwise(rank)] for rank in totals]
+        return [max(row) for row in zip(*per_rank, strict=False)]
+
+    @property
+    def first_step_seconds(self) -> float:
+        """Time from the resume until the first checkpoint call has returned."""
+        return self._latest("boundary") - self._latest("resumed")
+
+    @property
+    def steps(self) -> list[Step]:
+        """The steps after the first, averaged over the ranks."""
+        ends = [statistics.fmean(event["at"] for event in row) for row in zip(*self.events("updated"), strict=False)]
+        boundaries = zip(*self.events("boundary"), strict=False)
+        return [
+            Step(end - begin, any(event["saved"] for event in row), any(event["busy"] for event in row))
+            for (begin, end), row in zip(pairwise(ends), boundaries, strict=False)
+        ]
+
+    @property
+    def losses(self) -> dict[int, float]:
+        """The loss of each step."""
+        return {e["step"]: e["loss"] for rank in self.events("updated") for e in rank if e["loss"] is not None}
+
+
+@dataclass(frozen=True)
+class Cost:
+    """What one checkpoint costs in a run without failures, in seconds."""
+
+    step: float
+    """A step without checkpoint work."""
+    stalls: Sequence[float]
+    """Per checkpoint, the time for which training was blocked."""
+    totals: Sequence[float]
+    """Per checkpoint, the extra time of all steps that it affected. This includes the stall."""
+    background_steps: int
+    """Steps that a checkpoint takes to finish."""
+
+    @property
+    def slowdowns(self) -> list[float]:
+        """Per checkpoint, the cost beyond the stall."""
+        return [total - stall for total, stall in zip(self.totals, self.stalls, strict=True)]
+
+
+def measure_cost(steps: Sequence[Step], stalls: Sequence[float]) -> Cost:
+    """Compare the steps that each checkpoint affects with nearby steps that have no checkpoint work.
+
+    Args:
+        steps: From `Attempt.steps`.
+        stalls: From `Attempt.stalls`, starting at the same step. A checkpoint's barrier is in the following element.
+
+    Raises:
+        RuntimeError: There are too few checkpoints, or too few steps without one.
+    """
+    controls = [index for index, step in enumerate(steps) if not (step.saved or step.busy)]
+    totals, stalled, lengths = [], [], []
+    for first in (index for index, step in enumerate(steps) if step.saved and len(controls) >= 2):
+        end = next((i for i in range(first + 1, len(steps)) if steps[i].saved or not steps[i].busy), None)
+        if end is None:
+            break
+        nearby = sorted(controls, key=lambda index: abs(index - (first + end - 1) / 2))[:CONTROLS]
+        normal = statistics.median(steps[index].seconds for index in nearby)
+        totals.append(sum(step.seconds - normal for step in steps[first:end]))
+        stalled.append(stalls[first] + (0.0 if steps[end].saved and end == first + 1 else stalls[first + 1]))
+        lengths.append(end - first)
+    if len(totals) < 2:
+        raise RuntimeError(f"{len(steps)} steps, {len(controls)} of them without a checkpoint, are too few to compare")
+    step = statistics.median(steps[index].seconds for index in controls)
+    return Cost(step, stalled, totals, statistics.median_high(lengths))
+
+
+@dataclass(frozen=True)
+class Waste:
+    """The seconds that one method wasted, per failure. Each sample is an attempt and the resume that follows it."""
+
+    training: Sequence[float]
+    """Time in finished steps, including those that had to be redone, at the speed of a step without checkpoints."""
+    stalls: Sequence[float]
+    saves: Sequence[int]
+    exits: Sequence[float]
+    """Time from the failure to the exit, beyond the quickest exit. This is where a method saves on demand."""
+    redone: Sequence[float]
+    loads: Sequence[float]
+    slowdowns: Sequence[float]
+    """Samples of the slowdown per checkpoint, from the run without failures."""
+
+    @classmethod
+    def from_attempts(cls, attempts: Sequence[Attempt], cost: Cost) -> Waste:
+        """Account for a run in which every attempt but the last ends with a failure."""
+        failed = attempts[:-1]
+        quickest = min(attempt.exit_seconds for attempt in failed)
+        return cls(
+            training=[(attempt.finished_step - attempt.resumed_step) * cost.step for attempt in failed],
+            stalls=[sum(attempt.stalls) for attempt in failed],
+            saves=[attempt.saves for attempt in failed],
+            exits=[attempt.exit_seconds - quickest for attempt in failed],
+            redone=[max(0, old.finished_step - new.resumed_step) * cost.step for old, new in pairwise(attempts)],
+            loads=[attempt.load_seconds for attempt in attempts[1:]],
+            slowdowns=cost.slowdowns,
+        )
+
+    def _shares(self, picked: Sequence[int], slowdown: float) -> dict[str, float]:
+        def total(values: Sequence[float]) -> float:
+            return sum(values[index] for index in picked)
+
+        overhead = max(0.0, total(self.stalls) + total(self.saves) * slowdown) + total(self.exits)
+        parts = {"overhead": overhead, "redone": total(self.redone), "load": total(self.loads)}
+        elapsed = total(self.training) + overhead + parts["load"]
+        return {name: seconds / elapsed for name, seconds in {**parts, "waste": sum(parts.values())}.items()}
+
+    def shares(self) -> dict[str, float]:
+        """Return "overhead", "redone", "load" and their sum "waste", as fractions of the time."""
+        return self._shares(range(len(self.loads)), statistics.median(self.slowdowns))
+
+    def resampled_shares(self) -> list[dict[str, float]]:
+        """Return `shares` for bootstrap samples. Runs with equally many failures resample the same ones."""
+        failures, costs, count = random.Random(0), random.Random(1), len(self.loads)
+        return [
+            self._shares(
+                failures.choices(range(count), k=count),
+                statistics.median(costs.choices(self.slowdowns, k=len(self.slowdowns))),
+            )
+            for _ in range(RESAMPLES)
+        ]
+
+
+def waste_ratio(ours: Waste, theirs: Waste) -> tuple[float, float]:
+    """Return the ratio of two methods' waste under the same failures, and its standard error."""
+    pairs = zip(ours.resampled_shares(), theirs.resampled_shares(), strict=True)
+    return ours.shares()["waste"] / theirs.shares()["waste"], statistics.stdev(
+        a["waste"] / b["waste"] for a, b in pairs
+    )

@@ -1,0 +1,34 @@
+"""A first-order model of wasted time, after Young (1974). It picks intervals and projects costs to large clusters."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+
+__all__ = ["DEVICE_MTBF", "MethodModel"]
+
+DEVICE_MTBF = 54 * 86400 * 16384 / 419
+"""Seconds between failures of one device. Llama 3's report has 419 unplanned interruptions in 54 days on 16,384."""
+
+
+@dataclass(frozen=True)
+class MethodModel:
+    """The costs of a checkpoint method, in seconds."""
+
+    step: float
+    checkpoint: float
+    min_interval: int = 1
+    """Steps that a checkpoint takes to finish."""
+    per_failure: float = 0.0
+    """Time to exit and to load."""
+
+    def waste(self, interval: int, mtbf: float) -> float:
+        """Return the wasted time per second of training, with `mtbf` seconds between failures."""
+        lost_steps = (interval - 1) / 2 + self.min_interval - 1
+        return self.checkpoint / (interval * self.step) + (lost_steps * self.step + self.per_failure) / mtbf
+
+    def best_interval(self, mtbf: float) -> int:
+        """Return the interval in steps that wastes the least time."""
+        best = math.sqrt(2 * self.checkpoint * mtbf) / self.step
+        candidates = (max(self.min_interval, rounded) for rounded in (math.floor(best), math.ceil(best)))
+        return min(candidates, key=lambda interval: self.waste(interval, mtbf))

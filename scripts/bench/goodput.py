@@ -1,0 +1,274 @@
+"""Benchmark goodput on distilgpt2: baftd, torch.save, DCP async_save and DLRover under the same seeded failures.
+
+Each method first runs without failures, which measures what a checkpoint costs. It then trains through SIGKILLs,
+SIGTERMs and exceptions, at the interval that is best for that cost and failure rate. baftd uses its default settings.
+docs/benchmarks.md describes the accounting, and plot_goodput.py draws the result.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import importlib.util
+import statistics
+import sys
+import time
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+
+sys.path.append(str(Path(__file__).resolve().parents[2]))
+
+from _goodput_analysis import Attempt, Cost, Failure, Waste, failure_schedule, measure_cost, waste_ratio
+from _goodput_model import DEVICE_MTBF, MethodModel
+from _goodput_run import Launcher, launcher, start_fork_server
+from _report import Report, make_parser, median
+from _service import Service
+
+from baftd.wire.client import Connection
+from baftd.wire.messages import PacingStatus, StatusReply, StatusRequest
+from scripts.harness.zygote import Zygote
+
+JOBS = {"plain": 1, "pipeline": 2}
+"""The number of ranks of each job."""
+COST_INTERVALS = {"torch_save": 3, "dcp": 6, "dlrover": 3}
+"""Steps between the other methods' checkpoints while their cost is measured."""
+DEVICES = (1_000, 16_000)
+SAMPLE_INTERVAL = 0.25
+MEMORY_STEPS = 16
+"""Steps after the timed part of baftd's run, during which it writes a durable checkpoint."""
+
+
+@dataclass(frozen=True)
+class Scale:
+    """How long the runs are, in steps."""
+
+    warm_up: int = 24
+    """Steps in which baftd's planner settles."""
+    steady: int = 96
+    peer_steady: int = 30
+    mean_steps: int = 20
+    """Mean distance between failures."""
+    failures: int = 12
+
+
+@dataclass
+class DaemonSamples:
+    """Samples of a daemon's shared memory, taken while a job runs."""
+
+    service: Service
+    memory: list[tuple[float, int]] = field(default_factory=list)
+    """(time, bytes of shared memory)."""
+
+    def sample(self) -> None:
+        """Record the memory in use, at most once per `SAMPLE_INTERVAL`."""
+        if not self.memory or time.monotonic() >= self.memory[-1][0] + SAMPLE_INTERVAL:
+            with contextlib.suppress(FileNotFoundError):  # a file was removed meanwhile
+                used = sum(path.stat().st_blocks * 512 for path in self.service.shm.rglob("*"))
+                self.memory.append((time.monotonic(), used))
+
+
+def pacing_status(service: Service) -> PacingStatus | None:
+    """Return the planner's status of the job, or None if it has not measured enough."""
+    with Connection(service.socket, connect_timeout=5.0) as connection:
+        status = connection.request(StatusRequest(job="goodput"), 10.0)
+    assert isinstance(status, StatusReply)
+    return status.jobs[0].pacing
+
+
+@dataclass
+class Bench:
+    """Runs one job with each method, and reports the results."""
+
+    report: Report
+    zygote: Zygote
+    job: str
+    disk: Path
+    scale: Scale
+    tiny: bool
+    import_seconds: float
+    losses: dict[int, float] = field(default_factory=dict)
+    """The loss of each step when it first ran."""
+
+    def add(
+        self,
+        name: str,
+        measured: tuple[float, float],
+        unit: str,
+        how: str,
+        *,
+        goal: float | None = None,
+        scale: float = 1,
+    ) -> None:
+        """Report a figure of this job for which lower is better. The pipeline's names have a prefix."""
+        name = name if self.job == "plain" else f"{self.job}_{name}"
+        value, error = scale * measured[0], scale * measured[1]
+        self.report.add(name, (value, error), unit=unit, goal=goal, better="lower", how=how)
+        print(f"{name}: {value:.4g} ± {error:.2g} {unit}", file=sys.stderr, flush=True)
+
+    def launch(self, method: str, **settings: str) -> contextlib.AbstractContextManager[Launcher]:
+        """Set up a new job."""
+        if self.tiny:  # the automatic interval could exceed such a short run
+            settings["interval"] = "3 steps"
+        return launcher(self.zygote, method, JOBS[self.job], self.disk, tiny=self.tiny, settings=settings)
+
+    def check(self, method: str, attempt: Attempt) -> Attempt:
+        """Return the attempt. Raise RuntimeError if a loss differs from an earlier run of that step."""
+        for step, loss in attempt.losses.items():
+            if self.losses.setdefault(step, loss) != loss:
+                raise RuntimeError(f"{method}: the loss of step {step} is {loss}, but was {self.losses[step]} before")
+        return attempt
+
+    def add_cost(self, method: str, cost: Cost) -> None:
+        """Report what one checkpoint costs."""
+        goal = 3 if method == "baftd" else None
+        self.add(f"{method}_stall_ms", median(cost.stalls), "ms", "stall per checkpoint", goal=goal, scale=1e3)
+        how = f"stall and slowdown per checkpoint; {cost.step * 1e3:.0f} ms steps, n={len(cost.totals)}"
+        self.add(f"{method}_cost_ms", median(cost.totals), "ms", how, scale=1e3)
+
+    def baftd_steady(self) -> tuple[Cost, int]:
+        """Run baftd without failures. Return its cost and the interval that it chose."""
+        timed = self.scale.warm_up + self.scale.steady
+        with self.launch("none") as job:
+            without = self.check("none", job.attempt(3, lazy=True))
+        # Frequent probes supply steps to compare with, should the interval be 1.
+        with self.launch("baftd", durable_every=f"{timed} steps", overhead_probe="4 steps") as job:
+            assert job.service is not None
+            samples = DaemonSamples(job.service)
+            attempt = self.check("baftd", job.attempt(timed + MEMORY_STEPS, lazy=True, observe=samples.sample))
+            pacing = pacing_status(job.service)
+        window = slice(self.scale.warm_up, timed - 1)
+        steps = attempt.steps[window]
+        cost = measure_cost(steps, attempt.stalls[self.scale.warm_up :])
+        self.add_cost("baftd", cost)
+        interval = 1 if pacing is None else pacing.interval
+        how = f"chosen by the daemon; {sum(step.saved for step in steps)} snapshots in {len(steps)} timed steps"
+        self.add("interval_steps", (interval, 0), "steps", how, goal=4)
+        how = "cost per snapshot, divided by the interval"
+        self.add("overhead_percent", median(cost.totals), "%", how, goal=1, scale=100 / (interval * cost.step))
+        if pacing is not None:
+            self.report.note(f"{self.job}: the daemon reports: {pacing.why}")
+        first, normal = attempt.first_step_seconds, without.first_step_seconds
+        how = f"first step relative to a normal one; {normal / cost.step:.2f} without checkpoints"
+        self.add("first_step_ratio", (first / cost.step, 0), "", how, goal=1.5)
+        worst = max(step.seconds for step in attempt.steps[: self.scale.warm_up])
+        how = f"slowest of the next {self.scale.warm_up} steps, which include the first snapshot and its audit"
+        self.add("worst_early_step_ratio", (worst / cost.step, 0), "", how)
+        self._add_memory(attempt, samples, window)
+        return cost, interval
+
+    def _add_memory(self, attempt: Attempt, samples: DaemonSamples, window: slice) -> None:
+        state = sum(rank[0]["state_bytes"] for rank in attempt.events("done"))
+        times = [event["at"] for event in attempt.events("updated")[0]][window]
+        steady = [used for at, used in samples.memory if at >= times[0] and at <= times[-1]] or [samples.memory[-1][1]]
+        how = f"shared memory relative to {state / 2**20:.0f} MiB of state; the goal allows 1% for headers"
+        self.add("memory_ratio", (statistics.median(steady) / state, 0), "", how, goal=2.02)
+        peak = max(used for _, used in samples.memory)
+        self.add("peak_memory_ratio", (peak / state, 0), "", "the maximum, with a durable write", goal=3.03)
+
+    def peer_steady(self, method: str) -> Cost:
+        """Run another method without failures, and return its cost."""
+        interval = COST_INTERVALS[method]
+        with self.launch(method) as job:
+            attempt = self.check(method, job.attempt(interval + self.scale.peer_steady, interval=interval))
+        cost = measure_cost(attempt.steps[interval:], attempt.stalls[interval:])  # the first save allocates buffers
+        self.add_cost(method, cost)
+        return cost
+
+    def run_failures(self, method: str, cost: Cost, interval: int, schedule: list[Failure]) -> Waste:
+        """Train through the failures, and report the wasted time."""
+        with self.launch(method) as job:
+            if method == "baftd":  # the other methods' intervals are also tuned before they are measured
+                self.check(method, job.attempt(self.scale.warm_up))
+            attempts = [
+                job.attempt(failure.steps + 8, interval=interval, failure=failure, step_seconds=cost.step)
+                for failure in schedule
+            ]
+            attempts.append(job.attempt(1, interval=interval))
+        waste = Waste.from_attempts([self.check(method, attempt) for attempt in attempts], cost)
+        shares, resampled = waste.shares(), waste.resampled_shares()
+        errors = {name: statistics.stdev(each[name] for each in resampled) for name in shares}
+        meanings = {
+            "overhead": f"stalls, slowdown and saving on exit; {sum(waste.saves)} checkpoints, interval {interval}",
+            "redone": f"finished steps that ran again: {[round(lost / cost.step) for lost in waste.redone]}",
+            "load": f"loading, {statistics.median(waste.loads):.2f} s each",
+            "waste": "the sum of these, which is 100% minus the goodput",
+        }
+        for name, how in meanings.items():
+            self.add(f"{method}_{name}_share", (shares[name], errors[name]), "%", how, scale=100)
+        name = f"{method}_goodput" if self.job == "plain" else f"{self.job}_{method}_goodput"
+        goodput = (100 * (1 - shares["waste"]), 100 * errors["waste"])
+        self.report.add(name, goodput, unit="%", goal=None, better="higher", how="time in steps that were kept")
+        startup = median([self.import_seconds + attempt.startup_seconds for attempt in attempts])
+        self.add(f"{method}_startup_s", startup, "s", "imports and building the model; not counted as waste")
+        return waste
+
+    def project(self, method: str, model: MethodModel, interval: int | None = None) -> None:
+        """Report the modeled waste of large clusters, at the best interval and at `interval`, if given."""
+        for devices in DEVICES:
+            mtbf = DEVICE_MTBF / devices
+            intervals = {"": model.best_interval(mtbf), **({} if interval is None else {"_default": interval})}
+            for suffix, steps in intervals.items():
+                how = f"a model, not a measurement: a failure every {mtbf / 3600:.1f} h, interval {steps}"
+                waste = (model.waste(steps, mtbf), 0.0)
+                self.add(f"model_{devices}_devices_{method}{suffix}_waste", waste, "%", how, scale=100)
+
+    def compare(self, peers: list[str], seed: int) -> None:
+        """Run all methods under the same failures."""
+        schedule = failure_schedule(self.scale.failures, self.scale.mean_steps, JOBS[self.job], seed)
+        wastes = {}
+        for method in ("baftd", *peers):
+            cost, chosen = self.baftd_steady() if method == "baftd" else (self.peer_steady(method), None)
+            checkpoint = max(statistics.median(cost.totals), 1e-6)
+            model = MethodModel(cost.step, checkpoint, cost.background_steps)
+            interval = chosen or model.best_interval(self.scale.mean_steps * cost.step)
+            waste = wastes[method] = self.run_failures(method, cost, interval, schedule)
+            # On a cluster, most failures are hardware faults, which leave no time to save on demand.
+            self.project(method, replace(model, per_failure=statistics.median(waste.loads)), chosen)
+        if peers:
+            best = min(peers, key=lambda method: wastes[method].shares()["waste"])
+            how = f"baftd / {best}; {len(schedule)} failures, one every {self.scale.mean_steps} steps"
+            self.add("waste_ratio_best_peer", waste_ratio(wastes["baftd"], wastes[best]), "", how, goal=0.33)
+
+
+def main() -> None:
+    """Run the benchmark and print the report. Exit with 1 if a job failed, but not for a missed goal."""
+    parser = make_parser(__doc__ or "")
+    parser.add_argument("--disk", type=Path, default=Path("/var/tmp"), help="directory for the checkpoints")
+    parser.add_argument("--job", choices=JOBS, help="run only this job")
+    parser.add_argument("--peers", nargs="*", choices=COST_INTERVALS, help="the other methods (default: all)")
+    parser.add_argument("--steady", action="store_true", help="run only baftd, without failures")
+    parser.add_argument("--failures", type=int, default=Scale.failures, help="failures per run (default: %(default)s)")
+    parser.add_argument(
+        "--mean-steps", type=int, default=Scale.mean_steps, help="steps between failures (default: %(default)s)"
+    )
+    parser.add_argument("--seed", type=int, default=0, help="seed of the failure schedule")
+    options = parser.parse_args()
+    if options.failures < 3 or options.mean_steps < 1:
+        parser.error("expected at least 3 failures, one of each kind, and at least 1 step between them")
+    scale = Scale(4, 60, 60, 4, 3) if options.quick else Scale(mean_steps=options.mean_steps, failures=options.failures)
+    report = Report("goodput")
+    peers = list(COST_INTERVALS if options.peers is None else options.peers)
+    if "dlrover" in peers and importlib.util.find_spec("dlrover") is None:
+        peers.remove("dlrover")
+        report.note("unavailable: dlrover: not installed (pip install dlrover==0.6.1 grpcio tornado psutil)")
+    failed, began = False, time.monotonic()
+    with start_fork_server() as zygote:
+        import_seconds = time.monotonic() - began
+        for job in [options.job] if options.job else JOBS:
+            bench = Bench(report, zygote, job, options.disk, scale, options.quick, import_seconds)
+            try:
+                if options.steady:
+                    bench.baftd_steady()
+                else:
+                    bench.compare(peers, options.seed)
+            except RuntimeError as error:  # keep the other job's results
+                failed = True
+                report.note(f"FAILED: {job}: {error}")
+    if options.quick:
+        report.note("--quick is a smoke test on a tiny model; these results are not meaningful")
+    report.print(as_json=options.json)
+    if failed:
+        raise SystemExit(1)
+
+
+if __name__ == "__main__":
+    main()
