@@ -565,8 +565,11 @@ class NodeStateMachine:
                 self._advance(rank, shard.token, shard.step)
                 out.actions.append(VerifySlot(rank, slot, granted.generation, shard))
             elif header.has_boundary_digest and granted.accepts(DAEMON):
+                # A standby snapshot has no copy of its own, so `header.copied` would describe an earlier one.
+                is_due = self._view is not None and self._view.cadence.is_due(shard.step)
+                copied = header.copied if is_due or granted.step == shard.step else 0
                 granted.writer, granted.dead_writer, granted.step = DAEMON, writer, shard.step
-                out.actions.append(SalvageSlot(rank, slot, granted.generation, shard, header.copied))
+                out.actions.append(SalvageSlot(rank, slot, granted.generation, shard, copied))
             else:
                 self._clear(rank, granted, out)
         for rank in [rank for rank, trainer in self._trainers.items() if trainer.writer == writer]:
