@@ -16,8 +16,10 @@ from baftd.checkpoint.serialization.shard import DIGEST_BYTES
 from baftd.daemon.durable.allocation import allocate
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.runtime.context import DaemonContext, start_optional_task
+from baftd.daemon.runtime.throttle import TransferThrottle
 from baftd.daemon.runtime.wire_convert import read_token
 from baftd.daemon.slots.fetch import ShardTransfer, run_until_stopped
+from baftd.daemon.slots.replica_reuse import ReusableChunks
 from baftd.daemon.slots.replica_store import MAX_AUX_BYTES, ChunkLocation, LocalShard
 from baftd.errors import BaftError, Degraded, Fenced, ProtocolError, TryAgain
 from baftd.memory import preflight
@@ -48,6 +50,9 @@ class _ReceiveTask:
     checkpoint: CheckpointId
     ranks: frozenset[int]
     done: dict[int, int] = field(default_factory=dict)
+    """Rank -> bytes received."""
+    reused: int = 0
+    """Bytes taken from earlier replicas."""
     task: asyncio.Task[None] | None = None
 
 
@@ -97,7 +102,7 @@ class ReplicaReceiver:
             if work.task.cancelled():
                 raise TryAgain(f"node {self._context.node} was asked for another step of node {message.node}.")
             work.task.result()
-        return ReplicateReply(complete=work.task.done(), fetched=sum(work.done.values()))
+        return ReplicateReply(complete=work.task.done(), fetched=sum(work.done.values()), reused=work.reused)
 
     async def _stop(self, key: tuple[str, str, bool], work: _ReceiveTask) -> None:
         """Cancel a transfer and wait until it has stopped."""
@@ -121,37 +126,57 @@ class ReplicaReceiver:
     async def _fetch(
         self, job: LocalJob, message: ReplicateRequest, shard: ShardMetadata, own: list[LocalShard], work: _ReceiveTask
     ) -> None:
-        """Fetch one shard into a replica buffer."""
+        """Store one shard in a replica buffer, fetching only the chunks that this node does not have."""
         context, replicas, rank = self._context, job.replicas, shard.rank
         index, old = replicas.reserve_buffer(shard, aux=message.light)
+        others = replicas.of_rank(rank)
         transfer = ShardTransfer(context, job.name, message.node, shard, background=True)
+        local_throttle = TransferThrottle(context.workers.priorities, context.clock)
+
+        def receive(offer: FetchOffer, target: FileRange, numbers: set[int]) -> None:
+            before = work.done.get(rank, 0)
+            missing = transfer.receive(
+                offer,
+                target,
+                present=set(range(len(offer.lengths))) - numbers,
+                progress=lambda done: work.done.update({rank: before + done}),
+                limiter=context.transfer_throttle(),
+            )
+            work.done[rank] = before + missing.done
+
+        def on_reused(nbytes: int) -> None:
+            if transfer.stop.is_set() or context.workers.cancel.is_set():
+                raise Degraded(f"storing the replica of rank {rank}, step {shard.step}, was canceled.")
+            work.reused += nbytes
+            local_throttle(nbytes)
 
         def run() -> StoredReplica:
             with job.spans.span("keep", rank=rank, step=shard.step):
                 offer = transfer.request_offer()
                 try:
                     shared = self._known_chunks(replicas.chunks(own), offer)
-                    stored = consecutive_runs([number for number in range(len(offer.lengths)) if number not in shared])
+                    wanted = [number for number in range(len(offer.lengths)) if number not in shared]
+                    stored = consecutive_runs(wanted)
                     if message.light and _nbytes(offer.lengths, stored) > MAX_AUX_BYTES:
                         raise Degraded(f"node {context.node} does not hold the same tensors as rank {rank}.")
                     # If the chunk layout is unchanged, overwrite the old pages, which is faster than new ones.
-                    reuse = old is not None and (old.stored_runs, old.lengths) == (stored, tuple(offer.lengths))
+                    # The last chunk is auxiliary state, whose length varies.
+                    layout = (stored, tuple(offer.lengths[:-1]))
+                    reuse = old is not None and (old.stored_runs, old.lengths[:-1]) == layout
                     if not reuse:
                         freed = _nbytes(old.lengths, old.stored_runs) if old is not None else 0
                         self._check_free_space(_nbytes(offer.lengths, stored) - freed)
+                    reusable = ReusableChunks(offer.lengths, offer.digests, wanted, old if reuse else None, others)
                     fd = replicas.files.begin(rank, index, shard.image_length, reuse=reuse)
                 except (BaftError, OSError):
                     transfer.decline(offer)  # otherwise the sender holds its slot until the ticket expires
                     raise
                 try:
                     target = FileRange(fd, 0, shard.image_length)
-                    transfer.receive(
-                        offer,
-                        target,
-                        present=shared,
-                        progress=lambda done: work.done.update({rank: done}),
-                        limiter=context.transfer_throttle(),
-                    )
+                    # Receive first, so that the ticket does not expire and the sender's slot is released early.
+                    receive(offer, target, set(wanted) - reusable.numbers)
+                    if damaged := reusable.fill(replicas.files, fd, on_reused):
+                        receive(transfer.request_offer(), target, damaged)
                 finally:
                     os.close(fd)
                 base_ranks = tuple(sorted(set(shared.values())))

@@ -87,6 +87,10 @@ class ReplicaStore:
                 return copy
         return None
 
+    def of_rank(self, rank: int) -> list[StoredReplica]:
+        """Return a rank's replicas, including those whose local slots are gone."""
+        return [copy for (owner, _), copy in self._replicas.items() if owner == rank]
+
     def inventory(self, node: str) -> tuple[StoredShard, ...]:
         """Return all complete replicas as restore sources."""
         return tuple(

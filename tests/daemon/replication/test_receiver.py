@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import random
 import threading
 from dataclasses import replace
 from pathlib import Path
@@ -27,7 +28,7 @@ from baftd.wire.messages.nodes import (
     ReplicateRequest,
 )
 from tests.support.bulk_nodes import JOB, FakeControlChannel, Node, two_nodes
-from tests.support.images import make_slot
+from tests.support.images import Slot, default_entries, make_slot
 
 
 async def begin(node: Node, shard: ShardMetadata) -> JobView:
@@ -272,5 +273,76 @@ def test_copies_of_other_ranks_are_not_those_that_were_asked_for(shm_path: Path)
             await asyncio.wait({former}, timeout=10)
             assert former.done()
             former.exception()
+
+    asyncio.run(body())
+
+
+FROZEN = 9 << 20
+
+
+class Sender:
+    """Replicates successive steps with one frozen tensor to a node, each from a new sending node."""
+
+    def __init__(self, directory: Path, holder: Node, links: FakeControlChannel) -> None:
+        self._directory, self._holder, self._links = directory, holder, links
+
+    def slot(self, step: int, frozen: int = 0) -> Slot:
+        contents = {"model.embedding": random.Random(frozen).randbytes(FROZEN)}
+        return make_slot(self._directory, step=step, entries=default_entries(large=FROZEN), contents=contents)
+
+    async def replicate(self, step: int, frozen: int = 0) -> ReplicateReply:
+        """Replicate a step and check the bytes of the new replica."""
+        slot, node, name, job = self.slot(step, frozen), Node(), f"node-{step}", self._holder.job
+        (self._directory / name).mkdir()
+        await node.start(name, self._directory / name, self._links, slot)
+        try:
+            (held,) = node.job.machine.inventory().shards
+            if job.token is None:
+                await taking(self._holder, held.shard)
+            receiver, request = ReplicaReceiver(self._holder.context), keep(held.shard, step - 1, node=name)
+            while not (reply := await receiver.receive(job, request)).complete:
+                pass
+        finally:
+            await node.stop()
+        assert self.file(step).read_bytes() == slot.image
+        return reply
+
+    def file(self, step: int) -> Path:
+        (replica,) = (replica for replica in self._holder.job.replicas if replica.shard.step == step)
+        return Path(self._holder.job.arena.replica_path(0, replica.buffer))
+
+    def damage(self, step: int) -> None:
+        with self.file(step).open("r+b") as file:
+            file.seek(1 << 20)
+            file.write(b"damage")
+
+
+def test_unchanged_chunks_are_not_fetched_again(shm_path: Path) -> None:
+    async def body() -> None:
+        async with two_nodes(shm_path, make_slot(shm_path)) as (_, b, links):
+            sender = Sender(shm_path, b, links)
+            assert (await sender.replicate(10)).fetched > FROZEN
+            for step in (11, 12, 13):  # first copied from the other buffer, then found in place
+                previous = sender.file(step - 1).read_bytes()
+                reply = await sender.replicate(step)
+                assert reply.fetched == len(previous) - reply.reused <= len(previous) - FROZEN
+                assert sender.file(step - 1).read_bytes() == previous
+            assert (await sender.replicate(14, frozen=1)).fetched > FROZEN
+            assert (await sender.replicate(15)).reused >= FROZEN  # only the overwritten buffer has it
+
+    asyncio.run(body())
+
+
+@pytest.mark.parametrize(("damaged", "refetched"), [([10], 0), ([11], 0), ([10, 11], 4 << 20)])
+def test_a_damaged_chunk_is_not_reused(shm_path: Path, damaged: list[int], refetched: int) -> None:
+    async def body() -> None:
+        async with two_nodes(shm_path, make_slot(shm_path)) as (_, b, links):
+            sender = Sender(shm_path, b, links)
+            await sender.replicate(10)
+            intact = await sender.replicate(11)
+            for step in damaged:
+                sender.damage(step)
+            reply = await sender.replicate(12)
+            assert (reply.fetched, reply.reused) == (intact.fetched + refetched, intact.reused - refetched)
 
     asyncio.run(body())

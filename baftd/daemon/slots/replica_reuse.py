@@ -1,0 +1,109 @@
+"""Fill a replica buffer with the chunks that the rank's earlier replicas already hold."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Callable, Collection, Iterator, Sequence
+from itertools import accumulate
+
+import xxhash
+
+from baftd.checkpoint.serialization.shard import DIGEST_BYTES
+from baftd.memory.copy_files import ReplicaFiles, StoredReplica
+
+__all__ = ["ReusableChunks"]
+
+_BUFFER_BYTES = 256 << 10
+"""Bytes read, hashed and written at a time, few enough to stay in the CPU cache."""
+
+_Chunk = tuple[bytes, int]
+"""A chunk's digest and length."""
+
+
+class ReusableChunks:
+    """The `wanted` chunks of an incoming shard that need no transfer.
+
+    Args:
+        lengths: The lengths of all chunks of the incoming shard.
+        digests: Their digests.
+        overwritten: The replica that the target buffer still contains, if any.
+        others: The rank's other replicas. They are only read, and may disappear at any time.
+    """
+
+    def __init__(
+        self,
+        lengths: Sequence[int],
+        digests: bytes,
+        wanted: Collection[int],
+        overwritten: StoredReplica | None,
+        others: Sequence[StoredReplica],
+    ) -> None:
+        self._chunks = _list_chunks(lengths, digests)
+        self._in_place = set(_stored_chunks(overwritten)) if overwritten is not None else set()
+        self._others = others
+        self._sources = {
+            chunk: (replica.buffer, offset) for replica in others for chunk, offset in _stored_chunks(replica)
+        }
+        self.numbers = frozenset(
+            number
+            for number in wanted
+            if self._chunks[number] in self._in_place or self._chunks[number][0] in self._sources
+        )
+        """The indices of the chunks that `fill` is expected to provide."""
+
+    def fill(self, files: ReplicaFiles, fd: int, on_chunk: Callable[[int], None]) -> set[int]:
+        """Verify the chunks that the target `fd` already has, and copy and verify the others.
+
+        Return the indices of the chunks that are damaged or gone, which must be fetched. `on_chunk` is called with the
+        length of each reused chunk, and may raise to cancel. Blocks. Raises `OSError`.
+        """
+        buffer = memoryview(bytearray(_BUFFER_BYTES))
+        failed = set()
+        with contextlib.ExitStack() as stack:
+            fds = {}
+            for replica in self._others:
+                with contextlib.suppress(FileNotFoundError):  # removed meanwhile, so its chunks are fetched
+                    fds[replica.buffer] = files.open(replica)
+                    stack.callback(os.close, fds[replica.buffer])
+            for number in sorted(self.numbers):
+                chunk, offset = self._chunks[number]
+                index, source_offset = self._sources.get(chunk, (-1, 0))
+                if ((chunk, offset) in self._in_place and _verify(chunk, fd, offset, buffer)) or (
+                    index in fds and _verify(chunk, fds[index], source_offset, buffer, copy_to=(fd, offset))
+                ):
+                    on_chunk(chunk[1])
+                else:
+                    failed.add(number)
+        return failed
+
+
+def _list_chunks(lengths: Sequence[int], digests: bytes) -> list[tuple[_Chunk, int]]:
+    """Return each chunk with its offset."""
+    return [
+        ((digests[DIGEST_BYTES * number : DIGEST_BYTES * (number + 1)], length), offset)
+        for number, (length, offset) in enumerate(zip(lengths, accumulate(lengths, initial=0), strict=False))
+    ]
+
+
+def _stored_chunks(replica: StoredReplica) -> Iterator[tuple[_Chunk, int]]:
+    """Yield each chunk in the replica's own file with its offset."""
+    chunks = _list_chunks(replica.lengths, replica.shard.digests)
+    for first, end in replica.stored_runs:
+        yield from chunks[first:end]
+
+
+def _verify(chunk: _Chunk, fd: int, offset: int, buffer: memoryview, copy_to: tuple[int, int] | None = None) -> bool:
+    """Return whether `fd` holds `chunk` at `offset`. Also write what is read to the (fd, offset) of `copy_to`."""
+    digest, length = chunk
+    hasher = xxhash.xxh3_128()
+    done = 0
+    while done < length:
+        count = os.preadv(fd, [buffer[: length - done]], offset + done)
+        if count and copy_to is not None:
+            count = os.pwrite(copy_to[0], buffer[:count], copy_to[1] + done)
+        if count == 0:
+            return False
+        hasher.update(buffer[:count])
+        done += count
+    return hasher.digest() == digest
