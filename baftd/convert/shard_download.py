@@ -1,4 +1,4 @@
-"""Download shards from an object store to temporary files for the duration of an export."""
+"""Fetch shards that are not local safetensors files into temporary files for the duration of an export."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from baftd.checkpoint.model.ids import CheckpointId
 from baftd.convert.shard_files import ShardLocation
 from baftd.storage.base.interface import FileSink, Tier
 from baftd.storage.base.os_errors import translating_os_errors
-from baftd.storage.base.paths import shard_name
+from baftd.storage.base.paths import rank_of_manifest, shard_name
 
 __all__ = ["local_shards"]
 
@@ -27,7 +27,7 @@ def local_shards(
     near: Path,
     progress: Callable[[int, int], None],
 ) -> Iterator[list[ShardLocation]]:
-    """Yield `images` with every remote shard replaced by a local copy, which is deleted on exit.
+    """Yield `images` with every remote or incremental shard replaced by a local copy, which is deleted on exit.
 
     Errors from `Tier.fetch` propagate.
 
@@ -36,7 +36,7 @@ def local_shards(
         near: A path on the export's file system, which needs extra space for the downloaded shards.
         progress: Called with the bytes downloaded and the total.
     """
-    remote = [image for image in images if "://" in image.path]
+    remote = [image for image in images if _needs_fetch(image)]
     if not remote:
         yield list(images)
         return
@@ -47,6 +47,10 @@ def local_shards(
     with directory:
         downloaded = _fetch(remote, tier(), job, checkpoint, Path(directory.name), progress)
         yield [downloaded.get(image.rank, image) for image in images]
+
+
+def _needs_fetch(image: ShardLocation) -> bool:
+    return "://" in image.path or rank_of_manifest(Path(image.path).name) is not None
 
 
 def _fetch(

@@ -1,10 +1,11 @@
-"""A byte range of an open file, which is how callers pass slots to this package."""
+"""The byte ranges through which callers pass slots and stored shards to this package."""
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 
-__all__ = ["FileRange"]
+__all__ = ["FileRange", "GeneratedRange"]
 
 
 @dataclass(frozen=True)
@@ -13,4 +14,12 @@ class FileRange:
 
     fd: int
     offset: int
+    length: int
+
+
+@dataclass(frozen=True)
+class GeneratedRange:
+    """`length` bytes that no single file holds. `read(offset, length)` returns a non-empty prefix of these bytes."""
+
+    read: Callable[[int, int], memoryview]
     length: int

@@ -29,7 +29,7 @@ from itertools import accumulate
 
 from baftd.errors import Degraded, ProtocolError, TryAgain
 from baftd.peers import tls
-from baftd.peers.file_range import FileRange
+from baftd.peers.file_range import FileRange, GeneratedRange
 from baftd.peers.frames import (
     HAS_ALL,
     HELLO_BYTES,
@@ -80,7 +80,7 @@ class _Offer:
     """
 
     ticket: bytes
-    parts: Sequence[FileRange]
+    parts: Sequence[FileRange | GeneratedRange]
     starts: Sequence[int]
     monitor: ProgressMonitor
     ended: EndCallback
@@ -189,7 +189,7 @@ class BulkServer:
 
     def offer(
         self,
-        parts: FileRange | Sequence[FileRange],
+        parts: FileRange | Sequence[FileRange | GeneratedRange],
         ended: EndCallback,
         *,
         to: str = "",
@@ -199,7 +199,7 @@ class BulkServer:
         """Offer `parts`, concatenated, to one peer and return the ticket that it must present.
 
         Args:
-            parts: The file ranges. The caller may close their descriptors once this returns.
+            parts: The data. The caller may close the descriptors of file ranges once this returns.
             ended: Called once, from a server thread, when the files are no longer being read.
             to: The requesting node.
             certificate: The certificate that the node sent with its request.
@@ -221,9 +221,9 @@ class BulkServer:
         starts = (0, *accumulate(part.length for part in given))
         descriptors: dict[int, int] = {}
         try:
-            for descriptor in {part.fd for part in given}:
+            for descriptor in {part.fd for part in given if isinstance(part, FileRange)}:
                 descriptors[descriptor] = os.dup(descriptor)
-            own = [replace(part, fd=descriptors[part.fd]) for part in given]
+            own = [replace(part, fd=descriptors[part.fd]) if isinstance(part, FileRange) else part for part in given]
             with self._lock:
                 if self._stop.is_set():
                     raise Degraded("the daemon is shutting down and no longer sends shards.")
@@ -450,7 +450,7 @@ class BulkServer:
             self._release(offer, why)
 
     def _release(self, offer: _Offer, why: str) -> None:
-        for descriptor in {part.fd for part in offer.parts}:
+        for descriptor in {part.fd for part in offer.parts if isinstance(part, FileRange)}:
             os.close(descriptor)
         offer.ended(why)
 
@@ -498,17 +498,23 @@ class BulkServer:
                 number += 1
             part = offer.parts[number]
             piece = min(SEND_BYTES, end - offset, offer.starts[number + 1] - offset)
+            at = offset - offer.starts[number]
+            if isinstance(part, GeneratedRange):
+                data = part.read(at, piece)
+                piece = len(data)
             offer.pace(piece)
             wait = self._limiter(piece) if self._limiter is not None else 0.0
             if wait > 0:
                 with self._lock:
                     offer.monitor.paused(wait)
                 self._stop.wait(wait)
-            at = part.offset + offset - offer.starts[number]
-            if buffer is None:
-                sent = os.sendfile(sock.fileno(), part.fd, at, piece)
+            if isinstance(part, GeneratedRange):
+                sock.sendall(data)
+                sent = piece
+            elif buffer is None:
+                sent = os.sendfile(sock.fileno(), part.fd, part.offset + at, piece)
             else:
-                sent = os.preadv(part.fd, [buffer[:piece]], at)
+                sent = os.preadv(part.fd, [buffer[:piece]], part.offset + at)
                 sock.sendall(buffer[:sent])
             if sent == 0:
                 return False

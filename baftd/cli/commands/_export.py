@@ -48,7 +48,7 @@ def run_export(arguments: argparse.Namespace, settings: Settings) -> int:
         def fetched(done: int, total: int) -> None:
             line.show("fetching", done, total)
 
-        root = _tier_root(shards[0].path) if shards else ""
+        root = next((_tier_root(shard.path) for shard in shards if not shard.mutable), "")
         download_dir = Path(arguments.to).absolute().parent
         with local_shards(
             shards, lambda: _open_tier(settings, root), arguments.job, checkpoint, download_dir, fetched

@@ -140,24 +140,25 @@ def _format_location(place: ShardLocations) -> str:
 
 def _read_tensors(row: CheckpointRow) -> list[dict[str, Any]]:
     """Read the tensor entries from the headers of a checkpoint's durable shards."""
-    from baftd.checkpoint.serialization.header import header_length, parse_shard_header
+    from baftd.checkpoint.serialization.header import parse_shard_header
+    from baftd.storage.filesystem.shard_data import stored_shards
+    from baftd.storage.io.file_ops import OsFiles
 
     if not row.path:
         raise UsageError(
             f"step {row.step} (epoch {row.epoch}) is not durable: its tensors can only be listed from files.",
             hint="Omit --tensors.",
         )
+    try:
+        shards = stored_shards(OsFiles(), row.path) if Path(row.path).is_dir() else ()
+        images = [parse_shard_header(shard.read_header()) for shard in shards]
+    except OSError as error:
+        raise FormatError(f"{error.filename or row.path} cannot be read: {error.strerror}.") from error
     found: list[dict[str, Any]] = []
-    for path in sorted(Path(row.path).glob("rank-*.safetensors")):
-        try:
-            with path.open("rb") as stream:
-                first = stream.read(8)
-                image = parse_shard_header(first + stream.read(header_length(first) - 8))
-        except OSError as error:
-            raise FormatError(f"{path} cannot be read: {error.strerror}.") from error
+    for image in images:
         found.extend(
             {
-                "rank": path.stem.removeprefix("rank-"),
+                "rank": f"{image.rank:05d}",
                 "name": entry.name,
                 "dtype": entry.dtype,
                 "shape": list(entry.shape),

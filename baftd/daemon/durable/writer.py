@@ -30,7 +30,7 @@ from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.throttle import UNTHROTTLED_BYTES, ThrottledWork
 from baftd.errors import BaftError, Degraded, NoRoom, TryAgain, Unreachable
 from baftd.memory.slot_file import IMAGE_OFFSET
-from baftd.storage.base.interface import ShardRecord, ShardWrite, Tier
+from baftd.storage.base.interface import IncrementalOptions, ShardRecord, ShardWrite, Tier
 from baftd.wire.messages import Ack
 from baftd.wire.messages.nodes import FinalizeRequest
 
@@ -50,6 +50,7 @@ class _ActiveWrite:
 
     cancel: threading.Event
     work: ThrottledWork
+    quarantined: frozenset[CheckpointId]
 
     def stop(self) -> None:
         self.cancel.set()
@@ -80,6 +81,7 @@ class DurableWriter:
         """Job -> the time until which its writes are unthrottled."""
         self._active_finalizations = 0
         self._active_retentions = self._completed_retentions = 0
+        self._full_write_reason = ""
         self._draining = False
         self._changed = asyncio.Event()
         waiters.on_wait = self._expedite_running
@@ -158,7 +160,7 @@ class DurableWriter:
         )
         if self._is_urgent(job) or command.shard.image_length <= UNTHROTTLED_BYTES:
             work.expedite()
-        write = self._running[key] = _ActiveWrite(threading.Event(), work)
+        write = self._running[key] = _ActiveWrite(threading.Event(), work, frozenset(job.machine.history.quarantined))
         self._context.tasks.start(self._write(job, command, write), f"durable write of {job.name} rank {command.rank}")
 
     def _is_urgent(self, job: LocalJob) -> bool:
@@ -211,7 +213,7 @@ class DurableWriter:
         self._changed.set()
         if job.closed:
             return
-        job.counters.add("durable_bytes", record.nbytes)
+        job.counters.add("durable_bytes", record.nbytes if record.written is None else record.written)
         held = StoredShard(shard, ShardAddress("durable", "", record.to_fields()))
         job.journal.open_manifest().hold(held, self._context.instance_id)
         job.apply(job.machine.persisted(command.rank, shard.checkpoint, record.to_fields()))
@@ -255,6 +257,10 @@ class DurableWriter:
         shard, file = command.shard, job.files.get(command.rank, command.slot)
         layout = job.files.layout_of(command.rank, command.slot, shard.tree_digest)
         epoch = job.machine.history.find(shard.token.epoch)
+        incremental = None
+        if self._context.settings.durable_incremental:
+            warn = partial(self._context.call_in_loop, self._warn_full_write, job)
+            incremental = IncrementalOptions(avoid=write.quarantined, pace=write.work.pace, warn=warn)
         request = ShardWrite(
             job=job.name,
             checkpoint=shard.checkpoint,
@@ -270,8 +276,15 @@ class DurableWriter:
             updates=shard.updates,
             plan=shard.plan,
             parent=epoch.parent if epoch is not None else None,
+            incremental=incremental,
         )
         return self._tier.write_shard(request, by=command.token, limiter=write.work, cancel=write.cancel)
+
+    def _warn_full_write(self, job: LocalJob, reason: str) -> None:
+        """Log why an incremental write stored a whole shard, unless the reason is the same as the last time."""
+        if reason != self._full_write_reason:
+            self._full_write_reason = reason
+            job.log.warning("durable_not_incremental", why=reason)
 
     def on_aborted(self, job: LocalJob, event: TierAborted) -> None:
         """Handle an aborted durable checkpoint. A failure on this node has already been recorded."""

@@ -6,6 +6,7 @@ Blocking work here does not use the worker pools, whose threads may all be waiti
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Callable
 
 from baftd.checkpoint.model.ids import CheckpointId
@@ -16,7 +17,7 @@ from baftd.daemon.runtime.peer_links import resolve_listen_address
 from baftd.daemon.runtime.throttle import TransferThrottle
 from baftd.errors import Degraded, UsageError
 from baftd.memory.slot_file import IMAGE_OFFSET
-from baftd.peers.file_range import FileRange
+from baftd.peers.file_range import FileRange, GeneratedRange
 from baftd.peers.server import BulkServer
 from baftd.peers.tls import make_certificate
 from baftd.settings import Settings
@@ -113,19 +114,27 @@ def _offer_durable(context: DaemonContext, bulk: BulkServer, job: LocalJob, requ
     if context.tier is None or known.get(request.rank) != request.root:
         raise Degraded(f"node {context.node} no longer holds {what}.")
 
+    opened = contextlib.ExitStack()
+
     def on_done(why: str) -> None:
+        opened.close()
         if why:
             job.log.warning(
                 "not_sent", rank=request.rank, step=request.step, to=request.node, why=f"{request.node} {why}"
             )
 
-    with context.tier.open_shard(job.name, checkpoint, request.rank) as shard:
-        part = FileRange(shard.fd, 0, shard.record.nbytes)
-        ticket = bulk.offer(part, on_done, to=request.node, certificate=request.certificate)
-        return FetchOffer(
-            address=bulk.address,
-            ticket=ticket,
-            lengths=list(shard.lengths),
-            digests=shard.digests,
-            certificate=bulk.public,
-        )
+    shard = opened.enter_context(context.tier.open_shard(job.name, checkpoint, request.rank))
+    source, length = shard.source, shard.record.nbytes
+    part = FileRange(source, 0, length) if isinstance(source, int) else GeneratedRange(source, length)
+    try:
+        ticket = bulk.offer([part], on_done, to=request.node, certificate=request.certificate)
+    except BaseException:
+        opened.close()
+        raise
+    return FetchOffer(
+        address=bulk.address,
+        ticket=ticket,
+        lengths=list(shard.lengths),
+        digests=shard.digests,
+        certificate=bulk.public,
+    )

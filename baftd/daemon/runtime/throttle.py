@@ -186,16 +186,20 @@ class ThrottledWork:
 
     def __call__(self, nbytes: int) -> float:
         """Block until `nbytes` more are due, and return the additional seconds that the hard limit requires."""
+        self.pace(nbytes)
+        limited = self._limit(nbytes) if self._limit is not None else 0.0
+        if limited:
+            self._last_progress = self._clock() + limited
+        return limited
+
+    def pace(self, nbytes: int) -> None:
+        """Block until `nbytes` more are due, without counting them toward the hard limit."""
         self._bytes_since_progress += nbytes
         if self._bytes_since_progress >= THROTTLE_QUANTUM:  # avoid reading the clock for every small piece
             self._bytes_since_progress, self._last_progress = 0, self._clock()
         if not self.is_expedited:
             self._throttle(nbytes)
         self._apply_priority()
-        limited = self._limit(nbytes) if self._limit is not None else 0.0
-        if limited:
-            self._last_progress = self._clock() + limited
-        return limited
 
     def _throttle(self, nbytes: int) -> None:
         with self._lock:

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import ctypes
 import os
-from collections.abc import Callable, Container, Mapping, Sequence
+from collections.abc import Callable, Collection, Container, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from typing import Any, Literal, Protocol
@@ -28,6 +28,7 @@ __all__ = [
     "DurableCheckpoint",
     "FetchedShard",
     "FileSink",
+    "IncrementalOptions",
     "Limiter",
     "OpenShard",
     "ShardRecord",
@@ -61,6 +62,18 @@ class Cancel(Protocol):
 
 
 @dataclass(frozen=True, kw_only=True)
+class IncrementalOptions:
+    """Options for storing only the bytes that differ from an earlier checkpoint, the base."""
+
+    avoid: Collection[CheckpointId] = ()
+    """Checkpoints that must not be the base, such as quarantined ones."""
+    pace: Callable[[int], None] = lambda nbytes: None
+    """Called with the number of bytes that were read but not written, which the `Limiter` does not see. May block."""
+    warn: Callable[[str], None] = lambda reason: None
+    """Called with the reason if the tier cannot store shards incrementally, or if the base turns out to be unusable."""
+
+
+@dataclass(frozen=True, kw_only=True)
 class ShardWrite:
     """A request to persist one rank's serialized shard: where its bytes are, and the metadata to store with them."""
 
@@ -85,6 +98,8 @@ class ShardWrite:
     """Digest of the deduplication plan, or empty if the shard is not deduplicated."""
     parent: CheckpointId | None = None
     """The checkpoint that this epoch resumed from."""
+    incremental: IncrementalOptions | None = None
+    """If None, or if the tier has no hard links, the shard is stored as one safetensors file."""
 
 
 @dataclass(frozen=True)
@@ -94,7 +109,7 @@ class ShardRecord:
     rank: int
     node: str
     path: str
-    """Path of the shard file, for display only. A commit derives the location from its own tier."""
+    """Path of the shard file, or of an incremental shard's manifest. A commit derives the location from its tier."""
     nbytes: int
     root_digest: bytes
     """16 bytes: `baftd.checkpoint.serialization.shard.root_digest` of the chunk digests and the length."""
@@ -106,6 +121,8 @@ class ShardRecord:
     """16-byte digest of the deduplication plan, or empty if the shard is not deduplicated."""
     store: str = ""
     """ID of the durable directory that stores the shard (see `Tier.identity`), or empty if there is only one."""
+    written: int | None = field(default=None, compare=False)
+    """Bytes that `write_shard` wrote for an incremental shard. Not part of `to_fields`."""
 
     def to_fields(self) -> dict[str, Any]:
         """Convert to plain values for a journal record or a message."""
@@ -204,11 +221,12 @@ class FetchedShard:
 
 @dataclass(frozen=True)
 class OpenShard:
-    """An open shard file. The reader is responsible for verifying it."""
+    """An open shard. The reader is responsible for verifying it."""
 
     record: ShardRecord
-    fd: int
-    """The shard starts at offset 0. The tier closes the descriptor, so duplicate it to keep it longer."""
+    source: int | Callable[[int, int], memoryview]
+    """The descriptor of a file that holds the shard at offset 0. For an incremental shard, a thread-safe function that
+    takes an offset and a length and returns at least one of these bytes. Both are valid until the shard is closed."""
     lengths: tuple[int, ...]
     """Chunk lengths, in order."""
     digests: bytes

@@ -1,7 +1,7 @@
 """Encode, decode and validate the metadata files of the durable tier. Does no I/O.
 
 All of them are CRC-framed MessagePack (see `baftd.checkpoint.serialization.framing`). Unknown fields are ignored, and
-other format versions are rejected. In every record, `incarnation` is the attempt ID.
+unknown format versions are rejected. In every record, `incarnation` is the attempt ID.
 """
 
 from __future__ import annotations
@@ -19,7 +19,9 @@ from baftd.checkpoint.serialization.framing import encode_record, read_manifest
 from baftd.checkpoint.serialization.shard import CHUNK, root_digest
 from baftd.errors import FormatError, UsageError, VerificationFailed
 from baftd.limits import LARGEST
+from baftd.storage.base.chunk_map import ChunkMap
 from baftd.storage.base.interface import ChunkTable, ShardRecord, ShardWrite
+from baftd.storage.base.paths import shard_manifest_name, shard_name
 from baftd.storage.base.tags import Tag
 
 __all__ = [
@@ -35,6 +37,8 @@ __all__ = [
 ]
 
 VERSION = 1
+INCREMENTAL_VERSION = 2
+"""The version of an incremental shard's manifest, which release 0.1.0 must reject."""
 _BATCH = 4096
 """Number of shard entries per record of a checkpoint manifest."""
 
@@ -85,7 +89,7 @@ class StoreIdRecord(Struct, frozen=True, kw_only=True):
 
 
 class ShardManifest(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The contents of `rank-<r>.manifest`: the metadata and chunk digests of one shard file."""
+    """The contents of `rank-<r>.manifest`: the metadata and chunk digests of one shard."""
 
     job: Text
     epoch: Epoch
@@ -98,7 +102,7 @@ class ShardManifest(Struct, frozen=True, kw_only=True, omit_defaults=True):
     world: World
     node: Text
     nbytes: Count
-    """Size of the shard file."""
+    """Size of the serialized shard."""
     root_digest: Digest
     tree_digest: Digest
     plan: Plan = b""
@@ -107,6 +111,8 @@ class ShardManifest(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Lengths of the chunks in order, 4 bytes each, little-endian; their sum is `nbytes`."""
     digests: bytes
     """One 16-byte `xxhash.xxh3_128_digest` per chunk."""
+    incremental: ChunkMap | None = None
+    """The locations of the chunks, or None if the shard is one safetensors file."""
 
     @classmethod
     def from_write(cls, shard: ShardWrite, node: str) -> ShardManifest:
@@ -150,6 +156,15 @@ class ShardManifest(Struct, frozen=True, kw_only=True, omit_defaults=True):
         """The checkpoint that this epoch resumed from."""
         return CheckpointId(*self.parent) if self.parent else None
 
+    @property
+    def file_name(self) -> str:
+        """The file that represents the shard: the safetensors file, or this manifest if there is none."""
+        return shard_name(self.rank) if self.incremental is None else shard_manifest_name(self.rank)
+
+    def files(self) -> list[tuple[str, int]]:
+        """Return the name and size of each file that holds data of the shard."""
+        return [(shard_name(self.rank), self.nbytes)] if self.incremental is None else self.incremental.files
+
     def chunks(self) -> list[tuple[int, int]]:
         """Return the (offset, length) of every chunk."""
         table = []
@@ -161,13 +176,14 @@ class ShardManifest(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     def encode(self) -> bytes:
         """Serialize the manifest."""
-        return encode_record(_to_record(self, "baftd.shard"))
+        version = VERSION if self.incremental is None else INCREMENTAL_VERSION
+        return encode_record(_to_record(self, "baftd.shard", version))
 
     @classmethod
     def decode(cls, data: bytes, where: str) -> ShardManifest:
         """Parse the manifest. Raise `FormatError`, naming `where`, if it is invalid or inconsistent."""
         (record,) = read_manifest(data, where)
-        found = _from_record(record, "baftd.shard", cls, where)
+        found = _from_record(record, "baftd.shard", cls, where, (VERSION, INCREMENTAL_VERSION))
         if len(found.lengths) % 4:
             raise FormatError(f"{where} is damaged: its chunk table has {len(found.lengths)} bytes.")
         try:
@@ -178,11 +194,15 @@ class ShardManifest(Struct, frozen=True, kw_only=True, omit_defaults=True):
             raise FormatError(f"{where} is damaged: its chunk digests do not match its root digest.")
         if found.rank >= found.world:
             raise FormatError(f"{where} is damaged: rank {found.rank} is out of range for world size {found.world}.")
+        if (found.incremental is not None) != (record["version"] == INCREMENTAL_VERSION):
+            raise FormatError(f"{where} is damaged: its fields do not match version {record['version']}.")
+        if found.incremental is not None:
+            found.incremental.validate([length for _, length in found.chunks()], where)
         return found
 
-    def with_node(self, node: str) -> ShardManifest:
-        """Return a copy with `node` replaced. After a restart, another node may write the same shard again."""
-        return msgspec.structs.replace(self, node=node)
+    def is_same_shard(self, other: ShardManifest) -> bool:
+        """Return whether both manifests describe the same shard, regardless of who stored it and in which form."""
+        return msgspec.structs.replace(self, node=other.node, incremental=other.incremental) == other
 
     def record(self, path: str, digest: bytes) -> ShardRecord:
         """Build the commit record from the shard file's `path` and the `digest` of this manifest."""
@@ -358,17 +378,18 @@ def pack_lengths(table: ChunkTable) -> bytes:
     return struct.pack(f"<{len(table)}I", *(size for _, size in table))
 
 
-def _to_record(value: Struct, kind: str) -> dict[str, Any]:
+def _to_record(value: Struct, kind: str, version: int = VERSION) -> dict[str, Any]:
     plain: dict[str, Any] = msgspec.to_builtins(value, builtin_types=(bytes,))
-    return {"format": kind, "version": VERSION, **plain}
+    return {"format": kind, "version": version, **plain}
 
 
-def _from_record(record: Any, kind: str, target: type[T], where: str) -> T:
+def _from_record(record: Any, kind: str, target: type[T], where: str, versions: Sequence[int] = (VERSION,)) -> T:
     if not isinstance(record, dict) or record.get("format") != kind:
         raise FormatError(f"{where} is not a {kind} file.")
-    if record.get("version") != VERSION:
+    if record.get("version") not in versions:
+        known = " and ".join(map(str, versions))
         raise FormatError(
-            f"{where} has version {record.get('version')!r} of the format {kind}; this baftd reads {VERSION}.",
+            f"{where} has version {record.get('version')!r} of the format {kind}; this baftd reads {known}.",
             hint="Use the baftd version that wrote it, or a newer one.",
         )
     try:

@@ -2,7 +2,10 @@
 
     <root>/<job>/EPOCH-<n>                              fence file: the token of the newest epoch
     <root>/<job>/TAG-<kind>-<name>                      a tag, such as a pin
+    <root>/<job>/DAMAGED-<data file>                    later writes must not reuse this data file
     <root>/<job>/step-<k>.e<epoch>/rank-00000.safetensors, rank-00000.manifest, MANIFEST
+                              ...rank-00000.<id>.data   instead of the safetensors file: chunks of an incremental shard
+                              ...rank-00000.<id>.patch  and their changed blocks
                               ...BY-<n>                 epoch n resumed from this checkpoint and is writing it
     .tmp~<owner>~<machine>~<pid>~<start>~<n>~<name>     a file that this process is still writing
                               ...~READING, ...~DELETING  the checkpoint is being read, or about to be deleted
@@ -28,12 +31,19 @@ from baftd.procfs import start_time
 
 __all__ = [
     "CHECKPOINT_MANIFEST",
+    "COPIES_SUFFIX",
+    "DATA_FILE_PATTERN",
     "DELETING",
+    "PATCH_SUFFIX",
     "READING",
     "WriterIdentity",
     "checkpoint_of",
+    "damage_marker_name",
+    "damaged_file",
+    "data_file_name",
     "fence_epoch",
     "fence_name",
+    "is_shard_data",
     "is_temporary",
     "is_trash",
     "latest_writer_epoch",
@@ -50,12 +60,17 @@ READING = "READING"
 """Target name of a reader's lease file, which prevents deletion of the checkpoint."""
 DELETING = "DELETING"
 """Target name that the checkpoint manifest is renamed to while a deletion checks for readers."""
+COPIES_SUFFIX, PATCH_SUFFIX = ".data", ".patch"
+DATA_FILE_PATTERN = r"rank-[0-9]{5,7}\.[0-9a-f]{16}\.(?:data|patch)"
+"""Matches the name of a data file of an incremental shard."""
 
 _numbers = itertools.count(1)  # process-wide, so temporary names are unique across writers
 
 _FENCE = re.compile(r"EPOCH-([1-9][0-9]{0,15})")
 _WRITING = re.compile(r"BY-([1-9][0-9]{0,15})")
 _SHARD_MANIFEST = re.compile(r"rank-([0-9]{5,7})\.manifest")
+_DATA_FILE = re.compile(DATA_FILE_PATTERN)
+_DAMAGED = re.compile(f"DAMAGED-({DATA_FILE_PATTERN})")
 _TEMPORARY = re.compile(r"\.tmp~([A-Za-z0-9._-]+)~([0-9a-f]{8})~([0-9]+)~([0-9]+)~([0-9]+)~(.+)")
 _TRASH = re.compile(r"\.trash~[0-9]+~[0-9]+~(.+)")
 
@@ -68,6 +83,27 @@ def shard_name(rank: int) -> str:
 def shard_manifest_name(rank: int) -> str:
     """Return the file name of a rank's shard manifest."""
     return f"rank-{rank:05d}.manifest"
+
+
+def data_file_name(rank: int, identifier: str, suffix: str) -> str:
+    """Return the name of a data file of an incremental shard. `identifier` has 16 hexadecimal digits."""
+    return f"rank-{rank:05d}.{identifier}{suffix}"
+
+
+def is_shard_data(name: str, rank: int) -> bool:
+    """Return whether `name` is a rank's safetensors file or one of its data files."""
+    return name == shard_name(rank) or (name.startswith(f"rank-{rank:05d}.") and bool(_DATA_FILE.fullmatch(name)))
+
+
+def damage_marker_name(data_file: str) -> str:
+    """Return the name of the file that keeps later writes from reusing `data_file`."""
+    return f"DAMAGED-{data_file}"
+
+
+def damaged_file(name: str) -> str:
+    """Return the data file that a damage marker refers to, or "" for any other name."""
+    match = _DAMAGED.fullmatch(name)
+    return match[1] if match else ""
 
 
 def rank_of_manifest(name: str) -> int | None:

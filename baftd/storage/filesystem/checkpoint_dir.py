@@ -19,6 +19,7 @@ from baftd.storage.base.paths import (
     CHECKPOINT_MANIFEST,
     DELETING,
     WriterIdentity,
+    is_shard_data,
     shard_manifest_name,
     writer_marker_name,
 )
@@ -154,7 +155,7 @@ class WriteTransaction:
         if shard_manifest_name(manifest.rank) in names:
             try:
                 found, record = directory.inventory.shard(manifest.rank)
-                same = found.with_node(manifest.node) == manifest
+                same = found.is_same_shard(manifest)
             except (FormatError, FileNotFoundError):
                 same = False
             if same:
@@ -231,6 +232,15 @@ class WriteTransaction:
         self.directory.fence.check(self.token)
         self.directory.ops.rename(temporary, final)
         self.directory.ops.fsync_directory(self.directory.path)
+
+    def remove_unused(self, manifest: ShardManifest) -> None:
+        """Remove the data that earlier writes of the rank left behind and that `manifest` does not need."""
+        directory, needed = self.directory, dict(manifest.files())
+        names = directory.ops.listdir(directory.path)
+        for name in names:
+            if is_shard_data(name, manifest.rank) and name not in needed:
+                directory.fence.check(self.token)
+                directory.ops.unlink(f"{directory.path}/{name}")
 
     def publish(self, name: str, data: bytes) -> None:
         """Write a small file atomically."""

@@ -31,6 +31,7 @@ from baftd.storage.base.paths import (
     READING,
     WriterIdentity,
     checkpoint_of,
+    damaged_file,
     fence_epoch,
     is_temporary,
     is_trash,
@@ -44,6 +45,12 @@ from baftd.storage.filesystem.tag_files import TagFiles
 from baftd.storage.io.file_ops import FileOps
 
 __all__ = ["CheckpointDeleter"]
+
+_LEFTOVER_REASONS = {
+    "trash": "left by an interrupted deletion",
+    "temporary": "left by a dead writer",
+    "marker": "marks a damaged file that no checkpoint uses any more",
+}
 
 
 @dataclass(frozen=True)
@@ -175,8 +182,7 @@ class CheckpointDeleter:
                 problems.append(f"{path} could not be removed: {error.strerror}.")
                 continue
             total += size
-            why = "left by an interrupted deletion" if kind == "trash" else "left by a dead writer"
-            lines.append(f"{path}: {size} bytes, {why}")
+            lines.append(f"{path}: {size} bytes, {_LEFTOVER_REASONS[kind]}")
         if lines and not dry_run:
             self.ops.fsync_directory(self.path)
         return SweepResult(tuple(lines), total, tuple(problems))
@@ -192,6 +198,8 @@ class CheckpointDeleter:
                 yield "trash", path
             elif is_temporary(name) and leases.is_dead(path):
                 yield "temporary", path
+            elif damaged_file(name) and not self._is_in_any_checkpoint(damaged_file(name)):
+                yield "marker", path
             elif checkpoint is not None:
                 with contextlib.suppress(FileNotFoundError, NotADirectoryError):  # deleted meanwhile, or not ours
                     entries = sorted(self.ops.listdir(path))
@@ -201,6 +209,13 @@ class CheckpointDeleter:
                         if is_temporary(entry) and leases.is_dead(entry_path, fenced=fenced):
                             pinned = temporary_target(entry) == DELETING and self._is_pinned(checkpoint)
                             yield "pinned" if pinned else "temporary", entry_path
+
+    def _is_in_any_checkpoint(self, file: str) -> bool:
+        for name in filter(checkpoint_of, self.ops.listdir(self.path)):
+            with contextlib.suppress(FileNotFoundError, NotADirectoryError):
+                self.ops.stat(f"{self.path}/{name}/{file}")
+                return True
+        return False
 
     def _is_pinned(self, checkpoint: CheckpointId) -> bool:
         return any(tag.kind == PIN and tag.checkpoint == checkpoint for tag in self._tags.read())
@@ -226,11 +241,16 @@ class CheckpointDeleter:
 
     def _unlink(self, path: str) -> int:
         try:
-            size = self.ops.stat(path).st_size
+            size = self._own_size(path)
             self.ops.unlink(path)
         except FileNotFoundError:
             return 0  # another node was faster
         return size
+
+    def _own_size(self, path: str) -> int:
+        """Return the bytes that removing a file frees: none if another checkpoint has a link to it."""
+        status = self.ops.stat(path)
+        return status.st_size if status.st_nlink <= 1 else 0
 
     def _size(self, path: str) -> int:
         try:
@@ -240,5 +260,5 @@ class CheckpointDeleter:
         total = 0
         for name in names:
             with contextlib.suppress(FileNotFoundError):  # another node was faster
-                total += self.ops.stat(f"{path}/{name}").st_size
+                total += self._own_size(f"{path}/{name}")
         return total

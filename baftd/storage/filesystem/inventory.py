@@ -25,7 +25,6 @@ from baftd.storage.base.paths import (
     is_temporary,
     rank_of_manifest,
     shard_manifest_name,
-    shard_name,
 )
 from baftd.storage.base.relocated import JobNameMismatch
 from baftd.storage.filesystem.store_id import read_store_id
@@ -80,7 +79,7 @@ class Inventory:
         return decode_checkpoint_manifest(read_small(self.ops, path, CHECKPOINT_LIMIT), path, self.job, self.checkpoint)
 
     def shard(self, rank: int, expected_digest: bytes | None = None) -> tuple[ShardManifest, ShardRecord]:
-        """Return the manifest and record of a shard, after checking the shard file's size.
+        """Return the manifest and record of a shard, after checking the sizes of its files.
 
         `expected_digest` is the expected digest of the manifest. Raises `FormatError` or `OSError`.
         """
@@ -90,13 +89,14 @@ class Inventory:
         manifest = decode_shard_manifest(data, path, self.job, self.checkpoint, rank)
         if expected_digest is not None and digest != expected_digest:
             raise FormatError(f"{path} differs from the manifest that the checkpoint was committed with.")
-        shard = f"{self.path}/{shard_name(rank)}"
-        status = self.ops.stat(shard)
-        if not stat.S_ISREG(status.st_mode):
-            raise FormatError(f"{shard} is not a regular file.")
-        if status.st_size != manifest.nbytes:
-            raise FormatError(f"{shard} has {status.st_size} bytes instead of {manifest.nbytes}.")
-        return manifest, manifest.record(shard, digest)
+        for name, size in manifest.files():
+            file = f"{self.path}/{name}"
+            status = self.ops.stat(file)
+            if not stat.S_ISREG(status.st_mode):
+                raise FormatError(f"{file} is not a regular file.")
+            if status.st_size != size:
+                raise FormatError(f"{file} has {status.st_size} bytes instead of {size}.")
+        return manifest, manifest.record(f"{self.path}/{manifest.file_name}", digest)
 
     def committed_shard(self, committed: CheckpointManifest, rank: int) -> tuple[ShardManifest, ShardRecord]:
         """Return the manifest and record of a shard of a complete checkpoint.

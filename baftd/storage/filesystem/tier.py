@@ -2,15 +2,16 @@
 
 A shard is written under a temporary name, synced and renamed, and then its directory is synced. Its manifest follows in
 the same way, so a manifest never appears before its data is durable. The committing node writes the checkpoint's
-`MANIFEST` once all shard manifests exist.
+`MANIFEST` once all shard manifests exist. An incremental shard has several data files; see `incremental`.
 """
 
 from __future__ import annotations
 
 import os
+import re
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -32,13 +33,22 @@ from baftd.storage.base.interface import (
 )
 from baftd.storage.base.manifests import CheckpointManifest, ShardManifest, manifest_digest
 from baftd.storage.base.os_errors import translating_os_errors
-from baftd.storage.base.paths import CHECKPOINT_MANIFEST, WriterIdentity, checkpoint_of, shard_manifest_name, shard_name
+from baftd.storage.base.paths import (
+    CHECKPOINT_MANIFEST,
+    DATA_FILE_PATTERN,
+    WriterIdentity,
+    checkpoint_of,
+    shard_manifest_name,
+    shard_name,
+)
 from baftd.storage.base.relocated import check_not_relocated
 from baftd.storage.base.tags import Tag
 from baftd.storage.base.verify import verify_checkpoint
-from baftd.storage.filesystem.checkpoint_dir import VISIBILITY_TIMEOUT, CheckpointDir
+from baftd.storage.filesystem.checkpoint_dir import VISIBILITY_TIMEOUT, CheckpointDir, WriteTransaction
 from baftd.storage.filesystem.delete import CheckpointDeleter
 from baftd.storage.filesystem.fence import Fence
+from baftd.storage.filesystem.incremental import IncrementalWrite, LinksUnsupported
+from baftd.storage.filesystem.shard_data import ShardData
 from baftd.storage.filesystem.store_id import STORE_ID_FILE, read_store_id, store_identity
 from baftd.storage.filesystem.tag_files import TagFiles
 from baftd.storage.filesystem.verify import verify_shard
@@ -90,6 +100,7 @@ class DirectoryTier:
         self._visibility_timeout = visibility_timeout
         self._cluster = cluster
         self._store = ""
+        self._links_problem = ""
 
     def identity(self) -> str:
         """See `Tier.identity`."""
@@ -141,42 +152,70 @@ class DirectoryTier:
         if shard.offset % PAGE:
             raise UsageError(f"the shard starts at offset {shard.offset} of its file, not at a multiple of {PAGE}")
         manifest = ShardManifest.from_write(shard, self.node)
-        encoded = manifest.encode()
         store = self.identity()
         bounds = TransferControl(self._clock, limiter, cancel, deadline, progress)
         rank = shard.rank
         path = f"{directory.path}/{shard_name(rank)}"
-        label = f"rank {rank}: {path}"
         with directory.writing(by or shard.token, f"writing the shard of rank {rank}", path, shard.length) as writing:
             writing.begin()
             existing = writing.find_existing(manifest)
             if existing is not None:
                 return replace(existing, store=store)
-            with writing.temporary(shard_name(rank)) as temporary:
-                writer = BulkWriter(
-                    self._ops,
-                    shard.fd,
-                    shard.offset,
-                    shard.length,
-                    shard.chunks,
-                    shard.digests,
-                    bounds,
-                    label,
-                    self._block,
-                    self._threads,
-                )
-                fd = writer.write(temporary)
-                try:
-                    self._ops.fsync(fd)
-                    if self._readback:
-                        BulkReader(
-                            self._ops, shard.chunks, shard.digests, TransferControl(self._clock), f"{label} read back"
-                        ).read_open(fd)
-                finally:
-                    self._ops.close(fd)
-                writing.finalize(temporary, path)
+            stored = self._write_incremental(writing, shard, manifest, bounds)
+            if stored is None:
+                self._write_file(writing, shard, bounds)
+            else:
+                manifest = stored[0]
+            writing.remove_unused(manifest)
+            encoded = manifest.encode()
             writing.publish(shard_manifest_name(rank), encoded)
-        return replace(manifest.record(path, manifest_digest(encoded)), store=store)
+        record = manifest.record(f"{directory.path}/{manifest.file_name}", manifest_digest(encoded))
+        return replace(record, store=store, written=None if stored is None else stored[1] + len(encoded))
+
+    def _write_incremental(
+        self, writing: WriteTransaction, shard: ShardWrite, manifest: ShardManifest, bounds: TransferControl
+    ) -> tuple[ShardManifest, int] | None:
+        """Write a shard's data files. Return its manifest and the bytes written, or None if it needs a single file."""
+        if shard.incremental is None:
+            return None
+        if not self._links_problem:
+            write = IncrementalWrite(writing, shard, manifest, shard.incremental, bounds, self._readback)
+            try:
+                return write.run(), write.written
+            except LinksUnsupported as error:
+                self._links_problem = (
+                    f"{self.root} does not support hard links ({error}), so shards are written in full."
+                )
+        shard.incremental.warn(self._links_problem)
+        return None
+
+    def _write_file(self, writing: WriteTransaction, shard: ShardWrite, bounds: TransferControl) -> None:
+        """Write a shard as one safetensors file."""
+        path = f"{writing.directory.path}/{shard_name(shard.rank)}"
+        label = f"rank {shard.rank}: {path}"
+        with writing.temporary(shard_name(shard.rank)) as temporary:
+            writer = BulkWriter(
+                self._ops,
+                shard.fd,
+                shard.offset,
+                shard.length,
+                shard.chunks,
+                shard.digests,
+                bounds,
+                label,
+                self._block,
+                self._threads,
+            )
+            fd = writer.write(temporary)
+            try:
+                self._ops.fsync(fd)
+                if self._readback:
+                    BulkReader(
+                        self._ops, shard.chunks, shard.digests, TransferControl(self._clock), f"{label} read back"
+                    ).read_open(fd)
+            finally:
+                self._ops.close(fd)
+            writing.finalize(temporary, path)
 
     def commit(
         self,
@@ -284,7 +323,14 @@ class DirectoryTier:
             bounds = TransferControl(self._clock, limiter, cancel, None, on_progress)
             return verify_shard(self._ops, directory.inventory, record, bounds, self._threads)
 
-        return verify_checkpoint(found, directory.path, verify_one, ranks=ranks, progress=progress)
+        results = verify_checkpoint(found, directory.path, verify_one, ranks=ranks, progress=progress)
+        files = re.findall(DATA_FILE_PATTERN, found.reason) if found is not None and found.state == "damaged" else []
+        if files:  # a data file with the wrong size, which other checkpoints may share
+            others = [one for one in self.list(job) if one.checkpoint != checkpoint]
+            affected = [str(one.checkpoint) for one in reversed(others) if any(name in one.reason for name in files)]
+            if affected:
+                results.append(VerifyResult(False, f"the damaged data is shared with {', '.join(affected)}"))
+        return results
 
     def fetch(
         self,
@@ -309,7 +355,8 @@ class DirectoryTier:
             manifest, record = directory.inventory.committed_shard(committed, rank)
             if manifest.nbytes > sink.capacity:
                 raise NoRoom(
-                    f"rank {rank}: {shard} has {manifest.nbytes} bytes, but the destination holds only {sink.capacity}."
+                    f"rank {rank}: {record.path} has {manifest.nbytes} bytes, but the destination holds only "
+                    f"{sink.capacity}."
                 )
             table = manifest.chunks()
 
@@ -319,27 +366,20 @@ class DirectoryTier:
                     progress(done)
 
             bounds = TransferControl(self._clock, None, cancel, deadline, on_progress)
-            label = f"rank {rank}: {shard}"
             only = select(table) if select is not None else None
-            reader = BulkReader(
-                self._ops, table, manifest.digests, bounds, label, sink, threads=self._threads, only=only
-            )
-            reader.read(shard)
+            ShardData(self._ops, directory.path, manifest).read(bounds, sink, only=only, threads=self._threads)
         return FetchedShard(record, manifest.updates, manifest.world, tuple(table), manifest.digests)
 
     @contextmanager
     def open_shard(self, job: str, checkpoint: CheckpointId, rank: int) -> Iterator[OpenShard]:
-        """See `Tier.open_shard`. The open file stays readable even if the checkpoint is deleted."""
+        """See `Tier.open_shard`. The open shard stays readable even if the checkpoint is deleted."""
         directory = self._checkpoint_dir(job, checkpoint)
         shard = f"{directory.path}/{shard_name(rank)}"
-        with translating_os_errors(f"reading the shard of rank {rank}", shard):
+        with translating_os_errors(f"reading the shard of rank {rank}", shard), ExitStack() as stack:
             with directory.reading(self._clock) as (committed, _):
                 manifest, record = directory.inventory.committed_shard(committed, rank)
-                fd = self._ops.open(shard, os.O_RDONLY)
-            try:
-                yield OpenShard(record, fd, tuple(length for _, length in manifest.chunks()), manifest.digests)
-            finally:
-                self._ops.close(fd)
+                opened = stack.enter_context(ShardData(self._ops, directory.path, manifest).open(record))
+            yield opened
 
     # ------------------------------------------------------------------------------------------ tags
 

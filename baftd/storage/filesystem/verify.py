@@ -1,17 +1,20 @@
-"""Verify a shard file against its digests and report which tensors any damage affects."""
+"""Verify a shard against its digests, and report which tensors and which other checkpoints any damage affects."""
 
 from __future__ import annotations
 
 import os
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from functools import partial
 
-from baftd.checkpoint.serialization.header import header_length
 from baftd.errors import BaftError, Degraded, FormatError
 from baftd.storage.base.interface import ShardRecord, VerifyResult
-from baftd.storage.base.paths import shard_name
+from baftd.storage.base.paths import checkpoint_of
 from baftd.storage.base.verify import format_affected_tensors, shard_result
 from baftd.storage.filesystem.inventory import Inventory
+from baftd.storage.filesystem.shard_data import ShardData
 from baftd.storage.io.file_ops import FileOps
-from baftd.storage.io.reader import BulkReader
+from baftd.storage.io.reader import describe_damage
 from baftd.storage.io.writer import TransferControl
 
 __all__ = ["verify_shard"]
@@ -21,38 +24,34 @@ def verify_shard(
     ops: FileOps, inventory: Inventory, record: ShardRecord, bounds: TransferControl, threads: int
 ) -> VerifyResult:
     """Verify one shard. Damage and read errors are returned in the result, and cancellation raises `Degraded`."""
-    path = f"{inventory.path}/{shard_name(record.rank)}"
-    what = f"rank {record.rank}: {path}"
+    what = f"rank {record.rank}: {record.path}"
     try:
         manifest, _ = inventory.shard(record.rank, record.manifest_digest)
-        reader = BulkReader(
-            ops, manifest.chunks(), manifest.digests, bounds, what, stop_at_first=False, threads=threads
-        )
-        bad = reader.read(path)
-        tensors = format_affected_tensors(lambda: _header(ops, path), manifest, bad)
+        data = ShardData(ops, inventory.path, manifest)
+        bad = data.read(bounds, stop_at_first=False, threads=threads)
+        affected = format_affected_tensors(data.read_header, manifest, bad)
+        if bad and manifest.incremental is not None and (others := list(_also_damaged(inventory, data, bad))):
+            affected += f"; the damaged data is shared with {', '.join(others)}"
     except Degraded:
         raise
     except BaftError as error:
         return VerifyResult(False, f"{what}: {error.message}", record.rank, nbytes=record.nbytes)
     except OSError as error:
         return VerifyResult(False, f"{what}: {error.strerror}", record.rank, nbytes=record.nbytes)
-    return shard_result(what, record.rank, manifest.nbytes, bad, reader.describe, tensors)
+    describe = partial(describe_damage, what, manifest.chunks())
+    return shard_result(what, record.rank, manifest.nbytes, bad, describe, affected)
 
 
-def _header(ops: FileOps, path: str) -> bytes:
-    fd = ops.open(path, os.O_RDONLY)
-    try:
-        first = bytearray(8)
-        if ops.pread_into(fd, memoryview(first), 0) != 8:
-            raise FormatError(f"{path} is truncated inside its header")
-        header = bytearray(min(header_length(bytes(first)), ops.size(fd)))
-        view = memoryview(header)
-        done = 0
-        while done < len(view):
-            got = ops.pread_into(fd, view[done:], done)
-            if got == 0:
-                break
-            done += got
-        return bytes(header)
-    finally:
-        ops.close(fd)
+def _also_damaged(inventory: Inventory, data: ShardData, bad: Sequence[int]) -> Iterator[str]:
+    """Yield the job's other checkpoints that the damage in the `bad` chunks of `data` affects."""
+    job_path = os.path.dirname(inventory.path)
+    for checkpoint in sorted(filter(None, map(checkpoint_of, data.ops.listdir(job_path)))):
+        if checkpoint == inventory.checkpoint:
+            continue
+        other = replace(inventory, checkpoint=checkpoint, path=f"{job_path}/{checkpoint}")
+        try:
+            manifest, _ = other.shard(data.manifest.rank)
+            if ShardData(data.ops, other.path, manifest).shares_damage(data, bad):
+                yield str(checkpoint)
+        except (FormatError, FileNotFoundError):
+            continue  # it has no such shard here, or `list` already shows it as damaged

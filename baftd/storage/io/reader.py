@@ -21,7 +21,15 @@ from baftd.storage.base.interface import ChunkTable, Sink
 from baftd.storage.io.file_ops import DIRECT, FileOps
 from baftd.storage.io.writer import PAGE, TransferControl, run_niced
 
-__all__ = ["MAX_RUN_BYTES", "BulkReader", "chunk_runs", "describe_damage", "find_damaged_chunks"]
+__all__ = [
+    "MAX_RUN_BYTES",
+    "THREADS",
+    "BulkReader",
+    "UncachedFile",
+    "chunk_runs",
+    "describe_damage",
+    "find_damaged_chunks",
+]
 
 MAX_RUN_BYTES = 8 << 20
 """Maximum size of one read. No chunk is larger."""
@@ -48,6 +56,51 @@ def describe_damage(what: str, table: ChunkTable, number: int) -> str:
     return f"{what}: chunk {number} of {len(table)} (bytes {offset} to {offset + size}) does not match its digest"
 
 
+class UncachedFile:
+    """Reads the open file `fd` from the device: with O_DIRECT if `direct` and supported, or else dropping its pages."""
+
+    def __init__(self, ops: FileOps, fd: int, *, direct: bool = True) -> None:
+        self._ops = ops
+        self._fd = fd
+        self._direct = False
+        try:
+            if direct and DIRECT:
+                ops.set_direct(fd, True)
+                self._direct = True
+        except OSError as error:
+            if error.errno != errno.EINVAL:
+                raise
+        self._size = ops.size(fd)
+        if not self._direct:
+            ops.finish_writeback(fd, 0, self._size)  # drop cached pages, so that reads hit the device
+
+    def fill(self, buffer: memoryview, offset: int) -> int:
+        """Read until `buffer` is full or the file ends, and return the byte count. Arguments are page-aligned."""
+        done = 0
+        while done < len(buffer):
+            direct = self._direct  # another thread may fall back to buffered I/O during this read
+            try:
+                got = self._ops.pread_into(self._fd, buffer[done:], offset + done)
+            except OSError as error:
+                if error.errno != errno.EINVAL or not direct:
+                    raise
+                self._ops.set_direct(self._fd, False)
+                self._direct = False
+                continue
+            if got == 0:
+                break
+            if self._direct and got % PAGE and offset + done + got < self._size:
+                got -= got % PAGE  # short read in mid-file: continue from a page boundary
+                if got == 0:
+                    raise OSError(errno.EIO, "the file system returned less than a page")
+            done += got
+            if self._direct and done % PAGE:
+                break
+        if not self._direct:
+            self._ops.finish_writeback(self._fd, offset, len(buffer))
+        return done
+
+
 @dataclass
 class BulkReader:
     """Reads and verifies one shard file. `label` identifies it in errors."""
@@ -66,8 +119,6 @@ class BulkReader:
     _lock: threading.Lock = field(default_factory=threading.Lock)
     _next: int = 0
     _read: int = 0
-    _size: int = 0
-    _direct: bool = False
     _bad: list[int] = field(default_factory=list)
 
     def read(self, path: str) -> list[int]:
@@ -84,25 +135,12 @@ class BulkReader:
 
     def read_open(self, fd: int) -> list[int]:
         """Read an open file like `read`."""
-        try:
-            if DIRECT:
-                self.ops.set_direct(fd, True)
-                self._direct = True
-        except OSError as error:
-            if error.errno != errno.EINVAL:
-                raise
-        self._size = self.ops.size(fd)
-        if not self._direct:
-            self.ops.finish_writeback(fd, 0, self._size)  # drop cached pages, so that reads hit the device
+        file = UncachedFile(self.ops, fd)
         runs = chunk_runs(self.table, self.only)
-        run_niced(max(1, min(self.threads, len(runs))), lambda stop: self._work(fd, runs, stop))
+        run_niced(max(1, min(self.threads, len(runs))), lambda stop: self._work(file, runs, stop))
         return sorted(self._bad)
 
-    def describe(self, number: int) -> str:
-        """Format a message about a damaged chunk."""
-        return describe_damage(self.label, self.table, number)
-
-    def _work(self, fd: int, runs: list[tuple[int, int]], stop: threading.Event) -> None:
+    def _work(self, file: UncachedFile, runs: list[tuple[int, int]], stop: threading.Event) -> None:
         buffer_size = max((self._extent(first, last)[1] for first, last in runs), default=0)
         buffer = memoryview(mmap.mmap(-1, buffer_size + PAGE)) if buffer_size else memoryview(b"")
         while not stop.is_set():
@@ -115,7 +153,7 @@ class BulkReader:
             start, size = self._extent(first, last)
             self.bounds.admit(size, f"reading {self.label}")
             misalignment = start % PAGE
-            got = self._fill(fd, buffer[: _round_up_to_page(misalignment + size)], start - misalignment)
+            got = file.fill(buffer[: _round_up_to_page(misalignment + size)], start - misalignment)
             view = buffer[misalignment : misalignment + max(0, min(got - misalignment, size))]
             self._verify_and_deliver(first, last, start, view)
             with self._lock:
@@ -128,36 +166,10 @@ class BulkReader:
         start = self.table[first][0]
         return start, sum(self.table[last]) - start
 
-    def _fill(self, fd: int, buffer: memoryview, offset: int) -> int:
-        """Read until `buffer` is full or the file ends, and return the byte count."""
-        done = 0
-        while done < len(buffer):
-            direct = self._direct  # another thread may fall back to buffered I/O during this read
-            try:
-                got = self.ops.pread_into(fd, buffer[done:], offset + done)
-            except OSError as error:
-                if error.errno != errno.EINVAL or not direct:
-                    raise
-                self.ops.set_direct(fd, False)
-                self._direct = False
-                continue
-            if got == 0:
-                break
-            if self._direct and got % PAGE and offset + done + got < self._size:
-                got -= got % PAGE  # short read in mid-file: continue from a page boundary
-                if got == 0:
-                    raise OSError(errno.EIO, "the file system returned less than a page")
-            done += got
-            if self._direct and done % PAGE:
-                break
-        if not self._direct:
-            self.ops.finish_writeback(fd, offset, len(buffer))
-        return done
-
     def _verify_and_deliver(self, first: int, last: int, start: int, view: memoryview) -> None:
         for number in find_damaged_chunks(self.table, self.digests, first, last, start, view):
             if self.stop_at_first:
-                raise VerificationFailed(f"{self.describe(number)}.")
+                raise VerificationFailed(f"{describe_damage(self.label, self.table, number)}.")
             with self._lock:
                 self._bad.append(number)
         if self.sink is not None:

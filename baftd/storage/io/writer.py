@@ -29,7 +29,7 @@ from baftd.errors import BaftError, Degraded, VerificationFailed
 from baftd.storage.base.interface import Cancel, ChunkTable, Limiter
 from baftd.storage.io.file_ops import DIRECT, FileOps
 
-__all__ = ["BLOCK", "PAGE", "BulkWriter", "TransferControl", "run_niced"]
+__all__ = ["BLOCK", "PAGE", "BulkWriter", "TransferControl", "describe_changed_slot", "run_niced"]
 
 PAGE = 4096
 """Alignment of buffers, offsets and lengths for direct I/O. Independent of the host's page size."""
@@ -239,10 +239,16 @@ class BulkWriter:
             self._read(part, offset + at)
             found.update(part)
         if found.digest() != self.digests[16 * number : 16 * number + 16]:
-            raise VerificationFailed(
-                f"{self.label}: chunk {number} of {len(self.table)} (bytes {offset} to {offset + size} of the shard) "
-                "does not match its digest; the slot has changed since it was sealed. The shard was not written."
-            )
+            raise VerificationFailed(describe_changed_slot(self.label, self.table, number))
+
+
+def describe_changed_slot(label: str, table: ChunkTable, number: int) -> str:
+    """Format the error for a chunk in a slot that does not match its digest."""
+    offset, size = table[number]
+    return (
+        f"{label}: chunk {number} of {len(table)} (bytes {offset} to {offset + size} of the shard) "
+        "does not match its digest; the slot has changed since it was sealed. The shard was not written."
+    )
 
 
 def run_niced(threads: int, work: Callable[[threading.Event], None]) -> None:

@@ -147,6 +147,10 @@ class ObjectTier:
         inventory = self._inventory(job, f"writing the shard of rank {rank} of {checkpoint}")
         store = inventory.store
         manifest = ShardManifest.from_write(shard, self.node)
+        if shard.incremental is not None:
+            shard.incremental.warn(
+                f"{self.url} is an object store, which has no hard links, so shards are written in full."
+            )
         timeout_at = self._clock() + self._timeout
         bounds = TransferControl(
             self._clock, limiter, cancel, timeout_at if deadline is None else min(timeout_at, deadline), progress
@@ -204,7 +208,7 @@ class ObjectTier:
         name = shard_manifest_name(rank)
         if name in objects:
             found = inventory.shards(checkpoint, [rank], objects)[rank]
-            if isinstance(found, tuple) and found[0].with_node(manifest.node) == manifest:
+            if isinstance(found, tuple) and found[0].is_same_shard(manifest):
                 return found[1]
         prefix = inventory.prefix(checkpoint)
         if CHECKPOINT_MANIFEST in objects:

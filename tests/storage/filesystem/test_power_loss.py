@@ -4,6 +4,7 @@ names bytes that are not there, and what was committed is whole."""
 from __future__ import annotations
 
 import contextlib
+import struct
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
@@ -17,6 +18,7 @@ from baftd.storage.base.manifests import CheckpointManifest, FenceRecord, ShardM
 from baftd.storage.filesystem.tier import DirectoryTier
 from tests.support.fakes.memory_files import Killed, MemoryFiles, Op
 from tests.support.images import PLAN, Slot, make_slot, save, token
+from tests.support.incremental import Model
 
 ROOT = "/data/ckpt"
 SMALL = 16384
@@ -25,6 +27,25 @@ SMALL = 16384
 
 def tier_on(files: MemoryFiles) -> DirectoryTier:
     return DirectoryTier(ROOT, node="n0", file_ops=files, block=SMALL, threads=1, alive=lambda pid, start: False)
+
+
+def stored_bytes(tree: dict[str, bytes], directory: str, manifest: ShardManifest) -> bytes:
+    """Return a shard's bytes, reassembled as docs/formats.md describes and without the tier's reader."""
+    if manifest.incremental is None:
+        return tree.get(f"{directory}/rank-{manifest.rank:05d}.safetensors", b"")
+    files = [tree.get(f"{directory}/{name}", b"") for name, _ in manifest.incremental.files]
+    if [len(file) for file in files] != [size for _, size in manifest.incremental.files]:
+        return b""
+    shard = bytearray()
+    for (_, length), entry in zip(manifest.chunks(), manifest.incremental.chunks, strict=True):
+        (index, offset, _), *patches = struct.iter_unpack("<HQH", entry[8:])
+        chunk = bytearray(files[index][offset : offset + length])
+        for index, offset, count in patches:
+            for at, block in enumerate(struct.unpack_from(f"<{count}H", files[index], offset + 8 * count)):
+                start = offset + 10 * count + 256 * at
+                chunk[256 * block : 256 * (block + 1)] = files[index][start : start + 256]
+        shard += chunk[:length]
+    return bytes(shard)
 
 
 def lies(files: MemoryFiles) -> list[str]:
@@ -41,11 +62,11 @@ def lies(files: MemoryFiles) -> list[str]:
                     manifest = tree.get(f"{directory}/rank-{part.rank:05d}.manifest", b"")
                     if xxhash.xxh3_128_digest(manifest) != part.manifest_digest:
                         found.append(f"{path} names the manifest of rank {part.rank}, which is not there")
-                    if len(tree.get(f"{directory}/rank-{part.rank:05d}.safetensors", b"")) != part.nbytes:
+                    elif len(stored_bytes(tree, directory, ShardManifest.decode(manifest, path))) != part.nbytes:
                         found.append(f"{path} names the shard of rank {part.rank}, which is not there")
             elif name.endswith(".manifest"):
                 said = ShardManifest.decode(data, path)
-                shard = tree.get(path.replace(".manifest", ".safetensors"), b"")
+                shard = stored_bytes(tree, directory, said)
                 now = [xxhash.xxh3_128_digest(shard[offset : offset + size]) for offset, size in said.chunks()]
                 bad = [number for number, digest in enumerate(now) if digest != said.digests[16 * number :][:16]]
                 if bad or len(shard) != said.nbytes:
@@ -381,6 +402,70 @@ def test_every_single_sync_is_needed_by_somebody(shm: Path) -> None:
                 unnoticed[name] = unnoticed.get(name, 0) + 1
     assert not unnoticed
     assert len(noticed) > 10
+
+
+def incremental_base(shm: Path) -> tuple[MemoryFiles, Model, Slot]:
+    """Return a disk with two incremental checkpoints, and the slot of the third, which needs files of both."""
+    files, model = MemoryFiles(), Model(shm, table=1 << 16, frozen=500)
+    for _ in range(2):
+        model.save(tier_on(files))
+        model.touch_rows("table", 0.02)
+    return files, model, model.next_slot()
+
+
+def test_incremental_checkpoints_survive_power_loss_during_writes_and_retention(shm: Path) -> None:
+    files, model = MemoryFiles(), Model(shm, table=1 << 16, frozen=500)
+    cutter = Cutter(files)
+    cutter.effort = (64, 12)
+    for step in range(1, 5):
+        model.touch_rows("table", 0.02)
+        assert (model.save(tier_on(files)) > 1 << 16) == (step == 1)
+        cutter.must_have = {CheckpointId(1, step)}
+        if step > 1:
+            model.delete(tier_on(files), step - 1)
+    cutter.settle()
+    assert cutter.problems == []
+    assert cutter.states > 500
+    model.check(tier_on(files))
+
+
+@pytest.mark.parametrize("kind", [".data", ".patch", "links"])
+def test_incremental_writes_need_their_syncs(shm: Path, kind: str) -> None:
+    files, model, slot = incremental_base(shm)
+    if kind == "links":
+        files.drop = lambda op, at: files.log[at - 1].target.endswith(".patch")
+    else:
+        files.drop = lambda op, at: op.path.endswith(kind)
+    cutter = Cutter(files)
+    cutter.stop_at_first = True
+    model.store(tier_on(files), slot, model.options())
+    assert cutter.problems
+
+
+@pytest.mark.parametrize("incremental", [True, False], ids=["incremental again", "then in full"])
+def test_an_incremental_write_killed_anywhere_is_repeated_without_leftovers(shm: Path, incremental: bool) -> None:
+    files, model, slot = incremental_base(shm)
+
+    def write(files: MemoryFiles) -> None:
+        model.store(tier_on(files), slot, model.options())
+
+    for number in range(operations(write, files)):
+        files = killed_at(number, write, incremental_base(shm)[0])
+        cutter = Cutter(files)
+        cutter.effort = (8, 2)
+        cutter.on = number % 4 == 0
+        cutter.must_have = {CheckpointId(1, 1), CheckpointId(1, 2)}
+        tier = tier_on(files)
+        tier.sweep("gpt")
+        model.store(tier, slot, model.options() if incremental else None)
+        cutter.on = True
+        cutter.must_have.add(slot.checkpoint)
+        cutter.settle()
+        assert cutter.problems == [], f"killed at {number}"
+        model.check(tier)
+        directory = f"{ROOT}/gpt/{slot.checkpoint}"
+        manifest = ShardManifest.decode(files.tree()[f"{directory}/rank-00000.manifest"], directory)
+        assert set(files.listdir(directory)) == {"MANIFEST", "rank-00000.manifest", *dict(manifest.files())}
 
 
 def site(log: list[Op], start: int, at: int) -> str:
