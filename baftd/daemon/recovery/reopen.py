@@ -58,14 +58,14 @@ async def open_job(
         log.warning("journal_records_dropped", count=len(contents.all_records) - len(records))
     manifest = _open_manifest(context, name)
     files = SlotFiles(arena)
-    headers = files.headers()
+    headers, unbacked = files.headers(), files.unbacked(records)
     files.close()
     history = _merge_history(records, manifest)
     with contextlib.suppress(Unreachable):  # the node's own manifest is enough to continue
         history.merge((await context.coordinator.history(name)).epochs())
     await _extend_history_from_headers(context, name, history, headers.values())
     machine, ready = NodeStateMachine.rebuild(
-        name, context.node, context.instance_id, history=history, records=records, headers=headers
+        name, context.node, context.instance_id, history=history, records=records, headers=headers, unbacked=unbacked
     )
     job = LocalJob(
         name,
@@ -127,6 +127,7 @@ def _is_valid_record(record: Record) -> bool:
             {str(axis): int(place) for axis, place in record.get("axes", {}).items()}
             int(record["capacity"]), int(record.get("stable", 0)), int(record.get("held", 0))
             msgspec.convert(record.get("device"), DeviceInfo | None), int(record.get("numa", -1))
+            int(record.get("minimum", 0)), WriterId(*map(int, record.get("writer", (0, 0))))
             return isinstance(record["token"], list)
         if kind in ("grant", "verified", "free"):
             rebuild_table(NodeStateMachine.table_class(int(record["rank"])), [record], {})

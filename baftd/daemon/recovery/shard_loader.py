@@ -185,7 +185,7 @@ class ShardLoader:
         """Return the rank's slots that can be overwritten and are large enough."""
         job.release_reservations()
         capacities, table = job.files.find(rank), job.machine.tables.get(rank)
-        usable = {slot.index for slot in table or () if not slot.retired and slot.reserved_for is None}
+        usable = {slot.index for slot in table or () if slot.is_backed and not slot.retired and not slot.reserved_for}
         usable -= job.machine.undo_slots(rank)
         return [slot for slot in sorted(usable) if capacities.get(slot, 0) >= capacity]
 
