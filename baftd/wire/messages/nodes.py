@@ -54,9 +54,13 @@ __all__ = [
     "NodeMessage",
     "NodeReply",
     "NodeRequest",
+    "NodeSnapshotReply",
+    "NodeSnapshotRequest",
     "PersistCheckpoint",
+    "PersistNewest",
     "RankDied",
     "RankPresence",
+    "RankSnapshotState",
     "RebuildOffer",
     "RebuildRequest",
     "RendezvousReply",
@@ -523,9 +527,47 @@ class DeleteDurable(NodeMessage, tag="delete_durable"):
     """Delete the whole job only if this token holds its fence."""
 
 
+# ---------------------------------------------------------------- snapshots on demand
+
+
+class NodeSnapshotRequest(NodeMessage, tag="node_snapshot_request"):
+    """Pass a `SnapshotRequest` on to the node's trainers. Reply: `NodeSnapshotReply`."""
+
+    job: Job
+    token: WireToken
+    step: Count = 0
+    """0 requests no snapshot, only the reply."""
+    active: bool = True
+
+
+class RankSnapshotState(Struct, frozen=True, kw_only=True):
+    """The progress of one live trainer."""
+
+    rank: Rank
+    finished_step: Count
+    sealed_step: Count
+    """The newest step of this attempt that the rank holds in a slot, or 0."""
+    accepts_requests: bool
+
+
+class NodeSnapshotReply(Message, tag="node_snapshot_reply"):
+    """Reply to `NodeSnapshotRequest`."""
+
+    ranks: list[RankSnapshotState] = []
+    last_skip: Text = ""
+    """Why a rank on this node last skipped a snapshot."""
+
+
+class PersistNewest(NodeMessage, tag="persist_newest"):
+    """Make the newest checkpoint in memory durable, and wait for the write. Reply: `Ack`."""
+
+    job: Job
+
+
 ManagementStep: TypeAlias = (
     CatalogRequest | UpdateTags | PersistCheckpoint | CopyShard | CommitFork | DropMemory | DeleteDurable
-)
+    | NodeSnapshotRequest | PersistNewest
+)  # fmt: skip
 
 NodeRequest: TypeAlias = (
     RendezvousRequest
@@ -547,7 +589,7 @@ NodeRequest: TypeAlias = (
 NodeReply: TypeAlias = (
     Ack | ErrorReply | RendezvousReply | InventoryReply | LoadShardsReply | FetchOffer
     | ReplicaProbeReply | ReplicateReply | RebuildOffer | CapacityReply
-    | NodeCatalog | ShardCopied | PinReply
+    | NodeCatalog | ShardCopied | PinReply | NodeSnapshotReply
 )  # fmt: skip
 """Replies to those requests."""
 
