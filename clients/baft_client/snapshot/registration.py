@@ -155,7 +155,7 @@ class RegisteredLayout:
             self._control = ControlPage.open(path)
             self._control_file = (found.st_dev, found.st_ino)
             engine = self._engine = load_engine(self._control, prefer=self._prefer, hooks=self._hooks)
-        self.publish(pid=self._identity.pid, pid_start=self._identity.pid_start, epoch=token.epoch)
+        self.publish(step=0, pid=self._identity.pid, pid_start=self._identity.pid_start, epoch=token.epoch)
         return engine
 
     def publish(self, **words: int) -> None:

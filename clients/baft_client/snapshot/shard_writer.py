@@ -197,22 +197,29 @@ class ShardWriter:
             sources=sources,
             keep=[source.keep for source in sources],
             identities=[sources[i].identity for i in self._all_stable],
-            canary=b"",
+            canary=self.sample(sources),
             recheck=recheck,
             began=now,
             salvageable=not self.has_device_tensors,
         )
-        if self._stable:
-            addresses = [sources[i].address for i in self._stable]
-            if addresses != self._addresses:
-                self._table.update(np.array(addresses, dtype=np.uint64))
-                self._addresses = addresses
-            if "canary" in self._checks:
-                snapshot.canary = self._engine.canary(self._table)
         self._write_header_and_aux(target, header, snapshot.digests, small)
         self._copy_volatile(target, snapshot)
         self._mark_boundary(target, snapshot)
         return snapshot
+
+    def sample(self, sources: Sequence[Source]) -> bytes:
+        """Point the engine at the stable tensors and return their canary. No copy may be in progress."""
+        if not self._stable:
+            return b""
+        addresses = [sources[i].address for i in self._stable]
+        if addresses != self._addresses:
+            self._table.update(np.array(addresses, dtype=np.uint64))
+            self._addresses = addresses
+        return self._engine.canary(self._table) if "canary" in self._checks else b""
+
+    def digest_stable(self) -> list[bytes]:
+        """Hash every byte of the stable tensors that were sampled last."""
+        return list(map(self._engine.digest, self._addresses, [self.entries[i].nbytes for i in self._stable]))
 
     def start_copy(self, snapshot: Snapshot, *, pace: int | None = None, audit: bool = False) -> None:
         """Arm the engine for the stable tensors of the snapshot that was staged last. Any thread.
@@ -224,8 +231,8 @@ class ShardWriter:
             audit: Hash all stable tensors now, for `seal` to compare. This reads the entire state.
         """
         if audit:
-            began, sizes = time.monotonic(), [self.entries[i].nbytes for i in self._stable]
-            snapshot.audited = list(map(self._engine.digest, self._addresses, sizes))
+            began = time.monotonic()
+            snapshot.audited = self.digest_stable()
             snapshot.audit_seconds = time.monotonic() - began
         if not self._stable:
             return
@@ -368,7 +375,7 @@ class ShardWriter:
 
     def check(self, snapshot: Snapshot, *, updates: int | None, deadline: float) -> Torn | None:
         """Do the part of `seal` that needs the state to be unchanged: copy the host tensors and run the checks."""
-        problem = self._finish(snapshot, deadline) or self._check_mutations(snapshot, updates)
+        problem = self._finish(snapshot, deadline) or self.find_mutation(snapshot, updates)
         if problem is not None:
             self._engine.cancel()
             self.invalidate(snapshot)
@@ -434,7 +441,8 @@ class ShardWriter:
             found.spans,
         )
 
-    def _check_mutations(self, snapshot: Snapshot, updates: int | None) -> Torn | None:
+    def find_mutation(self, snapshot: Snapshot, updates: int | None) -> Torn | None:
+        """Run the mutation checks. Unless the snapshot is audited, they do not need a finished copy."""
         if "updates" in self._checks and updates is not None and updates != snapshot.updates:
             detail = f"{updates} updates at the staging barrier, {snapshot.updates} at the step boundary"
             return Torn("updates", "", detail)
