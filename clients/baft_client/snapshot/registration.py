@@ -113,6 +113,7 @@ class RegisteredLayout:
             uncut=[index for index, source in enumerate(sources) if source.device],
             schedule=schedule,
             dedup=not caller_copies,
+            node_dedup=True,
             device=info,
             spare_slots=spare_slots,
         )
