@@ -203,12 +203,22 @@ class TrainingState:
         """The device of the first tensor outside host memory, if any."""
         self.copied_devices = {item.local.device for item in self.items if item.source.device and item.entry.nbytes}
         """The devices from which snapshots copy asynchronously."""
+        self._freezable = self._find_freezable(self.items[:stable])
         self._staged = [item for item in self.items if item.staging is not None and item is item.siblings[0]]
         self._alias_pointers = [(a.data_ptr, b.data_ptr) for a, b in self._aliases]
         self._buffers = list(self.models.buffers())
         indices = {id(item): i for i, item in enumerate(self.items)}
         self._item_indices = {item.entry.name: indices[id(item)] for item in self.items}
         self._layout_metadata = self._build_layout_metadata()
+
+    def _find_freezable(self, stable: Sequence[TensorItem]) -> list[tuple[Source, torch.Tensor]]:
+        """Return the device tensors that are frozen unless they require gradients: weights without optimizer state."""
+        on_device = [item for item in stable if item.source.device and not item.live.is_inference()]
+        if not on_device:
+            return []
+        weights = {id(named.tensor) for named in self.models.parameters()}
+        weights -= {id(each.param) for tree in self.optimizers for each in tree.tensors}
+        return [(item.source, item.live) for item in on_device if id(item.live) in weights]
 
     # ------------------------------------------------------------ at every step boundary
 
@@ -230,6 +240,9 @@ class TrainingState:
             self._pointers = pointers
         for source, identity in zip(self._sources, self.identities(pointers), strict=False):
             source.identity = identity
+        for source, live in self._freezable:
+            # Writing a DTensor increments its own version, but not that of its local tensor.
+            source.frozen, source.revision = not live.requires_grad, live._version
         if self._staged:
             with torch.inference_mode():  # allows the copy in whichever mode the staging tensor was created
                 for item in self._staged:

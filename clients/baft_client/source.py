@@ -21,8 +21,8 @@ __all__ = ["Counters", "DeferredAuxState", "DeviceCounters", "Outcome", "Outcome
 class Source:
     """One tensor of the training state and its current address.
 
-    Create the object once and reuse it. Only `address`, `identity` and `keep` change between steps, and the session
-    recognizes an unchanged layout by the identity of the `entry` objects (about 10 us for 300 tensors).
+    Create the object once and reuse it. Only `address`, `keep` and the fields that track writes change between steps.
+    The session recognizes an unchanged layout by the identity of the `entry` objects (about 10 us for 300 tensors).
 
     A stable tensor is read through its pointer until `Session.fence`, so `keep` must own the *storage*. In PyTorch, use
     `tensor.untyped_storage()`: a reference to the tensor does not survive `p.data = other`. A volatile tensor is copied
@@ -43,6 +43,14 @@ class Source:
     """Re-reads `identity` at the staging barrier. If None, it is checked only through `boundary(recheck=)`."""
     device: bool = False
     """Whether the tensor is in accelerator memory. If so, only `Session.device` reads `address`."""
+    frozen: bool = False
+    """Whether training is not expected to change this stable tensor. It may be set at any step boundary.
+
+    A frozen device tensor is not transferred again while its `identity` and `revision` are the same. Host tensors
+    need no such hint.
+    """
+    revision: int = 0
+    """A second version counter of a frozen tensor, for writes that `identity` does not reflect."""
 
 
 class DeferredAuxState(NamedTuple):

@@ -18,7 +18,7 @@ class DeviceCopier(Protocol):
     """Copies sources in accelerator memory into mapped slots. The host waits for it at the staging barrier."""
 
     def slots(self, ranges: Sequence[tuple[int, int]]) -> None:
-        """Register the (address, size) of every mapped slot. Called again on changes, and with [] before unmapping."""
+        """Register the (address, size) of every slot in use. Called again on changes, and with [] before unmapping."""
 
     def start(self, jobs: Sequence[tuple[Source, int]], *, gated: bool = False) -> None:
         """Start copying (source, destination address) pairs. If `gated`, stable ones wait for windows."""
@@ -48,10 +48,23 @@ class DeviceCopier(Protocol):
 class BlockingLayoutCopier:
     """Implements `LayoutCopier` with a `DeviceCopier`."""
 
-    def __init__(self, copier: DeviceCopier, offsets: Sequence[int], slots: Sequence[SlotMemory]) -> None:
+    can_skip = False
+
+    def __init__(self, copier: DeviceCopier, offsets: Sequence[int]) -> None:
         self._copier = copier
         self._offsets = offsets
-        copier.slots([(address - address % mmap.PAGESIZE, size + address % mmap.PAGESIZE) for address, size in slots])
+        self._ranges: list[tuple[int, int]] = []
+
+    def pin(self, slot: SlotMemory, *, replaced: bool) -> None:
+        """See `LayoutCopier`."""
+        padding = slot.address % mmap.PAGESIZE
+        pages = (slot.address - padding, slot.capacity + padding)
+        if replaced and pages in self._ranges:
+            self._ranges.remove(pages)
+            self._copier.slots(list(self._ranges))
+        if pages not in self._ranges:
+            self._copier.slots([*self._ranges, pages])
+            self._ranges.append(pages)
 
     def prepare(self, sources: Sequence[Source], slot: SlotMemory, options: CopyOptions) -> _BlockingCopy:
         """See `LayoutCopier`."""

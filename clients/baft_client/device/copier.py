@@ -67,15 +67,12 @@ class StreamCopier:
             self._streams[id(device.runtime)] = DeviceStreams(device)
         return self._streams[id(device.runtime)]
 
-    def bind(
-        self, sources: Sequence[Source], offsets: Sequence[int], slots: Sequence[SlotMemory], staging_bytes: int
-    ) -> StreamLayoutCopier | None:
+    def bind(self, sources: Sequence[Source], offsets: Sequence[int], staging_bytes: int) -> StreamLayoutCopier | None:
         """Return the copier for a layout, or None if it involves no device.
 
         Args:
             sources: All tensors of the layout.
             offsets: The offset of each in a slot.
-            slots: The mapped slots.
             staging_bytes: Most device memory to use for staging.
         """
         groups: dict[DeviceStreams, dict[int, int]] = {}
@@ -89,7 +86,7 @@ class StreamCopier:
         both = runs.stable + runs.volatile
         extent = range(min((run.start for run in both), default=0), max((run.stop for run in both), default=0))
         tensors = [DeviceTensors(streams, sources, group) for streams, group in groups.items()]
-        memory = HostMemory(first.runtime, slots, extent, self.warnings)
+        memory = HostMemory(first.runtime, extent, self.warnings)
         return StreamLayoutCopier(self, tensors, memory, runs, staging_bytes)
 
     def close(self) -> None:
@@ -106,13 +103,15 @@ class StreamCopier:
 class StreamLayoutCopier:
     """Implements `LayoutCopier`. `tensors` has one item per device."""
 
+    can_skip = True
+
     def __init__(
         self, owner: StreamCopier, tensors: list[DeviceTensors], memory: HostMemory, runs: Runs, staging_bytes: int
     ) -> None:
         self.tensors = tensors
         self.memory = memory
         self._runs = runs
-        self._staging_bytes = 0 if memory.kind == "pageable" else staging_bytes
+        self._staging_bytes = staging_bytes
         self._owner = owner
         self.warnings = owner.warnings
         self._samples: dict[tuple[SlotMemory, int], int] = {}
@@ -123,10 +122,16 @@ class StreamLayoutCopier:
         streams_of = self._owner.streams_of
         return all(streams_of(source) is each.streams for each in self.tensors for source in each.moved(sources))
 
+    def pin(self, slot: SlotMemory, *, replaced: bool) -> None:
+        """See `LayoutCopier`."""
+        self.memory.pin(slot, replaced=replaced)
+
     def prepare(self, sources: Sequence[Source], slot: SlotMemory, options: CopyOptions) -> StreamCopy:
         """See `LayoutCopier`."""
         base, transfers, staged = self.memory.acquire(slot), [], options.staged
-        if staged and self._staging_bytes:
+        if self.memory.kind == "pageable":
+            staged = 0
+        elif staged and self._staging_bytes:
             self._allocate_staging()
         try:
             for number, tensors in enumerate(self.tensors):
@@ -134,7 +139,9 @@ class StreamLayoutCopier:
                     self._samples[slot, number] = self.memory.allocate(max(1, tensors.sample_bytes))
                 with tensors.streams.runtime.current():
                     tensors.refresh(sources)
-                    transfers.append(Transfer(tensors, base, self._samples[slot, number], staged))
+                    transfers.append(
+                        Transfer(tensors, base, self._samples[slot, number], options._replace(staged=staged))
+                    )
                 staged = max(0, staged - transfers[-1].staged)
         except BaseException:
             self.memory.release(base)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import ctypes
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from baft_client.device.host_memory import HostMemory
@@ -49,6 +49,7 @@ class StreamCopy:
         self.options = options
         self.host_wait_ns = 0
         self.abandoned = False
+        self.memory_kind = memory.kind
         self._slot = slot
         self._base = base
         self._memory = memory
@@ -121,11 +122,12 @@ class StreamCopy:
     def poll(self) -> bool:
         """See `DeviceCopy`."""
         if not self._arrived and self.poll_boundary() and all(transfer.is_complete() for transfer in self.transfers):
-            self._unload(self._runs.stable)
+            selected = (extent for transfer in self.transfers for extent in transfer.selection.extents)
+            self._unload(selected if self.options.skipped else self._runs.stable)
             self._arrived = True
         return self._arrived
 
-    def _unload(self, runs: list[range]) -> None:
+    def _unload(self, runs: Iterable[range]) -> None:
         """Copy from the bounce buffer, if there is one, into the slot."""
         if self._base != self._slot.address:
             for run in runs:

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import ctypes
 import mmap
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
 from typing import Literal
 
@@ -32,10 +32,8 @@ MAX_MEMORY_SHARE = 0.25
 class HostMemory:
     """Provides the targets of device copies for one layout."""
 
-    def __init__(
-        self, runtime: DeviceRuntime, slots: Sequence[SlotMemory], extent: range, warnings: DeviceWarnings
-    ) -> None:
-        """Pin the slots, or choose a fallback. `extent` covers the offsets of all device tensors in a slot."""
+    def __init__(self, runtime: DeviceRuntime, extent: range, warnings: DeviceWarnings) -> None:
+        """Initialize without pinning anything. `extent` covers the offsets of all device tensors in a slot."""
         self.kind: Literal["pinned", "bounce", "pageable"] = "pinned"
         self._runtime = runtime
         self._extent = range(extent.start - extent.start % mmap.PAGESIZE, extent.stop)
@@ -43,20 +41,29 @@ class HostMemory:
         self._cleanups: list[Callable[[], None]] = []
         self._pageable: list[ctypes.Array[ctypes.c_char]] = []
         self._free_buffers: list[int] = []
-        self._buffer_count = 0
-        try:
-            self._pin(slots)
-        except Degraded as error:
-            self.close()
-            self._fall_back(error)
+        self._buffers: set[int] = set()
+        self._pinned: set[int] = set()
+        self._stale: set[int] = set()
+        """Pinned addresses whose pages may have been replaced. The device would still write to the old ones."""
 
-    def _pin(self, slots: Sequence[SlotMemory]) -> None:
-        with self._runtime.current():
-            for address, capacity in slots:
-                # Drivers pin whole pages, and the image starts inside one on hosts with pages larger than 4 KiB.
-                padding = address % mmap.PAGESIZE
-                self._runtime.register_host(address - padding, capacity + padding)
-                self._cleanups.append(partial(self._runtime.unregister_host, address - padding))
+    def pin(self, slot: SlotMemory, *, replaced: bool) -> None:
+        """Pin a granted slot, or choose a fallback. Raises `Degraded` if its `replaced` pages cannot be unpinned."""
+        # Drivers pin whole pages, and the image starts inside one on hosts with pages larger than 4 KiB.
+        padding = slot.address % mmap.PAGESIZE
+        address = slot.address - padding
+        if replaced and address in self._pinned:
+            self._stale.add(address)
+        if address in self._stale:
+            self._run_on_device(partial(self._runtime.unregister_host, address))
+            self._stale.remove(address)
+            self._pinned.remove(address)
+        if self.kind == "pinned" and address not in self._pinned:
+            try:
+                self._run_on_device(partial(self._runtime.register_host, address, slot.capacity + padding))
+            except Degraded as error:
+                self._fall_back(error)
+            else:
+                self._pinned.add(address)
 
     def _fall_back(self, cause: Degraded) -> None:
         self.kind = "pageable"
@@ -75,14 +82,14 @@ class HostMemory:
     def _new_bounce_buffer(self) -> int:
         nbytes, limits = len(self._extent), preflight.read("/")
         available = min([limits.memory_available, *(cgroup.available for cgroup in limits.cgroups)])
-        if self._buffer_count >= MAX_BOUNCE_BUFFERS or nbytes > MAX_MEMORY_SHARE * available:
+        if len(self._buffers) >= MAX_BOUNCE_BUFFERS or nbytes > MAX_MEMORY_SHARE * available:
             raise Degraded(
-                f"{self._buffer_count} bounce buffers are in use, and another of {format_bytes(nbytes)} is not "
+                f"{len(self._buffers)} bounce buffers are in use, and another of {format_bytes(nbytes)} is not "
                 f"allocated ({format_bytes(available)} of memory available)."
             )
         address = self._allocate_pinned(nbytes)
         ctypes.memset(address, 0, nbytes)  # the padding between tensors is copied into the slot too
-        self._buffer_count += 1
+        self._buffers.add(address - self._extent.start)
         return address - self._extent.start
 
     def _allocate_pinned(self, nbytes: int) -> int:
@@ -106,14 +113,16 @@ class HostMemory:
 
     def release(self, base: int) -> None:
         """Return a result of `acquire` that the device no longer writes to."""
-        if self.kind == "bounce":
+        if base in self._buffers:
             self._free_buffers.append(base)
 
     def close(self) -> None:
         """Unpin the slots and free all buffers."""
+        while self._pinned:
+            self._cleanups.append(partial(self._runtime.unregister_host, self._pinned.pop()))
         while self._cleanups:
             self._warnings.release(partial(self._run_on_device, self._cleanups.pop()))
 
-    def _run_on_device(self, cleanup: Callable[[], None]) -> None:
+    def _run_on_device(self, call: Callable[[], None]) -> None:
         with self._runtime.current():
-            cleanup()
+            call()

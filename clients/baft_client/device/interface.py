@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import NamedTuple, Protocol
 
 from baft_client.engine.base import DeviceGate
 from baft_client.source import Source
 
-__all__ = ["CopyOptions", "DeviceCopy", "LayoutCopier", "SlotMemory"]
+__all__ = ["CopyOptions", "DeviceCopy", "LayoutCopier", "Piece", "SlotMemory"]
 
 
 class SlotMemory(NamedTuple):
@@ -18,8 +18,16 @@ class SlotMemory(NamedTuple):
     capacity: int
 
 
+class Piece(NamedTuple):
+    """A byte range of the source with the index `source`."""
+
+    source: int
+    start: int
+    stop: int
+
+
 class CopyOptions(NamedTuple):
-    """When the stable tensors of one snapshot are copied."""
+    """Which stable tensors of one snapshot are copied, and when."""
 
     gated: bool = False
     """Copy them in windows, and the rest at the staging barrier. Otherwise start at once."""
@@ -27,6 +35,10 @@ class CopyOptions(NamedTuple):
     """Bytes to copy to the staging buffer in device memory first."""
     audited: bool = False
     """The copy belongs to an audit, so its timings are not typical."""
+    skipped: Collection[int] = ()
+    """Indices of the sources that the slot already holds."""
+    refreshed: Sequence[Piece] = ()
+    """Parts of the skipped sources to copy anyway."""
 
 
 class DeviceCopy(DeviceGate, Protocol):
@@ -74,6 +86,12 @@ class DeviceCopy(DeviceGate, Protocol):
 
 class LayoutCopier(Protocol):
     """Copies the device tensors of one registered layout into its slots."""
+
+    can_skip: bool
+    """Whether it supports `CopyOptions.skipped`."""
+
+    def pin(self, slot: SlotMemory, *, replaced: bool) -> None:
+        """Make a granted slot a target for copies. If `replaced`, pages that were pinned earlier may be gone."""
 
     def prepare(self, sources: Sequence[Source], slot: SlotMemory, options: CopyOptions) -> DeviceCopy:
         """Return a copy of the layout's device tensors at their current addresses. Nothing is enqueued yet."""

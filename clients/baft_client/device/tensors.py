@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import ctypes
-from bisect import bisect_left, bisect_right
+from bisect import bisect_right
 from collections.abc import Callable, Sequence
 from itertools import accumulate, zip_longest
 from typing import NamedTuple
@@ -11,7 +11,9 @@ from typing import NamedTuple
 import numpy as np
 import numpy.typing as npt
 
+from baft_client.device.interface import CopyOptions
 from baft_client.device.runtime import SAMPLE_WIDTH, Sample, Stream, View
+from baft_client.device.selection import SPLIT_ALIGNMENT, Selection
 from baft_client.device.streams import DeviceStreams
 from baft_client.source import Source
 
@@ -19,8 +21,6 @@ __all__ = ["DeviceTensors", "Staging", "Views"]
 
 SAMPLE_ROWS = 16
 """Number of places per tensor that the mutation check samples."""
-SPLIT_ALIGNMENT = 4096
-"""Tensors are split at multiples of this many bytes, so that each copy is as well aligned as its tensor."""
 STAGING_ALIGNMENT = 512
 
 
@@ -32,14 +32,14 @@ class Views(NamedTuple):
 
 
 class Staging(NamedTuple):
-    """The views in the staging buffer of the stable bytes from position `start` on."""
+    """The views in the staging buffer of the selected bytes from position `start` on."""
 
     start: int
     views: list[View]
 
 
 class DeviceTensors:
-    """One device's tensors. A *position* is a byte offset in the concatenation of the stable ones."""
+    """One device's tensors."""
 
     def __init__(self, streams: DeviceStreams, sources: Sequence[Source], offsets: dict[int, int]) -> None:
         """Index the tensors. `offsets` maps the index of each in `sources` to its offset in a slot."""
@@ -50,11 +50,12 @@ class DeviceTensors:
         """Enqueues a copy of the samples to a host address. None if there are no samples."""
         self._stable = [i for i in offsets if sources[i].entry.kind == "stable"]
         self._volatile = [i for i in offsets if sources[i].entry.kind == "volatile"]
-        self._extents = {i: slice(offset, offset + sources[i].entry.nbytes) for i, offset in offsets.items()}
+        self._extents = {i: range(offset, offset + sources[i].entry.nbytes) for i, offset in offsets.items()}
         self._names = [sources[i].entry.name for i in self._stable]
         sizes = [sources[i].entry.nbytes for i in self._stable]
-        self._starts = [0, *accumulate(sizes)]
-        self.total = self._starts[-1]
+        self._numbers = {index: number for number, index in enumerate(self._stable)}
+        self._stable_extents = [self._extents[i] for i in self._stable]
+        self.total = sum(sizes)
         """Bytes of the stable tensors."""
         self._addresses: tuple[list[int], list[int]] = ([], [])
         self._targets: dict[int, Views] = {}
@@ -65,7 +66,8 @@ class DeviceTensors:
         self._sample_offsets = (np.concatenate([np.arange(0), *rows])[:, None] + np.arange(SAMPLE_WIDTH)).ravel()
         self.sample_bytes = self._sample_offsets.size
         self._staging_buffer: View | None = None
-        self._staging = Staging(self.total, [])
+        self._staging_sizes: list[int] = []
+        self._staging_views: list[View] = []
         self.staging_bytes = 0
 
     def moved(self, sources: Sequence[Source]) -> list[Source]:
@@ -95,23 +97,19 @@ class DeviceTensors:
             self._targets[base] = Views([views[i] for i in self._stable], [views[i] for i in self._volatile])
         return self._targets[base]
 
-    def align(self, position: int) -> int:
-        """Round a position down to one at which a copy may be split."""
-        if position >= self.total:
-            return self.total
-        start = self._starts[bisect_right(self._starts, position) - 1]
-        return position - (position - start) % SPLIT_ALIGNMENT
+    def select(self, base: int, options: CopyOptions) -> Selection:
+        """Return the stable bytes to transfer to the slot or bounce buffer at `base`."""
+        sources, targets, extents = self.sources.stable, self.targets(base).stable, self._stable_extents
+        if not options.skipped:
+            return Selection(sources, targets, extents)
+        # The refreshed pieces come first, so that the staged bytes at the end are the same in every snapshot.
+        parts = [(self._numbers[i], slice(start, stop)) for i, start, stop in options.refreshed if i in self._numbers]
+        whole = [number for index, number in self._numbers.items() if index not in options.skipped]
 
-    def select(self, views: list[View], start: int, stop: int) -> list[View]:
-        """Return the part of the stable tensors' `views` between two positions, `start` < `stop`."""
-        starts = self._starts
-        first, end = bisect_right(starts, start) - 1, bisect_left(starts, stop)
-        selected = views[first:end]
-        if stop < starts[end]:
-            selected[-1] = selected[-1][: stop - starts[end - 1]]
-        if start > starts[first]:
-            selected[0] = selected[0][start - starts[first] :]
-        return selected
+        def pick(views: list[View]) -> list[View]:
+            return [views[number][part] for number, part in parts] + [views[number] for number in whole]
+
+        return Selection(pick(sources), pick(targets), pick(extents))
 
     def find_changed(self, slot: int, sample: int) -> str | None:
         """Return the name of a tensor whose bytes in the slot differ from the samples at the address `sample`."""
@@ -134,24 +132,25 @@ class DeviceTensors:
 
     def free_staging(self) -> None:
         """Free the staging buffer, if any."""
-        buffer, self._staging_buffer, self._staging = self._staging_buffer, None, Staging(self.total, [])
+        buffer, self._staging_buffer = self._staging_buffer, None
+        self._staging_sizes, self._staging_views = [], []
         if buffer is not None:
             with self.streams.runtime.current():
                 self.streams.runtime.free_device(buffer)
 
-    def staging(self, nbytes: int) -> Staging:
-        """Return the places in the staging buffer for the last `nbytes` stable bytes, or as many as fit."""
-        start = self.align(self.total - min(nbytes, self.staging_bytes))
-        if start == self.total or self._staging_buffer is None:
-            return Staging(self.total, [])
-        if start != self._staging.start:
+    def staging(self, selection: Selection, nbytes: int) -> Staging:
+        """Return the places in the staging buffer for the last `nbytes` selected bytes, or as many as fit."""
+        start = selection.align(max(0, selection.total - min(nbytes, self.staging_bytes)))
+        if start == selection.total or self._staging_buffer is None:
+            return Staging(selection.total, [])
+        sizes = selection.sizes_from(start)
+        if sizes != self._staging_sizes:
             views, offset = [], 0
-            for end in self._starts[bisect_right(self._starts, start) :]:
-                size = end - max(start, self._starts[bisect_left(self._starts, end) - 1])
+            for size in sizes:
                 views.append(self._staging_buffer[offset : offset + size])
                 offset += size + -size % STAGING_ALIGNMENT
-            self._staging = Staging(start, views)
-        return self._staging
+            self._staging_sizes, self._staging_views = sizes, views
+        return Staging(start, self._staging_views)
 
 
 def _sample_shape(nbytes: int) -> tuple[int, int]:

@@ -56,6 +56,8 @@ class DeviceTimeline:
         """End the current period, whose host-timed report is given, and send those that the device has finished."""
         ended, self._current = self._current, None
         copy, self.copy = self.copy, None
+        if copy is not None:
+            self._counters.host_memory = copy.memory_kind
         try:
             with self._streams.runtime.current():
                 if self._streams.compute.is_capturing():

@@ -12,6 +12,7 @@ from __future__ import annotations
 import time
 from typing import NamedTuple
 
+from baft_client.device.interface import CopyOptions
 from baft_client.device.runtime import Direction, Stream, View
 from baft_client.device.streams import Marker, poll_until
 from baft_client.device.tensors import DeviceTensors
@@ -34,7 +35,7 @@ class Interval(NamedTuple):
 class Transfer:
     """One snapshot on one device. Not thread-safe. Device errors raise `Degraded`."""
 
-    def __init__(self, tensors: DeviceTensors, base: int, sample: int, staged: int) -> None:
+    def __init__(self, tensors: DeviceTensors, base: int, sample: int, options: CopyOptions) -> None:
         """Prepare copies to the offsets from the host address `base`, and of the samples to the address `sample`."""
         self.streams = tensors.streams
         self.tensors = tensors
@@ -50,8 +51,9 @@ class Transfer:
         self.boundary_host_ns = 0
         """The host's time for that work. Without a stream or pinned memory, it includes the step's computation."""
         self._runtime = tensors.streams.runtime
-        self._sources, self._targets = tensors.sources, tensors.targets(base)
-        self._staging = tensors.staging(staged)
+        self._volatile_sources, self._volatile_targets = tensors.sources.volatile, tensors.targets(base).volatile
+        self.selection = tensors.select(base, options)
+        self._staging = tensors.staging(self.selection, options.staged)
         self._position = 0
         self._open_window: tuple[Marker, Stream] | None = None
         self._released: Marker | None = None
@@ -63,7 +65,7 @@ class Transfer:
     @property
     def staged(self) -> int:
         """Number of bytes that go through the staging buffer."""
-        return self.tensors.total - self._staging.start
+        return self.selection.total - self._staging.start
 
     @property
     def remaining(self) -> int:
@@ -83,8 +85,8 @@ class Transfer:
                 stream, self.host_waited = copy_stream, True
             entered = streams.mark(stream)
             self._tails["compute"] = stream, None
-            if self._sources.volatile:
-                runtime.copy(self._targets.volatile, self._sources.volatile, Direction.TO_HOST, stream)
+            if self._volatile_sources:
+                runtime.copy(self._volatile_targets, self._volatile_sources, Direction.TO_HOST, stream)
             if self.tensors.sample is not None:
                 self.tensors.sample(self.sample, stream)
             boundary = self._mark_tail("compute", stream)
@@ -94,7 +96,7 @@ class Transfer:
             elif not poll_until(lambda: streams.is_done(boundary), BOUNDARY_TIMEOUT):
                 raise Degraded(f"{runtime.name} did not copy the volatile tensors within {BOUNDARY_TIMEOUT:g} s.")
             if self.staged:
-                sources = self.tensors.select(self._sources.stable, self._staging.start, self.tensors.total)
+                sources = self.selection.between(self.selection.sources, self._staging.start, self.selection.total)
                 self._copy("copy", copy_stream, self._staging.views, sources, Direction.ON_DEVICE)
 
     def enqueue(self, budget: int) -> int:
@@ -103,18 +105,18 @@ class Transfer:
             return self._enqueue(budget, None)
 
     def _enqueue(self, budget: int, after: Marker | None) -> int:
-        tensors, start = self.tensors, self._position
-        stop = min(self._staging.start, tensors.align(start + budget))
+        selection, start = self.selection, self._position
+        stop = min(self._staging.start, selection.align(start + budget))
         if stop <= start:
             return 0
         if after is not None:
             self._runtime.wait(self.streams.stream("copy"), after.event)
-        self._copy_to_host(tensors.select(self._sources.stable, start, stop), start, stop)
+        self._copy_to_host(selection.between(selection.sources, start, stop), start, stop)
         self._position = stop
         return stop - start
 
     def _copy_to_host(self, sources: list[View], start: int, stop: int) -> Marker:
-        stream, targets = self.streams.stream("copy"), self.tensors.select(self._targets.stable, start, stop)
+        stream, targets = self.streams.stream("copy"), self.selection.between(self.selection.targets, start, stop)
         began = self.streams.mark(stream)
         ended = self._copy("copy", stream, targets, sources, Direction.TO_HOST)
         self.copies.append(Interval(began, ended, stop - start))
@@ -181,7 +183,7 @@ class Transfer:
             if compute is not None:
                 runtime.wait(compute, released.event)
             if self._complete is None:
-                start, total = self._staging.start, self.tensors.total
+                start, total = self._staging.start, self.selection.total
                 self._complete = self._copy_to_host(self._staging.views, start, total) if self.staged else released
             if compute is None and not poll_until(lambda: streams.is_done(released), timeout):
                 raise Degraded(f"{runtime.name} did not finish the copy within {timeout:.3g} s.")
@@ -230,7 +232,7 @@ class Transfer:
         self._complete = None  # the ordinary copy no longer shows that the slot is complete
         with self._runtime.current():
             stream = self.streams.stream("rescue")
-            done = self._copy("rescue", stream, self._targets.stable, self._sources.stable, Direction.TO_HOST)
+            done = self._copy("rescue", stream, self.selection.targets, self.selection.sources, Direction.TO_HOST)
         if not poll_until(lambda: self._is_done(done), until - time.monotonic()):
             raise Degraded(f"{self._runtime.name} did not finish the copy in time.")
         if self._is_done(self._released):  # this copy may have read what the update wrote

@@ -5,12 +5,14 @@ from __future__ import annotations
 import ctypes
 import time
 from collections.abc import Mapping, Sequence
+from functools import partial
 
 from baft_client.device.blocking import BlockingLayoutCopier, DeviceCopier
 from baft_client.device.copier import StreamCopier
-from baft_client.device.interface import CopyOptions, DeviceCopy, LayoutCopier, SlotMemory
+from baft_client.device.interface import CopyOptions, DeviceCopy, LayoutCopier, Piece, SlotMemory
 from baft_client.device.streams import poll_until
 from baft_client.engine.base import CopyEngine
+from baft_client.snapshot.frozen import FrozenTensors
 from baft_client.snapshot.records import Snapshot, Torn
 from baft_client.source import Source
 from baftd.checkpoint.serialization.header import ShardLayout
@@ -18,6 +20,8 @@ from baftd.checkpoint.serialization.shard import DIGEST_BYTES
 from baftd.errors import Degraded
 
 __all__ = ["DeviceShard"]
+
+_STALE_DETAIL = "a frozen tensor changed, but was not transferred; the next snapshot copies it"
 
 
 class DeviceShard:
@@ -32,7 +36,7 @@ class DeviceShard:
         engine: CopyEngine,
         staging_bytes: int,
     ) -> None:
-        """Bind the copier to the slots, which pins them."""
+        """Bind the copier to the layout. A slot is pinned when it is first claimed."""
         self._placements = layout.by_index
         on_device = [i for i, source in enumerate(sources) if source.device and source.entry.nbytes]
         self._stable = [i for i in on_device if sources[i].entry.kind == "stable"]
@@ -42,18 +46,34 @@ class DeviceShard:
         """The copy that was started last."""
         self._slots = slots
         self._engine = engine
-        offsets, mapped = [placement.offset for placement in self._placements], list(slots.values())
+        self.latest_skipped = 0
+        """Bytes that it does not transfer."""
+        self._frozen = FrozenTensors(sources, self._stable)
+        offsets = [placement.offset for placement in self._placements]
         self.copier: LayoutCopier | None = (
-            copier.bind(sources, offsets, mapped, staging_bytes)
+            copier.bind(sources, offsets, staging_bytes)
             if isinstance(copier, StreamCopier)
-            else BlockingLayoutCopier(copier, offsets, mapped)
+            else BlockingLayoutCopier(copier, offsets)
         )
+
+    def claim(self, slot: int, *, intact: bool) -> None:
+        """Pin a granted slot. Unless it is `intact`, its contents and its pages may have been replaced."""
+        if not intact:
+            self._frozen.forget(slot)
+        if self.copier is not None:
+            self.copier.pin(self._slots[slot], replaced=not intact)
 
     def start(self, snapshot: Snapshot, options: CopyOptions, timeout: float) -> None:
         """Start the copy. `snapshot.device` is set as soon as anything may have been enqueued, even if this raises.
 
         An audit first takes a reference copy, for which it waits up to `timeout` seconds.
         """
+        assert self.copier is not None
+        if self.copier.can_skip:
+            plan = snapshot.skip_plan = self._frozen.plan(snapshot.slot, snapshot.sources, skip=not options.audited)
+            options = options._replace(skipped=plan.skipped, refreshed=plan.refreshed)
+            self.latest_skipped = plan.nbytes
+            snapshot.bytes_unchanged += plan.nbytes
         if options.audited:
             began = time.monotonic()
             self._take_reference(snapshot, timeout)
@@ -79,8 +99,11 @@ class DeviceShard:
             ctypes.memset(self._slots[snapshot.slot].address + placement.offset, 0, placement.nbytes)
 
     def _digest(self, snapshot: Snapshot, index: int) -> bytes:
-        placement = self._placements[index]
-        return self._engine.digest(self._slots[snapshot.slot].address + placement.offset, placement.nbytes)
+        return self._digest_piece(snapshot.slot, Piece(index, 0, self._placements[index].nbytes))
+
+    def _digest_piece(self, slot: int, piece: Piece) -> bytes:
+        address = self._slots[slot].address + self._placements[piece.source].offset
+        return self._engine.digest(address + piece.start, piece.stop - piece.start)
 
     def digest_volatile(self, snapshot: Snapshot) -> None:
         """Add the digests of the volatile tensors, which must have arrived, to the snapshot."""
@@ -89,14 +112,22 @@ class DeviceShard:
             snapshot.digests[start : start + len(found)] = found
 
     def check(self, snapshot: Snapshot, *, sample: bool) -> Torn | None:
-        """Compare the complete copy with the samples, and with the reference if it is audited."""
+        """Compare the complete copy with the samples, an audit's reference, and earlier copies of frozen tensors."""
         assert snapshot.device is not None
+        plan = snapshot.skip_plan
         if sample and (name := snapshot.device.find_changed()) is not None:
+            if plan is not None and self._frozen.is_skipped(plan, name):
+                self._frozen.distrust(name)
+                return Torn("frozen", name, _STALE_DETAIL)
             return Torn("canary", name, "a sampled element changed on the device")
         for i, reference in zip(self._stable, snapshot.device_reference, strict=False):
             if self._digest(snapshot, i) != reference:
                 detail = "the copy differs from the state at the step boundary"
                 return Torn("audit", self._placements[i].entry.name, detail, intact=snapshot.deferred)
+        if plan is not None:
+            stale = self._frozen.verify(plan, partial(self._digest_piece, snapshot.slot))
+            if stale is not None:
+                return Torn("frozen", stale, _STALE_DETAIL)
         return None
 
     def close(self) -> None:

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 
 from baft_client.device.interface import DeviceCopy
 from baft_client.snapshot.aux_state import AuxState
+from baft_client.snapshot.frozen import SkipPlan
 from baft_client.source import Outcome, Source
 from baftd.memory.header import SlotHeader
 
@@ -44,6 +45,8 @@ class Snapshot:
     """Bytes that were not copied because the slot already held them."""
     device: DeviceCopy | None = None
     """The copy of the tensors in accelerator memory, if there are any."""
+    skip_plan: SkipPlan | None = None
+    """The frozen ones that it does not transfer."""
     device_reference: Sequence[bytes] = ()
     """Digests of the stable ones at the step boundary, if this snapshot is audited."""
     deferred: bool = False
@@ -71,7 +74,8 @@ class Sealed:
 class Torn:
     """Result of a failed seal: the state changed during the copy, or the copy timed out.
 
-    `check` names the failed mutation check ("updates", "identity", "canary" or "audit"), or is "late" for a timeout.
+    `check` names the failed mutation check ("updates", "identity", "canary" or "audit"), is "late" for a timeout, or
+    is "frozen" if a device tensor that was not transferred has changed.
     """
 
     check: str

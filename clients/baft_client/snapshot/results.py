@@ -45,7 +45,7 @@ class ResultReporter:
 
     def report_pending(self, snapshot: Snapshot, result: Result) -> None:
         """Report the result of a pending snapshot, from any thread."""
-        if isinstance(result, Torn) and not self.barrier_blocks:
+        if isinstance(result, Torn) and result.check != "frozen" and not self.barrier_blocks:
             self.barrier_blocks = True
             self._log.warning(
                 "blocking_barrier", step=snapshot.step, tensor=result.name,
@@ -63,6 +63,10 @@ class ResultReporter:
                 self.last_started = -1
             if isinstance(result, Exception):
                 snapshot.outcome = self._skips.record_failure(snapshot.step, result, snapshot)
+            elif result.check == "frozen":  # the script is correct, so this is never fatal
+                snapshot.outcome = self._skips.skip(
+                    snapshot.step, "frozen_changed", result.detail, slot_owner=snapshot, warn=False
+                )
             else:  # An audit that the user did not ask for must not stop a script whose snapshot was correct.
                 fatal = not (result.intact and self._audit.automatic)
                 snapshot.outcome = self._skips.record_invalid_snapshot(snapshot, result, fatal=fatal)

@@ -124,8 +124,11 @@ class ShardWriter:
     def _claim(self, slot: int, generation: int) -> MappedSlot:
         """Mark a granted slot FILLING. Forget what is known about it if anything else has touched it."""
         target = self._slots[slot]
-        if not target.claim(generation):
+        intact = target.claim(generation)
+        if not intact:
             self._unchanged.forget(slot)
+        if self.device is not None:
+            self.device.claim(slot, intact=intact)
         return target
 
     def begin(
@@ -434,7 +437,7 @@ class ShardWriter:
             return found
         inside, outside, at_fence = self.device.latest.enqueued()
         return CopyStats(
-            found.total + self.device.nbytes,
+            found.total + self.device.nbytes - self.device.latest_skipped,
             found.in_windows + inside,
             found.outside + outside,
             found.at_fence + at_fence,

@@ -30,11 +30,13 @@ class Tensor(NamedTuple):
     kind: str = "stable"
     device: int | None = 0
     """None keeps it in host memory."""
+    frozen: bool = False
+    """Whether the update leaves it alone."""
 
     def contents(self, step: int) -> bytes:
         """Return the correct bytes after `step` steps."""
         initial = np.random.default_rng(zlib.crc32(self.name.encode())).integers(256, size=self.nbytes, dtype=np.uint8)
-        return (initial + np.uint8(step % 256)).tobytes()
+        return (initial + np.uint8(0 if self.frozen else step % 256)).tobytes()
 
 
 DEFAULT_TENSORS = (
@@ -99,6 +101,7 @@ class DeviceTrainer:
             source = Source(entry, array.ctypes.data, array)
         else:
             source = Source(entry, self.sim.malloc(tensor.nbytes, tensor.device), None, device=True)
+        source.frozen = tensor.frozen
         self.tensors[tensor.name], self.sources[tensor.name] = tensor, source
         self._store(tensor, tensor.contents(self._updates))
 
@@ -124,9 +127,11 @@ class DeviceTrainer:
 
     def _increment(self, kind: str) -> None:
         for name, tensor in self.tensors.items():
-            if tensor.kind == kind and tensor.device is None:
+            if tensor.kind != kind or tensor.frozen:
+                continue
+            if tensor.device is None:
                 self._host_arrays[name] += 1
-            elif tensor.kind == kind:
+            else:
                 memory = self.sources[name].address, tensor.nbytes
                 self.sim.launch(self.streams[tensor.device], increment=memory, label=kind)
 
