@@ -1,9 +1,9 @@
-"""Salvaging the snapshots of ranks that died during the copy, so that their last finished step is not lost.
+"""Salvaging the snapshots of ranks that died before sealing them, so that their last finished step is not lost.
 
 The state that only the dead rank had has been in its slot since the step boundary. The rest is there too if the copy
 had finished; otherwise it is taken from the verified shard of a rank that holds the same ranges, on any node. The
-result is an ordinary verified shard. Surviving ranks finish their copies when they are notified of the death, so such a
-replica may take a moment to appear.
+result is an ordinary verified shard. Surviving ranks seal their snapshots when they learn of the death, so such a
+replica may take a moment to appear. A standby snapshot is salvaged in the same way, but never has stable tensors.
 
 A device rank can die with several begun snapshots. All are salvaged, since the other ranks may have any of those steps.
 They are reported in step order, because a rank's report of one step aborts the earlier ones that it lacks.
@@ -17,10 +17,10 @@ from typing import Protocol
 
 import msgpack
 
-from baftd.checkpoint.model.metadata import Effects, ShardMetadata, StoredShard
+from baftd.checkpoint.model.metadata import Effects, ShardMetadata, StoredShard, WriterId
 from baftd.checkpoint.node.commands import NodeCommand, ReceiveSlot, SalvageSlot
 from baftd.checkpoint.node.machine import NodeStateMachine
-from baftd.checkpoint.node.slots import Slot
+from baftd.checkpoint.node.slots import DAEMON, Slot
 from baftd.checkpoint.recovery.codec import inventory_from_record
 from baftd.checkpoint.recovery.salvage import SalvagePlan, plan_salvage
 from baftd.daemon.job.divergence import DivergenceMonitor
@@ -65,6 +65,8 @@ class SalvagingJob(FetchingJob, Protocol):
     counters: Counters
     log: Logger
     closed: bool
+    orphans: dict[WriterId, Callable[[], None]]
+    salvager: SnapshotSalvager
 
     def apply(self, ready: Effects[NodeCommand]) -> None:
         """Execute the output of the state machine."""
@@ -86,6 +88,10 @@ class SnapshotSalvager:
         self._running[task] = salvage
         task.add_done_callback(self._running.pop)
 
+    def may_yield_replica(self, rank: int) -> bool:
+        """Return True if a task of another rank may still produce a verified shard without needing a replica."""
+        return any(one.rank != rank and (one.copying or not one.needs_replica) for one in self._running.values())
+
     async def wait(self) -> None:
         """Wait for the running tasks. Those that still lack a replica are awaited for at most `SETTLE_TIMEOUT`."""
         clock = self._job.context.clock
@@ -100,7 +106,10 @@ class _SalvageTask:
     def __init__(
         self, job: SalvagingJob, command: SalvageSlot, earlier: Mapping[asyncio.Task[None], _SalvageTask]
     ) -> None:
+        self.rank = command.rank
         self.copying = False
+        self.needs_replica = False
+        """The slot was read, and its stable tensors are incomplete."""
         self.overtaken = False
         """A later step of the rank is complete. Ranks seal in step order, so no further replica will be sealed."""
         self._earlier = earlier
@@ -119,6 +128,10 @@ class _SalvageTask:
 
     async def run(self) -> None:
         job, command, step = self._job, self._command, self._shard.step
+        if not self._earlier and step > 0 and self._shard.token == job.token:
+            # A survivor that is a step behind may have sealed the previous step, and need that slot for this one.
+            reason = "the rank died after passing this step"
+            job.apply(job.machine.skip(command.rank, DAEMON, self._shard.token, step - 1, reason))
         try:
             shard = await self._complete()
             await self._wait_for_earlier_steps()
@@ -150,9 +163,11 @@ class _SalvageTask:
         partial = await workers.urgent(read_partial, job.files.get(command.rank, command.slot))
         if partial.stable_bytes == command.copied:
             return await self._copy(complete_in_place, partial)
+        self.needs_replica = True
         unreplicated = [place.entry.name for place in plan_salvage(partial.image, {command.rank: partial.image}).unique]
         while True:
             self._check_still_needed()
+            expected = self._can_expect_local_replica()  # before the search, during which a rank can seal and exit
             replicas = {} if unreplicated else self._local_replicas()
             layouts = {
                 rank: await workers.urgent(job.files.layout_of, rank, slot.index, shard.tree_digest)
@@ -167,7 +182,7 @@ class _SalvageTask:
                     return await self._fetch(partial, remote)
                 except (Degraded, Unreachable) as error:  # retry, on this node or another
                     job.log.warning("replica_not_fetched", rank=command.rank, step=self._shard.step, why=error.message)
-            if unreplicated or not self._can_expect_replica():
+            if unreplicated or not self._can_expect_replica(local=expected):
                 names = unreplicated or [place.entry.name for place in plan.unique]
                 more = f" and {len(names) - 1} more were" if len(names) > 1 else " was"
                 raise Degraded(
@@ -191,14 +206,18 @@ class _SalvageTask:
         if done is not None and done.epoch == shard.token.epoch and done.step >= shard.step:
             raise Degraded(f"step {done.step} is already committed.")
 
-    def _can_expect_replica(self) -> bool:
-        """Return True if another rank may still seal the step."""
-        job, attempt_id = self._job, self._shard.token.incarnation
-        if self.overtaken or job.context.clock() - self._started_at > REPLICA_TIMEOUT:
+    def _can_expect_replica(self, *, local: bool = False) -> bool:
+        """Return True if another rank may still seal the step. `local` says that one on this node may."""
+        if self.overtaken or self._job.context.clock() - self._started_at > REPLICA_TIMEOUT:
             return False
+        return local or self._remote_ranks_alive
+
+    def _can_expect_local_replica(self) -> bool:
+        job, attempt_id = self._job, self._shard.token.incarnation
         others = [client for client in job.clients.of_job(job.name) if client.rank != self._command.rank]
         return (
-            self._remote_ranks_alive
+            bool(job.orphans)  # trainers that have not reconnected to a restarted daemon yet
+            or job.salvager.may_yield_replica(self.rank)
             or job.verifier.is_busy
             or any(client.alive and client.state == "training" and client.attempt_id == attempt_id for client in others)
         )

@@ -1,6 +1,6 @@
-"""Notification of an attempt's surviving trainers, on all nodes, that a rank has died.
+"""Notification of an attempt's surviving trainers, on all nodes, that a rank has died or left.
 
-Launchers terminate the survivors, some with SIGKILL only, so they must finish their snapshot copies first.
+Launchers terminate the survivors, some with SIGKILL only, so they must seal their newest finished step first.
 """
 
 from __future__ import annotations
@@ -34,13 +34,25 @@ class RankFailureNotifier:
 
     def on_local_death(self, job: LocalJob, lost: Client) -> None:
         """Handle the death of a trainer on this node."""
-        if lost.token is None:
-            return  # no rank of this attempt has started copying
-        self._notify_trainers(job, lost.token, lost.rank)
-        context = self._context
-        if context.coordinator.is_multi_node and job.token == lost.token != job.rank_lost_in:
-            job.rank_lost_in, job.lost_rank = lost.token, lost.rank
-            context.tasks.start(self._broadcast(job, lost.token, lost.rank), f"death of {job.name} rank {lost.rank}")
+        if lost.token is not None:  # otherwise no rank of this attempt has started copying
+            self.on_rank_death(job, lost.token, lost.rank)
+
+    def on_rank_death(self, job: LocalJob, token: FencingToken, rank: int) -> None:
+        """Handle the death of a local rank, also of one that never connected to this daemon process."""
+        self._notify_trainers(job, token, rank)
+        if job.token == token != job.rank_lost_in:
+            job.rank_lost_in, job.lost_rank = token, rank
+            self._start_broadcast(job, token, rank)
+
+    def on_leave(self, job: LocalJob, client: Client) -> None:
+        """Handle a local trainer that exits without finishing, as it does after an exception."""
+        token = client.token
+        if token is None or token != job.token:
+            return
+        self._notify_trainers(job, token, client.rank)
+        left = [other for other in job.clients.of_job(job.name) if other.state == "left" and other.token == token]
+        if left == [client] and job.rank_lost_in != token:
+            self._start_broadcast(job, token, client.rank)
 
     async def on_remote_death(self, job: LocalJob, message: RankDied) -> Ack:
         """Handle the death of a trainer on another node. Raises `Fenced` if it belongs to an older attempt."""
@@ -70,8 +82,12 @@ class RankFailureNotifier:
     def _notify_trainers(self, job: LocalJob, token: FencingToken, rank: int | None = None) -> None:
         """Tell the attempt's trainers to finish their snapshots now, since they may be terminated at any moment."""
         for client in job.clients.of_job(job.name):
-            if client.alive and client.token == token:
+            if client.alive and client.token == token and client.state != "left":
                 self._context.server.send(client.peer, RankLost(token=wire_token(token), rank=rank))
+
+    def _start_broadcast(self, job: LocalJob, token: FencingToken, rank: int) -> None:
+        if self._context.coordinator.is_multi_node:
+            self._context.tasks.start(self._broadcast(job, token, rank), f"death of {job.name} rank {rank}")
 
     async def _broadcast(self, job: LocalJob, token: FencingToken, rank: int) -> None:
         """Notify all other nodes concurrently, so that an unresponsive node delays no other.
