@@ -68,6 +68,8 @@ FIELDS: dict[str, dict[str, Any]] = {
     "copy_shard": {"checkpoint": (1, 3), "rank": 0, "new_job": "copy", "token": TOKEN},
     "drop_memory": {"forget": True},
     "delete_durable": {},
+    "node_snapshot_request": {"token": TOKEN, "step": 3},
+    "persist_newest": {},
 }
 """What each request about a job needs; one that is new must be tried here as well."""
 FIELDS["commit_fork"] = {"manifest": FinalizeRequest(node="node-x", job="copy", **FIELDS["name_checkpoint"])}

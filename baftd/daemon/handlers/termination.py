@@ -1,5 +1,7 @@
 """Handling of trainers that received a termination notice: they wait while their last snapshot is made safe.
 
+Only one rank may have been signaled, so all ranks are asked for a snapshot of the newest finished step.
+
 If a rank has died, the others are being terminated for a restart, and the checkpoint in memory is enough. Otherwise the
 job is being preempted, by an operator or because the node and its memory are being reclaimed, and the newest complete
 step is made durable regardless of the schedule. A node that shuts down signals its daemon at the same time, and the
@@ -10,9 +12,11 @@ from __future__ import annotations
 
 import asyncio
 
+from baftd.checkpoint.model.ids import FencingToken
 from baftd.daemon.durable.drain import RECHECK_INTERVAL, can_become_durable, newest_persistable
 from baftd.daemon.handlers.snapshot import SnapshotHandler
 from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.job.snapshot_requests import SnapshotRequester, committed_step, finished_step
 from baftd.daemon.job.waiters import SaveWaiters
 from baftd.daemon.recovery.rank_failures import RankFailureNotifier
 from baftd.daemon.runtime.clients import Client, ClientTable
@@ -24,8 +28,8 @@ from baftd.wire.messages.nodes import InventoryReply, InventoryRequest
 __all__ = ["NOTICE_GRACE", "TerminationHandler"]
 
 COMMIT_TIMEOUT = 3.0
-"""Seconds to wait for the other ranks to complete the step that a rank sealed last. Ranks that are signaled in
-different steps seal different ones, and then the older step is used.
+"""Seconds to wait for the other ranks to complete the step that a rank finished last. After that, the newest committed
+step is persisted. A trainer that takes snapshots on demand then waits on, for up to half of `exit_wait` in total.
 """
 REQUEST_TIMEOUT = 3.0
 """Seconds for another node to report whether one of its ranks has died."""
@@ -46,7 +50,9 @@ class TerminationHandler:
         waiters: SaveWaiters,
         snapshots: SnapshotHandler,
         rank_failures: RankFailureNotifier,
+        requester: SnapshotRequester | None = None,
     ) -> None:
+        self._requester = requester or SnapshotRequester(context, {})
         self._context = context
         self._rank_failures = rank_failures
         self._waiters = waiters
@@ -57,6 +63,14 @@ class TerminationHandler:
     def on_notice(self, client: Client) -> None:
         """Record that a trainer received a termination notice and is sealing its last snapshot."""
         client.terminating = True
+
+    def request_snapshot(self, job: LocalJob, client: Client, sealed: int = 0) -> int:
+        """Ask all ranks for the trainer's newest finished step or a later one, and return the step to wait for."""
+        if not client.accepts_snapshot_requests or client.token is None or client.token != job.token:
+            return sealed
+        step = max(sealed, finished_step(job, client))
+        self._requester.request_once(job, client.token, step)
+        return step
 
     async def wait_for_trainers(self, clients: ClientTable) -> None:
         """Wait until the state of all terminating trainers is safe. Called when the daemon itself is signaled.
@@ -85,15 +99,15 @@ class TerminationHandler:
         """Persist the newest step if the job is being preempted. The trainer's seals have already been processed."""
         context = self._context
         token = self._snapshots.authorize(job, client, message.token, message.rank)
-        durable = context.tier is not None and not await self._has_dead_rank(job, client)
+        step = self.request_snapshot(job, client, message.step)  # the notice may have been lost
+        must_wait = context.tier is not None or (client.accepts_snapshot_requests and step > committed_step(job))
+        preempted = must_wait and not await self._has_dead_rank(job, client)
+        durable = preempted and context.tier is not None
         job.log.info("told_to_end", rank=client.rank, pid=client.pid, step=message.step, durable=durable)
+        if preempted:
+            await self._wait_for_commit(job, client, token, step)
         if durable:
-            self._rank_failures.request_flush(job)
-            await job.flush()
-            until = context.clock() + COMMIT_TIMEOUT
-            while self._committed_step(job, client) < message.step and (left := until - context.clock()) > 0:
-                await self._waiters.wait_for_event(job, left)
-            step = self._committed_step(job, client)
+            step = self._persistable_step(job, client)
             if step > 0:
                 self._waiters.add(job, client.peer, message.id, step, finish=False)
                 try:
@@ -105,6 +119,29 @@ class TerminationHandler:
                 await self._watch_request(job, client, message.id)
                 return
         context.server.send(client.peer, Ack(id=message.id))
+
+    async def _wait_for_commit(self, job: LocalJob, client: Client, token: FencingToken, step: int) -> None:
+        """Wait for the other ranks to complete `step` or a later one. The trainer keeps running meanwhile."""
+        context, began = self._context, self._context.clock()
+        self._rank_failures.request_flush(job)
+        await job.flush()
+
+        def is_pending() -> bool:
+            return job.token == token and not job.closed and committed_step(job) < step
+
+        until = context.clock() + COMMIT_TIMEOUT
+        while is_pending() and (left := until - context.clock()) > 0:
+            await self._waiters.wait_for_event(job, left)
+        if not is_pending() or not client.accepts_snapshot_requests:
+            return
+        fallback = self._persistable_step(job, client)
+        if fallback > 0 and context.tier is not None:  # the node may be reclaimed before the newer step is complete
+            await context.coordinator.want_durable(job.name, token, fallback)
+        until = began + context.settings.exit_wait / 2
+        while is_pending() and job.rank_lost_in != token and (left := until - context.clock()) > 0:
+            await self._waiters.wait_for_event(job, min(left, RECHECK_INTERVAL))
+        if is_pending():
+            job.log.warning("last_step_not_committed", rank=client.rank, step=step, committed=committed_step(job))
 
     async def _watch_request(self, job: LocalJob, client: Client, id: int) -> None:
         """Wait until the request is answered, and release the trainer if shards of the step are lost."""
@@ -119,8 +156,8 @@ class TerminationHandler:
                 self._waiters.remove(job, client.peer, id)
                 context.server.send(client.peer, Ack(id=id))
 
-    def _committed_step(self, job: LocalJob, client: Client) -> int:
-        """Return the newest step that is complete in memory, or 0."""
+    def _persistable_step(self, job: LocalJob, client: Client) -> int:
+        """Return the newest step in memory that the trainer's attempt can persist, or 0."""
         done = newest_persistable(job) if job.token == client.token else None
         return done.step if done is not None else 0
 

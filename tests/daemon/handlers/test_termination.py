@@ -12,6 +12,7 @@ import pytest
 from baftd.checkpoint.model.membership import NodeInfo
 from baftd.daemon.handlers.snapshot import SnapshotHandler
 from baftd.daemon.handlers.termination import TerminationHandler
+from baftd.daemon.job.snapshot_requests import SnapshotRequester
 from baftd.daemon.job.waiters import SaveWaiters
 from baftd.daemon.recovery.rank_failures import RankFailureNotifier
 from baftd.daemon.runtime.clients import Client
@@ -39,7 +40,11 @@ def test_all_ranks_of_a_node_have_the_others_asked_once(shm_path: Path, monkeypa
             monkeypatch.setattr(type(a.context.coordinator), "is_multi_node", True)
             monkeypatch.setattr(a.context.coordinator, "nodes", nodes)
             endings = TerminationHandler(
-                a.context, cast("SaveWaiters", None), cast("SnapshotHandler", None), RankFailureNotifier(a.context)
+                a.context,
+                cast("SaveWaiters", None),
+                cast("SnapshotHandler", None),
+                RankFailureNotifier(a.context),
+                SnapshotRequester(a.context, {}),
             )
             ranks = [cast("Client", SimpleNamespace(attempt_id="ab" * 16, token=None)) for _ in range(8)]
             assert await asyncio.gather(*(endings._has_dead_rank(a.job, rank) for rank in ranks)) == [True] * 8

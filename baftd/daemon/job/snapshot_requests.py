@@ -1,0 +1,182 @@
+"""Ask a job's trainers, on all nodes, for a snapshot outside the cadence.
+
+Ranks can be a step apart when a request arrives. Each then snapshots every step until one is complete on all ranks.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import weakref
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from baftd.checkpoint.model.ids import FencingToken
+from baftd.checkpoint.model.slot_state import SlotState
+from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.runtime.clients import Client
+from baftd.daemon.runtime.context import DaemonContext
+from baftd.daemon.runtime.wire_convert import read_token, wire_token
+from baftd.errors import BaftError, FormatError
+from baftd.memory.control import ControlPage
+from baftd.wire.messages import SnapshotRequest
+from baftd.wire.messages.nodes import NodeSnapshotReply, NodeSnapshotRequest, RankSnapshotState
+
+__all__ = ["SnapshotRequester", "committed_step", "finished_step"]
+
+REQUEST_TIMEOUT = 3.0
+"""Seconds for another node to answer."""
+REQUEST_LIFETIME = 60.0
+"""Seconds after which this node forgets a request that was not repeated."""
+
+
+def finished_step(job: LocalJob, client: Client) -> int:
+    """Return the newest step that a live trainer has finished.
+
+    Its messages can lag by a heartbeat, so the step is read from the control page. Trainers of release 0.1.0 update
+    that page only when they take a snapshot.
+    """
+    reported = client.step if client.accepts_snapshot_requests else max(client.step, job.planner.latest_step + 1)
+    with contextlib.suppress(FormatError, OSError), ControlPage.open(job.arena.control_path(client.rank)) as page:
+        if client.token is not None and page.get("epoch") == client.token.epoch:
+            return max(reported, page.get("step"))
+    return reported  # the rank has not registered yet
+
+
+@dataclass(frozen=True)
+class _Request:
+    token: FencingToken
+    step: int
+    expires_at: float
+
+
+class SnapshotRequester:
+    """Sends snapshot requests to other daemons, and passes theirs on to the local trainers."""
+
+    def __init__(self, context: DaemonContext, jobs: Mapping[str, LocalJob]) -> None:
+        self._context = context
+        self._jobs = jobs
+        self._requests: weakref.WeakKeyDictionary[LocalJob, _Request] = weakref.WeakKeyDictionary()
+
+    async def broadcast(
+        self, name: str, token: FencingToken, step: int = 0, *, active: bool = True
+    ) -> dict[str, NodeSnapshotReply]:
+        """Request a snapshot of `step` or a later one on all live nodes, and return the replies by node.
+
+        With `step` 0, only collect the replies. Nodes that do not answer are logged and left out.
+
+        Raises:
+            Unreachable: The coordinator does not respond.
+        """
+        context = self._context
+        request = NodeSnapshotRequest(node=context.node, job=name, token=wire_token(token), step=step, active=active)
+        replies = {context.node: self.handle(request)}
+
+        async def ask(node: str) -> None:
+            try:
+                reply = await context.ask(node, request, timeout=REQUEST_TIMEOUT)
+            except BaftError as error:
+                context.log.warning("node_does_not_answer", job=name, node=node, why=str(error))
+            else:
+                if isinstance(reply, NodeSnapshotReply):
+                    replies[node] = reply
+
+        nodes = {lease.info.name for lease in await context.coordinator.nodes() if lease.alive and not lease.stopped}
+        await asyncio.gather(*(ask(node) for node in nodes - {context.node}))
+        return replies
+
+    def request_once(self, job: LocalJob, token: FencingToken, step: int) -> None:
+        """Broadcast a request in the background, unless `step` is committed or this node has seen such a request."""
+        known = self._active_request(job)
+        if step <= committed_step(job) or (known is not None and known.step >= step):
+            return
+        self._activate(job, token, step)
+
+        async def send() -> None:
+            await self.broadcast(job.name, token, step)
+
+        if self._context.coordinator.is_multi_node:
+            self._context.tasks.start(send(), f"snapshot request for {job.name}")
+
+    def handle(self, message: NodeSnapshotRequest) -> NodeSnapshotReply:
+        """Pass a request on to the local trainers and report their progress. Ignore other attempts."""
+        job, token = self._jobs.get(message.job), read_token(message.token)
+        if job is None or job.token != token:
+            return NodeSnapshotReply()
+        if not message.active:
+            self._requests.pop(job, None)
+            self._notify_trainers(job, SnapshotRequest(token=message.token, step=message.step, active=False))
+        elif message.step > committed_step(job):
+            self._activate(job, token, message.step)
+        sealed = {rank: max(table.live_steps(token), default=0) for rank, table in job.machine.tables.items()}
+        ranks = [
+            RankSnapshotState(
+                rank=client.rank,
+                finished_step=finished_step(job, client),
+                sealed_step=sealed.get(client.rank, 0),
+                accepts_requests=client.accepts_snapshot_requests,
+            )
+            for client in _trainers(job)
+        ]
+        return NodeSnapshotReply(ranks=ranks, last_skip=job.stats.last_skip[:4000])
+
+    def on_reconnect(self, job: LocalJob, client: Client) -> None:
+        """Repeat the active request to a trainer that may have missed it."""
+        request = self._active_request(job)
+        if request is not None and client.accepts_snapshot_requests and client.token == request.token:
+            self._context.server.send(client.peer, SnapshotRequest(token=wire_token(request.token), step=request.step))
+
+    def on_begin(self, job: LocalJob, client: Client) -> None:
+        """Abort the steps that the rank has passed, now that it has begun a later one.
+
+        The coordinator would otherwise learn that only from the rank's seal. A rank that holds such a step in its only
+        spare slot would then miss the later step too.
+        """
+        request = self._active_request(job)
+        if request is None or client.token != request.token:
+            return
+        writer = job.writer_of(client)
+        begun = [
+            slot.step
+            for slot in job.machine.tables.get(client.rank) or ()
+            if slot.state is SlotState.FILLING and slot.writer == writer and slot.step
+        ]
+        if begun:
+            reason = "the rank had passed this step when the snapshot was requested"
+            job.apply(job.machine.skip(client.rank, writer, request.token, min(begun) - 1, reason))
+
+    def _active_request(self, job: LocalJob) -> _Request | None:
+        request = self._requests.get(job)
+        if request is None or request.token != job.token or request.step <= committed_step(job):
+            return None
+        return request if self._context.clock() < request.expires_at else None
+
+    def _activate(self, job: LocalJob, token: FencingToken, step: int) -> None:
+        known = self._active_request(job)
+        step = max(step, known.step) if known is not None else step
+        self._requests[job] = _Request(token, step, self._context.clock() + REQUEST_LIFETIME)
+        if known is None:
+            for client in _trainers(job):
+                self.on_begin(job, client)
+        self._notify_trainers(job, SnapshotRequest(token=wire_token(token), step=step))
+
+    def _notify_trainers(self, job: LocalJob, message: SnapshotRequest) -> None:
+        for client in _trainers(job):
+            if client.accepts_snapshot_requests:
+                self._context.server.send(client.peer, message)
+
+
+def _trainers(job: LocalJob) -> list[Client]:
+    """Return the live trainers of the job's current attempt that have not finished or left."""
+    return [
+        client
+        for client in job.clients.of_job(job.name)
+        if client.alive and client.token is not None and client.token == job.token
+        if client.state not in ("finished", "left")
+    ]
+
+
+def committed_step(job: LocalJob) -> int:
+    """Return the newest step that is committed in memory, or 0."""
+    view = job.view
+    return view.committed.step if view is not None and view.committed is not None else 0
