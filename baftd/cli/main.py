@@ -33,6 +33,7 @@ VERBS = {
     "verify": "check checkpoints against their digests",
     "plan": "estimate checkpoint cost and fault tolerance",
     "restore": "select the checkpoint to resume from, or export one",
+    "save": "save the newest finished step of a job now",
     "pin": "keep a checkpoint until it is unpinned",
     "unpin": "remove pins from a checkpoint",
     "fork": "create a new job from a copy of a checkpoint",

@@ -1,4 +1,4 @@
-"""Arguments and daemon access shared by `pin`, `unpin`, `fork` and `rm`."""
+"""Arguments and daemon access shared by `save`, `pin`, `unpin`, `fork` and `rm`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Dispatch pin, unpin, fork and remove requests."""
+"""Dispatch save, pin, unpin, fork and remove requests."""
 
 from __future__ import annotations
 
@@ -9,19 +9,33 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 
 from msgspec import structs
 
-from baftd.checkpoint.model.ids import check_job_name
+from baftd.checkpoint.model.ids import check_job_name, check_pin_label
+from baftd.daemon.durable.persist import persist_newest
 from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.job.snapshot_requests import SnapshotRequester
 from baftd.daemon.management.catalog import ask_node, read_catalog
 from baftd.daemon.management.fork import check_name_unused, fork
 from baftd.daemon.management.local import LocalOperations
 from baftd.daemon.management.pins import pin, unpin
 from baftd.daemon.management.remove import Remover
+from baftd.daemon.management.save import JobSaver
 from baftd.daemon.recovery.restore import Restorer
 from baftd.daemon.runtime.clients import Client
 from baftd.daemon.runtime.context import DaemonContext, start_optional_task
-from baftd.errors import Fenced, Unreachable
-from baftd.wire.messages import ForkRequest, ManagementRequest, PinReply, PinRequest, Progress, Reply, UnpinRequest
-from baftd.wire.messages.nodes import ForwardedPin, ManagementStep, NodeReply
+from baftd.errors import Fenced, Unreachable, UsageError
+from baftd.wire.messages import (
+    Ack,
+    ForkRequest,
+    ManagementRequest,
+    PinReply,
+    PinRequest,
+    Progress,
+    Reply,
+    SaveReply,
+    SaveRequest,
+    UnpinRequest,
+)
+from baftd.wire.messages.nodes import ForwardedPin, ManagementStep, NodeReply, NodeSnapshotRequest, PersistNewest
 from baftd.wire.server import Peer
 
 __all__ = ["CheckpointManager"]
@@ -38,7 +52,11 @@ class CheckpointManager:
         restorer: Restorer,
         local: LocalOperations,
         open_job: Callable[[str], Awaitable[LocalJob]],
+        requester: SnapshotRequester | None = None,
     ) -> None:
+        requester = requester or SnapshotRequester(context, {})
+        self.saver = JobSaver(context, requester)
+        self._requester = requester
         self._context = context
         self._restorer = restorer
         self._local = local
@@ -61,6 +79,11 @@ class CheckpointManager:
 
     async def handle_node(self, message: ManagementStep | ForwardedPin) -> NodeReply:
         """Answer a request from a daemon."""
+        if isinstance(message, NodeSnapshotRequest):
+            return self._requester.handle(message)
+        if isinstance(message, PersistNewest):
+            await self._persist_newest(message.job)
+            return Ack()
         if not isinstance(message, ForwardedPin):
             return await self._local.handle(message)
         # All ranks send the same pin at about the same time; they share one operation.
@@ -73,6 +96,8 @@ class CheckpointManager:
 
     async def _run(self, peer: Peer, request: ManagementRequest, trainer: Client | None) -> Reply:
         context = self._context
+        if isinstance(request, SaveRequest):
+            return await self._save(request)
         if isinstance(request, PinRequest):
             return await self._forward_pin(request, trainer)
         if isinstance(request, UnpinRequest):
@@ -88,6 +113,27 @@ class CheckpointManager:
         (await read_catalog(context, request.job)).check_exists()
         async with self._exclusive(request.job, "rm", peer) as job:
             return await Remover(context, self._restorer, job, request).run()
+
+    async def _save(self, request: SaveRequest) -> SaveReply:
+        if request.pin:
+            check_pin_label(request.pin)
+            if request.memory or self._context.tier is None:
+                raise UsageError(
+                    "only a durable checkpoint can be pinned.",
+                    hint="Set durable_dir or durable_url and restart the daemon, or save without --pin.",
+                )
+        reply = await self.saver.save(request)
+        if request.pin:
+            await self._forward_pin(PinRequest(request.job, reply.step, reply.epoch, request.pin), None)
+        self._context.log.info("saved", job=reply.job, step=reply.step, tier=reply.tier, path=reply.path or None)
+        return structs.replace(reply, pin=request.pin)
+
+    async def _persist_newest(self, name: str) -> None:
+        context = self._context
+        if self._local.is_open(name):
+            job = await self._open_job(name)
+            job.apply(job.machine.apply_view(await context.coordinator.view(name)))
+            await persist_newest(context, job, timeout=context.settings.durable_timeout)
 
     async def _forward_pin(self, request: PinRequest, trainer: Client | None) -> PinReply:
         """Send a pin to the first reachable node, so that concurrent moves of a label reach all stores in one order."""
