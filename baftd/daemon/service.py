@@ -29,6 +29,7 @@ from baftd.daemon.handlers.peer import PeerHandler
 from baftd.daemon.handlers.snapshot import SnapshotHandler
 from baftd.daemon.handlers.termination import NOTICE_GRACE, TerminationHandler
 from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.job.snapshot_requests import SnapshotRequester
 from baftd.daemon.job.waiters import SaveWaiters
 from baftd.daemon.management.local import LocalOperations
 from baftd.daemon.management.manager import CheckpointManager
@@ -81,6 +82,7 @@ from baftd.wire.messages import (
     RestoreRequest,
     Resume,
     Save,
+    SaveSignalNotice,
     Seal,
     Skip,
     StatusRequest,
@@ -202,11 +204,14 @@ class Service:
         self.restorer = Restorer(context)
         self.snapshots = SnapshotHandler(context, self.waiters)
         self.rank_failures = RankFailureNotifier(context)
-        self.terminations = TerminationHandler(context, self.waiters, self.snapshots, self.rank_failures)
+        self.snapshot_requests = SnapshotRequester(context, self.jobs)
+        self.terminations = TerminationHandler(
+            context, self.waiters, self.snapshots, self.rank_failures, self.snapshot_requests
+        )
         self.joins = JoinHandler(context, self.clients, ShardLoader(context), self.snapshots)
         self.leader = RendezvousLeader(context, self.restorer, self.job)
         local = LocalOperations(context, self.clients, self.jobs, self.release, self._forget)
-        self.manager = CheckpointManager(context, self.restorer, local, self.job)
+        self.manager = CheckpointManager(context, self.restorer, local, self.job, self.snapshot_requests)
         context.handle_peer_request = PeerHandler(
             context, self.clients, self.joins, self.leader, self.rank_failures, self.job, lambda job: job in self.jobs,
             self.durable, self.manager,
@@ -408,7 +413,7 @@ class Service:
             peer, message = incoming.peer, incoming.message
             if isinstance(message, _QUERIES | StopRequest):
                 await self._dispatch(incoming)
-            elif not isinstance(message, Begin | Seal | Skip | Timings | TerminationNotice):
+            elif not isinstance(message, Begin | Seal | Skip | Timings | TerminationNotice | SaveSignalNotice):
                 error = TryAgain(
                     f"the daemon of node {self.settings.node} is shutting down.",
                     hint="It is finishing durable writes; run `baftd start` after it has exited.",
@@ -472,7 +477,9 @@ class Service:
         await self.joins.hello(job, peer, message)
         client = self.clients.of_peer(peer)
         if client is not None:
+            client.accepts_snapshot_requests = message.accepts_snapshot_requests
             self.rank_failures.on_reconnect(job, client)
+            self.snapshot_requests.on_reconnect(job, client)
 
     async def _handle_trainer_message(self, peer: Peer, message: Request) -> None:
         client = self.clients.of_peer(peer)
@@ -495,6 +502,7 @@ class Service:
             self.joins.mark_loaded(job, client)
         elif isinstance(message, Begin):
             self.snapshots.begin(job, client, message)
+            self.snapshot_requests.on_begin(job, client)
         elif isinstance(message, Seal):
             self.snapshots.seal(job, client, message)
         elif isinstance(message, Skip):
@@ -507,11 +515,16 @@ class Service:
             await self.snapshots.finish(job, client, message)
         elif isinstance(message, TerminationNotice):
             self.terminations.on_notice(client)
+            self.terminations.request_snapshot(job, client)
+        elif isinstance(message, SaveSignalNotice):
+            token = self.snapshots.authorize(job, client, message.token, message.rank)
+            self.manager.saver.on_signal(job.name, token, message.step)
         elif isinstance(message, TerminationRequest):
             await self.terminations.on_ending(job, client, message)
         elif isinstance(message, Leave):
             self.joins.stop_reading(job, client)
             self.snapshots.leave(job, client, message)
+            self.rank_failures.on_leave(job, client)
 
     async def _handle_stop(self, peer: Peer, message: StopRequest) -> None:
         self.context.server.send(peer, Ack(id=message.id))
