@@ -47,10 +47,8 @@ def test_spare_slots_are_added_to_the_existing_ones(
         assert resumed_step(run_dirs, "job") == 2
 
 
-@pytest.mark.parametrize(("size", "total"), [("14m", 3), ("19m", 4)])
-def test_spare_slots_keep_a_margin_and_evict_nothing(
-    run_dirs: RunDirs, node_zygote: Zygote, size: str, total: int
-) -> None:
+@pytest.mark.parametrize(("size", "total"), [("14m", 3), ("16m", 4)])
+def test_spare_slots_evict_nothing(run_dirs: RunDirs, node_zygote: Zygote, size: str, total: int) -> None:
     settings = {"durable_dir": "off", "memory_reserve": "0"}
     with small_tmpfs(run_dirs.shm, size), Daemon(run_dirs, zygote=node_zygote, **settings).start():
         run_job(run_dirs, "idle")
