@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import os
 import threading
-from collections.abc import Hashable, Iterable, Iterator
+from collections.abc import Container, Hashable, Iterable, Iterator
 from dataclasses import dataclass, replace
 
 from baftd.memory import preflight
@@ -107,15 +107,18 @@ class MemoryBudget:
         finally:
             self.cancel(job, growth)
 
-    def cancel_all(self, job: str) -> None:
-        """Drop all reservations of a job."""
-        for owner, key in self._reservations.copy():
-            if owner == job:
-                self.cancel(job, key)
-
     def cancel(self, job: str, key: Hashable) -> None:
         """Drop a reservation, if it exists. Memory that its files occupy stays in use."""
         self._reservations.pop((job, key), None)
+
+    def cancel_ranks(self, job: str, *, keep: Container[int] = ()) -> int:
+        """Drop the job's reservations whose key is a rank that is not in `keep`. Return the bytes that this frees."""
+        freed = 0
+        for (owner, key), reservation in self._reservations.copy().items():
+            if owner == job and isinstance(key, int) and key not in keep:
+                freed += reservation.unused()
+                self.cancel(job, key)
+        return freed
 
     def available(self, job: str | None = None) -> int:
         """Return the bytes that can still be allocated, plus those that `job` already holds or has reserved."""

@@ -637,6 +637,10 @@ class NodeStateMachine:
             pool.shrink(out)
         return out.build()
 
+    def registered_ranks(self) -> list[int]:
+        """Return the ranks that have a registered trainer."""
+        return list(self._trainers)
+
     def unregistered_ranks(self) -> list[int]:
         """Return the ranks that have slots but no registered trainer."""
         return [rank for rank, table in self.tables.items() if table.slots and rank not in self._trainers]

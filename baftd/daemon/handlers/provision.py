@@ -180,6 +180,8 @@ class SlotProvisioner:
                 job.files.remove(rank, slot)
             context.memory.cancel(job.name, rank)
             raise
+        if set(unbacked).isdisjoint(indices[:minimum]):
+            context.memory.cancel(job.name, rank)
         return RankSlots(indices, unbacked, minimum)
 
     def _reserve(self, candidates: list[int], inherited: list[int], preferred: int, held: int, margin: int) -> int:

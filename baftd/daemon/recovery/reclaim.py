@@ -58,16 +58,16 @@ class MemoryReclaimer:
     async def reclaim(self, requester: str, need: int) -> tuple[int, list[str]]:
         """Try to free `need` bytes held by jobs other than `requester`, least recently used first.
 
-        Slots that running jobs, including `requester`, keep only in case they need them again go first. Then follow the
-        empty slots of idle jobs, jobs whose newest checkpoint is durable, and jobs that must be persisted first. No
-        idle job is touched if all of them together hold too little.
+        Slots that any job, including `requester`, keeps only in case it needs them again go first. Then follow the
+        other empty slots of idle jobs, jobs whose newest checkpoint is durable, and jobs that must be persisted first.
+        No idle job is evicted if all of them together hold too little.
 
         Returns:
             The bytes freed, and a description of each job that still holds memory, largest first.
         """
         root, freed = self._context.root, 0
         for job in list(self._jobs.values()):
-            if freed < need and (job.name == requester or self.is_active(job.name)):
+            if freed < need and not job.closed:
                 freed += await job.backer.release_unused()
         others = sorted(set(root.jobs()) - {requester}, key=lambda name: (root.job(name).last_change(), name))
         idle = [name for name in others if not self.is_active(name)]

@@ -69,11 +69,12 @@ class SlotBacker:
         task.add_done_callback(self._releasing.discard)
 
     async def release_unused(self) -> int:
-        """Release all slots that are not needed right now, wait until their memory is free, and return its size."""
+        """Give up the slots and reservations that are not needed right now. Return their size once they are free."""
         async with self._context.allocation_lock:
             effects = self._machine.release_unused(self._idle_ranks())
             released = {(one.rank, one.slot) for one in effects.actions if isinstance(one, ReleaseSlot)}
             nbytes = sum(ref.bytes for ref in self._files.arena.slots() if (ref.rank, ref.index) in released)
+            nbytes += self._drop_reservations()
             self._apply(effects)
         if self._releasing:
             await asyncio.wait(self._releasing)
@@ -84,19 +85,21 @@ class SlotBacker:
         self._timer.cancel()
         for rank, slot in list(self._backing):
             self.cancel(rank, slot)
-        self._context.memory.cancel_all(self._machine.job)
+        self._context.memory.cancel_ranks(self._machine.job)
 
     def _tick(self) -> None:
         self._timer = self._context.loop.call_later(TICK_SECONDS, self._tick)
         if not self._context.allocation_lock.locked():  # a registration in progress counts on the slots that it reuses
+            self._drop_reservations()
             self._apply(self._machine.tick(self._idle_ranks()))
 
+    def _drop_reservations(self) -> int:
+        """Drop the reservations of trainers that are gone, and return their size. No registration may be running."""
+        return self._context.memory.cancel_ranks(self._machine.job, keep=self._machine.registered_ranks())
+
     def _idle_ranks(self) -> Collection[int]:
-        """Return the ranks without a process, and drop their reservations."""
-        idle = [rank for rank in self._machine.unregistered_ranks() if not self._has_process(rank)]
-        for rank in idle:
-            self._context.memory.cancel(self._machine.job, rank)
-        return idle
+        """Return the ranks that have slots but no process."""
+        return [rank for rank in self._machine.unregistered_ranks() if not self._has_process(rank)]
 
     async def _back(self, command: BackSlot, numa_node: int) -> None:
         rank, slot, context = command.rank, command.slot, self._context

@@ -99,17 +99,16 @@ def test_third_slot_lasts_as_long_as_a_durable_write(run_dirs: RunDirs, node_zyg
 
 def test_snapshots_are_skipped_if_the_third_slot_does_not_fit(run_dirs: RunDirs, node_zygote: Zygote) -> None:
     settings = {"durable_dir": str(run_dirs.durable), "durable_every": "1 steps", "durable_rate": "16 MB/s"}
-    with Daemon(run_dirs, zygote=node_zygote, memory_limit="80 MiB", **settings) as daemon:
-        with trainer(run_dirs) as rank:
+    with Daemon(run_dirs, zygote=node_zygote, memory_limit="80 MiB", **settings) as daemon, trainer(run_dirs) as rank:
 
-            def is_reported() -> bool:
-                rank.train()
-                assert ArenaRoot(run_dirs.shm).usage() <= 80 * MIB
-                return any("memory_limit" in problem for problem in daemon.status().jobs[0].problems)
+        def is_reported() -> bool:
+            rank.train()
+            assert ArenaRoot(run_dirs.shm).usage() <= 80 * MIB
+            return any("memory_limit" in problem for problem in daemon.status().jobs[0].problems)
 
-            wait_until(is_reported, "status reports the limit", timeout=60)
-            for _ in range(2):
-                commit_next(daemon, rank)
+        wait_until(is_reported, "status reports the limit", timeout=60)
+        for _ in range(2):
+            commit_next(daemon, rank)
 
 
 def test_memory_limit_covers_all_jobs(run_dirs: RunDirs, node_zygote: Zygote) -> None:
