@@ -24,7 +24,7 @@ from math import hypot, sqrt
 from baftd.pipeline.interference import SecondCost
 from baftd.pipeline.ladder import SecondCosts
 
-__all__ = ["Belief", "CostEstimate", "Paired", "believe", "estimate_costs"]
+__all__ = ["Belief", "CostEstimate", "Paired", "believe", "estimate_costs", "host_prior"]
 
 MODEL_ERROR = 0.3
 """Relative error of the operation-based cost. It ignores communication and assumes that ranks that are slowed at the
@@ -36,6 +36,8 @@ MIN_ERROR = 0.01
 """Minimum error of the operation-based cost, in seconds per second of copying."""
 PAIRED_ERROR = 5e-4
 """Minimum error of a paired-step measurement, as a fraction of the step time."""
+FIXED_ERROR = 3e-3
+"""Minimum prior error of the fixed cost for host memory, as a fraction of the step time."""
 
 
 @dataclass(frozen=True)
@@ -56,7 +58,7 @@ class CostEstimate:
 
     @property
     def costs(self) -> SecondCosts:
-        """Return the costs for planning, clamped at zero because a negative cost can only be noise."""
+        """Return the costs, clamped at zero because a negative cost can only be noise."""
         return SecondCosts(max(0.0, self.inside), max(0.0, self.outside), max(0.0, self.fixed))
 
     def carried(self, default: CostEstimate | None = None) -> CostEstimate:
@@ -85,6 +87,12 @@ class CostEstimate:
         )
 
 
+def host_prior(step: float) -> CostEstimate:
+    """Return the prior for host memory and steps of `step` seconds."""
+    prior = CostEstimate()
+    return replace(prior, fixed_error=max(prior.fixed_error, FIXED_ERROR * step))
+
+
 @dataclass(frozen=True)
 class Paired:
     """A paired-step measurement.
@@ -109,11 +117,18 @@ def estimate_costs(
     inner, inner_error = _combine(guess.inside, guess.inside_error, inside)
     outer, outer_error = _combine(guess.outside, guess.outside_error, outside)
     fixed, fixed_error = guess.fixed, guess.fixed_error
+    limits = inner_error, outer_error, fixed_error
     if paired is not None:
         noise = max(paired.error, PAIRED_ERROR * step) ** 2
+        model_error = hypot(inner_error * paired.inside, outer_error * paired.outside, fixed_error)
+        residual = paired.seconds - inner * paired.inside - outer * paired.outside - fixed
+        unexplained = residual**2 - 4 * (model_error**2 + noise)
+        if residual > 0 and unexplained > 0 and model_error > 0:
+            # The pairs exceed the model by more than two standard errors, so it misses a cost and must yield.
+            scale = sqrt(1 + unexplained / model_error**2)
+            inner_error, outer_error, fixed_error = scale * inner_error, scale * outer_error, scale * fixed_error
         covariance_inner, covariance_outer = inner_error**2 * paired.inside, outer_error**2 * paired.outside
         variance = covariance_inner * paired.inside + covariance_outer * paired.outside + fixed_error**2 + noise
-        residual = paired.seconds - inner * paired.inside - outer * paired.outside - fixed
         gain_inner, gain_outer, gain_fixed = (
             covariance / variance for covariance in (covariance_inner, covariance_outer, fixed_error**2)
         )
@@ -123,6 +138,7 @@ def estimate_costs(
         inner_error *= sqrt(max(0.0, 1 - gain_inner * paired.inside))
         outer_error *= sqrt(max(0.0, 1 - gain_outer * paired.outside))
         fixed_error *= sqrt(max(0.0, 1 - gain_fixed))
+    inner_error, outer_error, fixed_error = map(min, limits, (inner_error, outer_error, fixed_error))
     return CostEstimate(inner, inner_error, outer, outer_error, fixed, fixed_error)
 
 

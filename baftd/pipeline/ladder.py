@@ -4,8 +4,8 @@ The API calls a strategy a "rung". In order of preference:
 
     windows    the snapshot fits in one step's copy windows
     divided    it fits because replicated state is deduplicated across ranks
-    overlap    the remainder is copied concurrently with computation, no faster than necessary
-    fence      the remainder is copied at the staging barrier while the training thread waits
+    overlap    the remainder is copied concurrently with computation
+    fence      training waits for the whole copy; only for a rank that cannot copy during computation
     device     the remainder is staged in device memory, and goes to the host after the staging barrier
     interval   snapshots skip steps, as few as the budget allows
 
@@ -21,8 +21,8 @@ The job waits for its slowest rank once per interval, so overhead = cost / (inte
 smallest that meets the budget with each rank's cheapest strategy. Each rank then takes the first strategy that is
 affordable at that interval.
 
-A rank on an accelerator has at most two strategies: windows if they are long enough, and one that starts the whole
-copy at the step boundary (`device_plans.py`).
+A rank has at most two strategies: windows if they are long enough, and one that also copies during computation. Plans
+for accelerators are in `device_plans.py`.
 """
 
 from __future__ import annotations
@@ -45,7 +45,6 @@ from baftd.pipeline.pacing import (
     spend_needed,
     sure_bytes,
 )
-from baftd.pipeline.profile import low_percentile
 
 __all__ = ["HEADROOM", "RUNGS", "Budget", "Choice", "Option", "SecondCosts", "choose", "job_step", "options"]
 
@@ -56,8 +55,6 @@ NEGLIGIBLE = 0.01
 """A remainder of at most this fraction of a snapshot still counts as fitting in the windows."""
 HYSTERESIS = 4
 """Multiplier on `NEGLIGIBLE` for a rank that already uses the windows strategy."""
-DEVICE_LATENCY = 50e-6
-"""Fixed cost of staging in device memory (kernel launch and event), in seconds."""
 TRANSFER_MARGIN = 1.05
 """Safety factor on the time that a staged snapshot needs before the next one."""
 
@@ -105,7 +102,7 @@ class Option:
     busy: float = 0.0
     """For a staged snapshot, the seconds of training that its transfer spans. The next snapshot queues behind it."""
     slowdown: float = 0.0
-    """For a device rank, the part of `cost` that is not a stall."""
+    """The part of `cost` that is not a stall."""
 
     def min_interval(self, step: float) -> int:
         """Return the shortest interval at which the transfer does not delay the next snapshot."""
@@ -127,9 +124,11 @@ class Option:
         """Return the fraction of a snapshot that only one of the two options copies outside windows or at the
         barrier.
         """
-        seconds = max(option.inside + option.outside + option.planned for option in (self, other))
-        moved = max(abs(self.outside - other.outside), abs(self.planned - other.planned))
-        return moved / seconds if seconds > 0 else 0.0
+        return max(abs(mine - theirs) for mine, theirs in zip(self._shares(), other._shares(), strict=True))
+
+    def _shares(self) -> tuple[float, float]:
+        seconds = self.inside + self.outside + self.planned
+        return (self.outside / seconds, self.planned / seconds) if seconds > 0 else (0.0, 0.0)
 
 
 @dataclass(frozen=True)
@@ -183,8 +182,9 @@ def options(facts: RankStats, costs: SecondCosts) -> tuple[Option, ...]:
     def offer(rung: str, plan: RankPlan, inside_bytes: float, outside_bytes: float, fence: float) -> None:
         inside, outside = inside_bytes / facts.inside, outside_bytes / facts.beside
         waited = fence + shortfall.get(rung, 0.0)
-        cost = facts.held + costs.fixed + costs.inside * inside + costs.outside * outside + waited
-        available.append(Option(rung, plan, cost, inside, outside, waited, fence, spend))
+        slowdown = max(0.0, costs.fixed + costs.inside * inside + costs.outside * outside)
+        cost = facts.held + slowdown + waited
+        available.append(Option(rung, plan, cost, inside, outside, waited, fence, spend, slowdown=slowdown))
 
     if facts.blocking_wait is not None:
         offer("fence", RankPlan(left=facts.bytes, rung="fence", blocking=True), 0.0, 0.0, facts.bytes / facts.alone)
@@ -195,19 +195,17 @@ def options(facts: RankStats, costs: SecondCosts) -> tuple[Option, ...]:
         offer(rung, copy_plan(facts, spend, rung), facts.bytes - left, 0.0, left / facts.alone)
     excess = max(facts.bytes - reliable, int(NEGLIGIBLE * facts.bytes) if facts.rung == "overlap" else 0)
     if excess > 0:
-        pace = pace_for(excess, facts)
-        computing = max(0.0, facts.step - low_percentile(facts.usable))
-        # Both paths copy until the snapshot is done, so overlapped bytes reduce what the windows must copy.
-        carried = min(float(excess), pace * computing)
-        late = expected_left(facts, spend, carried)
-        plan = copy_plan(facts, spend, "overlap", outside=pace, left=int(late))
-        offer("overlap", plan, facts.bytes - carried - late, carried, late / facts.alone)
-    if left > (NEGLIGIBLE * facts.bytes if facts.rung not in ("fence", "device") else 0):
-        plan = copy_plan(facts, spend, "fence", left=int(left))
-        offer("fence", plan, facts.bytes - left, 0.0, left / facts.alone)
-        if facts.device_rate > 0 and facts.device_free >= excess:
-            plan = replace(copy_plan(facts, spend, "device", left=int(left)), staged=int(left))
-            offer("device", plan, facts.bytes - left, 0.0, DEVICE_LATENCY + left / facts.device_rate)
+        pace = pace_for(excess + shortfall.get("overlap", 0.0) * facts.alone, facts)
+        if pace < NO_LIMIT:
+            # Both paths copy until the snapshot is done, so overlapped bytes reduce what the windows must copy.
+            carried = float(excess)
+            late = expected_left(facts, spend, carried)
+            plan = copy_plan(facts, spend, "overlap", outside=pace, left=int(late))
+        else:
+            carried = min(float(facts.bytes), facts.beside * facts.computing)
+            late = expected_left(facts, 1.0, carried)
+            plan = RankPlan(outside=NO_LIMIT, left=int(min(late, NO_LIMIT)), rung="overlap")
+        offer("overlap", plan, max(0.0, facts.bytes - carried - late), carried, late / facts.alone)
     return tuple(available)
 
 
@@ -219,7 +217,7 @@ def _device_options(stats: RankStats, costs: SecondCosts) -> tuple[Option, ...]:
 
     def price(plan: RankPlan, inside: float, outside: float, planned: float) -> Option:
         waited = planned + shortfall.get(plan.rung, 0.0)
-        slowdown = costs.fixed + costs.inside * inside + costs.outside * (outside + host_copy)
+        slowdown = max(0.0, costs.fixed + costs.inside * inside + costs.outside * (outside + host_copy))
         cost = stats.held + slowdown + waited
         return Option(plan.rung, plan, cost, inside, outside, waited, planned, device_plans.FILL, slowdown=slowdown)
 

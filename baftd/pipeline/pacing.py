@@ -2,8 +2,8 @@
 
 A plan gives each window of a step, in order, a byte limit: its capacity at the measured rate, times the fraction of it
 that may be used (`spend`). The engine copies in every window until the snapshot is done, so early windows do the work
-and later ones are a reserve in case some are short. Bytes that do not reliably fit (`left`) are copied at a limited
-rate during computation (overlap), or at the staging barrier.
+and later ones are a reserve in case some are short. Bytes that do not reliably fit are copied during computation
+(overlap). That copy runs at full speed, unless a rate limit saves a large part of the snapshot for later windows.
 """
 
 from __future__ import annotations
@@ -44,6 +44,8 @@ rate of PCIe 4.0 x16).
 _MIB = 1 << 20
 RESERVE = 1.25
 """Safety factor on the window fraction that would be just enough."""
+MIN_WINDOW_SHARE = 0.25
+"""Fraction of a snapshot that windows must hold to justify a rate limit between them."""
 
 
 @dataclass(frozen=True)
@@ -90,7 +92,7 @@ class RankStats:
     device_bytes: int = 0
     """The part of `bytes` that is in device memory."""
     barrier: float = 0.0
-    """Time from the step boundary to the staging barrier."""
+    """Time from the step boundary to the staging barrier, or 0 if not measured. It also applies to host ranks."""
     link_idle: float = 0.0
     """The part of `barrier` in which the link was idle."""
 
@@ -103,6 +105,11 @@ class RankStats:
     def beside(self) -> float:
         """Return the copy rate to assume during computation, in bytes per second."""
         return self.rate_outside or self.rate or ASSUMED_RATE
+
+    @property
+    def computing(self) -> float:
+        """Return the time outside windows in which a snapshot can be copied. It excludes the optimizer update."""
+        return max(0.0, (self.barrier or self.step) - low_percentile(self.usable))
 
     @property
     def alone(self) -> float:
@@ -122,7 +129,7 @@ class RankPlan:
     further: int = NO_LIMIT
     outside: int = 0
     left: int = 0
-    """Bytes expected to remain at the staging barrier, where they are copied to host or device memory."""
+    """Bytes expected to remain at the staging barrier."""
     rung: str = "windows"
     timed: tuple[tuple[int, int, int], ...] = ()
     """Timer-based windows as (begin, end, bytes), with times in ns after the step boundary."""
@@ -130,7 +137,7 @@ class RankPlan:
     staged: int = 0
     """Bytes to copy to device memory first. The update does not wait for their transfer to the host."""
     blocking: bool = False
-    """Whether the interval pays for the whole copy at the staging barrier, so that a snapshot is never late."""
+    """Whether the rank cannot copy during computation, so that training waits for the whole copy."""
 
 
 def _clamp(value: float) -> int:
@@ -182,16 +189,15 @@ def held_by(plan: RankPlan, facts: RankStats) -> int:
 
 
 def pace_for(left: float, facts: RankStats) -> int:
-    """Return the rate, in bytes per second, that copies `left` bytes outside windows before the step ends.
+    """Return the rate limit, in bytes per second, that copies `left` bytes outside windows by the staging barrier.
 
-    A lower rate interferes less, and a higher one leaves less for the staging barrier. The result is capped at the
-    measured rate and rounded up to whole MiB, so that small changes do not alter the plan.
+    A limit does not make copying cheaper. It only leaves bytes for later windows, so the result is `NO_LIMIT` if they
+    hold little, or if the copy needs its full speed anyway. Other results are rounded up to whole MiB.
     """
-    computing = max(facts.step - low_percentile(facts.usable), facts.step / 10)
-    if computing <= 0:
-        return _clamp(facts.beside)
-    pace = min(left / computing * facts.hurry, facts.beside, NO_LIMIT) / _MIB
-    return _MIB * min(max(1, ceil(pace) if pace > 0 else 0), NO_LIMIT // _MIB)
+    needed = left * facts.hurry
+    if not (left <= (1 - MIN_WINDOW_SHARE) * facts.bytes and needed < facts.beside * facts.computing):
+        return NO_LIMIT
+    return _clamp(_MIB * max(1, ceil(min(needed / facts.computing, NO_LIMIT) / _MIB)))
 
 
 def timed_plan(

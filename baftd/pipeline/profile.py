@@ -177,10 +177,15 @@ class Profile:
         spans = [span for span in step.copying if 0 < span.bytes <= MAX_BYTES]
         if seconds := covered((span.begin, span.end) for span in spans):
             self._link_rates.add(self.taken, sum(span.bytes for span in spans) / seconds)
-        # There is no barrier event if the host waited instead of a stream. The update is near the end of the step.
+        barrier = self.add_barrier(step, fence)
+        self._link_idle.add(self.taken, barrier - covered((span.begin, min(span.end, barrier)) for span in spans))
+
+    def add_barrier(self, step: Step, fence: float) -> float:
+        """Record and return the time from the step boundary to a staging barrier that waited `fence` seconds."""
+        # Without a barrier event, the update is assumed to be at the end of the step.
         barrier = max(0.0, step.seconds - fence) if step.barrier is None else step.barrier
         self._barriers.add(self.taken, barrier)
-        self._link_idle.add(self.taken, barrier - covered((span.begin, min(span.end, barrier)) for span in spans))
+        return barrier
 
     def _add_operations(self, step: Step) -> None:
         lengths: dict[tuple[int, EventKind], list[float]] = {}
@@ -280,7 +285,7 @@ class Profile:
 
     @property
     def barrier_seconds(self) -> float:
-        """Return the device time from the step boundary to the staging barrier, or the step time if it is unknown."""
+        """Return the time from the step boundary to the staging barrier, or the step time if it is unknown."""
         return min(median(self._barriers), self.step_seconds) if self._barriers else self.step_seconds
 
     @property
@@ -298,8 +303,13 @@ class Profile:
         copied = self._stalls[True]
         if len(copied) < 3:
             return 0.0
+        return max(0.0, median(copied) - self.base_stall)
+
+    @property
+    def base_stall(self) -> float:
+        """Return the stall of the training thread in a step without a snapshot."""
         without = self._stalls[False]
-        return max(0.0, median(copied) - (median(without) if without else 0.0))
+        return median(without) if len(without) >= 3 else 0.0
 
     @property
     def held_error(self) -> float:

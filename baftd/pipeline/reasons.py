@@ -11,8 +11,9 @@ from baftd.pipeline.device_plans import staged_bytes
 from baftd.pipeline.interval import LONGEST, Interval
 from baftd.pipeline.ladder import HEADROOM, Budget, Choice, Option
 from baftd.pipeline.overhead import Estimate
-from baftd.pipeline.pacing import RankStats
+from baftd.pipeline.pacing import NO_LIMIT, RankStats
 from baftd.pipeline.profile import low_percentile
+from baftd.pipeline.records import OverheadBreakdown
 
 __all__ = ["job_reason", "rank_reason"]
 
@@ -37,12 +38,9 @@ def rank_reason(option: Option, facts: RankStats) -> str:
         return f"{text}."
     if option.rung == "divided":
         return f"{text}; it would be {format_bytes(facts.held_bytes)} without deduplication."
-    if option.rung == "overlap":
-        late = f", {format_bytes(option.plan.left)} at the barrier" if option.plan.left > facts.bytes // 100 else ""
-        outside = format_bytes(option.outside * facts.beside)
-        return f"{text}; {outside} is copied during computation at {format_bytes(option.plan.outside)}/s{late}."
-    where = "to device memory at the staging barrier" if option.rung == "device" else "at the staging barrier"
-    return f"{text}; {format_bytes(option.plan.left)} is copied {where} in {_format_seconds(option.planned)}."
+    late = f", {format_bytes(option.plan.left)} at the barrier" if option.plan.left > facts.bytes // 100 else ""
+    limit = f" at {format_bytes(option.plan.outside)}/s" if option.plan.outside < NO_LIMIT else ""
+    return f"{text}; {format_bytes(option.outside * facts.beside)} is copied during computation{limit}{late}."
 
 
 def _device_reason(option: Option, stats: RankStats) -> str:
@@ -79,11 +77,12 @@ def job_reason(
     budget: Budget,
     fixed: Interval,
     measured: Estimate | None,
+    overhead: OverheadBreakdown | None = None,
 ) -> str:
     """Return a sentence that explains the job's copy strategy and interval.
 
     `measured` is the overhead amortized over the current interval. Its value is left out of the text, because status
-    output shows the latest figure next to it.
+    output shows the latest figure next to it. `overhead` adds the other costs and the error.
     """
     option = choice.ranks.get(slowest)
     if option is None:
@@ -97,12 +96,18 @@ def job_reason(
             f"; a snapshot costs {_format_percent(choice.overhead(1))} of a step, or "
             f"{_format_percent(expected)} every {interval} steps"
         )
+    error = overhead.error if overhead is not None else 0.0
+    other = overhead.base + overhead.replication if overhead is not None else 0.0
+    expected += other
+    if overhead is not None and other > budget.part / 20:
+        cause = "replication" if overhead.replication > overhead.base else "the stall at every step"
+        text += f" ({_format_percent(expected)} in total with {cause})"
     if fixed.auto and interval >= LONGEST:
         return f"{text}: no interval is long enough for the budget of {_format_percent(budget.part)}."
     suffix = "" if fixed.auto else " with the configured interval"
     if expected > budget.part:
         return f"{text}: over the budget of {_format_percent(budget.part)}{suffix}."
-    if measured is not None and measured.value - 2 * measured.error > budget.part:
+    if measured is not None and measured.value + other - 2 * measured.error > budget.part:
         # The expected cost is only a model. Two standard errors rule out noise in the measurement.
         return (
             f"{text} according to the model, but the measured overhead is above the budget of "
@@ -110,6 +115,11 @@ def job_reason(
         )
     if fixed.auto and 1 < interval <= option.min_interval(choice.step):
         return f"{text}; at a shorter interval, each snapshot would wait for the previous one."
+    if expected + 2 * error > budget.part:
+        return (
+            f"{text}; with a standard error of {_format_percent(error)}, it could still exceed the budget of "
+            f"{_format_percent(budget.part)}{suffix}."
+        )
     if fixed.auto and interval > 1:
         # Mention the headroom. Otherwise a cost just under the budget suggests that a shorter interval would do.
         planned = f"planning for {HEADROOM:.0%} of it; a shorter interval is tried once costs stay low"

@@ -9,7 +9,7 @@ from typing import NamedTuple
 from baftd.pipeline.operations import Schedule
 from baftd.pipeline.pacing import RankPlan
 
-__all__ = ["Decision", "RankSetup", "RankSummary", "StepRecord"]
+__all__ = ["Decision", "OverheadBreakdown", "RankSetup", "RankSummary", "StepRecord"]
 
 
 class StepRecord(NamedTuple):
@@ -39,6 +39,8 @@ class StepRecord(NamedTuple):
     """Times are the device's. Such a record arrives a few steps late, and has events only if `copied` is set."""
     blocking: bool = False
     """The rank cannot copy during computation, so training waits for the whole transfer."""
+    unchanged: int = 0
+    """Bytes of the snapshot that its slot already held."""
 
 
 @dataclass(frozen=True)
@@ -83,6 +85,25 @@ class Decision:
     why: str
     changed: tuple[int, ...]
     """Ranks with a new plan. It can be empty when only the interval or the reason changed."""
+
+
+@dataclass(frozen=True)
+class OverheadBreakdown:
+    """The estimated overhead by cause, as fractions of the run time."""
+
+    snapshots: float = 0.0
+    base: float = 0.0
+    """The stall that every step has, with or without a snapshot."""
+    replication: float = 0.0
+    error: float = 0.0
+    """Standard error of `total`."""
+    replication_spacing: float = 0.0
+    """Seconds between replications that the budget requires."""
+
+    @property
+    def total(self) -> float:
+        """Return the sum of all parts."""
+        return self.snapshots + self.base + self.replication
 
 
 @dataclass(frozen=True)

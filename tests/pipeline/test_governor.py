@@ -76,12 +76,12 @@ def test_what_fits_the_budget_is_snapshot_at_every_step_though_it_costs_somethin
 
 
 @pytest.mark.parametrize("outside", [0.02, 0.4, 3.0])
-def test_without_windows_it_overlaps_or_waits_at_the_fence_within_the_budget(outside: float) -> None:
+def test_rank_without_windows_overlaps_within_the_budget(outside: float) -> None:
     job = Job(2, 319 * MB, 0.06, 0.0, 8, pipeline=False, machine=Machine(outside=outside, scatter=0.01))
     run = trained(job, 600)
     decision = run.governor.decision
     assert decision is not None
-    assert {plan.rung for plan in decision.plans.values()} == {"overlap" if outside < 1 else "fence"}
+    assert {plan.rung for plan in decision.plans.values()} == {"overlap"}
     assert cost(run, 200) < BUDGET
     assert (run.every == 1) == (outside < 0.1)
 
@@ -104,8 +104,8 @@ def test_a_first_step_ten_times_slower_leads_nowhere_for_long() -> None:
     mine, theirs = run.governor.decision, steady.governor.decision
     assert mine is not None
     assert theirs is not None
-    assert mine.rung == theirs.rung
     for rank in range(4):
+        assert mine.plans[rank].rung == theirs.plans[rank].rung
         assert sum(mine.plans[rank].windows) == pytest.approx(sum(theirs.plans[rank].windows), rel=0.1)
 
 

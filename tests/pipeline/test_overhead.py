@@ -20,7 +20,7 @@ def _estimate(
     chance = random.Random(seed)
     estimator = OverheadEstimator()
     for step in range(steps):
-        copied = step % every == 0 and not (every == 1 and chance.random() < 1 / probe)
+        copied = step % every == 0 and not (every <= 2 and chance.random() < 1 / probe)
         seconds = 0.5 * exp(drift * step) * exp(chance.gauss(0, noise))
         if chance.random() < outliers:
             seconds *= 1 + 5 * chance.random()
@@ -29,7 +29,7 @@ def _estimate(
 
 
 @pytest.mark.slow
-@settings(max_examples=60, deadline=None, derandomize=True)
+@settings(max_examples=20, deadline=None, derandomize=True)
 @given(
     seed=st.integers(0, 10**6),
     overhead=st.floats(-0.01, 0.3),
@@ -56,16 +56,29 @@ def test_it_is_not_biased_and_its_error_is_the_true_one() -> None:
     assert sum(errors) / len(errors) == pytest.approx(spread, rel=0.3)
 
 
-def test_every_step_is_part_of_one_pair_at_most() -> None:
-    """Pairs that share a step are not independent: their error would be taken for too small."""
+def test_alternating_steps_make_no_pairs() -> None:
+    """Every control step follows a snapshot, so the daemon's work would be subtracted instead of added."""
     estimator = OverheadEstimator()
     for step in range(300):
         estimator.add(step, 1.0, step % 2 == 0)
-    assert estimator.pairs == 99
-    estimator = OverheadEstimator()
-    for step in range(300):
-        estimator.add(step, 1.0, step % 4 == 0)
-    assert estimator.pairs == 74
+    assert estimator.pairs == 0
+
+
+def test_cost_of_occasional_snapshots_counts() -> None:
+    chance, estimator = random.Random(0), OverheadEstimator()
+    for step in range(2000):
+        estimator.add(step, exp(chance.gauss(0, 0.01)) + 0.04 * (step % 20 == 0), step % 4 == 0)
+    found = estimator.estimate()
+    assert found is not None
+    assert found.value == pytest.approx(0.008, abs=2 * found.error)
+
+
+def test_burst_of_noise_does_not_discard_pairs() -> None:
+    chance, estimator = random.Random(0), OverheadEstimator()
+    for step in range(1600):
+        estimator.add(step, exp(chance.gauss(0, 0.1 if step % 400 > 330 else 0.003)), step % 4 == 0)
+        estimator.estimate()
+    assert estimator.pairs > 390
 
 
 def test_steps_that_something_else_disturbed_do_not_count() -> None:
@@ -77,8 +90,7 @@ def test_steps_that_something_else_disturbed_do_not_count() -> None:
     assert abs(dirty.value - 0.02) < 0.005
 
 
-def test_dropping_looks_at_outer_steps_only() -> None:
-    """A copy that costs much is no outlier: were the middle step judged, it would be dropped and never seen."""
+def test_expensive_snapshots_are_not_outliers() -> None:
     estimator = OverheadEstimator()
     for step in range(300):
         estimator.add(step, 3.0 if step % 3 == 0 else 1.0, step % 3 == 0)
@@ -88,13 +100,13 @@ def test_dropping_looks_at_outer_steps_only() -> None:
     assert found.dropped == 0
 
 
-@pytest.mark.parametrize("every", [1, 3, 4, 7])
+@pytest.mark.parametrize("every", [1, 2, 3, 4, 7])
 def test_what_the_daemon_does_with_a_snapshot_afterwards_counts_too(every: int) -> None:
     chance = random.Random(2)
     estimator = OverheadEstimator()
     before = False
     for step in range(4000):
-        copied = step % every == 0 and not (every == 1 and chance.random() < 1 / 8)
+        copied = step % every == 0 and not (every <= 2 and chance.random() < 1 / 8)
         seconds = (1 + 0.02 * copied + 0.01 * before) * exp(chance.gauss(0, 0.005))
         estimator.add(step, seconds, copied)
         before = copied

@@ -29,7 +29,7 @@ from baftd.pipeline.profile import WAKE
 from baftd.wire.codec import decode_reply, encode
 from baftd.wire.messages import CopyPlan, WireToken
 
-MB, MIB = 10**6, 1 << 20
+MB = 10**6
 FREE = SecondCosts(0.0, 0.0)
 BUDGET = Budget(0.01)
 
@@ -80,12 +80,12 @@ def test_what_is_left_is_counted_over_the_steps_that_were_seen() -> None:
     assert expected_left(facts(7, (), usable=()), 1.0) == 7
 
 
-def test_the_pace_is_as_slow_as_will_do() -> None:
-    calm = facts(500 * MB, (), usable=(), hurry=1.25)
-    pace = pace_for(350 * MB, calm)
-    assert pace == pytest.approx(350 * MB / 0.7 * 1.25, abs=1 << 20)
-    assert pace_for(10**12, calm) == pytest.approx(9e9, abs=1 << 20)
-    assert pace_for(1, calm) == 1 << 20
+def test_rate_is_limited_only_to_leave_bytes_for_windows() -> None:
+    stats = facts(500 * MB, usable=(0.1,), barrier=0.3, hurry=1.25)
+    assert pace_for(200 * MB, stats) == pytest.approx(200 * MB / 0.2 * 1.25, abs=1 << 20)
+    assert pace_for(1, stats) == 1 << 20
+    assert pace_for(400 * MB, stats) == NO_LIMIT, "the windows hold little"
+    assert pace_for(200 * MB, replace(stats, barrier=0.11)) == NO_LIMIT, "the copy needs its full speed"
 
 
 @settings(deadline=None)
@@ -143,7 +143,7 @@ def test_a_copy_of_no_time_is_granted_no_more_than_there_is() -> None:
     """2^64 - 1 bytes in 51 us."""
     rate = (2**64 - 1) / 51e-6
     assert window_bytes(0.2, rate, 0.95) == NO_LIMIT // BLOCK * BLOCK
-    assert pace_for(1e30, facts(rate_outside=rate)) == NO_LIMIT // MIB * MIB
+    assert pace_for(1e30, facts(rate_outside=rate)) == NO_LIMIT
 
 
 # ---------------------------------------------------------------- the ladder
@@ -159,18 +159,8 @@ def test_the_rungs_in_their_order() -> None:
     assert _rung(facts(held_bytes=10**10)) == ("divided", 1, "divided")
     assert _rung(facts(held_bytes=600 * MB)) == ("windows", 1, "windows"), "undivided it would fit as well"
     assert _rung(facts(2000 * MB)) == ("overlap", 1, "overlap")
-    dear = SecondCosts(0.0, 5.0)
-    assert _rung(facts(1740 * MB), dear) == ("fence", 1, "fence")
-    device = facts(2000 * MB, device_free=10**9, device_rate=1e12)
-    assert _rung(device, dear) == ("device", 1, "device")
+    assert _rung(facts(1740 * MB), SecondCosts(0.0, 5.0))[0] == "overlap", "the barrier is no alternative"
     assert _rung(facts(10_000 * MB), SecondCosts(0.0, 1.0))[2] == "interval"
-
-
-def test_a_device_without_room_is_no_rung() -> None:
-    dear = SecondCosts(0.0, 5.0)
-    for free, rate in ((10 * MB, 1e12), (10**10, 0.0)):
-        rungs = [one.rung for one in options(facts(2000 * MB, device_free=free, device_rate=rate), dear)]
-        assert "device" not in rungs
 
 
 def test_windows_are_used_before_anything_else_and_the_rest_is_small() -> None:

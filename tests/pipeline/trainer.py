@@ -31,6 +31,12 @@ class Machine:
     wake: float = 60e-6
     fixed: float = 0.0
     """Seconds per snapshot that no event shows, because the daemon verifies it on the same cores."""
+    after: float = 0.0
+    """Like `fixed`, but in the step after the snapshot."""
+    cold: float = 1.0
+    """Factor by which the first three snapshots copy more slowly, because their slots are not paged in."""
+    standby: float | None = None
+    """Stall of a step without a snapshot. The default is a quarter of `held`."""
 
 
 @dataclass
@@ -48,6 +54,8 @@ class Job:
     shape: Sequence[float] = (1.0,)
     """Multipliers on `window`, applied cyclically to the turns."""
     pipeline: bool = True
+    update: float = 0.0
+    """Seconds of the optimizer update, which follows the staging barrier."""
     machine: Machine = field(default_factory=Machine)
     change: Callable[[int, Job], None] | None = None
     """Called before each step. It may modify the job."""
@@ -63,6 +71,7 @@ class Job:
         self.fence_bytes: list[int] = []
         self.inside_bytes: list[int] = []
         self.step_seconds = 0.0
+        self.rate = self.machine.rate
 
     def step(self, number: int, copied: bool) -> list[StepRecord]:
         """Simulate one step and return each rank's record."""
@@ -71,6 +80,7 @@ class Job:
         slow = self.first_slow if number == 0 else 1.0
         copies = [_Copy(self, rank) if copied else None for rank in range(self.ranks)]
         machine = self.machine
+        self.rate = machine.rate / (machine.cold if len(self.fence_bytes) < 3 else 1.0)
         lost = fence = 0.0
         events: list[list[Event]] = [[] for _ in range(self.ranks)]
         at = self.clock
@@ -116,14 +126,17 @@ class Job:
         waits = [copy.flush() if copy is not None else (0, 0.0) for copy in copies]
         fence = max(seconds for _, seconds in waits)
         for rank, (left, seconds) in enumerate(waits):
+            events[rank].append(Event(EventKind.FENCE, -1, -1, at, at + int(seconds * 1e9), left))
             if left:
                 events[rank].append(Event(EventKind.COPY_FENCE, -1, -1, at, at + int(seconds * 1e9), left))
-        held = machine.held if copied else machine.held / 4
-        fixed = machine.fixed if copied else 0.0
-        at += int((fence + held + fixed) * 1e9)
+        standby = machine.held / 4 if machine.standby is None else machine.standby
+        held = machine.held if copied else standby
+        fixed = machine.fixed * copied + machine.after * (bool(self.spent) and self.spent[-1][0])
+        update = self.update * max(0.3, 1 + self.random.gauss(0, machine.scatter)) if self.update else 0.0
+        at += int((fence + held + fixed + update) * 1e9)
         period = at - self.clock
         self.step_seconds = period * 1e-9
-        self.spent.append((copied, lost + fence + fixed + (held * 3 / 4 if copied else 0.0)))
+        self.spent.append((copied, lost + fence + fixed + held - standby))
         if copied:
             self.fence_bytes.append(max(left for left, _ in waits))
             self.inside_bytes.append(min(c.in_windows for c in copies if c is not None))
@@ -176,20 +189,20 @@ class _Copy:
             return 0.0
         budget = self.job.budget(self.rank, self.ordinal)
         self.ordinal += 1
-        can = int(max(0.0, seconds - self.job.machine.wake) * self.job.machine.rate)
+        can = int(max(0.0, seconds - self.job.machine.wake) * self.job.rate)
         done = min(self.left, budget, BLOCK * (can // BLOCK + 1) if can else 0)
         self.left -= done
         self.in_windows += done
-        self._span = (done / self.job.machine.rate, done)
+        self._span = (done / self.job.rate, done)
         return self._span[0]
 
     def beside(self, seconds: float) -> float:
         """Copy during an operation of `seconds`. Return the seconds spent copying."""
         pace = self.job.plan(self.rank).outside
-        done = min(self.left, int(seconds * min(pace, self.job.machine.rate)))
+        done = min(self.left, int(seconds * min(pace, self.job.rate)))
         self.left -= done
         self.outside += done
-        self._span = (done / self.job.machine.rate, done)
+        self._span = (done / self.job.rate, done)
         return self._span[0]
 
     def spans(self, kind: EventKind, ordinal: int, begin: int) -> list[Event]:
@@ -198,7 +211,7 @@ class _Copy:
 
     def flush(self) -> tuple[int, float]:
         left, self.left = self.left, 0
-        return left, left / self.job.machine.rate
+        return left, left / self.job.rate
 
 
 @dataclass

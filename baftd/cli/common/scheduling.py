@@ -16,14 +16,13 @@ __all__ = ["device_lines", "pacing_lines", "pacing_summary", "percent", "seconds
 _STRATEGIES = {
     "windows": "copy in idle windows",
     "divided": "deduplicate across replicas, then copy in idle windows",
-    "overlap": "copy in idle windows and, throttled, during computation",
-    "fence": "copy in idle windows, and the rest at the staging barrier",
+    "overlap": "copy in idle windows and during computation",
+    "fence": "copy while training waits",
     "device": "copy during computation, and stage the rest in device memory",
 }
 _DEVICE_STRATEGIES = {
     **_STRATEGIES,
     "overlap": "copy at full speed from the step boundary, during computation",
-    "fence": "copy while training waits",
 }
 _HOST_MEMORY = {"pinned": "pinned slots", "bounce": "pinned bounce buffers", "pageable": "pageable slots"}
 _PAGEABLE = (
@@ -55,9 +54,12 @@ def seconds(value: float) -> str:
 def pacing_summary(pacing: PacingStatus) -> str:
     """Format the snapshot interval and overhead as one phrase. The overhead is an estimate until it is measured."""
     measured = pacing.overhead
-    if _on_device(pacing) and abs((measured or 0.0) - pacing.expected) <= 2 * (pacing.overhead_error or 0.0):
-        measured = None  # The estimate uses the stalls that the device measured, which are more precise than pairs.
-    overhead = _format_expected(pacing, pacing.expected, " expected") if measured is None else percent(measured)
+    if _on_device(pacing) or measured is None:
+        overhead = _format_expected(pacing, pacing.expected, " expected")
+    elif pacing.expected_error:
+        overhead = f"{percent(pacing.expected)} +- {percent(pacing.expected_error)}"
+    else:  # an older daemon, whose `expected` gives the measurement too little weight
+        overhead = percent(measured)
     budget = f" (budget {pacing.budget * 100:g}%)" if pacing.budget > 0 else ""
     return f"snapshot {_format_interval(pacing.interval)}, overhead {overhead}{budget}"
 
@@ -146,8 +148,7 @@ def _format_strategy(pacing: PacingStatus) -> str:
         names = list(dict.fromkeys(rank.rung for rank in pacing.ranks if rank.rung in _STRATEGIES))
     if len(names) != 1:
         return f"copy strategy: varies by rank ({', '.join(names)})" if names else ""
-    blocking = names == ["fence"] and any(rank.gate == "none" for rank in pacing.ranks)
-    meanings = _DEVICE_STRATEGIES if blocking or _on_device(pacing) else _STRATEGIES
+    meanings = _DEVICE_STRATEGIES if _on_device(pacing) else _STRATEGIES
     return f"copy strategy: {names[0]}" + (f" ({meanings[names[0]]})" if names[0] in meanings else "")
 
 
@@ -166,6 +167,11 @@ def _format_overhead(pacing: PacingStatus) -> str:
         when = f"from step {pacing.next_step}" if pacing.next_step else "after the change"
         expected += f" now, {_format_expected(pacing, pacing.next_expected)} {when}"
     parts.append(expected)
+    if pacing.base_overhead >= 1e-4:
+        parts.append(f"{percent(pacing.base_overhead)} of that at every step")
+    if pacing.replication_overhead > 0:
+        spacing = f" (at most every {seconds(pacing.replication_spacing)})" if pacing.replication_spacing else ""
+        parts.append(f"{percent(pacing.replication_overhead)} of that for replication{spacing}")
     if pacing.budget > 0:
         parts.append(f"budget {percent(pacing.budget)}")
     return "overhead: " + ", ".join(parts)

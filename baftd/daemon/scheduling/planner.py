@@ -129,8 +129,7 @@ class SnapshotPlanner:
         interval = settings.interval
         self._fixed = Interval() if interval is None else Interval(interval.steps, interval.seconds)
         self._probe = settings.overhead_probe if interval is None else 0
-        # With an explicit interval the user wants every snapshot, however long the staging barrier blocks.
-        self._fence_budget = settings.overhead_budget if interval is None else 0.0
+        self._min_replication_period = settings.copies_every
         self.traces = TraceStore()
         self.failures = FailureStats(job)
         self.governor = self._new_governor()
@@ -153,7 +152,7 @@ class SnapshotPlanner:
         self._closed = False
 
     def _new_governor(self) -> Governor:
-        return Governor(self._fixed, self._budget, self._probe)
+        return Governor(self._fixed, self._budget, self._probe, self._min_replication_period)
 
     # ------------------------------------------------------------------ rank registration
 
@@ -276,6 +275,16 @@ class SnapshotPlanner:
         """Return the registered ranks of this node."""
         return sorted(self._ranks)
 
+    @property
+    def is_copy_bound(self) -> bool:
+        """Return True if snapshots exceed the budget because of their size. See `Governor.is_copy_bound`."""
+        return self.governor.is_copy_bound
+
+    def replication_spacing(self) -> float:
+        """Return the seconds from the start of the running replication to the next that the budget requires."""
+        interval = self._view.cadence.every if self._view is not None else 1
+        return self.governor.breakdown(interval, time.monotonic()).replication_spacing
+
     def capacities(self, ranks: Iterable[int]) -> dict[int, int] | None:
         """Return the bytes that each rank can copy in one step's windows, or None if any of them is unknown."""
         found: dict[int, int] = {}
@@ -342,6 +351,7 @@ class SnapshotPlanner:
                 apart=message.apart,
                 device_timed=message.device_timed,
                 blocking=mode.is_blocking,
+                unchanged=message.unchanged,
             )
         )
         rank.latest_step, rank.reported_at, rank.copy_mode = step, now, mode
@@ -488,7 +498,6 @@ class SnapshotPlanner:
             further=plan.further,
             outside=plan.outside,
             timed=list(plan.timed),
-            budget=0.0 if plan.blocking else self._fence_budget,
             why=(plan.why or decision.why)[:4000],
             staged=plan.staged,
         )
@@ -566,6 +575,10 @@ class SnapshotPlanner:
             self._switch_attempt(view.token)  # first, so that the archived attempt keeps its own view
         self._view = view
         self.failures.on_view(view, self._clock())
+        if view.replicating is None:
+            self.governor.replication.end_round(time.monotonic())  # the clock of the ranks' timings
+        elif before is None or before.replicating != view.replicating:
+            self.governor.replication.start_round(time.monotonic())
         if before is None or before.cadence != view.cadence:
             self._update_governor_cadence(view)
         cadence, by = view.cadence, view.cadence_by

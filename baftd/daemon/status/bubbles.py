@@ -45,6 +45,7 @@ def pacing_status(job: LocalJob, timings: AttemptTimings | None = None) -> Pacin
     cadence = published.at(timings.latest_step + 1)
     by = view.cadence_by if view is not None else None
     measured = timings.governor.estimate
+    overhead = timings.governor.breakdown(cadence.every)
     decided_here = by is None or by.node == job.context.node
     next_interval, from_step = published.every, published.from_step
     if decision.interval > published.every:
@@ -62,7 +63,11 @@ def pacing_status(job: LocalJob, timings: AttemptTimings | None = None) -> Pacin
         slowest_node=job.context.node if by is None else by.node,
         step_seconds=decision.step_seconds,
         budget=job.context.settings.overhead_budget,
-        expected=timings.governor.expected_overhead(cadence.every),
+        expected=overhead.total,
+        expected_error=overhead.error,
+        base_overhead=overhead.base,
+        replication_overhead=overhead.replication,
+        replication_spacing=overhead.replication_spacing,
         overhead=measured.value / cadence.every if measured is not None else None,
         overhead_error=measured.error / cadence.every if measured is not None else None,
         pairs=measured.pairs if measured is not None else 0,

@@ -98,6 +98,8 @@ class Timings(Message, tag="timings"):
     """The adapter's name for the mechanism that holds back the update, if it has several. "none" means that snapshots
     are copied before the next step starts.
     """
+    unchanged: Count = 0
+    """Bytes of the snapshot that its slot already held."""
 
 
 class CopyPlan(Message, tag="copy_plan"):
@@ -118,9 +120,7 @@ class CopyPlan(Message, tag="copy_plan"):
     timed: Annotated[list[tuple[Count, Count, Count]], Meta(max_length=1 << 16)] = []
     """Timed windows as (begin, end, bytes), in ns after the step boundary. Only for adapters that use them."""
     budget: float = 0.0
-    """Fraction of the time that staging barriers may wait, averaged over several steps. A snapshot that needs more is
-    dropped as late. 0 means unlimited.
-    """
+    """Always 0. A 0.1.0 trainer drops a snapshot whose barrier waits longer than a nonzero fraction of the time."""
     why: Text = ""
     staged: Count = 0
     """Bytes to copy to the rank's staging buffer in device memory first. The update does not wait for their transfer to
@@ -177,9 +177,17 @@ class PacingStatus(Struct, frozen=True, kw_only=True):
     budget: float = 0.0
     """Fraction of the step time that snapshots may cost, such as 0.01."""
     expected: float = 0.0
-    """Expected overhead at `interval`."""
+    """Best estimate of the total overhead at `interval`. It combines `overhead` with all other measurements."""
+    expected_error: float = 0.0
+    """Standard error of `expected`."""
+    base_overhead: float = 0.0
+    """The part of `expected` that is the stall of every step, with or without a snapshot."""
+    replication_overhead: float = 0.0
+    """The part of `expected` that is caused by peer replication."""
+    replication_spacing: float = 0.0
+    """Seconds between replications that the budget requires. `copies_every` applies if it is longer."""
     overhead: float | None = None
-    """Measured overhead, amortized over `interval`. None until there are enough steps without a snapshot to compare."""
+    """Overhead of snapshots from step times alone, amortized over `interval`. None until there are enough pairs."""
     overhead_error: float | None = None
     """Standard error of `overhead`."""
     pairs: Count = 0

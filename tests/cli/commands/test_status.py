@@ -281,7 +281,7 @@ def test_status_says_rung_interval_why_slowest_and_cost(cli: Cli, serve: Serve) 
     for line in (
         "interval: every 3 steps (step time 1.50 s), the shortest within 80% of the budget (shorter intervals are "
         "retried occasionally)",
-        "copy strategy: fence (copy in idle windows, and the rest at the staging barrier)",
+        "copy strategy: fence (copy while training waits)",
         "reason: rank 5 copies 310 MB",
         "slowest: rank 5 on n1",
         "overhead: 0.84% +- 0.03% measured (212 pairs of steps), 0.91% expected, budget 1.00%",

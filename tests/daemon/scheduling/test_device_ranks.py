@@ -6,8 +6,8 @@ import pytest
 
 from baft_client.snapshot.registration import wire_entry
 from baftd.checkpoint.commit.cadence import CADENCE_MARGIN
+from baftd.pipeline.device_planner import REPORT_DELAY
 from baftd.pipeline.events import Event, EventKind, pack_event
-from baftd.pipeline.governor import DEVICE_REPORT_DELAY
 from baftd.wire.messages import Declare, Declared, DeviceInfo, Timings
 from scripts.harness.daemon import Daemon, RunDirs, wait_until
 from tests.daemon.pacing_helpers import MIB, job_of, paced
@@ -59,7 +59,7 @@ def test_staging_is_planned_and_the_interval_is_announced_ahead_of_the_host(run_
         assert (plan.rung, cadence.every) == ("device", 4)
         assert plan.outside > 0
         assert plan.staged == pytest.approx(0.7 * 8 * MIB, rel=0.01)
-        assert cadence.from_step >= 8 + DEVICE_REPORT_DELAY + CADENCE_MARGIN
+        assert cadence.from_step >= 8 + REPORT_DELAY + CADENCE_MARGIN
         pacing = job_of(daemon).pacing
         assert pacing is not None
         (status,) = pacing.ranks
@@ -72,7 +72,7 @@ def test_status_and_the_lead_of_a_new_interval_include_the_stall(run_dirs: RunDi
         register(rank, 0)
         report(rank, range(1, 8), second=SECOND // 100)
         wait_for_interval(rank)
-        lead = rank.cadences[-1].from_step - DEVICE_REPORT_DELAY
+        lead = rank.cadences[-1].from_step - REPORT_DELAY
         assert 4 + 34 <= lead <= 8 + 34, "2 s are 34 steps of 60 ms, not 100 steps of 20 ms"
         wait_until(lambda: job_of(daemon).counters.get("timings") == 7, lambda: "all timings")
         job = job_of(daemon)
@@ -80,7 +80,7 @@ def test_status_and_the_lead_of_a_new_interval_include_the_stall(run_dirs: RunDi
         assert (job.held_ms_median, job.pacing.expected) == pytest.approx((40, 2.0), rel=0.01)
 
 
-def test_a_host_rank_without_a_gate_has_no_stall_budget(run_dirs: RunDirs) -> None:
+def test_a_host_rank_without_a_gate_blocks(run_dirs: RunDirs) -> None:
     with Daemon(run_dirs, interval="auto"), paced(run_dirs, 1) as (rank,):
         entries = [wire_entry(entry) for entry in rank.entries]
         rank.request(Declare(token=rank.token, rank=0, entries=entries, small_bytes=100), Declared)

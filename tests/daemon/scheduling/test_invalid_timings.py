@@ -181,7 +181,8 @@ def test_a_plan_that_cannot_be_sent_keeps_no_other_rank_from_its_own(monkeypatch
         name="gpt", view=None, log=log, counters=Counters(JOB_COUNTERS),
         clients=SimpleNamespace(of_job=lambda name: clients),
         context=SimpleNamespace(
-            settings=SimpleNamespace(overhead_budget=0.01, overhead_probe=0, interval=None), clock=lambda: 0.0,
+            settings=SimpleNamespace(overhead_budget=0.01,
+            copies_every=2.0, overhead_probe=0, interval=None), clock=lambda: 0.0,
             server=SimpleNamespace(send=lambda peer, message: sent.append(copy(message))),
         ),
     )  # fmt: skip

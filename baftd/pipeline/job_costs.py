@@ -1,0 +1,133 @@
+"""Estimate what copying costs a job, from the steps of all its ranks on this node."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Mapping, Sequence
+from math import hypot
+from statistics import fmean
+
+from baftd.pipeline.costs import CostEstimate, Paired, estimate_costs, host_prior
+from baftd.pipeline.device_costs import DEVICE_PRIOR, DeviceCostEstimator
+from baftd.pipeline.events import EventKind
+from baftd.pipeline.interference import Interference
+from baftd.pipeline.ladder import Option, job_step
+from baftd.pipeline.overhead import OverheadEstimator
+from baftd.pipeline.rank_planner import RankPlanner, TimedStep
+from baftd.pipeline.replication_cost import ReplicationCostEstimator
+
+__all__ = ["JobCostEstimator"]
+
+MAX_PENDING_STEPS = 8
+"""Maximum number of steps that wait for records from their remaining ranks."""
+MAX_SHIFT = 0.25
+"""Fraction of a snapshot that can change, or move to another copy phase, before paired steps are discarded."""
+PAIRS = 1024
+UNMEASURED_ERROR = 0.01
+"""Minimum error of a host snapshot's cost before there are pairs, as a fraction of the step time."""
+
+
+class JobCostEstimator:
+    """Combines the ranks' records into job-wide steps and feeds them to the estimators."""
+
+    def __init__(self) -> None:
+        self.pairs = OverheadEstimator(PAIRS)
+        self.device = DeviceCostEstimator()
+        self.replication = ReplicationCostEstimator()
+        self.paired_steps = 0
+        """Steps since pairing last restarted."""
+        self._interference = Interference()
+        self._pending: dict[int, dict[int, TimedStep]] = {}
+        self._newest = -1
+        self._carried: CostEstimate | None = None
+        """The estimate from the previous copy strategy, if there was one."""
+        self._paired_for: dict[int, tuple[int, Option]] = {}
+        """Each rank's snapshot size and copy option when pairing started."""
+        self._interval_changes: deque[int] = deque(maxlen=MAX_PENDING_STEPS)
+
+    def forget_rank(self, rank: int) -> None:
+        """Discard what is known about a rank that left or was reconfigured."""
+        self._interference.forget(rank)
+        self._pending.clear()
+
+    def record_interval_change(self, from_step: int) -> None:
+        """Record that another interval applies from `from_step` on."""
+        self._interval_changes.append(from_step)
+
+    def add(self, rank: int, timed: TimedStep, world: int, *, on_device: bool) -> bool:
+        """Record one rank's step. Return True if that completes a step with a snapshot for all `world` ranks."""
+        step = timed.step
+        if step <= self._newest:
+            return False
+        reported = self._pending.setdefault(step, {})
+        reported[rank] = timed
+        if len(reported) < world:
+            if len(self._pending) > MAX_PENDING_STEPS:
+                del self._pending[min(self._pending)]
+            return False
+        self._newest = step
+        self._pending = {later: ranks for later, ranks in self._pending.items() if later > step}
+        self.paired_steps += 1
+        while on_device and self._interval_changes and step >= self._interval_changes[0]:
+            self._interval_changes.popleft()
+            self.pairs.forget()  # They include waits for the previous transfer, which depend on the interval.
+        steps = reported.values()
+        copied = any(one.copied for one in steps)
+        if all(one.copied == copied for one in steps):
+            seconds = self.replication.add(step, timed.begun, fmean([one.seconds for one in steps]), copied)
+            self.pairs.add(step, seconds, copied)
+            if on_device:
+                self.device.add(step, seconds, max(one.stall for one in steps), copied)
+        # Device ranks have no traces here, because their operation times are interpolated.
+        traces = [one.trace for one in steps if one.trace is not None]
+        if len(traces) == world:
+            self._interference.add(traces)
+        return copied
+
+    def estimate(self, ranks: Sequence[RankPlanner], *, on_device: bool) -> CostEstimate:
+        """Estimate the cost of one second of copying from all measurements."""
+        self.replication.update(on_device=on_device)
+        step = job_step([rank.profile.step_seconds for rank in ranks])
+        inside, outside = (
+            fmean([rank.profile.copying(kind) for rank in ranks])
+            for kind in (EventKind.COPY_INSIDE, EventKind.COPY_OUTSIDE)
+        )
+        default = DEVICE_PRIOR if on_device else host_prior(step)
+        prior = default if self._carried is None else self._carried.carried(default).faded(self.paired_steps, default)
+        if on_device:
+            return self.device.estimate(prior, step, inside, outside)
+        paired = None
+        if (measured := self.pairs.estimate()) is not None:
+            stall = max(rank.profile.held + (rank.option.fence if rank.option else 0.0) for rank in ranks)
+            paired = Paired(measured.value * step - stall, measured.error * step, inside, outside)
+        costs = self._interference
+        return estimate_costs(
+            prior, costs.cost(EventKind.COPY_INSIDE), costs.cost(EventKind.COPY_OUTSIDE), paired, step
+        )
+
+    def error(self, estimate: CostEstimate, option: Option, step: float, *, on_device: bool) -> float:
+        """Return the standard error of an option's cost, in seconds.
+
+        Only pairs see every cost of a host rank, so the model cannot make the error smaller than theirs.
+        """
+        error = hypot(
+            estimate.inside_error * option.inside, estimate.outside_error * option.outside, estimate.fixed_error
+        )
+        if on_device:
+            return error
+        measured = self.pairs.estimate()
+        return max(error, UNMEASURED_ERROR * step) if measured is None else measured.error * step
+
+    def restart_if_changed(self, copying: Mapping[int, tuple[int, Option]], estimate: CostEstimate) -> None:
+        """Restart pairing, with `estimate` as the prior, if a rank's snapshot size or option changed significantly."""
+        before = self._paired_for
+        if copying.keys() == before.keys() and not any(
+            abs(nbytes - before[rank][0]) > MAX_SHIFT * nbytes or option.elsewhere(before[rank][1]) > MAX_SHIFT
+            for rank, (nbytes, option) in copying.items()
+        ):
+            return
+        if before:
+            self._carried, self.paired_steps = estimate, 0
+        self._paired_for = dict(copying)
+        self.pairs.forget()
+        self.device.forget()
