@@ -22,6 +22,7 @@ from baftd.checkpoint.node.machine import NodeStateMachine
 from baftd.checkpoint.node.slots import SlotHeaderInfo, rebuild_table
 from baftd.daemon.durable.inventory import read_durable
 from baftd.daemon.job.local_job import LocalJob, Persister
+from baftd.daemon.recovery.rank_failures import RankFailureNotifier
 from baftd.daemon.runtime.clients import ClientTable
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.slots.files import SlotFiles
@@ -186,6 +187,9 @@ def _watch_orphan(job: LocalJob, writer: WriterId) -> None:
         if not job.closed:
             headers = job.files.headers(job.machine.granted_to(writer))
             job.log.info("writer_dead", pid=writer.pid)
+            for rank, slot in headers:
+                if (token := job.machine.tables[rank].slots[slot].token) is not None:
+                    RankFailureNotifier(job.context).on_rank_death(job, token, rank)
             job.apply(job.machine.writer_dead(writer, headers))
 
     if handle is None:
