@@ -50,9 +50,9 @@ class TerminationHandler:
         waiters: SaveWaiters,
         snapshots: SnapshotHandler,
         rank_failures: RankFailureNotifier,
-        requester: SnapshotRequester | None = None,
+        requester: SnapshotRequester,
     ) -> None:
-        self._requester = requester or SnapshotRequester(context, {})
+        self._requester = requester
         self._context = context
         self._rank_failures = rank_failures
         self._waiters = waiters

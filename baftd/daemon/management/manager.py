@@ -52,9 +52,8 @@ class CheckpointManager:
         restorer: Restorer,
         local: LocalOperations,
         open_job: Callable[[str], Awaitable[LocalJob]],
-        requester: SnapshotRequester | None = None,
+        requester: SnapshotRequester,
     ) -> None:
-        requester = requester or SnapshotRequester(context, {})
         self.saver = JobSaver(context, requester)
         self._requester = requester
         self._context = context
