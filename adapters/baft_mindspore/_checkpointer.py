@@ -93,6 +93,7 @@ class Checkpointer(LoopCheckpointer):
         """
         self._hooks: OptimizerUpdates = self._track_updates(optimizers, hooks=hooks)
         super().__init__(session, self._hooks, framework="mindspore")
+        session.clock_windows.update_skipped = self._is_counter_unchanged
         self._registry = parameters
         self._optimizers = optimizers
         self._hyperparameters = Hyperparameters((), ())
@@ -336,11 +337,13 @@ class Checkpointer(LoopCheckpointer):
 
     def _end_copy(self) -> Outcome:
         self._addresses_current = False
-        updates = self._hooks.updates
-        if self._hooks.counter_trusted and updates == self._updates_at_boundary:
+        if self._is_counter_unchanged():
             # No update ran (an overflow, or save() right after step()), so a gate that did not fire is not a failure.
             self._session.clock_windows.called_off()
-        return self._session.fence(updates)
+        return self._session.fence(self._hooks.updates)
+
+    def _is_counter_unchanged(self) -> bool:
+        return self._hooks.counter_trusted and self._hooks.updates == self._updates_at_boundary
 
     def _collect(self) -> Sequence[Source]:
         self._registry.refresh()

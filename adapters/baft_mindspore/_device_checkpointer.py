@@ -42,6 +42,7 @@ class DeviceCheckpointer(Checkpointer):
         self._unguarded_since: int | None = None
         """The update count at the previous step boundary, if the gate has not fired since."""
         super().__init__(*args, **kwargs)
+        self._session.clock_windows.update_skipped = lambda: False  # the cached counters may be outdated
 
     def _track_updates(self, optimizers: Sequence[Any], *, hooks: bool) -> DeviceUpdates:
         return DeviceUpdates(optimizers, self._before_update, self._compute, hooks=hooks)
@@ -85,7 +86,8 @@ class DeviceCheckpointer(Checkpointer):
     def _boundary(self, *, force: bool = False) -> None:
         unguarded = self._since_resume > 1 and not (force or self._fenced)
         self._unguarded_since = self._updates_at_boundary if unguarded else None
-        if self._session.due(self.steps) and self._snapshot_must_wait():
+        session = self._session
+        if (session.due(self.steps) or session.requested(self.steps)) and self._snapshot_must_wait():
             wait_for_device()
         try:
             super()._boundary(force=force)

@@ -380,6 +380,11 @@ class Checkpointer(LoopCheckpointer):
         with _rng.preserved(self._generators):
             return self._aux_state(None)
 
+    def _small_on_standby(self) -> dict[str, object]:
+        aux_state = self._small_in_between()
+        self._data.cursor.saved_rng = None  # only real snapshots warn about random numbers drawn after step()
+        return aux_state
+
     # ------------------------------------------------------------ restore
 
     def _load(self, resumed: Resumed) -> None:

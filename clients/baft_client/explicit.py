@@ -81,7 +81,7 @@ class ExplicitSession(Session):
                 hint="Resume it with attach(), or use another job name.",
             )
         self._handshake.restored(True, "", keep_open=True)
-        self._phase = "training"
+        self._start_training()
         return shards
 
     @property

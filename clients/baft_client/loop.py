@@ -126,6 +126,10 @@ class LoopCheckpointer(ABC):
         """Return the auxiliary state for a step at which no snapshot is scheduled."""
         return self._small()
 
+    def _small_on_standby(self) -> dict[str, object] | DeferredAuxState:
+        """Return the auxiliary state for a standby snapshot, which is unlikely to be saved."""
+        return self._small_in_between()
+
     def _unready(self) -> str:
         """Return an adapter-specific reason why the state cannot be saved now, or an empty string."""
         return ""
@@ -438,6 +442,8 @@ class LoopCheckpointer(ABC):
     def _boundary(self, *, force: bool = False) -> None:
         assert self._step is not None
         session, hooks = self._session, self._hooks
+        # The previous step stays savable through steps that only accumulate gradients.
+        standby = session.standby
         if not force:  # the barrier would abort the step that a forced snapshot is about to retry
             self._fence_nothrow()
         began = perf_counter()
@@ -453,12 +459,12 @@ class LoopCheckpointer(ABC):
         hooks.forget()
         self._passing()
         due = force or session.due(self._step)
-        if not due and not session.undeclared:
+        if not due and not session.needs_state(self._step):
             session.pass_by(self._step)
             return
         reason = "an optimizer update started but did not finish" if interrupted else self._unready()
         if reason and not due:
-            session.pass_by(self._step)
+            session.pass_by(self._step, standby=None if self._updated_last_step else standby)
             return
         if reason:
             expected = not interrupted and self._accumulation.explains_skip(self._identities, began)
@@ -468,18 +474,16 @@ class LoopCheckpointer(ABC):
             return
         if due:
             self._accumulation.record_snapshot()
+        on_standby = not (due or session.requested(self._step) or session.undeclared)
         try:
             sources = self._collect()
-            small = self._small() if due else self._small_in_between()
-        except BaftError as problem:
-            self._skip(str(problem), problem, force=force)
-            return
-        except Exception as problem:  # noqa: BLE001  raised by a user's state_dict()
-            frame = traceback.extract_tb(problem.__traceback__)[-1]
-            message = (
-                f"reading the state failed at {frame.filename}:{frame.lineno}: {type(problem).__name__}: {problem}"
-            )
-            self._skip(message, UsageError(message), force=force)
+            small = self._small() if due else self._small_on_standby() if on_standby else self._small_in_between()
+        except Exception as error:  # noqa: BLE001  raised by a user's state_dict()
+            problem = error if isinstance(error, BaftError) else UsageError(_describe_failure(error))
+            if on_standby:
+                session.pass_by(self._step, error=str(problem))
+            else:
+                self._skip(str(problem), problem, force=force)
             return
         outcome = session.boundary(
             self._step, hooks.updates, sources, small,
@@ -522,7 +526,6 @@ class LoopCheckpointer(ABC):
     def _force_snapshot(self, timeout: float | None) -> None:
         """Seal a snapshot of the last step, even if none was scheduled, provided that the state is unchanged."""
         session, step = self._session, self.steps
-        session.require_snapshot()
         if self._since_resume and not session.taken(step) and not session.gone(step):
             session.reach(timeout)
             if self._has_changed():
@@ -565,3 +568,8 @@ class LoopCheckpointer(ABC):
         problem, self._pending = self._pending, None
         if problem is not None:
             raise problem
+
+
+def _describe_failure(error: Exception) -> str:
+    frame = traceback.extract_tb(error.__traceback__)[-1]
+    return f"reading the state failed at {frame.filename}:{frame.lineno}: {type(error).__name__}: {error}"

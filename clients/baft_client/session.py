@@ -35,6 +35,7 @@ from baft_client.connection.state import Identity, SessionState
 from baft_client.device.blocking import DeviceCopier
 from baft_client.device.copier import StreamCopier
 from baft_client.engine.base import EngineHooks
+from baft_client.on_demand import OnDemandSaver
 from baft_client.process import fork_hooks, sigterm
 from baft_client.process.launcher import find_attempt_id, find_rank
 from baft_client.snapshot.clock_windows import ClockWindows
@@ -43,6 +44,7 @@ from baft_client.snapshot.registration import RegisteredLayout
 from baft_client.snapshot.save_log import log_finished, warn_while_uncommitted
 from baft_client.snapshot.shard_writer import ALL_MUTATION_CHECKS
 from baft_client.snapshot.skips import SkipReporter
+from baft_client.snapshot.standby import Standby
 from baft_client.source import Counters, DeviceCounters, Outcome, OutcomeKind, Resumed, Source
 from baft_client.windows.recorder import Recorder
 from baft_client.windows.step_timings import StepTimings
@@ -52,16 +54,7 @@ from baftd.errors import BaftError, Degraded, Fenced, UsageError
 from baftd.procfs import start_time
 from baftd.settings import Settings, load_settings
 from baftd.telemetry import get_logger
-from baftd.wire.messages import (
-    Finish,
-    Leave,
-    Save,
-    Saved,
-    ScheduleInfo,
-    TerminationNotice,
-    TerminationRequest,
-    WireToken,
-)
+from baftd.wire.messages import Finish, Leave, Save, Saved, ScheduleInfo, WireToken
 
 __all__ = ["Session", "check_pin"]
 
@@ -109,11 +102,13 @@ class Session:
         self._log = get_logger("client").bind(job=self.job, rank=self.rank)
         self._layout = RegisteredLayout(identity, prefer=self._prefer, witnesses=witnesses, hooks=engine_hooks)
         # A fenced attempt must not write, so the I/O thread cancels the copy immediately.
-        self._state = SessionState(identity, on_fenced=self._layout.cancel, on_lost=self._on_rank_lost)
+        self._state = SessionState(
+            identity, on_fenced=self._layout.cancel, on_demand=lambda message: self._on_demand.on_message(message)
+        )
+        signals = sigterm.listen(fork_hooks.active_sessions, settings.save_signal)
         self._link = IoThread(
-            settings.socket, self._state, clock=clock, signals=sigterm.listen(fork_hooks.active_sessions),
-            signalled=sigterm.handle_wakeup,
-        )  # fmt: skip
+            settings.socket, self._state, clock=clock, signals=signals, signalled=sigterm.handle_wakeup
+        )
         self._state.link = self._link
         self._handshake = Handshake(settings, self._state, self._link, prefer=self._prefer, clock=clock)
         self._skips = SkipReporter(self._state, self._counters, strict=strict, post=self._state.outbox.post)
@@ -130,11 +125,10 @@ class Session:
         )  # fmt: skip
         self.clock_windows = ClockWindows(self._snapshots, self._layout, self.windows, self._timings, log=self._log)
         """Timed copy windows, for steps that run as one opaque launch."""
+        self._on_demand: OnDemandSaver = OnDemandSaver(settings, self._state, self._link, self._snapshots, clock)
         self._pins = Pins(self.job, self._link, self._log)
         self._reporter = ProblemReporter(self._log)
         self._step = self._resumed_step = 0
-        self._lost_at = -1
-        """The latest step when another rank was reported dead, or -1."""
         self._pause_depth = 0
         self._reach_timed_out = False
         """Whether `reach` just timed out waiting for the daemon."""
@@ -306,8 +300,14 @@ class Session:
         self._step = self._resumed_step = resumed.step
         with self._state.changed:
             self._state.progress.record_commit(resumed.step)
-        self._phase = "training" if self._handshake.plan is None else "restoring"
+        self._phase = "restoring"
+        if self._handshake.plan is None:
+            self._start_training()
         return resumed
+
+    def _start_training(self) -> None:
+        self._phase = "training"
+        self._on_demand.start(self._resumed_step)
 
     def restored(self, ok: bool = True, reason: str = "") -> None:
         """Report the result of loading the checkpoint. On success, wait until all ranks have loaded it.
@@ -329,23 +329,36 @@ class Session:
             raise UsageError("restored() must be called after resume().")
         self._handshake.restored(ok, reason)
         if ok:
-            self._phase = "training"
+            self._start_training()
 
     # ------------------------------------------------------------------------------------ every step
 
+    @property
+    def _is_active(self) -> bool:
+        return self._phase == "training" and not self._pause_depth and not self.fenced
+
     def due(self, step: int) -> bool:
-        """Return whether `boundary(step)` would take a snapshot. If not, an adapter need not collect its sources."""
-        return self._phase == "training" and not self._pause_depth and not self.fenced and self._state.due(step)
+        """Return whether the snapshot schedule includes `step`. See also `needs_state`."""
+        return self._is_active and self._state.due(step)
+
+    def requested(self, step: int) -> bool:
+        """Return whether a signal or the daemon has asked for a snapshot of `step`, which has just ended."""
+        return self._is_active and self._on_demand.is_requested(step)
 
     @property
     def undeclared(self) -> bool:
         """Whether the layout is still unregistered, so that `boundary` needs the sources even if no snapshot is due."""
-        return (
-            self._phase == "training"
-            and not self._pause_depth
-            and not self.fenced
-            and self._snapshots.needs_registration
-        )
+        return self._is_active and self._snapshots.needs_registration
+
+    def needs_state(self, step: int) -> bool:
+        """Return whether to end `step` with `boundary`. If not, `pass_by` spares the adapter collecting its state."""
+        staged = self._is_active and self._snapshots.standby.enabled
+        return self.requested(step) or staged or self.due(step) or self.undeclared
+
+    @property
+    def standby(self) -> Standby | None:
+        """The standby snapshot that the next `fence` will withdraw, if any. See `pass_by`."""
+        return self._snapshots.standby.current
 
     def taken(self, step: int) -> bool:
         """Return whether a snapshot of `step` was started and has not been dropped.
@@ -393,6 +406,7 @@ class Session:
 
         The first call after `resume` registers the layout with the daemon even if no snapshot is due. Volatile sources
         and `small` are copied before this returns. The engine copies stable sources in the background until `fence`.
+        A step without a snapshot is staged as a standby snapshot (`baft_client.snapshot.standby`).
 
         Args:
             step: Number of steps completed since the beginning of the job, including this one.
@@ -417,7 +431,11 @@ class Session:
         self._check_usable()
         if self._phase != "training":
             raise UsageError("a step ended before resume() and restored() were called, or after finish().")
+        standby = self._snapshots.standby
+        self._withdraw_standby()
         if force:
+            if step == self._step and self.taken(step):  # promoted since the caller checked
+                return Outcome(OutcomeKind.BEGAN, step)
             self._skips.withdraw_retryable_skip(step)
         self._skips.abort_retryable_step()
         self._skips.raise_pending()
@@ -427,43 +445,65 @@ class Session:
                 return self._skips.skip(step, "fenced", self._state.fenced, Fenced)
             if self._pause_depth:
                 return self._skips.skip(step, "paused", "training is paused", expected=True)
-            return self._snapshots.begin(step, updates, sources, small, recheck, began=began, force=force)
+            outcome = self._snapshots.begin(step, updates, sources, small, recheck, began=began, force=forced)
+            if outcome.code == "no_slot" and not forced:
+                stage(began)
+            return outcome
 
-        return self._advance(
-            step, begin, lambda: self._snapshots.register_early(step, sources, small), force=force, gathered=gathered
-        )
+        def stage(began: float) -> None:
+            if self.undeclared:
+                self._snapshots.register_early(step, sources, small)
+                began = self._clock()
+            if self._is_active and standby.enabled:
+                standby.stage(step, updates, sources, small, recheck, began)
+                standby.budget.record_staging(self._clock() - began)
 
-    def pass_by(self, step: int) -> None:
+        forced = force or self.requested(step)
+        return self._advance(step, begin, stage, force=forced, gathered=gathered)
+
+    def pass_by(self, step: int, *, standby: Standby | None = None, error: str = "") -> None:
         """Mark the end of a step that is not `due`, without collecting its state.
 
         Args:
             step: Number of steps completed, including this one.
+            standby: The value of `standby` before this step's `fence`, if the step had no update. It stays savable.
+            error: Why the state could not be collected for a standby snapshot, if that was tried.
 
         Raises:
             BaftError: In strict mode, an earlier snapshot failed.
         """
         if self._phase == "training":
+            self._withdraw_standby()
             self._skips.abort_retryable_step()
             self._skips.raise_pending()
+            if error:
+                self._snapshots.standby.report("error", error)
             why = "the snapshot schedule that includes this step arrived too late"
-            self._advance(step, lambda began: self._skips.skip(step, "cadence", why))
+            self._advance(step, lambda began: self._skips.skip(step, "cadence", why), keep=standby)
+
+    def _withdraw_standby(self) -> None:
+        """End the time in which the last step can be promoted. This must precede reporting that step as skipped."""
+        self._snapshots.standby.withdraw()
 
     def _advance(
         self,
         step: int,
         begin: Callable[[float], Outcome],
-        declare: Callable[[], None] | None = None,
+        stage: Callable[[float], None] | None = None,
         *,
         force: bool = False,
         gathered: float = 0.0,
         expected_skip: bool = False,
+        keep: Standby | None = None,
     ) -> Outcome:
         """Process a step boundary: close the current timing period and open the next.
 
-        Calls `begin` if a snapshot is due. Otherwise calls `declare` if the layout is not registered yet.
+        Calls `begin` if a snapshot is due. Otherwise calls `stage`, or keeps the earlier standby snapshot `keep`.
         """
         began, began_ns = self._clock() - gathered, time.monotonic_ns() - int(gathered * 1e9)
         snapshots = self._snapshots
+        if keep is None:
+            snapshots.standby.discard()
         self._check_gate()
         if snapshots.snapshot is not None:
             snapshots.guard(self._step, lambda: snapshots.seal(None))  # no barrier ran in this step
@@ -473,6 +513,7 @@ class Session:
         granted = snapshots.close_period(step)
         self._step = step
         self._counters.boundaries += 1
+        self._layout.publish(step=step)
         snapshots.open_period()
         outcome = Outcome(OutcomeKind.NOT_DUE, step)
         if self._state.enter_step(step, force=force):
@@ -481,17 +522,19 @@ class Session:
                 with self._state.changed:
                     self._state.progress.record_due(step, began)
             self._counters.held_seconds += self._clock() - began
-        elif declare is not None and self.undeclared:
-            declare()
+        elif stage is not None and self._is_active and (self.undeclared or snapshots.standby.enabled):
+            stage(began)
             self._counters.held_seconds += self._clock() - began
+        elif keep is not None:
+            snapshots.standby.reinstate(keep)
         if self._pause_depth:
             self._timings.atypical = True
         connected = self._link.state is LinkState.UP and not self.fenced
         token = self._state.token if connected else None
         self._timings.advance(step, began_ns, granted, snapshots.plan, token, self._state.cadence)
         snapshots.post_begin_message()
-        if snapshots.snapshot is not None and 0 <= self._lost_at >= step - 1:
-            self._hurry_in_background()  # a rank died during this step, so there may be no further barrier
+        if self._on_demand.after_boundary(step):
+            self._timings.atypical = True
         if not force:  # save() and finish() report their own result
             self._report_problems()
         sigterm.pause_if_terminating(self)
@@ -507,10 +550,6 @@ class Session:
             if problem.fatal:
                 error = Fenced if problem.kind == "fenced" else Degraded
                 self._skips.defer_error(error(f"job {self.job}, rank {self.rank}: {problem.message}"))
-
-    def require_snapshot(self) -> None:
-        """Exempt the snapshot in progress from the overhead budget, because `save` or `finish` needs it."""
-        self._snapshots.require()
 
     def reach(self, timeout: float | None = None) -> None:
         """Wait for an unreachable daemon to come back before a forced snapshot.
@@ -566,6 +605,7 @@ class Session:
             BaftError: In strict mode, an earlier snapshot failed.
         """
         sigterm.pause_if_terminating(self)
+        self._withdraw_standby()
         self._skips.abort_retryable_step()
         self._state.abort_retryable_step()
         self._skips.raise_pending()
@@ -625,6 +665,7 @@ class Session:
 
     def cancel(self, reason: str) -> None:
         """Drop the snapshot in progress, if any, and report it as skipped with `reason`."""
+        self._withdraw_standby()
         if self._snapshots.snapshot is not None and (snapshot := self._snapshots.drop()) is not None:
             self._skips.skip(snapshot.step, "cancelled", reason, slot_owner=snapshot)
 
@@ -695,12 +736,11 @@ class Session:
         """
         check_pin(pin, durable=durable)
         self._check_usable()
-        self.require_snapshot()
         self.fence()
         self._require_copies(timeout)
         self._timings.atypical = True
         limit = SAVE_TIMEOUT if timeout is None else timeout
-        waiting = warn_while_uncommitted(self._log, self._step, self.world, self._is_committed, self._clock)
+        waiting = warn_while_uncommitted(self._log, self._step, self.world, self._on_demand.is_committed, self._clock)
         if not durable:
             with waiting:
                 self._wait_for_commit(limit)
@@ -720,9 +760,6 @@ class Session:
         """
         self._pins.stale_step = -1 if self._snapshots.update_aux_state(small) else self._step
 
-    def _is_committed(self, step: int) -> bool:
-        return max(self._resumed_step, self._state.committed.get("memory", 0)) >= step
-
     def _wait_for_commit(self, timeout: float) -> None:
         """Wait until the current step is committed in memory. Raise as soon as that has become impossible."""
         state, step, deadline = self._state, self._step, self._clock() + timeout
@@ -734,10 +771,10 @@ class Session:
             return state.aborted[1] if state.aborted is not None and state.aborted[0] == step else ""
 
         with state.changed:
-            state.changed.wait_for(lambda: self._is_committed(step) or self.fenced or failure(), timeout)
+            state.changed.wait_for(lambda: self._on_demand.is_committed(step) or self.fenced or failure(), timeout)
             if self.fenced:
                 raise Fenced(f"job {self.job}, rank {self.rank}: step {step} was not saved: {state.fenced}.")
-            if not self._is_committed(step):
+            if not self._on_demand.is_committed(step):
                 reason = failure() or f"it was not committed within {timeout:g} s"
                 raise Degraded(f"job {self.job}, rank {self.rank}: step {step} was not saved: {reason.rstrip('.')}.")
         self.settle(min(FORCE_WAIT, deadline - self._clock()))  # so that the next step finds a slot
@@ -760,11 +797,11 @@ class Session:
         if self._phase in ("over", "forked"):
             return None
         try:
+            self._withdraw_standby()
             self._skips.abort_retryable_step()
             self._state.abort_retryable_step()
             if self._phase == "training":
                 self._check_gate()
-                self.require_snapshot()
                 self._snapshots.guard(self._step, lambda: self._snapshots.fence(None))
                 self._require_copies(timeout)
             message = Finish(token=self._require_token(timeout), rank=self.rank, step=self._step)
@@ -797,8 +834,8 @@ class Session:
     def leave(self, reason: str = "") -> None:
         """End the session without finishing the job. In-memory checkpoints are kept.
 
-        Completes the snapshot in progress within `exit_wait`, then waits at most two seconds for the daemon. Snapshot
-        and daemon errors are suppressed.
+        Saves the last step within `exit_wait`, unless an update has begun since, then waits at most two seconds for the
+        daemon. Snapshot and daemon errors are suppressed.
 
         Args:
             reason: Explanation to send to the daemon.
@@ -807,11 +844,15 @@ class Session:
             return
         try:
             with contextlib.suppress(BaftError):
-                self._skips.abort_retryable_step()
+                if self.clock_windows.update_skipped():
+                    self.clock_windows.called_off()
                 self._check_gate()
-                self.hurry()  # the snapshot is still valid unless an update has begun
+                self._on_demand.before_leave()
+                self._withdraw_standby()
+                self._skips.abort_retryable_step()
                 try:
                     sigterm.wait_if_signaled(self)
+                    self._on_demand.secure_later_step()
                 finally:  # a signal handler may have raised
                     # Leave would let the daemon reuse slots that a stuck device copy may still write to.
                     if self._snapshots.close() and self._link.state is LinkState.UP:
@@ -826,7 +867,7 @@ class Session:
         fork_hooks.unregister(self)  # if another thread ended the session, the signal handlers are still installed
 
     def _end(self) -> None:
-        self._phase = "over"
+        self._phase, self._on_demand.training = "over", False
         self.windows.end()
         idle = self._snapshots.close()
         self._handshake.close()
@@ -873,52 +914,30 @@ class Session:
         return self.settings.exit_wait
 
     def tell(self) -> None:
-        """Notify the daemon that this process received SIGTERM. Safe to call from any thread, and never raises."""
-        token = self._state.token
-        if self._phase == "training" and token is not None:
-            self._link.send_best_effort(lambda: TerminationNotice(token=token, rank=self.rank), now=True)
+        """Handle SIGTERM: request the last finished step from all ranks. Safe from any thread, and never raises."""
+        self._on_demand.on_sigterm()
 
     def hurry(self) -> None:
-        """Complete and seal the snapshots in progress within `exit_wait`. Safe from any thread, and never raises."""
-        if self._phase == "training":
-            self._snapshots.guard(self._step, lambda: self._snapshots.hurry(self.exit_wait))
+        """Seal the last finished step within `exit_wait`, if it is intact. Safe from any thread, and never raises."""
+        self._on_demand.seal(self.exit_wait)
 
     def wait_safe(self, timeout: float) -> None:
-        """Wait up to `timeout` seconds for the daemon to secure the last sealed snapshot (`TerminationRequest`).
+        """Wait up to `timeout` seconds for the daemon to secure that step. Safe from any thread, and never raises."""
+        self._on_demand.wait_until_safe(timeout)
 
-        Returns immediately if the daemon is unreachable, because the slot headers already record what was sealed. Safe
-        to call from any thread, and never raises.
-        """
-        token, step = self._state.token, self._snapshots.last_sealed
-        if self._phase != "training" or token is None or self._link.state is not LinkState.UP or self.fenced:
-            return
-        try:
-            reply = self._link.request(
-                TerminationRequest(token=token, rank=self.rank, step=step), timeout, patient=False
-            )
-        except BaftError as error:
-            self._log.warning("not_safe", step=step, why=str(error), note="sealed snapshots remain in memory")
-        else:
-            kept = {"tier": reply.tier, "path": reply.path} if isinstance(reply, Saved) else {"tier": "memory"}
-            self._log.info("safe", step=reply.step if isinstance(reply, Saved) else step, **kept)
+    def needs_another_step(self) -> bool:
+        """Return whether training must continue after SIGTERM, because no step is savable on all ranks yet."""
+        return self._on_demand.needs_another_step()
 
-    def _on_rank_lost(self) -> None:
-        """Seal the snapshot after another rank died, since this process will be killed or hang.
-
-        Runs in the I/O thread.
-        """
-        self._lost_at = self._step
-        self._hurry_in_background()
-
-    def _hurry_in_background(self) -> None:
-        """Run `hurry` in a new thread."""
-        threading.Thread(target=self.hurry, name="baft-hurry", daemon=True).start()
+    def on_save_signal(self) -> None:
+        """Handle `save_signal`: ask the daemon to save the job. Safe from any thread, and never raises."""
+        self._on_demand.on_save_signal()
 
     # ------------------------------------------------------------------------------------ forks
 
     def abandon_in_child(self) -> None:
         """Release inherited resources in a forked child, without contacting the daemon or taking any lock."""
-        self._phase = "forked"
+        self._phase, self._on_demand.training = "forked", False
         writer = self._layout.writer
         if writer is not None and writer.device is not None:
             _retained.append((self, writer.device, self._snapshots.snapshot))

@@ -532,7 +532,7 @@ def test_the_last_step_is_sealed_without_a_fence(where: Places, daemon: Scripted
         lost = RankLost(token=WireToken(1, INCARNATION), rank=1)
         if early:
             daemon.push(lost)
-            wait_for(lambda: trainer.session._lost_at == 1)
+            wait_for(lambda: trainer.session._on_demand.lost_at == 1)
         trainer.wait_for_grant()
         trainer.boundary()
         if not early:

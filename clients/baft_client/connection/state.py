@@ -42,6 +42,7 @@ from baftd.wire.messages import (
     ResumePlan,
     Seal,
     Skip,
+    SnapshotRequest,
     Welcome,
     WireToken,
 )
@@ -68,14 +69,18 @@ class SessionState(ConnectionHandler):
     """Applies the daemon's messages to the session's state. `changed` guards it and is notified of every change."""
 
     def __init__(
-        self, identity: Identity, *, on_fenced: Callable[[], None], on_lost: Callable[[], None] = lambda: None
+        self,
+        identity: Identity,
+        *,
+        on_fenced: Callable[[], None],
+        on_demand: Callable[[RankLost | SnapshotRequest], None],
     ) -> None:
         """Initialize the state. Both callbacks run in the I/O thread.
 
         Args:
             identity: Identity of this process.
             on_fenced: Called when this process must stop writing.
-            on_lost: Called when another rank has died.
+            on_demand: Called with each message that asks for a snapshot outside the schedule.
         """
         self.identity = identity
         self.changed = threading.Condition()
@@ -107,8 +112,10 @@ class SessionState(ConnectionHandler):
         """The way to send Seal and Skip messages."""
         self.failures = 0
         self._on_fenced = on_fenced
-        self._on_lost = on_lost
+        self._on_demand = on_demand
         self._grants: OrderedDict[int, Grant] = OrderedDict()
+        self.staged_grant: Grant | None = None
+        """The grant whose slot was last used for a standby snapshot."""
         self._slot_count = 0
         self._used: dict[int, int] = {}
         self._cadence: model.SnapshotCadence | None = None
@@ -150,6 +157,18 @@ class SessionState(ConnectionHandler):
         known = self._cadence
         return (0, 0, 0) if known is None else (known.from_step, known.every, known.probe)
 
+    @property
+    def current_step(self) -> int:
+        """The step of the latest boundary in this run, or 0."""
+        return self._current_step
+
+    def record_unscheduled(self, step: int) -> None:
+        """Record that `step` has a snapshot, so that a late schedule that includes it does not abort it."""
+        with self.changed:
+            self._forced_step = step
+            if self._retryable_step == step:
+                self._retryable_step = 0
+
     def enter_step(self, step: int, *, force: bool = False) -> bool:
         """Record that the rank reached `step` and return whether to snapshot it.
 
@@ -176,10 +195,35 @@ class SessionState(ConnectionHandler):
             return grant
 
     @property
-    def next_slot(self) -> int | None:
-        """The slot that `take_grant` would return now, if any."""
+    def next_grant(self) -> Grant | None:
+        """The grant that `take_grant` would return now, if any."""
         with self.changed:
-            return next(iter(self._grants), None)
+            return next(iter(self._grants.values()), None)
+
+    @property
+    def next_slot(self) -> int | None:
+        """The slot of `next_grant`, if any."""
+        grant = self.next_grant
+        return None if grant is None else grant.slot
+
+    def wait_for_grant(self, timeout: float) -> Grant | None:
+        """Wait up to `timeout` seconds for `next_grant`, as long as the daemon is connected. Any thread."""
+        self.wait_for(lambda: bool(self._grants or self.fenced) or self.outages >= self.connects, timeout)
+        return self.next_grant
+
+    def claim_grant(self, slot: int, generation: int) -> bool:
+        """Take the grant for a slot that was staged earlier. Return False if it has been revoked. Any thread."""
+        with self.changed:
+            grant = self._grants.get(slot)
+            if grant is None or grant.generation != generation:
+                return False
+            self._grants.move_to_end(slot, last=False)
+            return self.take_grant() is grant
+
+    def wait_for(self, condition: Callable[[], bool], timeout: float) -> bool:
+        """Wait up to `timeout` seconds for a condition on this state, and return whether it holds."""
+        with self.changed:
+            return self.changed.wait_for(condition, timeout)
 
     def wait_for_change(self, seconds: float) -> None:
         """Wait up to `seconds` for any update from the daemon."""
@@ -265,6 +309,7 @@ class SessionState(ConnectionHandler):
             client_version=__version__,
             token=self.token,
             strict=identity.strict,
+            accepts_snapshot_requests=True,
         )
 
     def make_ping(self) -> Ping:
@@ -284,8 +329,7 @@ class SessionState(ConnectionHandler):
             self.connects += 1
             self.rejection = None
             self._plan_generation = 0
-            # The daemon issues new grants after a handshake and may have forgotten the old ones.
-            self._grants.clear()
+            self._drop_unused_grants()
             self.changed.notify_all()
         if again:
             self._log.info("daemon_back", node=welcome.node, daemon=welcome.daemon_version)
@@ -293,6 +337,10 @@ class SessionState(ConnectionHandler):
             self._fence("a newer run of the job has taken over")
         elif self.started_without_daemon and self.token is None:
             self._join_late()
+
+    def _drop_unused_grants(self) -> None:
+        """Drop the grants that the daemon repeats after a handshake. A restarted one sees a staged slot as begun."""
+        self._grants = OrderedDict(item for item in self._grants.items() if item[1] == self.staged_grant)
 
     def _hold_lock(self, path: str) -> None:
         """Acquire the record lock whose release tells the daemon that this process has died.
@@ -330,7 +378,7 @@ class SessionState(ConnectionHandler):
     def on_disconnected(self, why: str) -> None:
         with self.changed:
             self.outages += 1
-            self._grants.clear()
+            self._drop_unused_grants()
             self.changed.notify_all()
         self._log.warning("daemon_away", why=why, note="training continues without snapshots until it is back")
 
@@ -370,8 +418,8 @@ class SessionState(ConnectionHandler):
         self._report_missed(missed)
         if isinstance(reply, Fence):
             self._fence(reply.reason)
-        elif isinstance(reply, RankLost):
-            self._on_lost()
+        elif isinstance(reply, RankLost | SnapshotRequest):
+            self._on_demand(reply)
         elif isinstance(reply, Committed) and reply.tier == "memory" and self.link is not None:
             step = reply.step
             self.link.acknowledge(lambda message: _step_of(message) <= step)

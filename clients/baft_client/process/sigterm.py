@@ -6,8 +6,10 @@ wakeup descriptor, and a dedicated thread does the work.
 
 If the program has its own SIGTERM handler, that handler decides whether the process exits. The snapshot is sealed
 early, and a loop that continues is otherwise unaffected. Without a handler, the process is terminated as soon as the
-step is safe, or after `exit_wait` at the latest. Until then, training stops at its next staging barrier or step
-boundary.
+step is safe, or after `exit_wait` at the latest. Training continues only until all ranks have a step in common, and
+then stops at its next staging barrier or step boundary.
+
+The wakeup descriptor also delivers `save_signal` (`baft_client.process.save_signal`).
 """
 
 from __future__ import annotations
@@ -23,6 +25,7 @@ from collections.abc import Callable, Iterable
 from types import FrameType
 from typing import Protocol
 
+from baft_client.process.save_signal import SaveSignal
 from baftd.telemetry import get_logger
 
 __all__ = [
@@ -37,6 +40,8 @@ __all__ = [
 
 KILL_GRACE = 1.0
 """Seconds after which a process that survived SIGTERM continues. PID 1 in a container ignores the signal."""
+PAUSE_POLL_INTERVAL = 0.05
+"""Seconds between checks whether a paused training thread is needed for another step."""
 
 
 class Terminable(Protocol):
@@ -55,6 +60,12 @@ class Terminable(Protocol):
     def wait_safe(self, timeout: float) -> None:
         """Wait until the daemon has secured the sealed snapshot."""
 
+    def needs_another_step(self) -> bool:
+        """Return whether training must continue to reach a step that all ranks can save."""
+
+    def on_save_signal(self) -> None:
+        """Ask the daemon to save the job."""
+
 
 class _SignalState:
     """The signal handling state of this process. Only the main thread may install or remove handlers."""
@@ -66,16 +77,20 @@ class _SignalState:
         """Set when the thread that saves the newest step has finished. None if it was never started."""
         self.terminating = False
         """Whether the signal will terminate the process once the newest step is safe."""
-        self.survived = threading.Event()
-        """Set if the re-raised signal did not terminate the process."""
+        self.save_signals: dict[str, SaveSignal] = {}
+
+    def save(self) -> None:
+        """Handle `save_signal` in a new thread, because a signal handler may have interrupted code that holds locks."""
+        for session in self.sessions():
+            start_new_thread(session.on_save_signal, ())
 
 
 _process: _SignalState | None = None
 _lock = threading.RLock()
 
 
-def listen(sessions: Callable[[], Iterable[Terminable]]) -> int:
-    """Start listening for SIGTERM.
+def listen(sessions: Callable[[], Iterable[Terminable]], save_signal: str = "") -> int:
+    """Start listening for SIGTERM, and for the signal with the name `save_signal` if that is not empty.
 
     Returns:
         A descriptor that becomes readable when a signal arrives; the caller must then call `handle_wakeup`. -1 if it
@@ -86,6 +101,9 @@ def listen(sessions: Callable[[], Iterable[Terminable]]) -> int:
     if _process is None:
         _process = _SignalState(sessions)
     if threading.current_thread() is not threading.main_thread():
+        if save_signal and save_signal not in _process.save_signals:
+            why = "only the main thread can install a signal handler"
+            get_logger("client").warning("save_signal_ignored", why=why, hint="Call attach() in the main thread.")
         return _process.read
     if _process.read < 0:
         read, write = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
@@ -98,16 +116,20 @@ def listen(sessions: Callable[[], Iterable[Terminable]]) -> int:
             os.close(write)
     if signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
         signal.signal(signal.SIGTERM, _handle)
+    if save_signal and save_signal not in _process.save_signals:
+        _process.save_signals[save_signal] = SaveSignal(signal.Signals[save_signal], _process.save, handle_wakeup)
     return _process.read
 
 
 def release() -> None:
-    """Restore the original SIGTERM behavior after the last session has ended."""
+    """Restore the original signal handlers after the last session has ended."""
     process = _process
     if process is None or threading.current_thread() is not threading.main_thread() or process.terminating:
         return
     if signal.getsignal(signal.SIGTERM) is _handle:
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    while process.save_signals:
+        process.save_signals.popitem()[1].uninstall()
     _close(process)
 
 
@@ -134,12 +156,16 @@ def reset_in_child() -> None:
 
 
 def handle_wakeup() -> None:
-    """Read the wakeup descriptor and start the shutdown if SIGTERM arrived. Safe to call from any thread."""
+    """Read the wakeup descriptor and act on the signals that arrived. Safe to call from any thread."""
     process = _process
     if process is None or process.read < 0:
         return
     with _lock, contextlib.suppress(OSError):  # another session's thread may have read it first
-        if signal.SIGTERM in os.read(process.read, 4096):
+        received = os.read(process.read, 4096)
+        for handler in process.save_signals.values():
+            if handler.number in received:
+                handler.on_wakeup()
+        if signal.SIGTERM in received:
             _start_shutdown(process)
 
 
@@ -185,7 +211,6 @@ def _save_and_terminate(process: _SignalState) -> None:
         time.sleep(KILL_GRACE)
         get_logger("client").warning("not_ended", why="SIGTERM did not terminate this process", note="it continues")
         process.terminating = False
-        process.survived.set()
 
 
 def wait_if_signaled(session: Terminable) -> None:
@@ -208,8 +233,13 @@ def wait_if_signaled(session: Terminable) -> None:
 
 
 def pause_if_terminating(session: Terminable) -> None:
-    """Block the training thread if the process is terminating. Called just before and after the state changes."""
+    """Block the training thread if the process is terminating and needs no further step.
+
+    Called just before and after the state changes.
+    """
     process = _process
     if process is not None and process.terminating:
         session.hurry()
-        process.survived.wait(session.exit_wait + KILL_GRACE)
+        until = time.monotonic() + session.exit_wait + KILL_GRACE
+        while process.terminating and not session.needs_another_step() and time.monotonic() < until:
+            time.sleep(PAUSE_POLL_INTERVAL)

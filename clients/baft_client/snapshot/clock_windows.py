@@ -15,7 +15,8 @@ Timed windows apply only to host tensors. The host's clock says nothing about a 
 copies are placed by `Session.windows` or start at the boundary.
 
 If the gate does not fire during a launch that overlaps a copy, the snapshot is dropped, because the update may have
-changed it. The gate is then untrusted until it fires again.
+changed it. The gate is then untrusted until it fires again. A standby snapshot likewise outlives the start of a launch
+only if the gate is trusted.
 """
 
 from __future__ import annotations
@@ -58,6 +59,8 @@ class ClockWindows:
         """Initialize the windows. `now` returns CLOCK_MONOTONIC ns."""
         self.believed = False
         """Whether the gate is trusted, because it fired in the last launch."""
+        self.update_skipped: Callable[[], bool] = lambda: False
+        """Returns True if it is certain that no update has begun since the step boundary. Set by the adapter."""
         self._snapshots = snapshots
         self._layout = layout
         self._windows = windows
@@ -67,7 +70,7 @@ class ClockWindows:
         self._launched = False
         """Whether a launch is in progress whose gate has not fired yet."""
         self._copy_overlaps = False
-        """Whether a copy is running concurrently with that launch."""
+        """Whether a snapshot, which may be a standby snapshot, relies on that gate."""
         self._delays: deque[int] = deque(maxlen=DELAY_HISTORY)
         self._first_launch = True
         """True until a launch ends without its gate firing. No warning is logged before that."""
@@ -84,20 +87,23 @@ class ClockWindows:
         self._delays.append(delay)
         self._launched = True
         snapshots = self._snapshots
-        if snapshots.snapshot is None:
+        if not self.believed:
+            snapshots.standby.withdraw()
+        standby, snapshot = snapshots.standby.current, snapshots.snapshot  # in the order that a promotion requires
+        if snapshot is None:
+            self._copy_overlaps = standby is not None
             return False
         if not self.believed:
             if not self._warned and not self._first_launch:
                 self._warned = True
                 note = "training waits while each snapshot is copied"
                 self._log.warning("no_gate", why="the start of the optimizer update has not been observed", note=note)
-            updates = snapshots.snapshot.updates
-            snapshots.guard(snapshots.snapshot.step, lambda: snapshots.seal(updates))
+            snapshots.guard(snapshot.step, lambda: snapshots.seal(snapshot.updates))
             return False
         self._copy_overlaps = True
         # The plan assumes the typical delay between boundary and launch. Shift it by this step's deviation.
         start = self._periods.started_at + delay - int(median(self._delays))
-        if snapshots.snapshot.device is None:
+        if snapshot.device is None:
             snapshots.guard(self._periods.step, lambda: self._schedule_windows(start))
         return snapshots.snapshot is not None
 
@@ -129,6 +135,7 @@ class ClockWindows:
 
         self._launched = self._copy_overlaps = False
         self.distrust(f"{type(error).__name__}: {error}")
+        self._snapshots.standby.withdraw()
         if self._snapshots.snapshot is not None:
             self._snapshots.guard(self._snapshots.snapshot.step, fail)
 

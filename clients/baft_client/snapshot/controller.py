@@ -30,7 +30,7 @@ from baft_client.snapshot.results import ResultReporter
 from baft_client.snapshot.shard_writer import ShardWriter
 from baft_client.snapshot.skips import SkipReporter
 from baft_client.snapshot.spare_slots import SpareSlots
-from baft_client.snapshot.stall_budget import StallBudget
+from baft_client.snapshot.standby import StandbyStager
 from baft_client.source import Counters, DeviceCounters, Outcome, OutcomeKind, Source
 from baft_client.windows.step_timings import StepTimings
 from baft_client.windows.tracker import NO_LIMIT, Windows
@@ -130,10 +130,7 @@ class SnapshotController:
         """The window sources that were registered for this period."""
         self._windows_seen = True
         """Whether windows opened in the previous period. Also True right after the sources change."""
-        self._stall_budget = StallBudget()
         self._backoff = SlotBackoff(identity.world)
-        self._forced = False
-        """Whether a caller needs the snapshot in progress, which exempts its barrier from the stall budget."""
         self.results = ResultReporter(
             layout=layout, state=state, skips=skips, counters=counters, audit=self._audit, clock=clock
         )
@@ -146,12 +143,19 @@ class SnapshotController:
         """A copy that `hurry` has sealed. The next update must still wait for the part of it that is stuck."""
         self._lock = threading.RLock()
         """Held while a snapshot is started, sealed or dropped."""
+        self.standby = StandbyStager(settings, layout, state, self._audit, self._lock, counters, audited=audit != 0)
         self._log = get_logger("client").bind(job=identity.job, rank=identity.rank)
 
     @property
     def last_sealed(self) -> int:
         """Step of the newest sealed snapshot."""
         return self.results.last_sealed
+
+    @property
+    def has_device_tensors(self) -> bool:
+        """Whether the registered layout has tensors in accelerator memory."""
+        writer = self._layout.writer
+        return writer is not None and writer.has_device_tensors
 
     # ------------------------------------------------------------ periods
 
@@ -164,11 +168,9 @@ class SnapshotController:
         granted, sources = self._windows.end(), self._windows.sources
         self._windows_seen, self._window_sources = bool(granted) or sources != self._window_sources, sources
         if 0 <= self._timings.step != step:  # a forced snapshot of the same step continues the period
-            plan = self._state.plan  # the plan for the next period
-            budget = 0.0 if plan is None else plan.budget
-            length = time.monotonic_ns() - self._timings.started_at
-            self._stall_budget.record_step(length, budget, atypical=self._timings.atypical)
-            self._link.set_step_time(length * 1e-9)
+            length = (time.monotonic_ns() - self._timings.started_at) * 1e-9
+            self.standby.record_step(length)
+            self._link.set_step_time(length)
         if self._armed:
             copied = self._layout.copied()
             self._timings.copied = None if copied is None else copied.renumber_timed(self._windows.timed_from)
@@ -276,16 +278,27 @@ class SnapshotController:
                 raise Degraded(f"the blocking copy of step {step} timed out.")
             if pace is not None:
                 self._windows.arm(writer.gate, None)
-            self.results.last_started, self._aux_state = step, aux_state
-            self._forced = force
-            self._stall_budget.record_snapshot()
-            self._layout.publish(step=step, updates=updates)
-            self._counters.began += 1
+            self._begin_message = self._record_start(snapshot, aux_state)
             snapshot.stall_seconds = self._clock() - began
-        self._begin_message = Begin(
-            token=token, rank=self._identity.rank, step=step, slot=grant.slot, generation=grant.generation
-        )
         return Outcome(OutcomeKind.BEGAN, step)
+
+    def _record_start(self, snapshot: Snapshot, aux_state: AuxState) -> Begin:
+        """Count a snapshot whose copy has started, and return the message that announces it."""
+        step, token, rank = snapshot.step, self._state.token, self._identity.rank
+        assert token is not None
+        self.results.last_started, self._aux_state = step, aux_state
+        self._layout.publish(updates=snapshot.updates)
+        self._counters.began += 1
+        return Begin(token=token, rank=rank, step=step, slot=snapshot.slot, generation=snapshot.generation)
+
+    def _start_promoted(self, snapshot: Snapshot, aux_state: AuxState) -> None:
+        """Make a standby snapshot the one in progress. Requires `_lock`."""
+        assert self._layout.writer is not None
+        self.snapshot, self._armed, self._timings.atypical = snapshot, True, True
+        self._skips.withdraw_retryable_skip(snapshot.step)
+        self._state.record_unscheduled(snapshot.step)
+        self._layout.writer.start_copy(snapshot)
+        self._link.post(self._record_start(snapshot, aux_state))
 
     def _start_device_copy(self, snapshot: Snapshot, writer: ShardWriter) -> None:
         assert writer.device is not None
@@ -420,6 +433,7 @@ class SnapshotController:
             self._state.must_register |= isinstance(error, NoRoom)  # the old slots may have been freed
             return error
         self._register_error = None
+        self._layout.publish(step=self._state.current_step)
         self._counters.declares += 1
         self._state.end_registration(reply)
         self._timings.atypical = True
@@ -450,11 +464,8 @@ class SnapshotController:
                 self._order_update()
                 self._timings.record_barrier(began_ns, left=0, waited=0)
                 return Outcome(OutcomeKind.NOTHING, self.last_sealed)
-            limited = self.plan is not None and self.plan.budget > 0.0 and not self._forced
-            outcome = self._seal(snapshot, updates, began, self._stall_budget.seconds if limited else None)
+            outcome = self._seal(snapshot, updates, began, None)
         self._timings.record_barrier(began_ns, left=snapshot.bytes_at_barrier, waited=snapshot.barrier_wait_ns)
-        if limited:
-            self._stall_budget.record_wait(snapshot.barrier_wait_ns)
         if self.results.barrier_blocks:
             self.wait_for_copies()
         return outcome
@@ -472,20 +483,21 @@ class SnapshotController:
         self.wait_for_copies()  # a pending snapshot may still have placeholders
         return self._aux_state is not None and newer.encoded == self._aux_state.encoded
 
-    def require(self) -> None:
-        """Let the fence of the snapshot in progress wait for the whole copy, regardless of the overhead budget."""
-        self._forced = True
-
-    def hurry(self, within: float) -> Outcome:
+    def hurry(self, within: float, *, promote: bool) -> Outcome:
         """Seal all snapshots from any thread, within `within` seconds, in case the process exits before its barrier.
 
-        This is safe because the state cannot change before the barrier, and the barrier waits for this call.
+        This is safe because the state cannot change before the barrier, and the barrier waits for this call. With
+        `promote`, the standby snapshot is included.
         """
         until = self._clock() + within
         # The training thread may be blocked in a launch on a stuck device. Earlier snapshots can be saved regardless.
         locked = self._lock.acquire(timeout=within / 4 if self._pending else within)
         try:
-            snapshot, updates = self.snapshot if locked else None, self._rank_info.updates
+            updates = self._rank_info.updates
+            if locked and promote and self.standby.current is not None:
+                count = None if updates is None else updates()
+                self.standby.promote(count, min(FORCE_WAIT, within / 2), self._start_promoted)
+            snapshot = self.snapshot if locked else None
             if snapshot is not None:
                 self._unordered = snapshot.device
                 left = max(0.0, until - self._clock())
@@ -541,7 +553,8 @@ class SnapshotController:
         return Outcome(OutcomeKind.PENDING, snapshot.step) if snapshot.outcome is None else snapshot.outcome
 
     def fence(self, updates: int | None) -> Outcome:
-        """Run the staging barrier: close the windows and seal the snapshot in progress, if any."""
+        """Run the staging barrier: close the windows, withdraw the standby snapshot and seal the one in progress."""
+        self.standby.withdraw()
         if self.snapshot is not None or self._unordered is not None:
             return self.seal(updates)
         began = time.monotonic_ns()
@@ -587,6 +600,7 @@ class SnapshotController:
 
     def close(self) -> bool:
         """Abandon all unsealed snapshots. Return False if the device may still write to a slot."""
+        self.standby.withdraw()
         snapshot, self.snapshot = self.snapshot, None
         if snapshot is not None:
             self._pending.discard(snapshot)
@@ -599,4 +613,5 @@ class SnapshotController:
         """Discard the snapshot in a forked child, which has no engine thread. Takes no lock."""
         self.snapshot = self._grant = self._begin_message = self._unordered = None
         self._lock = threading.RLock()
+        self.standby.abandon_in_child()
         self._windows.forget()

@@ -1,0 +1,242 @@
+"""Snapshots on demand: after a signal, an exception, another rank's death or a `SnapshotRequest`.
+
+Each of these promotes the standby snapshot (`baft_client.snapshot.standby`). That is not enough if this rank has none,
+or if other ranks are at another step. A *request* therefore also makes the rank snapshot every following step, until
+one that is new enough has been committed.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+from collections.abc import Callable
+from typing import NamedTuple
+
+from baft_client.connection.io_thread import IoThread, LinkState
+from baft_client.connection.state import SessionState
+from baft_client.snapshot.controller import SnapshotController
+from baftd.errors import BaftError
+from baftd.settings import Settings
+from baftd.telemetry import get_logger
+from baftd.wire.messages import (
+    RankLost,
+    Saved,
+    SaveSignalNotice,
+    SnapshotRequest,
+    TerminationNotice,
+    TerminationRequest,
+)
+
+__all__ = ["OnDemandSaver"]
+
+MIN_REQUEST_STEPS = 3
+"""A request expires after `exit_wait` and at least this many steps."""
+COMMIT_WAIT = 3.0
+"""Seconds that a rank waits for a requested snapshot to be committed or aborted before it takes another."""
+COPY_TIMEOUT = 600.0
+"""Upper limit in seconds for the copy of a snapshot that the daemon requested."""
+POLL_INTERVAL = 0.05
+"""Seconds between the heartbeats that ask the daemon whether a step was aborted."""
+
+
+class _Request(NamedTuple):
+    step: int
+    """The request is satisfied when this step or a later one is committed in memory."""
+    expires_at: float
+    last_step: int
+    """The request does not expire before this step has been reached."""
+
+
+class OnDemandSaver:
+    """Takes the unscheduled snapshots of one rank. Unless stated otherwise, methods are thread-safe and never raise."""
+
+    def __init__(
+        self,
+        settings: Settings,
+        state: SessionState,
+        link: IoThread,
+        snapshots: SnapshotController,
+        clock: Callable[[], float],
+    ) -> None:
+        self.training = False
+        """Whether the session has resumed and not yet ended."""
+        self.lost_at = -1
+        """This rank's step when another rank was reported dead, or -1."""
+        self._settings = settings
+        self._state = state
+        self._link = link
+        self._snapshots = snapshots
+        self._clock = clock
+        self._daemon_request: _Request | None = None
+        self._sigterm_request: _Request | None = None
+        self._resumed_step = 0
+        self._leaving = False
+        self._secured_step: int | None = None
+        """The step of the last `TerminationRequest` or its reply, if this process has received SIGTERM."""
+        self._awaited_step = -1
+        self._decision = (-1, False)
+        self._log = get_logger("client").bind(job=state.identity.job, rank=state.identity.rank)
+
+    def start(self, resumed_step: int) -> None:
+        """Start taking snapshots, now that the state of `resumed_step` is loaded."""
+        self._resumed_step, self.training = resumed_step, True
+
+    @property
+    def _step(self) -> int:
+        return max(self._resumed_step, self._state.current_step)
+
+    def is_committed(self, step: int) -> bool:
+        """Return whether `step` or a later one can be restored from memory."""
+        return max(self._resumed_step, self._state.committed.get("memory", 0)) >= step
+
+    # ------------------------------------------------------------ requests
+
+    def _make_request(self, step: int) -> _Request:
+        return _Request(step, self._clock() + self._settings.exit_wait, self._step + MIN_REQUEST_STEPS)
+
+    def _target(self) -> int | None:
+        """Return the step that the open requests need, or None if there are none."""
+        steps = [
+            request.step
+            for request in (self._daemon_request, self._sigterm_request)
+            if request is not None
+            and not self.is_committed(request.step)
+            and (self._clock() < request.expires_at or self._step < request.last_step)
+        ]
+        return max(steps) if steps and self.training and not self._state.fenced else None
+
+    def on_message(self, message: RankLost | SnapshotRequest) -> None:
+        """Handle a message from the daemon. Runs in the I/O thread."""
+        if isinstance(message, SnapshotRequest):
+            self._daemon_request = self._make_request(message.step) if message.active else None
+            if self._target() is not None and not self._snapshots.has_device_tensors:
+                self._seal_in_background(COPY_TIMEOUT)
+        else:  # This process is about to be killed, or to hang in a collective.
+            if message.rank is not None:
+                self.lost_at = self._step
+            self._seal_in_background(self._settings.exit_wait, promote=message.rank is not None)
+
+    def is_requested(self, step: int) -> bool:
+        """Return whether `step` needs a snapshot whatever the schedule. Call it from the training thread.
+
+        The answer for a step does not change. The first call may wait for the result of the previous snapshot.
+        """
+        if self._decision[0] != step:
+            self._await_last_snapshot()
+            self._decision = (step, self._follows_rank_loss(step) or self._target() is not None)
+        return self._decision[1]
+
+    def _follows_rank_loss(self, step: int) -> bool:
+        return 0 <= self.lost_at >= step - 1
+
+    def _await_last_snapshot(self) -> None:
+        """Wait briefly for a snapshot that would satisfy the requests.
+
+        Otherwise only some ranks might snapshot the next step, which would occupy their slots without being committed.
+        """
+        state, step, target = self._state, self._snapshots.results.last_started, self._target()
+        if target is None or step < target or step == self._awaited_step:
+            return
+        self._awaited_step, until = step, self._clock() + COMMIT_WAIT
+        while self._target() is not None and self._can_commit() and self._clock() < until:
+            if (state.aborted is not None and state.aborted[0] >= step) or self._snapshots.results.last_started != step:
+                return
+            self._link.send_best_effort(state.make_ping, now=True)
+            state.wait_for(lambda: self._target() is None, POLL_INTERVAL)
+
+    def _can_commit(self) -> bool:
+        """Return whether further steps of this rank can be expected to lead to a commit."""
+        return self.lost_at < 0 and self._link.state is LinkState.UP
+
+    def after_boundary(self, step: int) -> bool:
+        """Seal a requested step now, since its barrier may never come. Call it from the training thread.
+
+        Returns:
+            Whether the step was requested.
+        """
+        lost = self._follows_rank_loss(step)
+        requested = lost or self._decision == (step, True) or self._target() is not None
+        if requested and not self._snapshots.has_device_tensors:
+            self.seal(COPY_TIMEOUT)
+        elif lost and self._snapshots.snapshot is not None:  # the device copy may wait for work not yet launched
+            self._seal_in_background(self._settings.exit_wait)
+        return requested
+
+    # ------------------------------------------------------------ sealing
+
+    def seal(self, timeout: float, *, promote: bool = True) -> None:
+        """Promote the standby snapshot, and complete and seal all snapshots within `timeout` seconds."""
+        if self.training:
+            self._snapshots.guard(self._step, lambda: self._snapshots.hurry(timeout, promote=promote))
+
+    def _seal_in_background(self, timeout: float, *, promote: bool = True) -> None:
+        thread = threading.Thread(target=lambda: self.seal(timeout, promote=promote), name="baft-hurry", daemon=True)
+        with contextlib.suppress(RuntimeError):  # the interpreter is exiting, and `before_leave` seals
+            thread.start()
+
+    def before_leave(self) -> None:
+        """Save the last step of a rank that takes no further steps."""
+        self._leaving = True
+        self.seal(self._settings.exit_wait)
+
+    # ------------------------------------------------------------ signals
+
+    def on_save_signal(self) -> None:
+        """Ask the daemon to save the job, which it does with a `SnapshotRequest` to every rank."""
+        token = self._state.token
+        if self.training and token is not None and self._link.state is LinkState.UP:
+            self._log.info("save_signal", step=self._step)
+            self._link.post(SaveSignalNotice(token=token, rank=self._state.identity.rank, step=self._step))
+        else:
+            why = "the daemon is unreachable" if self.training else "training is not running"
+            self._log.warning("save_signal_ignored", step=self._step, why=why)
+
+    def on_sigterm(self) -> None:
+        """Request the last finished step, and notify the daemon, which passes the request on to the other ranks."""
+        token, rank = self._state.token, self._state.identity.rank
+        if self.training and token is not None:
+            self._sigterm_request = self._make_request(self._step)
+            self._link.send_best_effort(lambda: TerminationNotice(token=token, rank=rank), now=True)
+
+    def needs_another_step(self) -> bool:
+        """Return whether a terminating rank must continue training to reach a step that all ranks can save."""
+        if self._sigterm_request is None and self._secured_step is None:  # the signal thread has not run yet
+            self._sigterm_request = self._make_request(self._step)
+        self._await_last_snapshot()
+        return self._is_waiting_for_step()
+
+    def _is_waiting_for_step(self) -> bool:
+        target = self._target()
+        if target is None or self._leaving or self._link.state is not LinkState.UP:
+            return False
+        return self.lost_at < 0 or self._snapshots.last_sealed < target
+
+    def wait_until_safe(self, timeout: float) -> None:
+        """Wait up to `timeout` seconds until the daemon has secured the step that SIGTERM requested, or given up."""
+        began = self._clock()
+        # After a rank's death the daemon replies at once, but an update that is already running can still finish.
+        while self.lost_at >= 0 and self._is_waiting_for_step() and self._clock() - began < min(timeout, COMMIT_WAIT):
+            self._state.wait_for_change(POLL_INTERVAL)
+        self._secure(began + timeout - self._clock())
+        self._sigterm_request = None
+
+    def secure_later_step(self) -> None:
+        """Secure a step that was sealed after SIGTERM, because the program's own handler let training continue."""
+        if self._secured_step is not None and self._snapshots.last_sealed > self._secured_step:
+            self._secure(self._settings.exit_wait)
+
+    def _secure(self, timeout: float) -> None:
+        """Send a `TerminationRequest`. Without a daemon, the slot headers already record what was sealed."""
+        token, step = self._state.token, self._snapshots.last_sealed
+        self._secured_step = step
+        if not self.training or token is None or self._link.state is not LinkState.UP or self._state.fenced:
+            return
+        message = TerminationRequest(token=token, rank=self._state.identity.rank, step=step)
+        try:
+            reply = self._link.request(message, max(0.0, timeout), patient=False)
+        except BaftError as error:
+            self._log.warning("not_safe", step=step, why=str(error), note="sealed snapshots remain in memory")
+        else:
+            self._secured_step = reply.step if isinstance(reply, Saved) else step
+            kept = {"tier": reply.tier, "path": reply.path} if isinstance(reply, Saved) else {"tier": "memory"}
+            self._log.info("safe", step=self._secured_step, **kept)

@@ -1,0 +1,262 @@
+"""Standby snapshots, which keep a step savable although no snapshot of it was started.
+
+*Staging* runs at the step boundary and writes everything that the next forward pass changes into the granted slot: the
+auxiliary state and the volatile tensors. It copies no stable tensor, sends no message and keeps the grant. Until the
+staging barrier *withdraws* the standby snapshot, any thread can *promote* it to an ordinary one.
+
+The slot's salvage mark outlives the barrier. It vouches only for the bytes that were staged, so if the rank is killed
+in its update, the daemon can still complete the step from ranks that have not begun theirs.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import threading
+from collections.abc import Callable, Iterable, Sequence
+from copy import copy
+from dataclasses import dataclass
+
+from baft_client.connection.state import SessionState
+from baft_client.snapshot.audit import AuditPolicy
+from baft_client.snapshot.aux_state import AuxState
+from baft_client.snapshot.records import Snapshot
+from baft_client.snapshot.registration import RegisteredLayout
+from baft_client.snapshot.shard_writer import ShardWriter
+from baft_client.snapshot.standby_budget import StandbyBudget
+from baft_client.source import Counters, Source
+from baftd.checkpoint.model.ids import FencingToken
+from baftd.settings import Settings
+from baftd.telemetry import get_logger
+from baftd.wire.messages import Grant
+
+__all__ = ["Standby", "StandbyStager"]
+
+
+@dataclass(eq=False)
+class Standby:
+    """The state of one step, as far as it was captured at the step boundary."""
+
+    step: int
+    updates: int
+    sources: Sequence[Source]
+    aux_state: AuxState
+    recheck: Callable[[], Iterable[tuple[int, ...]]] | None
+    began: float
+    snapshot: Snapshot | None = None
+    """None while no slot is granted. `sources` then points to private copies of the volatile tensors."""
+    canary: bytes | None = None
+    """The samples of the stable tensors at the step boundary, if there was no slot."""
+    reference: list[bytes] | None = None
+    """Digests of the stable tensors at the step boundary, if this step is audited."""
+    promoted: bool = False
+
+
+class StandbyStager:
+    """Stages, withdraws and promotes the standby snapshot of one rank. Failures are never reported as skips."""
+
+    def __init__(
+        self,
+        settings: Settings,
+        layout: RegisteredLayout,
+        state: SessionState,
+        audit: AuditPolicy,
+        lock: threading.RLock,
+        counters: Counters,
+        *,
+        audited: bool,
+    ) -> None:
+        """Initialize the stager.
+
+        Args:
+            settings: Provide `on_demand` and `overhead_budget`.
+            layout: The registered layout.
+            state: Provides the slot grants.
+            audit: The audit policy of ordinary snapshots.
+            lock: The controller's lock, which `promote` requires.
+            counters: Show whether an ordinary snapshot has been audited.
+            audited: Check one step for writes that the mutation checks miss, unless an ordinary audit comes first.
+        """
+        self.current: Standby | None = None
+        """The standby snapshot that can be promoted now."""
+        self.budget = StandbyBudget(settings.overhead_budget)
+        self._needs_audit = audited
+        self._counters = counters
+        self._enabled = settings.on_demand
+        self._layout = layout
+        self._state = state
+        self._audit = audit
+        self._lock = lock
+        self._clear_mark: Callable[[], None] | None = None
+        self._reported: set[str] = set()
+        self._log = get_logger("client").bind(job=state.identity.job, rank=state.identity.rank)
+
+    @property
+    def enabled(self) -> bool:
+        """Whether `stage` should be called at this step boundary."""
+        writer = self._layout.writer
+        if not self._enabled or writer is None or writer.has_device_tensors:
+            return False
+        # In blocking mode, the script is known to write to stable tensors before the barrier.
+        return not (self.budget.exceeded or self._audit.blocking)
+
+    def record_step(self, seconds: float) -> None:
+        """Record the duration of a step, which determines whether staging fits the budget."""
+        self.budget.record_step(seconds)
+        if self.budget.exceeded:
+            cost, allowance = self.budget.cost * 1e3, self.budget.allowance * 1e3
+            self.report(
+                "budget", f"staging takes {cost:.3g} ms per step, and overhead_budget allows {allowance:.3g} ms"
+            )
+
+    def report(self, kind: str, why: str) -> None:
+        """Log why steps are not staged, once per kind of reason."""
+        if kind not in self._reported:
+            self._reported.add(kind)
+            note = "a signal saves the next step; an exception or a rank's death falls back to the last snapshot"
+            self._log.info("standby_off", why=why, note=note)
+
+    # ------------------------------------------------------------ in the training thread
+
+    def stage(
+        self,
+        step: int,
+        updates: int,
+        sources: Sequence[Source],
+        small: object,
+        recheck: Callable[[], Iterable[tuple[int, ...]]] | None,
+        began: float,
+    ) -> None:
+        """Stage the standby snapshot of `step`. See `Session.boundary` for the arguments. Never raises."""
+        try:
+            aux_state = AuxState(small)
+            if aux_state.deferred is not None or any(source.device for source in sources):
+                self._enabled = False  # reading the state would wait for the device in every step
+            elif self._state.must_register or not self._layout.fits(sources, len(aux_state.encoded)):
+                self.report("layout", "the state no longer fits the slots, which are replaced at the next snapshot")
+            else:
+                saved, recheck = self._layout.select_saved(sources, recheck)
+                self._stage(Standby(step, updates, saved, aux_state, recheck, began))
+        except Exception as error:  # noqa: BLE001 - the next scheduled snapshot reports a lasting error
+            self.report("error", f"staging failed: {type(error).__name__}: {error}")
+
+    def _stage(self, standby: Standby) -> None:
+        with self._lock:
+            if (grant := self._state.next_grant) is None:
+                standby.canary = self._writer.sample(standby.sources)
+                standby.sources = [_detach(source) for source in standby.sources]
+            else:
+                self._write(standby, grant)
+                if self._needs_audit and not self._counters.audits:
+                    standby.reference = self._writer.digest_stable()
+            self.current = standby
+
+    def withdraw(self) -> None:
+        """Make the standby snapshot unavailable, because the state may change. Waits for a promotion in progress."""
+        if self.current is not None:
+            with self._lock:
+                standby, self.current = self.current, None
+                if standby is not None and standby.reference is not None:
+                    self._finish_audit(standby)
+
+    def reinstate(self, standby: Standby) -> None:
+        """Undo `withdraw` after a step that had no update."""
+        with self._lock:
+            if self._enabled and not standby.promoted:
+                self.current = standby
+
+    def discard(self) -> None:
+        """Withdraw the standby snapshot and clear the salvage mark, so that the daemon does not wait for replicas."""
+        self.withdraw()
+        clear, self._clear_mark = self._clear_mark, None
+        if (
+            clear is not None and self._state.next_grant == self._state.staged_grant
+        ):  # otherwise the slot is no longer ours
+            clear()
+
+    def _finish_audit(self, standby: Standby) -> None:
+        """Turn staging off if the script wrote to a stable tensor in a way that the mutation checks cannot detect."""
+        reference, standby.reference = standby.reference, None
+        if self._is_unchanged(standby, None):
+            self._needs_audit = False
+            if self._writer.digest_stable() != reference:
+                self._enabled = False
+                self.report("audit", "a tensor is written after ckpt.step() through .data, a NumPy view or a pointer")
+
+    # ------------------------------------------------------------ in any thread, with the lock held
+
+    def promote(self, updates: int | None, timeout: float, start: Callable[[Snapshot, AuxState], None]) -> None:
+        """Take the slot grant and pass the standby snapshot to `start`, unless the state has changed.
+
+        Args:
+            updates: Current optimizer update count, or None if it is not tracked.
+            timeout: Seconds to wait for a slot, if none was granted at the step boundary.
+            start: Starts the copy of the stable tensors.
+        """
+        standby, state = self.current, self._state
+        if standby is None or state.last_skipped_step >= standby.step:
+            return
+        if standby.snapshot is None:
+            if (grant := state.wait_for_grant(timeout)) is None:
+                return
+            self._write(standby, grant)
+        snapshot = standby.snapshot
+        assert snapshot is not None
+        try:
+            if self._is_unchanged(standby, updates) and state.claim_grant(snapshot.slot, snapshot.generation):
+                standby.promoted, self._clear_mark = True, None
+                snapshot.audited = standby.reference
+                start(snapshot, standby.aux_state)
+        finally:
+            self.current = None  # last, because the barrier takes no lock once this is None
+
+    def _is_unchanged(self, standby: Standby, updates: int | None) -> bool:
+        assert standby.snapshot is not None
+        try:
+            torn = self._writer.find_mutation(standby.snapshot, updates)
+        except Exception as error:  # noqa: BLE001 - raised by the adapter's recheck; the barrier must not raise
+            self.report("error", f"checking the state failed: {type(error).__name__}: {error}")
+            return False
+        if torn is not None:
+            name = f"tensor {torn.name!r}" if torn.name else "the state"
+            self.report("changed", f"{name} changed after the boundary of step {standby.step}: {torn.detail}")
+        return torn is None
+
+    @property
+    def _writer(self) -> ShardWriter:
+        assert self._layout.writer is not None
+        return self._layout.writer
+
+    def _write(self, standby: Standby, grant: Grant) -> None:
+        writer, identity = self._writer, self._state.identity
+        self._state.staged_grant = grant
+        snapshot = standby.snapshot = writer.stage(
+            grant.slot,
+            grant.generation,
+            FencingToken(grant.token.epoch, grant.token.incarnation),
+            step=standby.step,
+            updates=standby.updates,
+            sources=standby.sources,
+            small=standby.aux_state.encoded,
+            recheck=standby.recheck,
+            writer=(identity.pid, identity.pid_start),
+            now=standby.began,
+        )
+        if standby.canary is not None:
+            snapshot.canary = standby.canary
+        header_only = copy(snapshot)
+        header_only.keep, header_only.sources = [], ()  # an update may free the tensors
+        self._clear_mark = lambda: writer.invalidate(header_only)
+
+    def abandon_in_child(self) -> None:
+        """Forget the standby snapshot in a forked child, without writing to the slot."""
+        self.current = self._clear_mark = None
+        self._enabled = False
+
+
+def _detach(source: Source) -> Source:
+    """Return a source that keeps its current address and identity, and its current bytes if it is volatile."""
+    source = copy(source)
+    if source.entry.kind == "volatile" and source.entry.nbytes:
+        source.keep = buffer = ctypes.create_string_buffer(source.entry.nbytes)
+        source.address = ctypes.memmove(buffer, source.address, source.entry.nbytes)
+    return source

@@ -1,0 +1,52 @@
+"""Decide whether staging a standby snapshot at every step fits the overhead budget. No I/O."""
+
+from __future__ import annotations
+
+from collections import deque
+from statistics import median_low
+
+__all__ = ["StandbyBudget"]
+
+BUDGET_SHARE = 0.5
+"""Part of `overhead_budget` that staging may use."""
+MIN_SAMPLES, MAX_SAMPLES = 3, 9
+"""Bounds on the number of steps in each median, which ignores one-time costs such as first-step checks."""
+RETRY_FACTOR = 10
+"""Staging that was too expensive is measured again once its unused budget covers that this many times."""
+
+
+class StandbyBudget:
+    """Compares the median cost of staging with the median step time. Times are seconds.
+
+    Staging runs at every step or at none. A standby snapshot is valid for only one step, so staging some of the steps
+    would rarely help.
+    """
+
+    def __init__(self, overhead_budget: float) -> None:
+        self.exceeded = False
+        self._share = overhead_budget * BUDGET_SHARE
+        self._costs: deque[float] = deque(maxlen=MAX_SAMPLES)
+        self._step_times: deque[float] = deque(maxlen=MAX_SAMPLES)
+        self._unused = 0.0
+
+    @property
+    def cost(self) -> float:
+        """Typical time to stage one step."""
+        return median_low(self._costs) if self._costs else 0.0
+
+    @property
+    def allowance(self) -> float:
+        """Time that staging may take in a typical step."""
+        return self._share * median_low(self._step_times) if self._step_times else 0.0
+
+    def record_staging(self, seconds: float) -> None:
+        """Record the time that one step took to collect and stage its state."""
+        self._costs.append(seconds)
+
+    def record_step(self, seconds: float) -> None:
+        """Record the duration of a step, and decide whether to stage the following ones."""
+        self._step_times.append(seconds)
+        self._unused = self._unused + self._share * seconds if self.exceeded else 0.0
+        if self._unused > RETRY_FACTOR * MIN_SAMPLES * self.cost:
+            self._costs.clear()
+        self.exceeded = len(self._costs) >= MIN_SAMPLES and self.cost > self.allowance
