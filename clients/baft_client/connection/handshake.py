@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Literal, TypeVar
 
 from baft_client.connection.io_thread import IoThread
@@ -19,7 +19,7 @@ from baft_client.source import Resumed
 from baftd.errors import BaftError, Fenced, ProtocolError, Unreachable, UsageError
 from baftd.settings import Settings
 from baftd.telemetry import Logger, get_logger
-from baftd.wire.messages import Message, Progress, Restored, Resume, ResumePlan, ResumeProgress
+from baftd.wire.messages import Ack, FetchChunks, Message, Progress, Restored, Resume, ResumePlan, ResumeProgress
 
 __all__ = ["Handshake", "ProgressLogger", "request_reply"]
 
@@ -67,7 +67,9 @@ class Handshake:
                 raise error
             self._start_without_daemon()
             return Resumed(step=0, updates=0, epoch=0, image=None)
-        message = Resume(job=identity.job, rank=identity.rank, fresh=fresh, takeover=takeover, reshard=reshard)
+        message = Resume(
+            job=identity.job, rank=identity.rank, fresh=fresh, takeover=takeover, reshard=reshard, partial_shards=True
+        )
         plan = request_reply(self._link, message, self._rendezvous_timeout(wait), ResumePlan, log=self._log)
         self._state.set_token(plan.token)
         self.plan = plan
@@ -150,7 +152,13 @@ class Handshake:
         identity = self._state.identity
         if plan.world != identity.world:
             self._log.info("another_world", saved_by=plan.world, starting=identity.world, step=plan.step)
-        return SavedShards(plan.shards, engine, job=identity.job, world=plan.world, step=plan.step)
+
+        def fetch(chunks: Mapping[int, list[int]]) -> None:
+            message = FetchChunks(token=plan.token, rank=identity.rank, chunks=list(chunks.items()))
+            timeout = self._rendezvous_timeout(self._settings.connect_timeout)
+            request_reply(self._link, message, timeout, Ack, log=self._log)
+
+        return SavedShards(plan.shards, engine, job=identity.job, world=plan.world, step=plan.step, fetch=fetch)
 
     def restored(self, ok: bool, reason: str, *, keep_open: bool = False) -> None:
         """Report the result of the load. Implements `Session.restored`.
@@ -166,7 +174,9 @@ class Handshake:
         if not keep_open:
             self.close()
         plan, rank = self.plan, self._state.identity.rank
-        message = Restored(token=plan.token, rank=rank, step=plan.step, ok=ok, reason=reason[:4096])
+        message = Restored(
+            token=plan.token, rank=rank, step=plan.step, ok=ok, reason=reason[:4096], keep_open=keep_open
+        )
         if ok:
             timeout = self._rendezvous_timeout(self._settings.connect_timeout)
             self._link.request(message, timeout, on_progress=ProgressLogger(self._log))
