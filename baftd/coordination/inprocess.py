@@ -132,7 +132,7 @@ class InProcessCoordinator:
         """Report the coordinator as reachable, since it runs in this process."""
         return Health()
 
-    async def lead(self, job: str) -> str:
+    async def lead(self, job: str, *, unreachable: str = "") -> str:
         """Return this node's name."""
         return self._node
 

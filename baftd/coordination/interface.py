@@ -76,11 +76,11 @@ class Coordinator(Protocol):
         """Return whether the store is reachable and, if not, for how long."""
         ...
 
-    async def lead(self, job: str) -> str:
+    async def lead(self, job: str, *, unreachable: str = "") -> str:
         """Return the node that leads the job's attempts: the first to ask, for as long as its lease lasts.
 
         One leader handles all attempts, so it can detect ranks that each generated their own attempt ID, and it can
-        serialize restores.
+        serialize restores. If the leader is the node `unreachable`, this node replaces it at once.
         """
         ...
 

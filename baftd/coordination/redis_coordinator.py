@@ -151,13 +151,15 @@ class RedisCoordinator:
         """See `Coordinator.health`."""
         return replace(self._link.health(), waiting=self._waiting)
 
-    async def lead(self, job: str) -> str:
+    async def lead(self, job: str, *, unreachable: str = "") -> str:
         """See `Coordinator.lead`."""
         name = self._node_info.name
         leader = (await self._call(job, "lead", node=name)).decode()
         if leader == name:
             return str(leader)
-        if any(node.alive and node.info.name == leader for node in await self.nodes(sure=True)):
+        if leader != unreachable and any(
+            node.alive and node.info.name == leader for node in await self.nodes(sure=True)
+        ):
             return str(leader)
         return str((await self._call(job, "lead", node=name, instead=leader)).decode())
 

@@ -16,11 +16,19 @@ from dataclasses import dataclass
 from baftd.checkpoint.model.dedup_groups import find_plan_conflict
 from baftd.checkpoint.model.history import History
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
-from baftd.checkpoint.model.metadata import EpochMetadata, ShardInventory, ShardMetadata, StoredShard, TierName
+from baftd.checkpoint.model.metadata import EpochMetadata, JobView, ShardInventory, ShardMetadata, StoredShard, TierName
 from baftd.checkpoint.recovery.parity_sources import ParityRebuild, resolve_parity
 from baftd.errors import NothingRestorable, UsageError
 
-__all__ = ["RecoveryPoints", "RestorePlan", "format_ranks", "plan_restore", "recovery_points", "restorable"]
+__all__ = [
+    "RecoveryPoints",
+    "RestorePlan",
+    "format_ranks",
+    "has_newest_commit",
+    "plan_restore",
+    "recovery_points",
+    "restorable",
+]
 
 _TIERS = ("memory", "peer", "durable")
 _MAX_REASONS = 20
@@ -212,6 +220,20 @@ def recovery_points(history: History, inventories: Sequence[ShardInventory]) -> 
         if fatal == frozenset():
             return RecoveryPoints(newest, checkpoint, "durable")
     return RecoveryPoints(newest, None, None)
+
+
+def has_newest_commit(history: History, view: JobView, inventories: Sequence[ShardInventory]) -> bool:
+    """Return True if the inventories can restore a checkpoint at least as new as any that is known to be committed.
+
+    A coordinator that knows of no memory commit may have lost its state. Only the highest step reached then suffices.
+    """
+    newest = recovery_points(history, inventories).newest
+    if newest is None:
+        return False
+    if view.committed is None:
+        return newest.step >= max([history.highest_step, *(inventory.highest_step for inventory in inventories)])
+    commits = (view.committed, view.peer, view.durable)
+    return all(history.order(newest) >= history.order(commit) for commit in commits if commit is not None)
 
 
 def _intersect(one: frozenset[str] | None, other: frozenset[str] | None) -> frozenset[str] | None:

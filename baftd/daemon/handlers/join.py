@@ -65,6 +65,8 @@ class _LocalAttempt:
     changed: asyncio.Event
     last_phase: Literal["", "waiting", "ready", "trains", "failed"] = ""
     """The phase that the leader last reported."""
+    replaced_leader: bool = False
+    """Whether this node has asked to replace an unreachable leader."""
     lost: bool = False
     all_arrived: bool = False
     """Whether a leader has reported that all ranks have arrived."""
@@ -249,7 +251,7 @@ class JoinHandler:
     async def _report_to_leader(
         self, job: LocalJob, attempt: _LocalAttempt, members: list[Client]
     ) -> RendezvousReply | None:
-        """Send one report and return the leader's reply, or None if the ranks' state changed first."""
+        """Send one report and return the leader's reply, or None if the report must be repeated."""
         context = self._context
         leader = await context.coordinator.lead(job.name)
         report = RendezvousRequest(
@@ -270,6 +272,14 @@ class JoinHandler:
             if not request.done():
                 return None
             reply = request.result()
+        except Unreachable:
+            # The leader of an earlier attempt may be gone. Replace it at most once, and only before it has any state to
+            # lose, so that two nodes that cannot reach each other do not take turns.
+            if attempt.last_phase or attempt.replaced_leader or any(client.has_restore_plan for client in members):
+                raise
+            attempt.replaced_leader = True
+            await context.coordinator.lead(job.name, unreachable=leader)
+            return None
         finally:
             changed.cancel()
             request.cancel()

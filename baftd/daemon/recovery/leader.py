@@ -1,7 +1,7 @@
 """The rendezvous leader: the daemon that collects all ranks of an attempt, runs the restore and releases the ranks.
 
-The coordinator elects it (`lead`): the first daemon to ask leads for as long as it lives. All of its state is reported
-to it repeatedly, so another daemon can take over at any time.
+The coordinator elects it (`lead`): the first daemon to ask leads for as long as it lives and can be reached. All of its
+state is reported to it repeatedly, so another daemon can take over at any time.
 """
 
 from __future__ import annotations
@@ -122,7 +122,9 @@ class RendezvousLeader:
         ):
             return cached[1]
         token = job.token
-        survey = await self._restorer.survey(job.name, shards=False) if token is not None else None
+        survey = None
+        if token is not None:
+            survey = await self._restorer.survey(job.name, shards=False, is_sufficient=_has_lost_rank)
         predecessor = (
             None if token is None or survey is None else _live_predecessor(survey, token.incarnation, token.epoch)
         )
@@ -205,6 +207,11 @@ class RendezvousLeader:
         """Wake pending long polls and drop the job's cached state."""
         self._wake(job)
         self._predecessor_cache.pop(job.name, None)
+
+
+async def _has_lost_rank(survey: JobSurvey) -> bool:
+    """Return True if the current attempt has lost a rank. Its trainers on silent nodes then block no one."""
+    return any(one.broken for one in survey.holdings.values())
 
 
 def _live_predecessor(survey: JobSurvey, attempt_id: str, epoch: int) -> Predecessor | None:

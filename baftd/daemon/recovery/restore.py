@@ -14,9 +14,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import AsyncIterator, Callable, Container, Coroutine, Iterable, Mapping
-from dataclasses import dataclass, replace
-from typing import TypeVar
+from collections.abc import AsyncIterator, Callable, Collection, Container, Mapping
+from dataclasses import replace
 
 import msgpack
 from msgspec import structs
@@ -26,11 +25,11 @@ from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.model.metadata import ShardInventory
 from baftd.checkpoint.recovery.codec import inventory_record, plan_record
 from baftd.checkpoint.recovery.distribution import assign_shards, chunk_sources, split_plan
-from baftd.checkpoint.recovery.planner import RestorePlan, restorable
+from baftd.checkpoint.recovery.planner import RestorePlan, has_newest_commit, restorable
 from baftd.daemon.durable.lineage import StoredLineage
 from baftd.daemon.durable.persist import persist_newest
 from baftd.daemon.job.local_job import LocalJob
-from baftd.daemon.runtime.context import DaemonContext
+from baftd.daemon.recovery.survey import RETRY_DELAY, SURVEY_TIMEOUT, JobSurvey, Surveyor, gather_from_live_nodes
 from baftd.daemon.runtime.wire_convert import wire_token
 from baftd.daemon.slots.verify import NO_INSTANCE_ID
 from baftd.display import join_limited
@@ -47,25 +46,13 @@ from baftd.errors import (
 from baftd.settings import Settings
 from baftd.wire.messages.nodes import (
     BadShard,
-    InventoryReply,
-    InventoryRequest,
     LoadShardsReply,
     LoadShardsRequest,
     UpdateTags,
     WireTag,
 )
-from baftd.wire.records import read_inventory
 
-__all__ = ["JobSurvey", "Restorer", "format_searched_tier"]
-
-SURVEY_TIMEOUT = 30.0
-"""Seconds for a node to report its shards. It first digests the slots that were sealed last."""
-
-QUICK_SURVEY_TIMEOUT = 3.0
-"""The timeout for surveys that only serve a status query."""
-
-RETRY_DELAY = 0.5
-"""Seconds before an unreachable daemon is asked again."""
+__all__ = ["RETRY_DELAY", "JobSurvey", "Restorer", "format_searched_tier"]
 
 DURABLE_RETRY_TIMEOUT = 5.0
 """Seconds for which a resume retries an unreadable durable tier when no other tier has a shard."""
@@ -75,9 +62,6 @@ RESTORE_LEASE = 30.0
 block the job for long.
 """
 
-LIVENESS_CHECK_INTERVAL = 1.0
-"""Seconds between liveness checks of nodes that have not answered yet."""
-
 LOAD_TIMEOUT = 3600.0
 """Seconds for a node to load its part of a restore plan. A node that dies is detected sooner."""
 
@@ -86,67 +70,9 @@ _MISSING_TIER_HINT = (
     "the storage is mounted."
 )
 
-T = TypeVar("T")
 
-
-@dataclass(frozen=True)
-class JobSurvey:
-    """The shards and live trainers of a job on all nodes."""
-
-    inventories: tuple[ShardInventory, ...]
-    holdings: Mapping[str, InventoryReply]
-    """Node -> its reply."""
-    unreachable: Mapping[str, str]
-    """Live node that did not answer -> reason."""
-    stores: tuple[str, ...] = ()
-    """The nodes that reported a durable directory or object store, one for each."""
-
-    @property
-    def durable_problems(self) -> list[str]:
-        """Return the distinct reasons why the durable tier could not be read."""
-        return list(dict.fromkeys(one.durable_problem for one in self.holdings.values() if one.durable_problem))
-
-    @property
-    def highest_step(self) -> int:
-        """Return the highest step that any node knows."""
-        return max((one.reached for one in self.holdings.values()), default=0)
-
-    @property
-    def live_trainers(self) -> dict[str, str]:
-        """Map each trainer of the current attempt, as `rank 0 (pid 4711) on node a`, to its node."""
-        return {
-            f"rank {process.rank} (pid {process.pid or 'unknown'}) on node {node}": node
-            for node, holdings in sorted(self.holdings.items())
-            for process in holdings.living
-        }
-
-    def without_nodes(self, nodes: Iterable[str]) -> JobSurvey:
-        """Return a copy without the shards stored on `nodes`."""
-        gone = set(nodes)
-        kept = tuple(
-            replace(one, shards=tuple(held for held in one.shards if held.source.node not in gone))
-            for one in self.inventories
-        )
-        return replace(self, inventories=kept)
-
-    def of_epoch(self, epoch: int) -> JobSurvey:
-        """Return only what one epoch has saved."""
-        kept = tuple(
-            replace(
-                one,
-                shards=tuple(held for held in one.shards if held.shard.token.epoch == epoch),
-                bad=tuple(entry for entry in one.bad if entry[0].epoch == epoch),
-            )
-            for one in self.inventories
-        )
-        return replace(self, inventories=kept)
-
-
-class Restorer:
+class Restorer(Surveyor):
     """Plans restores and has the nodes execute them. Used by the daemon that leads a restore."""
-
-    def __init__(self, context: DaemonContext) -> None:
-        self._context = context
 
     @contextlib.asynccontextmanager
     async def exclusive(self, job: LocalJob, holder: str, *, lease: float = RESTORE_LEASE) -> AsyncIterator[None]:
@@ -177,124 +103,25 @@ class Restorer:
 
     # ------------------------------------------------------------------ survey
 
-    async def survey(self, name: str, *, shards: bool = True, hold: bool = True, quick: bool = False) -> JobSurvey:
-        """Ask every live node for its trainers of a job and, with `shards`, for its shards.
+    async def _survey_for_resume(self, name: str, fresh: bool, rank_nodes: Collection[str]) -> JobSurvey:
+        """Survey a job, and repeat that for a short time while only an unreadable durable tier could restore it.
 
-        The history that the replies prove is forwarded to the coordinator.
-
-        Args:
-            name: Name of the job.
-            shards: Whether to include the inventories.
-            hold: Make other nodes keep their slots for a while, because a restore will be planned from them.
-            quick: Do not wait for salvaging or for slow nodes.
+        A silent node is not awaited if it has no rank in the attempt and the others have the newest committed step.
         """
-        leases = [lease for lease in await self._context.coordinator.nodes(sure=True) if lease.alive]
-        names = {lease.info.name for lease in leases} | {self._context.node}
-        own = next((lease.info.store for lease in leases if lease.info.name == self._context.node), "")
-        # Only one node reports each durable directory.
-        stores = {lease.info.store: lease.info.name for lease in reversed(leases)}
-        stores[own] = self._context.node
-        reporters = set(stores.values())
-        request = InventoryRequest(node=self._context.node, job=name, shards=shards, hold=hold, rescue=quick)
-        requests = {
-            node: self._request_holdings(
-                node,
-                structs.replace(request, durable=shards and node in reporters),
-                QUICK_SURVEY_TIMEOUT if quick else SURVEY_TIMEOUT,
-            )
-            for node in sorted(names)
-        }
-        results = await self._gather_from_live_nodes(requests)
-        holdings: dict[str, InventoryReply] = {}
-        unreachable: dict[str, str] = {}
-        inventories: list[ShardInventory] = []
-        for node, answer in results.items():
-            result: InventoryReply | BaseException = answer
-            if isinstance(answer, InventoryReply):
-                try:
-                    inventories += [read_inventory(record) for record in answer.inventories]
-                except BaftError as error:  # the other nodes may still have all the shards
-                    result = error
-            if isinstance(result, InventoryReply):
-                holdings[node] = result
-            elif isinstance(result, BaftError) and node != self._context.node:
-                unreachable[node] = result.message
-                self._context.log.warning("node_does_not_answer", job=name, node=node, why=str(result))
-            else:
-                raise result
-        if inventories:
-            await self._context.coordinator.join(name, self._merged_history(inventories))
-        return JobSurvey(tuple(inventories), holdings, unreachable, tuple(sorted(reporters & holdings.keys())))
+        coordinator = self._context.coordinator
 
-    async def _survey_for_resume(self, name: str, fresh: bool) -> JobSurvey:
-        """Survey a job, and repeat that for a short time while only an unreadable durable tier could restore it."""
+        async def is_sufficient(survey: JobSurvey) -> bool:
+            if any(node in survey.unreachable for node in rank_nodes):
+                return False
+            return has_newest_commit(await coordinator.history(name), await coordinator.view(name), survey.inventories)
+
         until = self._context.clock() + DURABLE_RETRY_TIMEOUT
         while True:
-            survey = await self.survey(name)
+            survey = await self.survey(name, is_sufficient=is_sufficient)
             has_shards = any(inventory.shards for inventory in survey.inventories)
             if fresh or has_shards or not survey.durable_problems or self._context.clock() >= until:
                 return survey
             await asyncio.sleep(2 * RETRY_DELAY)
-
-    async def _gather_from_live_nodes(
-        self, requests: Mapping[str, Coroutine[None, None, T]]
-    ) -> dict[str, T | BaseException]:
-        """Return each node's reply or exception. Stop waiting for a node when its lease expires."""
-        tasks = {node: asyncio.ensure_future(request) for node, request in requests.items()}
-        lost: dict[str, BaseException] = {}
-        try:
-            while True:
-                _, pending = await asyncio.wait(tasks.values(), timeout=LIVENESS_CHECK_INTERVAL)
-                if not pending:
-                    break
-                for node, seconds in (await self._lost_nodes()).items():
-                    if node in tasks and not tasks[node].done() and node != self._context.node:
-                        message = f"node {node} is lost: its daemon has not responded for {seconds:.0f} s."
-                        lost[node] = Unreachable(message)
-                        tasks[node].cancel()
-        finally:
-            for task in tasks.values():
-                task.cancel()
-            results = dict(zip(tasks, await asyncio.gather(*tasks.values(), return_exceptions=True), strict=True))
-        return {**results, **lost}
-
-    async def _lost_nodes(self) -> dict[str, float]:
-        """Return the seconds since the last heartbeat of each node whose lease has expired."""
-        try:
-            leases = await self._context.coordinator.nodes(sure=True)
-        except Unreachable:  # rely on the control channel to detect lost nodes
-            return {}
-        return {lease.info.name: lease.silent for lease in leases if not lease.alive}
-
-    def _merged_history(self, inventories: list[ShardInventory]) -> ShardInventory:
-        """Merge the job history of all inventories into one inventory without shards."""
-        return ShardInventory(
-            self._context.node,
-            NO_INSTANCE_ID,
-            (),
-            tuple(dict.fromkeys(facts for one in inventories for facts in one.epochs)),
-            max(one.highest_step for one in inventories),
-            (),
-            tuple(dict.fromkeys(bad for one in inventories for bad in one.quarantined)),
-        )
-
-    async def _request_holdings(self, node: str, message: InventoryRequest, timeout: float) -> InventoryReply:
-        """Request a node's holdings, retrying while its daemon may be restarting with its slots intact.
-
-        `_gather_from_live_nodes` cancels the request when the node is lost.
-        """
-        until = self._context.clock() + self._context.settings.node_lease
-        while True:
-            try:
-                reply = await self._context.ask(node, message, timeout=timeout)
-                break
-            except Unreachable:
-                if not message.hold or node == self._context.node or self._context.clock() >= until:
-                    raise
-                await asyncio.sleep(RETRY_DELAY)
-        if not isinstance(reply, InventoryReply):
-            raise ProtocolError(f"unexpected reply to a holdings request from node {node}: {type(reply).__name__}.")
-        return reply
 
     # ------------------------------------------------------------------ planning
 
@@ -411,7 +238,8 @@ class Restorer:
         """
         # Hold local slots until the epoch retains the chosen checkpoint. Other nodes hold theirs for a few seconds.
         with job.hold_slots():
-            survey, plan = chosen or (await self._survey_for_resume(job.name, fresh), None)
+            nodes = set((rank_nodes or {}).values())
+            survey, plan = chosen or (await self._survey_for_resume(job.name, fresh, nodes), None)
             token, plan = await self._open_epoch(
                 job, attempt_id, world, fresh, reshard, rank_nodes, survey, plan, partially_loaded
             )
@@ -536,7 +364,7 @@ class Restorer:
         wire_tag = WireTag(tag.kind, tag.name, (tag.checkpoint.epoch, tag.checkpoint.step), tag.detail)
         request = UpdateTags(node=context.node, job=job.name, put=[wire_tag])
         writes = {node: context.ask(node, request, timeout=SURVEY_TIMEOUT) for node in survey.stores}
-        for result in (await self._gather_from_live_nodes(writes)).values():
+        for result in (await gather_from_live_nodes(context, writes)).values():
             if isinstance(result, BaseException):
                 raise result
 
@@ -671,7 +499,7 @@ class Restorer:
         """Send `request` to each node with its part of the plan. Return (node, shard) for each shard that failed."""
         requests = {node: self._load_on_node(node, request, parts[node], on_progress) for node in sorted(parts)}
         bad: list[tuple[str, BadShard]] = []
-        for node, result in (await self._gather_from_live_nodes(requests)).items():
+        for node, result in (await gather_from_live_nodes(self._context, requests)).items():
             if isinstance(result, LoadShardsReply):
                 bad += [(node, shard) for shard in result.bad]
             elif isinstance(result, Unreachable) and node != self._context.node:

@@ -1,0 +1,255 @@
+"""Surveying a job: ask every live node for its shards and trainers, and decide how long to wait for silent nodes."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Mapping
+from dataclasses import dataclass, replace
+from typing import TypeVar
+
+from msgspec import structs
+
+from baftd.checkpoint.model.membership import NodeLease
+from baftd.checkpoint.model.metadata import ShardInventory
+from baftd.daemon.runtime.context import DaemonContext
+from baftd.daemon.slots.verify import NO_INSTANCE_ID
+from baftd.errors import BaftError, ProtocolError, Unreachable
+from baftd.wire.messages.nodes import InventoryReply, InventoryRequest
+from baftd.wire.records import read_inventory
+
+__all__ = ["RETRY_DELAY", "SURVEY_TIMEOUT", "JobSurvey", "SurveyCheck", "Surveyor", "gather_from_live_nodes"]
+
+SURVEY_TIMEOUT = 30.0
+"""Seconds for a node to report its shards. It first digests the slots that were sealed last."""
+
+QUICK_SURVEY_TIMEOUT = 3.0
+"""The timeout for surveys that only serve a status query."""
+
+RETRY_DELAY = 0.5
+"""Seconds before an unreachable daemon is asked again."""
+
+LIVENESS_CHECK_INTERVAL = 1.0
+"""Seconds between liveness checks of nodes that have not answered yet."""
+
+FIRST_CHECK_DELAY = 0.02
+"""Seconds until the first such check in a survey that may end early. The delay then doubles."""
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True)
+class JobSurvey:
+    """The shards and live trainers of a job on all nodes."""
+
+    inventories: tuple[ShardInventory, ...]
+    holdings: Mapping[str, InventoryReply]
+    """Node -> its reply."""
+    unreachable: Mapping[str, str]
+    """Live node that did not answer -> reason."""
+    stores: tuple[str, ...] = ()
+    """The nodes that reported a durable directory or object store, one for each."""
+
+    @property
+    def durable_problems(self) -> list[str]:
+        """Return the distinct reasons why the durable tier could not be read."""
+        return list(dict.fromkeys(one.durable_problem for one in self.holdings.values() if one.durable_problem))
+
+    @property
+    def highest_step(self) -> int:
+        """Return the highest step that any node knows."""
+        return max((one.reached for one in self.holdings.values()), default=0)
+
+    @property
+    def live_trainers(self) -> dict[str, str]:
+        """Map each trainer of the current attempt, as `rank 0 (pid 4711) on node a`, to its node."""
+        return {
+            f"rank {process.rank} (pid {process.pid or 'unknown'}) on node {node}": node
+            for node, holdings in sorted(self.holdings.items())
+            for process in holdings.living
+        }
+
+    def without_nodes(self, nodes: Iterable[str]) -> JobSurvey:
+        """Return a copy without the shards stored on `nodes`."""
+        gone = set(nodes)
+        kept = tuple(
+            replace(one, shards=tuple(held for held in one.shards if held.source.node not in gone))
+            for one in self.inventories
+        )
+        return replace(self, inventories=kept)
+
+    def of_epoch(self, epoch: int) -> JobSurvey:
+        """Return only what one epoch has saved."""
+        kept = tuple(
+            replace(
+                one,
+                shards=tuple(held for held in one.shards if held.shard.token.epoch == epoch),
+                bad=tuple(entry for entry in one.bad if entry[0].epoch == epoch),
+            )
+            for one in self.inventories
+        )
+        return replace(self, inventories=kept)
+
+
+SurveyCheck = Callable[[JobSurvey], Awaitable[bool]]
+"""Returns True if a survey is sufficient without the replies of its `unreachable` nodes."""
+
+
+async def gather_from_live_nodes(
+    context: DaemonContext,
+    requests: Mapping[str, Coroutine[None, None, T]],
+    can_stop: Callable[[Mapping[str, T | BaseException], Collection[NodeLease]], Awaitable[bool]] | None = None,
+) -> dict[str, T | BaseException]:
+    """Return each node's reply or exception. Stop waiting for a node when its lease expires.
+
+    `can_stop` is polled with the results so far and the leases of the pending nodes, and may end the wait.
+    """
+    tasks = {node: asyncio.ensure_future(request) for node, request in requests.items()}
+    lost: dict[str, BaseException] = {}
+    delay = LIVENESS_CHECK_INTERVAL if can_stop is None else FIRST_CHECK_DELAY
+    try:
+        while (await asyncio.wait(tasks.values(), timeout=delay))[1]:
+            delay = min(2 * delay, LIVENESS_CHECK_INTERVAL)
+            try:
+                leases = {lease.info.name: lease for lease in await context.coordinator.nodes(sure=True)}
+            except Unreachable:  # rely on the control channel to detect lost nodes
+                continue
+            pending = {node for node, task in tasks.items() if not task.done() and node not in lost}
+            remote = {node: leases[node] for node in pending - {context.node} if node in leases}
+            for node, lease in remote.items():
+                if not lease.alive:
+                    message = f"node {node} is lost: its daemon has not responded for {lease.silent:.0f} s."
+                    lost[node] = Unreachable(message)
+                    tasks[node].cancel()
+            if can_stop is not None and pending and pending == remote.keys():
+                done = {node: task for node, task in tasks.items() if task.done() and node not in lost}
+                results = {node: task.exception() or task.result() for node, task in done.items()}
+                if await can_stop({**results, **lost}, remote.values()):
+                    for node in pending:
+                        lost.setdefault(node, Unreachable(f"node {node} is not responding and was not needed."))
+                    break
+    finally:
+        for task in tasks.values():
+            task.cancel()
+        results = dict(zip(tasks, await asyncio.gather(*tasks.values(), return_exceptions=True), strict=True))
+    return {**results, **lost}
+
+
+class Surveyor:
+    """Collects the `InventoryReply` of every live node."""
+
+    def __init__(self, context: DaemonContext) -> None:
+        self._context = context
+
+    async def survey(
+        self,
+        name: str,
+        *,
+        shards: bool = True,
+        hold: bool = True,
+        quick: bool = False,
+        is_sufficient: SurveyCheck | None = None,
+    ) -> JobSurvey:
+        """Ask every live node for its trainers of a job and, with `shards`, for its shards.
+
+        The history that the replies prove is forwarded to the coordinator.
+
+        Args:
+            name: Name of the job.
+            shards: Whether to include the inventories.
+            hold: Make other nodes keep their slots for a while, because a restore will be planned from them.
+            quick: Do not wait for salvaging or for slow nodes.
+            is_sufficient: Decides whether to stop waiting once only silent nodes are left. By default they are awaited
+                until their leases expire.
+        """
+        leases = [lease for lease in await self._context.coordinator.nodes(sure=True) if lease.alive]
+        names = {lease.info.name for lease in leases} | {self._context.node}
+        own = next((lease.info.store for lease in leases if lease.info.name == self._context.node), "")
+        # Only one node reports each durable directory.
+        stores = {lease.info.store: lease.info.name for lease in reversed(leases)}
+        stores[own] = self._context.node
+        reporters = set(stores.values())
+        request = InventoryRequest(node=self._context.node, job=name, shards=shards, hold=hold, rescue=quick)
+        failed: set[str] = set()
+        requests = {
+            node: self._request_holdings(
+                node,
+                structs.replace(request, durable=shards and node in reporters),
+                QUICK_SURVEY_TIMEOUT if quick else SURVEY_TIMEOUT,
+                failed,
+            )
+            for node in sorted(names)
+        }
+
+        async def can_stop(
+            results: Mapping[str, InventoryReply | BaseException], pending: Collection[NodeLease]
+        ) -> bool:
+            # A node that accepts the request and sends heartbeats is only slow, for example because it is salvaging.
+            overdue = self._context.settings.node_lease / 2
+            if is_sufficient is None or not all(one.info.name in failed or one.silent > overdue for one in pending):
+                return False
+            silent = {lease.info.name: Unreachable("it is not responding.") for lease in pending}
+            try:
+                return await is_sufficient(self._combine({**silent, **results}, reporters))
+            except Unreachable:  # the coordinator is down, so keep waiting
+                return False
+
+        results = await gather_from_live_nodes(self._context, requests, can_stop if is_sufficient else None)
+        survey = self._combine(results, reporters)
+        for node, why in survey.unreachable.items():
+            self._context.log.warning("node_does_not_answer", job=name, node=node, why=why)
+        if survey.inventories:
+            await self._context.coordinator.join(name, self._merged_history(survey.inventories))
+        return survey
+
+    def _combine(self, results: Mapping[str, InventoryReply | BaseException], reporters: set[str]) -> JobSurvey:
+        """Build a survey from each node's reply or error. An error of this node is raised."""
+        holdings: dict[str, InventoryReply] = {}
+        unreachable: dict[str, str] = {}
+        inventories: list[ShardInventory] = []
+        for node, answer in results.items():
+            result: InventoryReply | BaseException = answer
+            if isinstance(answer, InventoryReply):
+                try:
+                    inventories += [read_inventory(record) for record in answer.inventories]
+                except BaftError as error:  # the other nodes may still have all the shards
+                    result = error
+            if isinstance(result, InventoryReply):
+                holdings[node] = result
+            elif isinstance(result, BaftError) and node != self._context.node:
+                unreachable[node] = result.message
+            else:
+                raise result
+        return JobSurvey(tuple(inventories), holdings, unreachable, tuple(sorted(reporters & holdings.keys())))
+
+    def _merged_history(self, inventories: Collection[ShardInventory]) -> ShardInventory:
+        """Merge the job history of all inventories into one inventory without shards."""
+        return ShardInventory(
+            self._context.node,
+            NO_INSTANCE_ID,
+            (),
+            tuple(dict.fromkeys(facts for one in inventories for facts in one.epochs)),
+            max(one.highest_step for one in inventories),
+            (),
+            tuple(dict.fromkeys(bad for one in inventories for bad in one.quarantined)),
+        )
+
+    async def _request_holdings(
+        self, node: str, message: InventoryRequest, timeout: float, failed: set[str]
+    ) -> InventoryReply:
+        """Request a node's holdings, retrying while its daemon may be restarting with its slots intact.
+
+        A node is added to `failed` when a try fails. `gather_from_live_nodes` cancels the request when it is lost.
+        """
+        until = self._context.clock() + self._context.settings.node_lease
+        while True:
+            try:
+                reply = await self._context.ask(node, message, timeout=timeout)
+                break
+            except Unreachable:
+                failed.add(node)
+                if not message.hold or node == self._context.node or self._context.clock() >= until:
+                    raise
+                await asyncio.sleep(RETRY_DELAY)
+        if not isinstance(reply, InventoryReply):
+            raise ProtocolError(f"unexpected reply to a holdings request from node {node}: {type(reply).__name__}.")
+        return reply
