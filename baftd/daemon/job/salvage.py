@@ -128,7 +128,7 @@ class _SalvageTask:
 
     async def run(self) -> None:
         job, command, step = self._job, self._command, self._shard.step
-        if not self._earlier and step > 0 and self._shard.token == job.token:
+        if not self._earlier and step > 0 and self._shard.token == job.machine.token:
             # A survivor that is a step behind may have sealed the previous step, and need that slot for this one.
             reason = "the rank died after passing this step"
             job.apply(job.machine.skip(command.rank, DAEMON, self._shard.token, step - 1, reason))

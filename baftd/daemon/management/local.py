@@ -1,10 +1,11 @@
-"""This node's part of a pin, fork or removal."""
+"""This node's part of a save, pin, fork or removal."""
 
 from __future__ import annotations
 
 import asyncio
 import time
 from collections.abc import Callable, Mapping
+from typing import TypeAlias
 
 import msgpack
 
@@ -30,10 +31,10 @@ from baftd.wire.messages.nodes import (
     CopyShard,
     DeleteDurable,
     DropMemory,
-    ManagementStep,
     NodeCatalog,
     NodeReply,
     PersistCheckpoint,
+    PersistNewest,
     ShardCopied,
     UpdateTags,
     WireTag,
@@ -43,6 +44,11 @@ __all__ = ["LocalOperations"]
 
 IDLE_TIMEOUT = 20.0
 """Seconds that a removal waits for the transfers of a stopped job to finish."""
+
+_Operation: TypeAlias = (
+    CatalogRequest | UpdateTags | PersistCheckpoint | PersistNewest | CopyShard | CommitFork | DropMemory
+    | DeleteDurable
+)  # fmt: skip
 
 
 class LocalOperations:
@@ -67,7 +73,7 @@ class LocalOperations:
         self._release = release
         self._forget = forget
 
-    async def handle(self, request: ManagementStep) -> NodeReply:
+    async def handle(self, request: _Operation) -> NodeReply:
         """Answer the daemon that coordinates the operation."""
         workers = self._context.workers
         if isinstance(request, CatalogRequest):
@@ -76,7 +82,7 @@ class LocalOperations:
             return await workers.urgent(self._copy_shard, request)
         if isinstance(request, UpdateTags):
             await workers.query_storage(self._update_tags, request)
-        elif isinstance(request, PersistCheckpoint):
+        elif isinstance(request, PersistCheckpoint | PersistNewest):
             await self._persist(request)
         elif isinstance(request, CommitFork):
             await CheckpointFinalizer(self._context, self._tier).write(request.manifest, History())
@@ -168,12 +174,13 @@ class LocalOperations:
         for name in request.unpin:
             self._tier.delete_tag(request.job, PIN, name)
 
-    async def _persist(self, request: PersistCheckpoint) -> None:
-        job, checkpoint = self._jobs.get(request.job), CheckpointId(*request.checkpoint)
+    async def _persist(self, request: PersistCheckpoint | PersistNewest) -> None:
+        job = self._jobs.get(request.job)
         if job is None:
             return
         job.apply(job.machine.apply_view(await self._context.coordinator.view(job.name)))
-        if job.view is not None and checkpoint in (newest_persistable(job), job.view.restored, *job.view.persisting):
+        newest = () if job.view is None else (newest_persistable(job), job.view.restored, *job.view.persisting)
+        if isinstance(request, PersistNewest) or CheckpointId(*request.checkpoint) in newest:
             await persist_newest(self._context, job, timeout=self._context.settings.durable_timeout)
 
     def _copy_shard(self, request: CopyShard) -> ShardCopied:

@@ -10,7 +10,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from msgspec import structs
 
 from baftd.checkpoint.model.ids import check_job_name, check_pin_label
-from baftd.daemon.durable.persist import persist_newest
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.job.snapshot_requests import SnapshotRequester
 from baftd.daemon.management.catalog import ask_node, read_catalog
@@ -24,7 +23,6 @@ from baftd.daemon.runtime.clients import Client
 from baftd.daemon.runtime.context import DaemonContext, start_optional_task
 from baftd.errors import Fenced, Unreachable, UsageError
 from baftd.wire.messages import (
-    Ack,
     ForkRequest,
     ManagementRequest,
     PinReply,
@@ -35,7 +33,7 @@ from baftd.wire.messages import (
     SaveRequest,
     UnpinRequest,
 )
-from baftd.wire.messages.nodes import ForwardedPin, ManagementStep, NodeReply, NodeSnapshotRequest, PersistNewest
+from baftd.wire.messages.nodes import ForwardedPin, ManagementStep, NodeReply, NodeSnapshotRequest
 from baftd.wire.server import Peer
 
 __all__ = ["CheckpointManager"]
@@ -80,9 +78,6 @@ class CheckpointManager:
         """Answer a request from a daemon."""
         if isinstance(message, NodeSnapshotRequest):
             return self._requester.handle(message)
-        if isinstance(message, PersistNewest):
-            await self._persist_newest(message.job)
-            return Ack()
         if not isinstance(message, ForwardedPin):
             return await self._local.handle(message)
         # All ranks send the same pin at about the same time; they share one operation.
@@ -126,13 +121,6 @@ class CheckpointManager:
             await self._forward_pin(PinRequest(request.job, reply.step, reply.epoch, request.pin), None)
         self._context.log.info("saved", job=reply.job, step=reply.step, tier=reply.tier, path=reply.path or None)
         return structs.replace(reply, pin=request.pin)
-
-    async def _persist_newest(self, name: str) -> None:
-        context = self._context
-        if self._local.is_open(name):
-            job = await self._open_job(name)
-            job.apply(job.machine.apply_view(await context.coordinator.view(name)))
-            await persist_newest(context, job, timeout=context.settings.durable_timeout)
 
     async def _forward_pin(self, request: PinRequest, trainer: Client | None) -> PinReply:
         """Send a pin to the first reachable node, so that concurrent moves of a label reach all stores in one order."""
