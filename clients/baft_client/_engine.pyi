@@ -11,6 +11,7 @@ STATES: dict[str, int]
 GATES: dict[str, int]
 MAGIC: int
 VERSION: int
+INTERFACE: int
 PAGE_BYTES: int
 SPANS: int
 SPAN_KIND: int

@@ -9,6 +9,7 @@
 #include <stdlib.h>
 #include <string.h>
 
+#define INTERFACE 2           /* must match engine/native.py; increment both when the bindings change */
 #define SHORT_CANARY 4096     /* with fewer tensors, the canary keeps the GIL */
 #define SHORT_BYTES (1 << 20) /* synchronous copies and digests up to this size keep the GIL */
 
@@ -508,6 +509,7 @@ PyMODINIT_FUNC PyInit__engine(void) {
               put(module, "FIELDS", fields) && put(module, "STATES", states) && put(module, "GATES", gates) &&
               put(module, "MAGIC", PyLong_FromUnsignedLongLong(BAFT_PAGE_MAGIC)) &&
               put(module, "VERSION", PyLong_FromLong(BAFT_PAGE_VERSION)) &&
+              put(module, "INTERFACE", PyLong_FromLong(INTERFACE)) &&
               put(module, "PAGE_BYTES", PyLong_FromLong(BAFT_PAGE_BYTES)) &&
               put(module, "SPANS", PyLong_FromLong(BAFT_SPANS)) && put(module, "SPAN_KIND", PyLong_FromLong(BAFT_SPAN_KIND)) &&
               put(module, "CHUNK", PyLong_FromSize_t(BAFT_CHUNK)) && put(module, "BLOCK", PyLong_FromSize_t(BAFT_BLOCK)) &&

@@ -22,14 +22,17 @@ from baft_client.engine.fallback import digest_chunks
 from baftd.errors import UsageError
 from baftd.memory.control import ControlPage
 
+_INTERFACE = 2
+"""The version of the bindings in csrc/_engine.c. An editable install can have an older build of them."""
+
 try:
     from baft_client import _engine
 except ImportError as error:  # built without a compiler, or installed for another interpreter
     AVAILABLE = False
     UNAVAILABLE_REASON = str(error)
 else:
-    AVAILABLE = True
-    UNAVAILABLE_REASON = ""
+    AVAILABLE = getattr(_engine, "INTERFACE", 1) == _INTERFACE
+    UNAVAILABLE_REASON = "" if AVAILABLE else f"{_engine.__file__} was built from another version of baftd"
 
 __all__ = ["AVAILABLE", "UNAVAILABLE_REASON", "NativeEngine", "NativeTable"]
 
