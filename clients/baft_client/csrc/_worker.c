@@ -37,8 +37,8 @@
 enum { LANE_FREE, LANE_TAKEN, LANE_PARKED };
 #define MAX_SLEEP 60000000000 /* ns; upper bound on a sleep until the next timed window */
 #define SLICE 20000000 /* scheduler slice in ns; kernel defaults are at most 3 ms */
-#ifndef MADV_POPULATE_WRITE
-#define MADV_POPULATE_WRITE 23 /* Linux 5.14 */
+#ifndef MADV_POPULATE_READ
+#define MADV_POPULATE_READ 22 /* Linux 5.14 */
 #endif
 
 static void pause_ns(long ns) { nanosleep(&(struct timespec){0, ns}, NULL); }
@@ -132,10 +132,10 @@ static lane *take_lane(baft_engine *e) {
 
 /* Prefault a destination range. In the first copy to each slot, taking one fault per 4 KiB was three to four times
  * slower (0.8 s instead of 0.25 s for 512 MiB on a busy host). Older kernels reject the call, and the copy then
- * faults. */
+ * faults. Read faults map tmpfs pages as writable too, and several at a time. */
 static void populate(const uint8_t *begin, size_t n) {
     uintptr_t inside = (uintptr_t)sysconf(_SC_PAGESIZE) - 1, from = (uintptr_t)begin & ~inside;
-    madvise((void *)from, ((uintptr_t)begin + n - from + inside) & ~inside, MADV_POPULATE_WRITE);
+    madvise((void *)from, ((uintptr_t)begin + n - from + inside) & ~inside, MADV_POPULATE_READ);
 }
 
 /* Hash the next `n` bytes of a chunk. Return how many bytes this shows to be in the destination already. */

@@ -2,9 +2,24 @@
 
 from __future__ import annotations
 
+import contextlib
+import ctypes
+import mmap
+import threading
+
+from baftd.checkpoint.model.slot_state import SlotState
+from baftd.errors import FormatError
 from baftd.memory.slot_file import SlotFile
 
 __all__ = ["MappedSlot"]
+
+POPULATE_STEP = 8 << 20
+"""Bytes mapped per system call. Other threads' `mmap` and `munmap` calls wait for it, for under a millisecond."""
+_MADV_POPULATE_READ = 22
+"""Since Linux 5.14. It maps tmpfs pages as writable too, in 40% of the time of `MADV_POPULATE_WRITE`."""
+
+_libc = ctypes.CDLL(None)
+_libc.madvise.argtypes = [ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int]
 
 
 class MappedSlot:
@@ -23,12 +38,52 @@ class MappedSlot:
         self.populated = False
         """Whether the slot is in this process's page tables."""
         self._generation: int | None = None
+        self._prefaulted_generation: int | None = None
+
+    def _is_intact(self, generation: int) -> bool:
+        return self._generation in (generation - 1, generation)
 
     def claim(self, generation: int) -> bool:
         """Mark the slot FILLING under a grant, and return whether it is as this trainer left it."""
-        intact = self._generation in (generation - 1, generation)
+        intact = self._is_intact(generation)
         if not intact:
             self.clean = self.populated = False
         self._generation = generation
         self.file.mark_filling(generation)
         return intact
+
+    def prefault(self, generation: int) -> None:
+        """Populate the page tables of a newly granted slot in a background thread, if necessary. Any thread.
+
+        This is an optimization. Whatever it has not reached is mapped by the copy.
+        """
+        if self._is_intact(generation) or self._prefaulted_generation == generation:
+            return
+        self._prefaulted_generation = generation
+        arguments = (self.file, self.address, generation)
+        with contextlib.suppress(RuntimeError):  # the interpreter is exiting
+            threading.Thread(target=_populate, args=arguments, name="baft-prefault", daemon=True).start()
+
+    def populate(self, generation: int) -> None:
+        """Populate the page tables of a claimed slot in the calling thread, if necessary."""
+        if not self.populated:
+            _populate(self.file, self.address, generation)
+            self.populated = True
+
+
+def _populate(file: SlotFile, address: int, generation: int) -> None:
+    """Map a slot's pages while its grant lasts. The memory is not accessed, so the slot may be closed meanwhile."""
+    end = address + file.capacity
+    for start in range(address - address % mmap.PAGESIZE, end, POPULATE_STEP):
+        if not _is_granted(file, generation):
+            return  # mapping a released slot would allocate its memory again
+        if _libc.madvise(start, min(POPULATE_STEP, end - start), _MADV_POPULATE_READ):
+            return  # an older kernel, or the slot has been unmapped
+
+
+def _is_granted(file: SlotFile, generation: int) -> bool:
+    try:
+        state, current = file.read_state()
+    except (FormatError, OSError):  # closed or released
+        return False
+    return current < generation or (current == generation and state is SlotState.FILLING)

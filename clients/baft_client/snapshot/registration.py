@@ -21,13 +21,13 @@ from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.memory.control import ControlPage
 from baftd.memory.numa import bound_node
 from baftd.memory.slot_file import SlotFile
-from baftd.wire.messages import Declare, Declared, Entry, ScheduleInfo, WireToken
+from baftd.wire.messages import Declare, Declared, Entry, Grant, ScheduleInfo, WireToken
 
 __all__ = ["RegisteredLayout", "wire_entry"]
 
 
 class RegisteredLayout:
-    """The engine, control page and slots of one session. Only `cancel` may be called outside the training thread."""
+    """The engine, control page and slots of one session. Only `cancel` and `prefault` are thread-safe."""
 
     def __init__(
         self,
@@ -145,7 +145,15 @@ class RegisteredLayout:
             raise
         self.aux_capacity = reply.small_room
         self._on_device = [source.device for source in sources]
+        for grant in reply.grants:
+            self.prefault(grant)
         return reply
+
+    def prefault(self, grant: Grant) -> None:
+        """Start populating the page tables of a granted slot in the background. Safe to call from any thread."""
+        writer = self.writer
+        if writer is not None:
+            writer.start_prefault(grant.slot, grant.generation)
 
     def _open_control(self, path: Path, token: WireToken) -> CopyEngine:
         """Map the control page and return an engine that is gated by it."""

@@ -121,6 +121,12 @@ class ShardWriter:
             target.file.prefault()
             target.populated = True
 
+    def start_prefault(self, slot: int, generation: int) -> None:
+        """Start populating the page tables of a slot that has just been granted. Any thread."""
+        target = self._slots.get(slot)
+        if target is not None:
+            target.prefault(generation)
+
     def _claim(self, slot: int, generation: int) -> MappedSlot:
         """Mark a granted slot FILLING. Forget what is known about it if anything else has touched it."""
         target = self._slots[slot]
@@ -277,6 +283,7 @@ class ShardWriter:
         The slot is never salvaged. It holds no snapshot until `seal_filled`.
         """
         target = self._claim(slot, generation)
+        target.populate(generation)
         return [target.view[each.offset : each.offset + each.nbytes] for each in self.layout.by_index]
 
     def copy(self, source: int, target: npt.NDArray[np.uint8]) -> None:

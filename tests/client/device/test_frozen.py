@@ -63,7 +63,7 @@ def test_frozen_tensors_stay_in_the_slots(new_job: NewJob, mode: str) -> None:
         job.set_plan(windows=[8192, 8192], staged=16384 if mode == "staged" else 0)
     before = job.session.counters.bytes_copied
     job.train(20)
-    assert 20 * TRAINED_BYTES < job.session.counters.bytes_copied - before + 50_000
+    assert job.session.counters.bytes_copied - before >= 20 * TRAINED_BYTES
     assert job.session.counters.bytes_copied - before <= 1.2 * 20 * TRAINED_BYTES
     assert not skips(job)
     job.close()
