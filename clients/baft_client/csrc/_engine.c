@@ -415,6 +415,22 @@ static PyObject *bulk(PyObject *module, PyObject *args) {
     return result;
 }
 
+static PyObject *common_digests(PyObject *module, PyObject *args) {
+    const char *a, *b;
+    Py_ssize_t length, other;
+    (void)module;
+    if (!PyArg_ParseTuple(args, "y#y#:common_digests", &a, &length, &b, &other)) return NULL;
+    if (length != other || length % BAFT_DIGEST) length = 0;
+    PyObject *result = PyBytes_FromStringAndSize(NULL, length);
+    if (!result) return NULL;
+    char *to = PyBytes_AsString(result);
+    for (Py_ssize_t at = 0; at < length; at += BAFT_DIGEST) {
+        if (memcmp(a + at, b + at, BAFT_DIGEST) == 0) memcpy(to + at, a + at, BAFT_DIGEST);
+        else memset(to + at, 0, BAFT_DIGEST);
+    }
+    return result;
+}
+
 static PyObject *isas(PyObject *module, PyObject *args) {
     const baft_isa *list[8];
     size_t n = baft_isa_list(list, 8);
@@ -445,6 +461,7 @@ static PyMethodDef functions[] = {
     {"canary", canary, METH_VARARGS, "canary(table) -> 8 bytes for each segment"},
     {"compare", compare, METH_VARARGS, "compare(table, destination) -> (segment, byte) | None"},
     {"bulk", bulk, METH_VARARGS, "bulk(source, destination | 0, nbytes, threads) -> digests"},
+    {"common_digests", common_digests, METH_VARARGS, "common_digests(a, b) -> the equal digests, and zeros"},
     {"isas", isas, METH_NOARGS, "instruction sets this CPU can run, best first"},
     {"use_isa", use_isa, METH_VARARGS, "use_isa(name): for tests and benchmarks, while no copy runs"},
     {NULL, NULL, 0, NULL},

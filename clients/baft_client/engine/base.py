@@ -239,6 +239,9 @@ class CopyEngine(Protocol):
     def compare(self, table: SegmentTable, destination: int) -> tuple[int, int] | None:
         """Return the first (segment, byte offset) at which a source differs from its copy at `destination`, or None."""
 
+    def common_digests(self, first: bytes, second: bytes) -> bytes:
+        """Return the digests that are equal in two tables, with zeros for the others. Empty if their sizes differ."""
+
     def copy_digest(self, source: int, destination: int, nbytes: int, *, threads: int = 1) -> bytes:
         """Copy a range synchronously and return the 16-byte digest of each chunk."""
 

@@ -347,6 +347,13 @@ class PythonEngine:
                 return index, begin + int(np.argmax(original != copy))
         return None
 
+    def common_digests(self, first: bytes, second: bytes) -> bytes:
+        """Return the digests that are equal in two tables, with zeros for the others."""
+        if len(first) != len(second):
+            return b""
+        a, b = (np.frombuffer(table, dtype=f"S{DIGEST_BYTES}") for table in (first, second))
+        return np.where(a == b, a, b"").tobytes()
+
     def copy_digest(self, source: int, destination: int, nbytes: int, *, threads: int = 1) -> bytes:
         """Copy a range synchronously and return its chunk digests."""
         ctypes.memmove(destination, source, nbytes)

@@ -177,6 +177,10 @@ class NativeEngine:
         """Return the first (segment, byte offset) that differs, or None."""
         return _engine.compare(_as_native_table(table), destination)
 
+    def common_digests(self, first: bytes, second: bytes) -> bytes:
+        """Return the digests that are equal in two tables, with zeros for the others."""
+        return _engine.common_digests(first, second)
+
     def copy_digest(self, source: int, destination: int, nbytes: int, *, threads: int = 1) -> bytes:
         """Copy a range synchronously and return its chunk digests."""
         digests = _engine.bulk(source, destination, nbytes, threads)

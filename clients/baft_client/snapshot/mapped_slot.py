@@ -33,6 +33,8 @@ class MappedSlot:
         self.file = file
         self.address = file.address
         self.view = file.image()
+        self.memory = self.view.data
+        """The same bytes. Small writes through it cost much less than through NumPy when the caches are cold."""
         self.clean = False
         """Whether the padding between tensors is known to be zero."""
         self.populated = False

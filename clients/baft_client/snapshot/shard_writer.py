@@ -32,9 +32,8 @@ from baftd.checkpoint.serialization.header import ShardLayout
 from baftd.checkpoint.serialization.shard import (
     CHUNK,
     DIGEST_BYTES,
-    ShardChunk,
     TensorEntry,
-    digest_chunks,
+    digest,
     root_digest,
 )
 from baftd.errors import UsageError
@@ -97,7 +96,7 @@ class ShardWriter:
         self._addresses = [sources[i].address for i in self._stable]
         self._unchanged = UnchangedChunks(engine)
         self._digests = engine.digests and on_device is None
-        self._header_chunks = layout.chunks(0)[: layout.header_chunks]
+        self._fixed_digests = bytes(layout.digest_table(0))
         memory = {number: SlotMemory(slot.address, slot.file.capacity) for number, slot in self._slots.items()}
         self.device = None if device is None else DeviceShard(device, layout, sources, memory, engine, staging_bytes)
 
@@ -202,7 +201,7 @@ class ShardWriter:
             slot=slot,
             generation=generation,
             header=header,
-            digests=layout.digest_table(len(small)),
+            digests=bytearray(self._fixed_digests),
             sources=sources,
             keep=[source.keep for source in sources],
             identities=[sources[i].identity for i in self._all_stable],
@@ -294,7 +293,7 @@ class ShardWriter:
         self, slot: int, generation: int, token: FencingToken, *, step: int, small: bytes, writer: tuple[int, int]
     ) -> tuple[SlotHeader, bytes]:
         """Add the auxiliary state to a slot from `open_slot` and mark it SEALED. Return its header and digests."""
-        target, digests = self._slots[slot], self.layout.digest_table(len(small))
+        target, digests = self._slots[slot], bytearray(self._fixed_digests)
         header = self._new_header(generation, token, step, step, len(small), writer)
         self._write_header_and_aux(target, header, digests, small)
         for placement in self.layout.placements:
@@ -345,22 +344,20 @@ class ShardWriter:
         target.file.write_header(snapshot.header.with_state(SlotState.FILLING, root_digest=mark))
 
     def _write_header_and_aux(self, target: MappedSlot, header: SlotHeader, digests: bytearray, small: bytes) -> None:
-        layout, view = self.layout, target.view
+        """Write the shard's header, padding and auxiliary state, and put their digests into `digests`."""
+        layout, memory = self.layout, target.memory
         head = layout.render_header(
             header.token, step=header.step, updates=header.updates, aux_length=len(small), saved_at=int(time.time())
         )
-        view[: len(head)] = np.frombuffer(head, dtype=np.uint8)
-        end = layout.aux_offset + len(small)
-        view[layout.aux_offset : end] = np.frombuffer(small, dtype=np.uint8)
+        memory[: len(head)] = head
+        memory[layout.aux_offset : layout.aux_offset + len(small)] = small
         if not target.clean:
             for pad in layout.pads:
-                view[pad.offset : pad.offset + pad.nbytes] = 0
+                memory[pad.offset : pad.offset + pad.nbytes] = bytes(pad.nbytes)
             target.clean = True
-        digests[: DIGEST_BYTES * layout.header_chunks] = digest_chunks(head, self._header_chunks)
-        pieces = range(0, len(small), CHUNK)
-        digests[DIGEST_BYTES * layout.aux_first_chunk :] = digest_chunks(
-            small, [ShardChunk(offset, min(CHUNK, len(small) - offset)) for offset in pieces]
-        )
+        found = _chunk_digests(head)
+        digests[: len(found)] = found
+        digests[len(self._fixed_digests) :] = _chunk_digests(small)
 
     def _copy_volatile(self, target: MappedSlot, snapshot: Snapshot) -> None:
         placements = self.layout.by_index
@@ -536,6 +533,12 @@ class ShardWriter:
         self._slots.clear()
         for file in self._files.values():
             file.close()
+
+
+def _chunk_digests(data: bytes) -> bytes:
+    if 0 < len(data) <= CHUNK:
+        return digest(data)
+    return b"".join(digest(data[offset : offset + CHUNK]) for offset in range(0, len(data), CHUNK))
 
 
 def _runs(chunks: Iterable[tuple[int, int]]) -> list[tuple[int, int, int]]:

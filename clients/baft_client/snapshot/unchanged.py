@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import numpy as np
-import numpy.typing as npt
-
 from baft_client.engine.base import CopyEngine
 
 __all__ = ["UnchangedChunks"]
@@ -31,7 +28,7 @@ class UnchangedChunks:
         """Return `expected` for `CopyEngine.start`, and forget the slot's contents. The engine must be idle."""
         if self._unfinished is not None:
             self._held[self._unfinished], self._unfinished = self._engine.retained(), None
-        return _common_digests(self._held.pop(slot, b""), self._steady)
+        return self._engine.common_digests(self._held.pop(slot, b""), self._steady)
 
     def record_start(self, slot: int) -> None:
         """Record that the engine is armed. If the snapshot is dropped, the chunks that it left alone stay known."""
@@ -43,22 +40,11 @@ class UnchangedChunks:
         Without the checks, a write between hashing and copying could have left other bytes than the digests describe.
         """
         digests = self._held[slot] = self._engine.chunk_digests()
-        self._steady, self._latest, self._unfinished = _common_digests(digests, self._latest), digests, None
+        self._steady = self._engine.common_digests(digests, self._latest)
+        self._latest, self._unfinished = digests, None
 
     def forget(self, slot: int) -> None:
         """Forget a slot's contents."""
         self._held.pop(slot, None)
         if self._unfinished == slot:
             self._unfinished = None
-
-
-def _common_digests(first: bytes, second: bytes) -> bytes:
-    """Return the digests that are equal in both tables, with zeros for the others. Empty if either table is."""
-    if not (first and second):
-        return b""
-    a, b = _as_digests(first), _as_digests(second)
-    return np.where(a == b, a, b"").tobytes()
-
-
-def _as_digests(table: bytes) -> npt.NDArray[np.bytes_]:
-    return np.frombuffer(table, dtype="S16")

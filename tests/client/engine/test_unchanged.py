@@ -85,6 +85,13 @@ def test_a_canceled_copy_retains_only_the_chunks_that_it_did_not_write(rig: Rig)
     assert expected_digests(rig.arrays) == digests
 
 
+def test_common_digests_keeps_only_equal_entries(rig: Rig) -> None:
+    same, padded = b"a" * 16, b"b" + bytes(15)
+    first, second = same + padded + b"c" * 16, same + padded + b"c" * 15 + b"d"
+    assert rig.engine.common_digests(first, second) == same + padded + bytes(16)
+    assert rig.engine.common_digests(first, b"") == rig.engine.common_digests(b"", b"") == b""
+
+
 def test_expected_digests_must_match_the_table(rig: Rig) -> None:
     table, digests = fill(rig, 10, 20)
     with pytest.raises(UsageError, match="16 bytes of expected digests for 2 chunks"):
