@@ -55,6 +55,10 @@ class StallDetector:
         if self._waited >= COMMIT_TIMEOUT:
             self.mark_stalled(step)
 
+    def record_allocation(self) -> None:
+        """Record that a due snapshot found its slot still being allocated. That time is not a stall."""
+        self._waited = 0.0
+
     def record_skip(self, step: int, kind: str, reason: str, now: float) -> None:
         """Record that the snapshot of `step` was skipped or dropped."""
         failed = kind not in BACKPRESSURE

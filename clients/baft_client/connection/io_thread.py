@@ -30,6 +30,7 @@ from baftd.telemetry import get_logger
 from baftd.wire import codec
 from baftd.wire.credentials import check_socket_path
 from baftd.wire.messages import (
+    Declared,
     ErrorReply,
     Hello,
     Message,
@@ -97,7 +98,7 @@ class ConnectionHandler(ABC):
 
     @abstractmethod
     def on_message(self, reply: Reply) -> None:
-        """Handle a message that is not the reply to a request."""
+        """Handle a message that is not the reply to a request, or a `Declared`."""
 
     @abstractmethod
     def on_disconnected(self, why: str) -> None:
@@ -544,6 +545,8 @@ class IoThread:
                 request.on_progress(reply)
             return
         del self._requests[reply.id]
+        if isinstance(reply, Declared):  # it must be ordered with the grants that follow it
+            self._handler.on_message(reply)
         if isinstance(reply, ErrorReply):
             request.error = codec.reply_error(reply)
         else:

@@ -50,6 +50,9 @@ from baftd.wire.messages.training import Problem
 
 __all__ = ["Identity", "SessionState"]
 
+ALLOCATION_TIMEOUT = 300.0
+"""Seconds that a caller of `take_grant` waits for a slot that the daemon is allocating."""
+
 
 @dataclass(frozen=True)
 class Identity:
@@ -93,6 +96,8 @@ class SessionState(ConnectionHandler):
         """Whether the layout must be registered again because the daemon does not have it."""
         self.no_grant_reason = ""
         """The daemon's explanation of why no slot is granted."""
+        self.allocating = False
+        """Whether the daemon is allocating the memory of a slot, which it will then grant."""
         self.plan: CopyPlan | None = None
         """The newest copy plan for the registered layout. It applies from the next step and survives outages."""
         self.committed: dict[str, int] = {}
@@ -184,10 +189,14 @@ class SessionState(ConnectionHandler):
         return due
 
     def take_grant(self, timeout: float = 0.0) -> Grant | None:
-        """Take the oldest slot grant, waiting up to `timeout` seconds. It is consumed even if the snapshot fails."""
+        """Take the oldest slot grant, waiting up to `timeout` seconds. It is consumed even if the snapshot fails.
+
+        A caller that waits at all also waits for a slot that is being allocated, which takes longer for a large state.
+        """
         with self.changed:
             if timeout:
                 self.changed.wait_for(lambda: bool(self._grants) or bool(self.fenced), timeout)
+                self.changed.wait_for(lambda: self._grants or self.fenced or not self.allocating, ALLOCATION_TIMEOUT)
             if not self._grants:
                 return None
             slot, grant = self._grants.popitem(last=False)
@@ -249,21 +258,12 @@ class SessionState(ConnectionHandler):
             self._stale_plan, self._plan_generation = self.plan, 0
 
     def end_registration(self, reply: Declared) -> None:
-        """Apply the reply to a layout registration.
-
-        Older grants are discarded, because their slots are being replaced.
-        """
+        """Apply the reply to a layout registration, once its slots are mapped."""
         with self.changed:
-            self._grants.clear()
-            self._used.clear()
-            self._slot_count = len(reply.slots)
-            self.no_grant_reason = ""
             self.must_register = False
             if self.plan is self._stale_plan:
                 self.plan, self._plan_generation = None, 0
             self._stale_plan = None
-            for grant in reply.grants:
-                self._grants[grant.slot] = grant
             missed = self._apply_cadence(reply.cadence)
             self.changed.notify_all()
         self._report_missed(missed)
@@ -378,6 +378,7 @@ class SessionState(ConnectionHandler):
     def on_disconnected(self, why: str) -> None:
         with self.changed:
             self.outages += 1
+            self.allocating = False
             self._drop_unused_grants()
             self.changed.notify_all()
         self._log.warning("daemon_away", why=why, note="training continues without snapshots until it is back")
@@ -401,9 +402,15 @@ class SessionState(ConnectionHandler):
             if isinstance(reply, Grant):
                 if reply.generation > self._used.get(reply.slot, -1):
                     self._grants[reply.slot] = reply
-                    self.no_grant_reason = ""
+                    self.no_grant_reason, self.allocating = "", False
             elif isinstance(reply, NoGrant):
-                self.no_grant_reason = reply.reason
+                self.no_grant_reason, self.allocating = reply.reason, reply.allocating
+            elif isinstance(reply, Declared):  # older grants are for slots that are being replaced
+                self._grants = OrderedDict((grant.slot, grant) for grant in reply.grants)
+                self._used.clear()
+                self._slot_count = len(reply.slots)
+                if reply.grants:  # otherwise the `NoGrant` that explains it came just before
+                    self.no_grant_reason, self.allocating = "", False
             elif isinstance(reply, Cadence):
                 missed = self._apply_cadence(reply)
             elif isinstance(reply, CopyPlan):

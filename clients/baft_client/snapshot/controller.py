@@ -35,7 +35,7 @@ from baft_client.source import Counters, DeviceCounters, Outcome, OutcomeKind, S
 from baft_client.windows.step_timings import StepTimings
 from baft_client.windows.tracker import NO_LIMIT, Windows
 from baftd.checkpoint.model.ids import FencingToken
-from baftd.errors import BaftError, Degraded, Fenced, NoRoom, ProtocolError, TryAgain, Unreachable
+from baftd.errors import BaftError, Degraded, Fenced, ProtocolError, TryAgain, Unreachable
 from baftd.settings import Settings
 from baftd.telemetry import get_logger
 from baftd.wire.messages import Begin, CopyPlan, Declared, Grant, ScheduleInfo, WireToken
@@ -233,6 +233,11 @@ class SnapshotController:
         if force:  # the device may be several long steps behind, and frees no slot until it has caught up
             self._pending.wait(_flush_timeout(writer.nbytes), lambda: self._state.granted > 0)
         grant = self._grant = self._state.take_grant(FORCE_WAIT if force else 0.0)
+        if grant is None and self._state.allocating and not force:
+            if not self._counters.began:
+                with self._state.changed:
+                    self._state.progress.record_allocation()
+            return skip(step, "no_slot", self._state.no_grant_reason, retryable=True, expected=True, warn=False)
         if grant is None:
             self._backoff.record_miss()
             if self._pending and self._state.has_used_all_slots and self._spare_slots.record_miss(number, committed):
@@ -430,7 +435,7 @@ class SnapshotController:
         except BaftError as error:
             if not isinstance(error, TryAgain):
                 self._register_error, self.register_retry_at = error, self._clock() + REGISTER_RETRY_DELAY
-            self._state.must_register |= isinstance(error, NoRoom)  # the old slots may have been freed
+            self._state.must_register |= not isinstance(error, TryAgain)  # the old slots may have been freed
             return error
         self._register_error = None
         self._layout.publish(step=self._state.current_step)
