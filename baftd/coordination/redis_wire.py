@@ -150,7 +150,9 @@ def _pack_report(message: RankMessage) -> dict[str, Any]:
             fields |= {"root": shard.root_digest, "tree": shard.tree_digest, "plan": shard.plan}
             fields["replicas"] = shard.replicas
         else:
-            fields["light"] = bool((message.place or {}).get("light", False))
+            place = message.place or {}
+            fields["light"] = bool(place.get("light", False))
+            fields |= {name: float(place.get(name, 0.0)) for name in ("spacing", "idle")}
         return fields
     if isinstance(message, RestoreReport):
         checkpoint = message.checkpoint

@@ -6,6 +6,9 @@ transferred only auxiliary state (RNG state, data position) because other nodes 
 applies instead, so every step that takes at least that long is replicated. The rate therefore follows the network
 bandwidth, and a running transfer is never dropped for a newer step.
 
+Nodes can ask for a longer `spacing` in their reports, to keep replication within the overhead budget. That only serves
+a job that trains, so it ends once no step has been committed for the reported `idle` seconds.
+
 Every rank keeps its own shard of a step while it is replicated and until the next one is complete: a replica restores
 only one node's ranks, and the other ranks must resume from the same step. Each node reports for its own ranks once
 their replicas are verified.
@@ -51,6 +54,14 @@ class PeerCommitTracker:
         self._aborted: CheckpointId | None = None
         self._started_at: float | None = None
         self._sent_tensors = False
+        self._spacing = self._idle = 0.0
+        self._newest: CheckpointId | None = None
+        self._newest_at = now
+
+    def observe(self, newest: CheckpointId, now: float) -> None:
+        """Record when `newest` became the newest checkpoint committed in memory."""
+        if newest != self._newest:
+            self._newest, self._newest_at = newest, now
 
     @property
     def latest_checkpoint(self) -> CheckpointId | None:
@@ -76,12 +87,17 @@ class PeerCommitTracker:
             return max(0.0, self.retry_at - now)
         if newest == self._aborted or (self.in_progress is not None and self.in_progress.epoch == epoch):
             return None
-        interval = policy.copies_seconds if self._sent_tensors else min(MIN_AUX_SECONDS, policy.copies_seconds)
-        return max(0.0, self._started_at + interval - now) if self._started_at is not None else 0.0
+        if self._started_at is None:
+            return 0.0
+        if not self._sent_tensors:
+            return max(0.0, self._started_at + min(MIN_AUX_SECONDS, policy.copies_seconds) - now)
+        affordable_at = min(self._started_at + self._spacing, self._newest_at + self._idle)
+        return max(0.0, max(self._started_at + policy.copies_seconds, affordable_at) - now)
 
     def start(self, checkpoint: CheckpointId, now: float) -> None:
         """Select `checkpoint` for replication."""
         self.in_progress, self._sent_tensors = checkpoint, False
+        self._spacing = self._idle = 0.0
         if checkpoint.epoch == self._history.epoch:
             self._started_at = now
         self.reporters.clear()
@@ -89,7 +105,10 @@ class PeerCommitTracker:
     def add_report(self, report: ShardReport, world: int) -> bool:
         """Count a report for `in_progress`. Return True, and end the round, once all `world` ranks have reported."""
         self.reporters[report.shard.rank] = (report.node, report.incarnation)
-        self._sent_tensors = self._sent_tensors or not (report.place or {}).get("light", False)
+        place = report.place or {}
+        self._sent_tensors = self._sent_tensors or not place.get("light", False)
+        self._spacing = max(self._spacing, place.get("spacing", 0.0))
+        self._idle = max(self._idle, place.get("idle", 0.0))
         if len(self.reporters) < world:
             return False
         self.in_progress = None

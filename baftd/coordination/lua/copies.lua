@@ -37,13 +37,23 @@ local function replication_due()
   elseif newest == state.not_copied or is_own(state.copying) or quarantined(newest) then
     return nil
   end
-  local min_seconds = state.copy_heavy and caller.copies_seconds
-    or math.min(caller.light_seconds, caller.copies_seconds)
-  return state.copy_begun and math.max(0, number('copy_begun') + min_seconds - now()) or 0
+  if not state.copy_begun then
+    return 0
+  end
+  local begun = number('copy_begun')
+  if not state.copy_heavy then
+    return math.max(0, begun + math.min(caller.light_seconds, caller.copies_seconds) - now())
+  end
+  local affordable_at = math.min(begun + number('copy_spacing'), number('copy_newest_at') + number('copy_idle'))
+  return math.max(0, math.max(begun + caller.copies_seconds, affordable_at) - now())
 end
 
 -- Start replicating the newest committed step if it is due, and publish that. Return true if it started.
 local function choose_replication()
+  if caller.copies and state.committed ~= state.copy_newest then
+    put('copy_newest', state.committed)
+    put('copy_newest_at', now())
+  end
   if replication_due() ~= 0 then
     return false
   end
@@ -52,6 +62,8 @@ local function choose_replication()
     put('copy_begun', now())
   end
   put('copy_heavy', nil)
+  put('copy_spacing', nil)
+  put('copy_idle', nil)
   call('UNLINK', key('copied'))
   touch()
   publish()
@@ -71,6 +83,8 @@ local function on_peer_report(report)
   if not report.light then
     put('copy_heavy', 1)
   end
+  put('copy_spacing', math.max(number('copy_spacing'), report.spacing))
+  put('copy_idle', math.max(number('copy_idle'), report.idle))
   if call('HLEN', key('copied')) < number('world') then
     return 'pending', ''
   end

@@ -16,7 +16,7 @@ local function reset_epoch()
   progress, progress_dirty = {}, {}
   for _, name in ipairs({
     'committed', 'withdrawn', 'pending', 'complete', 'wanted', 'gave_up', 'copying', 'copy_begun', 'copy_heavy',
-    'copy_again', 'not_copied',
+    'copy_again', 'not_copied', 'copy_spacing', 'copy_idle', 'copy_newest', 'copy_newest_at',
   }) do
     put(name, nil)
   end

@@ -55,6 +55,8 @@ RESEND_PLAN_STEPS = 4
 MAX_COUNT = 1 << 32
 """Upper limit on the windows or events of one step."""
 MAX_GENERATION = 1 << 48
+IDLE_INTERVALS = 3.5
+"""Snapshot intervals without a commit after which a job counts as idle. Two consecutive probes must not suffice."""
 
 
 class CopyMode(NamedTuple):
@@ -280,10 +282,20 @@ class SnapshotPlanner:
         """Return True if snapshots exceed the budget because of their size. See `Governor.is_copy_bound`."""
         return self.governor.is_copy_bound
 
-    def replication_spacing(self) -> float:
-        """Return the seconds from the start of the running replication to the next that the budget requires."""
-        interval = self._view.cadence.every if self._view is not None else 1
-        return self.governor.breakdown(interval, time.monotonic()).replication_spacing
+    def replication_schedule(self) -> dict[str, float]:
+        """Return the fields of a replication report that keep replication within the overhead budget.
+
+        `spacing` is the seconds from the start of this round to the next. `idle` is the seconds without a commit after
+        which the job is taken not to train, so that its last step is replicated without further delay.
+        """
+        decision = self.governor.decision
+        if decision is None or self._view is None:
+            return {}
+        interval = self._view.cadence.every
+        return {
+            "spacing": self.governor.breakdown(interval, time.monotonic()).replication_spacing,
+            "idle": IDLE_INTERVALS * interval * decision.step_seconds,
+        }
 
     def capacities(self, ranks: Iterable[int]) -> dict[int, int] | None:
         """Return the bytes that each rank can copy in one step's windows, or None if any of them is unknown."""
