@@ -392,7 +392,7 @@ class Both:
         for rank in range(world) if b % 4 else (a % 4,):
             facts = self._shard(rank, copying, 0)
             passed, held = self.passed.get(rank, 0), self.held.get(rank, ())
-            place = {"nodes": ["x"], "light": c % 3 > 0 or rank < b % 3}
+            place = {"nodes": ["x"], "light": c % 3 > 0 or rank < b % 3, "spacing": a % 4 * 5.0, "idle": b % 9}
             await self._say(ShardReport(self.core.store, *self._seat(rank), facts, "peer", passed, held, place))
 
     async def _finish(self, a: int, b: int, c: int) -> None:

@@ -818,7 +818,10 @@ class JobCoordinator:
 
     def _select_for_replication(self, now: float) -> bool:
         """Select the newest committed step for replication if it is due. If True, the caller must publish the view."""
-        if self._committed is None or self._peer.due_in(self._committed, self._ranks_own_shards, now) != 0:
+        if self._committed is None:
+            return False
+        self._peer.observe(self._committed, now)
+        if self._peer.due_in(self._committed, self._ranks_own_shards, now) != 0:
             return False
         self._peer.start(self._committed, now)
         self._invalidate_view()

@@ -95,6 +95,7 @@ class Replicator:
             job.log.info("copies", step=checkpoint.step, on=self.holders, missing=problem or None)
             self.problem = problem
         location = {"nodes": list(self.holders), "light": self._bytes_sent <= MAX_AUX_BYTES * len(shards)}
+        location |= job.planner.replication_schedule()
         for shard in shards:
             job.apply(job.machine.copied(shard.rank, checkpoint, location))
 
