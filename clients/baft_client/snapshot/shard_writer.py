@@ -190,7 +190,6 @@ class ShardWriter:
             writer: PID and start time of this process.
             now: Current time on the session's clock.
         """
-        layout = self.layout
         header = self._new_header(generation, token, step, updates, len(small), writer)
         # The control page must not report the previous copy as this snapshot's once the salvage mark is written.
         self._engine.cancel()
@@ -434,9 +433,9 @@ class ShardWriter:
 
     def copied(self) -> CopyStats:
         """Return the copy statistics of the newest snapshot so far."""
-        found = (
-            CopyStats(self._table.total, *self._engine.copied(), self._engine.spans()) if self._stable else CopyStats()
-        )
+        engine, found = self._engine, CopyStats()
+        if self._stable:
+            found = CopyStats(self._table.total, *engine.copied(), engine.spans(), engine.unchanged())
         if self.device is None or self.device.latest is None:
             return found
         inside, outside, at_fence = self.device.latest.enqueued()
@@ -446,6 +445,7 @@ class ShardWriter:
             found.outside + outside,
             found.at_fence + at_fence,
             found.spans,
+            found.unchanged + self.device.latest_skipped,
         )
 
     def find_mutation(self, snapshot: Snapshot, updates: int | None) -> Torn | None:

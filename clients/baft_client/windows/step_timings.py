@@ -30,6 +30,8 @@ class CopyStats(NamedTuple):
     at_fence: int = 0
     spans: bytes = b""
     """The engine's copy spans as packed events."""
+    unchanged: int = 0
+    """Bytes that the slot already held. The other counts include those that were hashed to find that out."""
 
     def renumber_timed(self, timed_from: int) -> CopyStats:
         """Return a copy in which the engine's timed-window numbers (-2, -3, ...) are mapped to those of the period."""
@@ -79,6 +81,7 @@ def _add_copy_stats(
         message.copied = True
         message.events += copied.spans
         message.in_windows, message.outside, message.at_fence = copied.in_windows, copied.outside, copied.at_fence
+        message.unchanged = copied.unchanged
         message.overruns = count_overruns(granted, copied, plan)
     return message
 
