@@ -94,3 +94,7 @@ def test_only_waits_of_the_compute_stream_open_windows(jobs: Jobs) -> None:
 )
 def test_scenario(jobs: Jobs, scenario: str, flavor: str) -> None:
     assert "Traceback" not in jobs.run(scenario=scenario, flavor=flavor).check().output
+
+
+def test_frozen_weights_are_not_transferred_again(jobs: Jobs) -> None:
+    jobs.run(scenario="frozen_weights", flavor="cuda").check()

@@ -125,7 +125,7 @@ def test_an_audit_transfers_everything(new_job: NewJob) -> None:
 def test_a_generation_gap_pins_and_fills_the_slot_again(new_job: NewJob, refuse_pinning: bool) -> None:
     job = start(new_job, refuse_pinning=refuse_pinning)
     job.wait_for_slot()
-    slot = job.session._layout.writer._slots[job.session._state.next_slot]
+    slot = job.session._layout.writer._slots[job.session._state.next_grant.slot]
     slot.view[:] = 0xEE
     slot._generation = -5
     assert transferred(job) >= 350_000

@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 import mmap
+import os
 import random
+import tempfile
+import threading
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Literal
 
@@ -131,6 +135,25 @@ def test_an_audit_finds_and_repairs_a_damaged_slot(rank: Rank) -> None:
     assert isinstance(result, Torn)
     assert (result.check, result.name) == ("audit", "t3")
     assert rank.save(0) == sum(SIZES)
+
+
+def test_only_a_granted_slot_is_prefaulted() -> None:
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as directory, closing(Rank(Path(directory), "native")) as rank:
+        file = rank.files[0]
+
+        def backed_after_grant(generation: int) -> int:
+            os.ftruncate(file.fd, mmap.PAGESIZE)  # releases the memory
+            os.ftruncate(file.fd, file.size)
+            rank.writer.start_prefault(0, generation)
+            soon(lambda: all(thread.name != "baft-prefault" for thread in threading.enumerate()), "the prefault")
+            return os.fstat(file.fd).st_blocks * 512
+
+        assert backed_after_grant(1) >= sum(SIZES)
+        rank.save(0)
+        assert backed_after_grant(2) < MIB, "the trainer relies on its page tables"
+        assert backed_after_grant(3) >= sum(SIZES)
+        file.free(5)
+        assert backed_after_grant(5) < MIB, "the grant has ended"
 
 
 @pytest.mark.parametrize("seed", range(3))

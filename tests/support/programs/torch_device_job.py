@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, nullcontext
 from typing import Any
 
@@ -365,6 +365,39 @@ def released_format(flavor: str) -> None:
     tree = {"baft.kind": "tensor_on", "value": to_tree(torch.ones(2))}
     devices = [str(from_tree(tree | {"device": name}).device) for name in ("cuda:0", "cuda:7", "xpu:0")]
     assert devices == ["cuda:0", "cuda:1", "cpu"]
+
+
+def frozen_weights(flavor: str) -> None:
+    """Leave a frozen layer in the slots, and copy it again once it is written or unfrozen."""
+    model = nn.Sequential(nn.Linear(16, 4096).requires_grad_(False), nn.Linear(4096, 2)).to(flavor)
+    base, optimizer = model[0].weight, torch.optim.AdamW(model.parameters())
+    ckpt = baft_torch.attach(model, optimizer, job="device", audit=0, strict=True)
+    ckpt.resume()
+
+    def run(steps: int, before_boundary: Callable[[], object] = lambda: None) -> int:
+        """Return the bytes that the last snapshot left in its slot, after checking that it is exact."""
+        for number in range(steps):
+            model(torch.ones(1, 16, device=flavor)).sum().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            if number == 0:
+                with torch.no_grad():
+                    before_boundary()
+            before = ckpt.counters.bytes_unchanged
+            ckpt.step()
+            snapshot, writer = ckpt._session._snapshots.snapshot, ckpt._session._layout.writer
+            ckpt.fence()
+            settle(ckpt)
+            offset = next(each.offset for each in writer.layout.placements if each.entry.name == "model.0.weight")
+            saved = writer._slots[snapshot.slot].view[offset : offset + base.nbytes]
+            assert saved.tobytes() == base.detach().cpu().numpy().tobytes()
+        return ckpt.counters.bytes_unchanged - before
+
+    assert run(8) >= base.nbytes
+    assert run(1, lambda: base[77].add_(1)) < base.nbytes
+    assert run(8) >= base.nbytes
+    assert run(2, base.requires_grad_) < base.nbytes
+    ckpt.close()
 
 
 def wide_samples(flavor: str) -> None:
