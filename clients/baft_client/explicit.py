@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import threading
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
@@ -58,8 +57,6 @@ class ExplicitSession(Session):
         self._grant: Grant | None = None
         """The slot that is reserved for the current step."""
         self._reserved_at = 0.0
-        self._prefaulter: threading.Thread | None = None
-        self._stop_prefaulting = False
 
     def open(self, *, fresh: bool = False, takeover: bool = False, reshard: bool = False) -> SavedShards | None:
         """Rendezvous with all ranks and open the checkpoint to resume from. It stays readable until `reserve`.
@@ -125,7 +122,6 @@ class ExplicitSession(Session):
             Fenced: A newer run of the job has taken over.
         """
         self._check_usable()
-        self._join_prefaulter()
         self._handshake.close()
         self._step, self._reserved_at = step, self._clock()
         self._report_problems()
@@ -148,7 +144,6 @@ class ExplicitSession(Session):
                     )
             self._grant = self._grant or self._state.take_grant(_POLL_INTERVAL)
             if self._grant is not None:
-                self._writer.prefault(self._grant.slot)
                 return self._writer.open_slot(self._grant.slot, self._grant.generation)
             if self._clock() >= deadline:
                 reason = self._state.no_grant_reason or "the daemon granted none"
@@ -217,38 +212,9 @@ class ExplicitSession(Session):
                 digests=digests, held_ms=stall_seconds * 1e3, copy_ms=(self._clock() - self._reserved_at) * 1e3,
             )
         )  # fmt: skip
-        thread = threading.Thread(target=self._prefault_next, args=(writer,), name="baft-prefault", daemon=True)
-        with contextlib.suppress(RuntimeError):  # as in `copy`; `reserve` prefaults if this did not
-            thread.start()
-            self._prefaulter = thread
 
     def abort(self, step: int, reason: str) -> None:
         """Release the reserved slot and abort `step` on all ranks. Does nothing if this rank has sealed it."""
         grant, self._grant = self._grant, None
         if self._phase == "training" and self._snapshots.last_sealed != step:
             self._skips.skip(step, "aborted", reason, slot_owner=grant, expected=True, warn=False)
-
-    def _prefault_next(self, writer: ShardWriter) -> None:
-        """Map the pages of the next slot as soon as it is granted, so that `reserve` does not have to."""
-        state = self._state
-        with state.changed:
-            state.changed.wait_for(lambda: state.granted or self._stop_prefaulting, SAVE_TIMEOUT)
-            slot = state.next_slot
-        if slot is not None and writer.owns(slot) and not self._stop_prefaulting:
-            try:
-                writer.prefault(slot)
-            except (Degraded, OSError) as error:  # `reserve` tries again, and raises
-                self._log.warning("not_prefaulted", slot=slot, why=str(error))
-
-    def _join_prefaulter(self) -> None:
-        thread, self._prefaulter = self._prefaulter, None
-        if thread is not None:
-            with self._state.changed:
-                self._stop_prefaulting = True
-                self._state.changed.notify_all()
-            thread.join(SAVE_TIMEOUT)
-            self._stop_prefaulting = False
-
-    def _end(self) -> None:
-        self._join_prefaulter()
-        super()._end()

@@ -103,7 +103,10 @@ class Session:
         self._layout = RegisteredLayout(identity, prefer=self._prefer, witnesses=witnesses, hooks=engine_hooks)
         # A fenced attempt must not write, so the I/O thread cancels the copy immediately.
         self._state = SessionState(
-            identity, on_fenced=self._layout.cancel, on_demand=lambda message: self._on_demand.on_message(message)
+            identity,
+            on_fenced=self._layout.cancel,
+            on_demand=lambda message: self._on_demand.on_message(message),
+            on_grant=self._layout.prefault,
         )
         signals = sigterm.listen(fork_hooks.active_sessions, settings.save_signal)
         self._link = IoThread(

@@ -77,13 +77,15 @@ class SessionState(ConnectionHandler):
         *,
         on_fenced: Callable[[], None],
         on_demand: Callable[[RankLost | SnapshotRequest], None],
+        on_grant: Callable[[Grant], None] = lambda _: None,
     ) -> None:
-        """Initialize the state. Both callbacks run in the I/O thread.
+        """Initialize the state. The callbacks run in the I/O thread.
 
         Args:
             identity: Identity of this process.
             on_fenced: Called when this process must stop writing.
             on_demand: Called with each message that asks for a snapshot outside the schedule.
+            on_grant: Called with each slot grant.
         """
         self.identity = identity
         self.changed = threading.Condition()
@@ -118,6 +120,7 @@ class SessionState(ConnectionHandler):
         self.failures = 0
         self._on_fenced = on_fenced
         self._on_demand = on_demand
+        self._on_grant = on_grant
         self._grants: OrderedDict[int, Grant] = OrderedDict()
         self.staged_grant: Grant | None = None
         """The grant whose slot was last used for a standby snapshot."""
@@ -208,12 +211,6 @@ class SessionState(ConnectionHandler):
         """The grant that `take_grant` would return now, if any."""
         with self.changed:
             return next(iter(self._grants.values()), None)
-
-    @property
-    def next_slot(self) -> int | None:
-        """The slot of `next_grant`, if any."""
-        grant = self.next_grant
-        return None if grant is None else grant.slot
 
     def wait_for_grant(self, timeout: float) -> Grant | None:
         """Wait up to `timeout` seconds for `next_grant`, as long as the daemon is connected. Any thread."""
@@ -427,6 +424,8 @@ class SessionState(ConnectionHandler):
             self._fence(reply.reason)
         elif isinstance(reply, RankLost | SnapshotRequest):
             self._on_demand(reply)
+        elif isinstance(reply, Grant):
+            self._on_grant(reply)
         elif isinstance(reply, Committed) and reply.tier == "memory" and self.link is not None:
             step = reply.step
             self.link.acknowledge(lambda message: _step_of(message) <= step)
