@@ -22,7 +22,6 @@ from baftd.daemon.slots.fetch import ShardTransfer, run_until_stopped
 from baftd.daemon.slots.replica_reuse import ReusableChunks
 from baftd.daemon.slots.replica_store import MAX_AUX_BYTES, ChunkLocation, LocalShard
 from baftd.errors import BaftError, Degraded, Fenced, ProtocolError, TryAgain
-from baftd.memory import preflight
 from baftd.memory.copy_files import StoredReplica, consecutive_runs
 from baftd.peers.file_range import FileRange
 from baftd.peers.server import BulkServer
@@ -129,7 +128,7 @@ class ReplicaReceiver:
         """Store one shard in a replica buffer, fetching only the chunks that this node does not have."""
         context, replicas, rank = self._context, job.replicas, shard.rank
         index, old = replicas.reserve_buffer(shard, aux=message.light)
-        others = replicas.of_rank(rank)
+        others, path = replicas.of_rank(rank), job.arena.replica_path(rank, index)
         transfer = ShardTransfer(context, job.name, message.node, shard, background=True)
         local_throttle = TransferThrottle(context.workers.priorities, context.clock)
 
@@ -163,9 +162,7 @@ class ReplicaReceiver:
                     # The last chunk is auxiliary state, whose length varies.
                     layout = (stored, tuple(offer.lengths[:-1]))
                     reuse = old is not None and (old.stored_runs, old.lengths[:-1]) == layout
-                    if not reuse:
-                        freed = _nbytes(old.lengths, old.stored_runs) if old is not None else 0
-                        self._check_free_space(_nbytes(offer.lengths, stored) - freed)
+                    context.memory.reserve(job.name, path, [path], _nbytes(offer.lengths, stored), replica=True)
                     reusable = ReusableChunks(offer.lengths, offer.digests, wanted, old if reuse else None, others)
                     fd = replicas.files.begin(rank, index, shard.image_length, reuse=reuse)
                 except (BaftError, OSError):
@@ -192,6 +189,7 @@ class ReplicaReceiver:
         except OSError as error:
             raise Degraded(f"node {context.node} cannot store a replica of rank {rank}: {error.strerror}.") from error
         finally:
+            context.memory.cancel(job.name, path)
             if not job.closed:
                 replicas.release_buffer(rank, index, replica)
                 job.counters.add("copy_bytes_kept", work.done.get(rank, 0))
@@ -204,12 +202,6 @@ class ReplicaReceiver:
             for number, length in enumerate(offer.lengths)
         )
         return {number: location.rank for number, location in enumerate(locations) if location is not None}
-
-    def _check_free_space(self, need: int) -> None:
-        if need <= 0:
-            return
-        settings = self._context.settings
-        preflight.check(settings.shm_dir, own=0, others=need, reserve=settings.memory_reserve)
 
 
 def _nbytes(lengths: Sequence[int], runs: Sequence[tuple[int, int]]) -> int:

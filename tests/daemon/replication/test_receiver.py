@@ -136,7 +136,7 @@ def test_where_there_is_no_room_the_slot_of_the_other_node_is_free_at_once(
             (held,) = a.job.machine.inventory().shards
             view = await begin(b, held.shard)
             b.job.apply(b.job.machine.apply_view(replace(view, version=view.version + 1)))
-            monkeypatch.setattr(b.context, "settings", replace(b.context.settings, memory_reserve=1 << 60))
+            monkeypatch.setattr(b.context.memory, "_reserve", 1 << 60)
             with pytest.raises(NoRoom):
                 await ReplicaReceiver(b.context).receive(b.job, keep(held.shard, 7))
             for _ in range(200):
