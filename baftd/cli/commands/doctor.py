@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from baftd.settings import Settings
     from baftd.wire.messages import StatusReply
 
-_TIER_SETTINGS = ("durable_dir", "durable_url", "durable_endpoint")
+_TIER_SETTINGS = ("durable_dir", "durable_url", "durable_endpoint", "durable_incremental")
 _WARNING_COUNTERS = ("internal_errors", "journal_repairs")
 """Daemon counters that cause a warning when they are not zero."""
 _DOCTOR_SUGGESTION = re.compile(r"[.;:] (?:Run )?`baftd doctor` [^`.]*\.")

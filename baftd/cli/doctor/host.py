@@ -1,6 +1,6 @@
 """Checks of the local machine for `baftd doctor`.
 
-Each check turns readings into findings. The only side effect is one small file that is written to the durable tier and
+Each check turns readings into findings. The only side effects are small files that are written to the durable tier and
 removed again.
 """
 
@@ -14,6 +14,7 @@ import platform
 import resource
 import stat
 import sys
+import tempfile
 import time
 from collections.abc import Callable
 from dataclasses import asdict, dataclass
@@ -59,6 +60,7 @@ def check_machine(settings: Settings) -> list[Finding]:
         check_login(settings.run_dir, settings.shm_dir),
         check_state_dir(settings.state_dir),
         check_durable_tier(settings),
+        check_incremental(settings),
         check_keys(settings),
         check_engine(),
     ]
@@ -282,6 +284,37 @@ def check_durable_tier(settings: Settings) -> Finding:
     text = f"the file system did not respond within {FILE_SYSTEM_TIMEOUT:g} s"
     advice = "Check its server or disk (`dmesg`, `mount`). No checkpoint becomes durable until it responds."
     return Finding(f"durable tier ({directory})", "fail", text, advice)
+
+
+def check_incremental(settings: Settings) -> Finding | None:
+    """Check that the durable tier has the hard links that `durable_incremental` needs. Return None if it is off."""
+    if not settings.durable_incremental:
+        return None
+    directory = settings.durable_dir
+    if settings.durable_url or directory is None:
+        problem = "it needs a durable directory, because object stores have no hard links"
+    else:
+        found = run_in_child(lambda: json.dumps(_try_hard_link(_nearest_existing(directory))), FILE_SYSTEM_TIMEOUT)
+        problem = json.loads(found) if found is not None else "not checked, because the file system did not respond"
+    if problem:
+        advice = "Without hard links, shards are written in full. Set durable_dir to a file system that has them."
+        return Finding("incremental checkpoints", "warn", problem, advice)
+    return Finding("incremental checkpoints", "ok", "hard links work")
+
+
+def _try_hard_link(directory: Path) -> str:
+    """Create and remove a hard link in `directory`. Return the problem, or "" on success."""
+    from baftd.storage.filesystem.incremental import LinksUnsupported, probe_links
+    from baftd.storage.io.file_ops import OsFiles
+
+    try:
+        with tempfile.TemporaryDirectory(prefix=".baftd-doctor-", dir=directory) as scratch:
+            probe_links(OsFiles(), scratch, f"{os.path.basename(scratch)}.link")
+    except LinksUnsupported as error:
+        return f"{directory} does not support hard links ({error})"
+    except OSError as error:
+        return f"not checked, because {directory} cannot be written ({error.strerror})"
+    return ""
 
 
 def check_store(settings: Settings) -> Finding:

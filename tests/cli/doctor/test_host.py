@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import json
 import os
 import socket
@@ -83,6 +84,27 @@ def test_a_run_directory_of_the_login(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_state_directory(run_dirs: RunDirs) -> None:
     assert host.check_state_dir(run_dirs.state).state == "ok"
     assert host.check_state_dir(run_dirs.shm / "state").state == "warn"
+
+
+def test_incremental_checkpoints_need_hard_links(run_dirs: RunDirs, monkeypatch: pytest.MonkeyPatch) -> None:
+    def check(**settings: str) -> tuple[str, str]:
+        finding = host.check_incremental(run_dirs.settings(durable_incremental="true", **settings))
+        assert finding is not None
+        return finding.state, finding.text
+
+    def refuse(*args: object) -> None:
+        raise OSError(errno.EPERM, "Operation not permitted")
+
+    directory = str(run_dirs.durable)
+    assert host.check_incremental(run_dirs.settings(durable_dir=directory)) is None
+    assert check(durable_dir=directory) == ("ok", "hard links work")
+    assert check(durable_url=f"file://{directory}")[0] == "warn"
+    monkeypatch.setattr(os, "link", refuse)
+    assert check(durable_dir=directory) == (
+        "warn",
+        f"{directory} does not support hard links (Operation not permitted)",
+    )
+    assert list(run_dirs.durable.iterdir()) == []
 
 
 def test_durable_directory(run_dirs: RunDirs) -> None:
