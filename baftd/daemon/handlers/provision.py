@@ -74,12 +74,14 @@ class SlotProvisioner:
             job.release_reservations()
             taken = job.held_by_others(writer, rank)
             try:
-                slots = await self._create(self._reusable(taken | job.machine.undo_slots(rank)))
+                slots = await self._create(self._reusable(taken | job.machine.undo_slots(rank)), exact=True)
             except NoRoom:
-                # Reuse the undo slot, and drop the empty slots of old layouts and of ranks that have not registered.
                 self._check_active()
                 await self._shrink(self._reusable(taken))
-                slots = await self._create(self._reusable(taken), tight=True)
+                try:
+                    slots = await self._create(self._reusable(taken | job.machine.undo_slots(rank)))
+                except NoRoom:
+                    slots = await self._create(self._reusable(taken), tight=True)
             try:
                 self._check_active()
             except BaftError:
@@ -119,8 +121,13 @@ class SlotProvisioner:
         found.sort(key=lambda slot: (slot.retired, slot.state is SlotState.FREE, slot.index))
         return [slot.index for slot in found]
 
-    async def _create(self, reusable: list[int], *, tight: bool = False) -> RankSlots:
-        """Create the slots. If `tight`, one of them may wait for the memory of the old layout's newest commit."""
+    async def _create(self, reusable: list[int], *, exact: bool = False, tight: bool = False) -> RankSlots:
+        """Create the slots that are missing besides `reusable`. Raises `NoRoom`.
+
+        Args:
+            exact: Do not settle for fewer backed slots than preferred.
+            tight: One slot may wait for the memory of the old layout's newest commit.
+        """
         job, rank, view = self._job, self._rank, self._job.view
         table = job.machine.tables.get(rank) or ()
         first = max([job.files.next_index(rank), *(slot.index + 1 for slot in table)])
@@ -130,7 +137,17 @@ class SlotProvisioner:
         newest = None if view is None else view.committed or view.restored
         old = job.machine.find_slot(rank, newest) if tight and newest and self._message.sparse_slots else None
         inherited = [] if old is None or old.index in reusable else [old.index]
-        return await self._context.workers.urgent(self._create_files, reusable, inherited, first, held, self._margin())
+        margin = self._margin()
+
+        def run() -> RankSlots:
+            context = self._context
+            preferred = context.required_slots if inherited else self._preferred_minimum()
+            counts = range(preferred, (preferred if exact else context.required_slots) - 1, -1)
+            candidates = [*reusable, *range(first, first + max(preferred, context.slots))]
+            minimum = self._reserve(candidates, inherited, counts, held, margin)
+            return self._create_files(candidates, reusable, minimum, deferred=len(inherited))
+
+        return await self._context.workers.urgent(run)
 
     def _margin(self) -> int:
         """Return the bytes that optional slots must leave for the job's other local ranks and for replicas."""
@@ -152,20 +169,14 @@ class SlotProvisioner:
         # A strict trainer would raise at a snapshot that is skipped while a slot is being backed.
         return context.slots if small or not message.sparse_slots or self._client.strict else context.required_slots
 
-    def _create_files(self, reusable: list[int], inherited: list[int], first: int, held: int, margin: int) -> RankSlots:
-        """Reserve the rank's memory and create its missing files, numbered from `first`. Blocks. Raises `NoRoom`.
-
-        The memory of the slots in `inherited` counts toward the reservation, because the first commit frees it.
-        """
+    def _create_files(self, candidates: list[int], reusable: list[int], minimum: int, *, deferred: int) -> RankSlots:
+        """Create the missing files. `deferred` of the `minimum` slots cannot be backed yet. Blocks. Raises `NoRoom`."""
         context, job, rank = self._context, self._job, self._rank
-        preferred = context.required_slots if inherited else self._preferred_minimum()
-        candidates = [*reusable, *range(first, first + max(preferred, context.slots))]
-        minimum = self._reserve(candidates, inherited, preferred, held, margin)
         # A trainer that does not accept sparse slots may pin all of them right away.
         indices = candidates[: max(minimum, context.slots) if self._message.sparse_slots else minimum]
         synchronous = not self._message.sparse_slots or minimum * self._size <= SMALL_POOL_BYTES
         created = [slot for slot in indices if slot not in reusable]
-        unbacked = [slot for slot in created if not synchronous or slot not in indices[: minimum - len(inherited)]]
+        unbacked = [slot for slot in created if not synchronous or slot not in indices[: minimum - deferred]]
         try:
             for slot in created:
                 job.files.create(rank, slot, self._capacity, self._message.numa_node, sparse=slot in unbacked)
@@ -184,25 +195,27 @@ class SlotProvisioner:
             context.memory.cancel(job.name, rank)
         return RankSlots(indices, unbacked, minimum)
 
-    def _reserve(self, candidates: list[int], inherited: list[int], preferred: int, held: int, margin: int) -> int:
-        """Reserve memory for as many of `preferred` slots as fit, and return their number. Raises `NoRoom`."""
+    def _reserve(self, candidates: list[int], inherited: list[int], counts: range, held: int, margin: int) -> int:
+        """Reserve memory for the first of `counts` slots that fits, and return that number. Blocks. Raises `NoRoom`.
+
+        The memory of the slots in `inherited` counts toward the reservation, because the first commit frees it.
+        """
         context, job, rank = self._context, self._job, self._rank
 
-        def reserve(count: int, margin: int) -> None:
+        def reserve(count: int) -> int:
             paths = [job.arena.slot_path(rank, slot) for slot in (*candidates[: max(count, context.slots)], *inherited)]
-            headroom = context.memory.reserve(job.name, rank, paths, self._size, count=count, held=held, margin=margin)
+            spare = margin if count > context.required_slots else 0
+            headroom = context.memory.reserve(job.name, rank, paths, self._size, count=count, held=held, margin=spare)
             for warning in headroom.warnings if headroom is not None else ():
                 job.log.warning("memory", why=warning)
+            return count
 
-        for count in range(preferred, context.required_slots, -1):
+        for count in counts[:-1]:
             try:
-                reserve(count, margin)
+                return reserve(count)
             except NoRoom as error:
                 job.log.info("spare_slots_denied", rank=rank, requested=count, why=error.message)
-            else:
-                return count
-        reserve(context.required_slots, 0)
-        return context.required_slots
+        return reserve(counts[-1])
 
     def _remove_untracked(self, slots: Iterable[int]) -> None:
         """Undo an interrupted allocation, except for files that the state machine or the current layout uses."""

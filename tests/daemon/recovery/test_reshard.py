@@ -302,7 +302,7 @@ def test_both_generations_are_counted_before_anything_is_made(run_dirs: RunDirs,
         together(ranks, WireRank.restored)
         with pytest.raises(NoRoom) as refused:
             ranks[1].declare(tensors(1, elements=1 << 38))
-        said = r"own slots 1\.01 TiB \+ slots of the restored step, until the first commit, 3\.0\d MiB \+ reserve"
+        said = r"own slots 513 GiB \+ slots of the restored step, until the first commit, 3\.0\d MiB \+ reserve"
         assert re.search(said, str(refused.value))
         train(ranks, 3, 3)
         together(ranks, WireRank.leave)
