@@ -32,6 +32,7 @@ from baftd.checkpoint.commit.machine import (
     WriteManifest,
 )
 from baftd.checkpoint.commit.machine import NodeJoined as HasJoined
+from baftd.checkpoint.model.dedup_groups import node_plan_id
 from baftd.checkpoint.model.history import BadSource
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken, ReplicatedCheckpoint
 from baftd.checkpoint.model.membership import NodeInfo
@@ -67,6 +68,9 @@ POLICIES = (
 )
 Event: TypeAlias = tuple[str, int, int, int]
 _jobs = itertools.count(1)
+
+PLANS = {5: b"p" * 16, 6: node_plan_id(2, bytes(16))}
+"""Deduplication plans that a few shards are saved under."""
 
 
 class Speaker(RedisCoordinator):
@@ -209,7 +213,7 @@ class Both:
         root = b"%d/%d" % (rank, step) if c != 2 else b"other"
         replicas = ((b"same", b"%d" % step if c != 3 else b"other"), (b"own%d" % rank, b"x"))
         return ShardMetadata(
-            token, rank, world + (c == 4), step, step, b"tree", root, 1, replicas=replicas, plan=b"p" * (c == 5)
+            token, rank, world + (c == 4), step, step, b"tree", root, 1, replicas=replicas, plan=PLANS.get(c, b"")
         )
 
     async def _seal(self, a: int, b: int, c: int) -> None:

@@ -1,12 +1,16 @@
-"""Deduplication of replicated tensor ranges across the ranks of a job (`redundancy = "none"`).
+"""Deduplication of replicated tensor ranges across the ranks of one node (the `deduplicate` setting).
 
-The daemon collects what each rank holds and assigns each range to one rank. The training loop never blocks for long: a
-rank that registers before the others is told to retry at its next step boundary. If a rank registers a different tree,
-all ranks must register again. A daemon restart loses this state, which is harmless until a rank registers again,
-because every shard records the plan that it was saved under. Steps whose ranks saved under different plans are aborted.
+Ranks save full copies, and register independently of each other, until there is a reason to deduplicate: the settings,
+a shortage of memory, or a large overhead. A node never switches back within an attempt.
 
-The first plan treats all ranks as equal. Once their copy capacities are measured and some rank's share does not fit its
-windows, the job is rebalanced if that reduces the highest load by at least 10%.
+The daemon then collects what each of its ranks holds and assigns each range to one of them. The training loop never
+blocks for long: a rank that registers before the others is told to retry at its next step boundary. If a rank registers
+a different tree, all ranks must register again. A daemon restart loses this state, which is harmless until a rank
+registers again, because every shard records the plan that it was saved under. A step is aborted if ranks that share a
+plan saved it under different ones.
+
+The first plan treats all ranks as equal. On a single node, once their copy capacities are measured and some rank's
+share does not fit its windows, the job is rebalanced if that reduces the highest load by at least 10%.
 """
 
 from __future__ import annotations
@@ -16,62 +20,99 @@ import contextlib
 import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
+from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
 from baftd.checkpoint.model.ids import FencingToken
+from baftd.checkpoint.model.metadata import Record, token_from_record
+from baftd.checkpoint.planning.node_dedup import DedupPlan, can_deduplicate, find_replicas, plan_node_dedup
 from baftd.checkpoint.recovery.planner import format_ranks
-from baftd.checkpoint.serialization.shard import TensorEntry, check_entries
+from baftd.checkpoint.redundancy.memory_policy import MemoryPolicy, slot_counts
+from baftd.checkpoint.serialization.shard import TensorEntry, aux_capacity_for, check_entries
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.runtime.clients import Client
 from baftd.daemon.runtime.context import DaemonContext
+from baftd.display import format_bytes
 from baftd.errors import BaftError, TryAgain
 from baftd.wire.messages import ErrorReply
 
-if TYPE_CHECKING:
-    from baftd.checkpoint.planning.dedup import DedupPlan
-
-__all__ = ["DedupHandler", "max_load"]
+__all__ = ["DedupHandler", "max_load", "recorded_adaptation"]
 
 REBALANCE_RATIO = 0.9
 """A new plan is adopted only if its highest load is at most this fraction of the current one."""
 MIN_MEASURED_STEPS = 64
-"""Steps that a plan must be in use before it is compared with the ranks' capacities."""
-REBALANCE_INTERVAL = 60.0
+"""Steps that a plan, or full copies, must be in use before they are compared with the measurements."""
+REVIEW_INTERVAL = 60.0
 """Seconds between those comparisons."""
 REGISTRATION_WAIT = 1.0
 """Seconds that a rank's first registration of a tree waits for the other ranks, which are at the same boundary."""
+MIN_SPEEDUP = 3.0
+"""Factor by which deduplication must reduce the busiest rank's bytes to be chosen for overhead alone. With full copies,
+a killed rank's step is salvaged from its live replicas, which is worth more than a somewhat shorter interval.
+"""
+MIN_INTERVAL_STEPS, MIN_INTERVAL_SECONDS = 8, 10.0
+"""An automatic snapshot interval below either of these risks too little work to give up full copies."""
+
+
+class _Registration(NamedTuple):
+    """What one rank holds. `unsplittable` has the indices of the entries that must not be split."""
+
+    entries: list[TensorEntry]
+    unsplittable: tuple[int, ...]
 
 
 @dataclass
 class _Round:
-    """The registrations of one attempt from which a plan is computed."""
+    """The registrations of one attempt's ranks on this node, from which a plan is computed."""
 
     token: FencingToken
     world: int
-    registered: dict[int, tuple[list[TensorEntry], tuple[int, ...]]] = field(default_factory=dict)
-    """Rank -> (its entries, indices of the entries that must not be split)."""
+    ranks: frozenset[int]
+    synchronized: bool
+    """Ranks wait for each other and for `result`. Otherwise each saves a full copy as soon as it has registered."""
+    reason: str = ""
+    """Why the node deduplicates although the settings do not require it. Once set, it is kept for the attempt."""
+    shortage: str = ""
+    """Why snapshots may have to wait for memory."""
+    registered: dict[int, _Registration] = field(default_factory=dict)
+    aux_capacity: int = 0
+    """The largest space for auxiliary state among the ranks."""
+    can_deduplicate: bool = True
     result: asyncio.Future[DedupPlan | None] = field(default_factory=asyncio.Future)
-    """The plan, available once all ranks have registered."""
+    """The plan of a synchronized round, available once all ranks have registered."""
     since_step: int = -1
     """The job's latest step when the plan was made."""
     checked_at: float = float("-inf")
-    """When the plan was last compared with the ranks' capacities."""
-    rebalancing: bool = False
+    """When the plan was last compared with the measurements."""
+    reviewing: bool = False
 
     @property
     def missing(self) -> list[int]:
-        return [rank for rank in range(self.world) if rank not in self.registered]
+        return sorted(self.ranks - self.registered.keys())
+
+    def restart(self) -> _Round:
+        """Return a synchronized round in which no rank has registered yet."""
+        return _Round(self.token, self.world, self.ranks, synchronized=True, reason=self.reason)
+
+
+class _NodeSizes(NamedTuple):
+    """The bytes of a node's full copies, as defined by `MemoryPolicy`, and of its largest one."""
+
+    shards: int
+    unique: int
+    largest: int
 
 
 class DedupHandler:
-    """Computes and maintains the deduplication plans of all jobs. Use only on the event loop."""
+    """Decides whether jobs are deduplicated on this node, and maintains their plans. Use only on the event loop."""
 
     def __init__(self, context: DaemonContext) -> None:
         self._context = context
         self._rounds: WeakKeyDictionary[LocalJob, _Round] = WeakKeyDictionary()
         self._latest_plan: WeakKeyDictionary[LocalJob, tuple[FencingToken, bytes]] = WeakKeyDictionary()
         """The plan of the most recent registration."""
+
+    # ------------------------------------------------------------------ registration
 
     async def register(
         self,
@@ -80,26 +121,48 @@ class DedupHandler:
         token: FencingToken,
         entries: list[TensorEntry],
         unsplittable: Sequence[int],
+        *,
+        aux_bytes: int = 0,
+        node_plans: bool = False,
     ) -> DedupPlan | None:
         """Register the entries that a rank holds and return the plan, or None if every rank saves all its entries.
 
-        Raises `TryAgain` until all ranks have registered, and `UsageError` for an invalid entry.
+        `node_plans` is True if the rank can restore a checkpoint whose nodes have different plans.
+
+        Raises `TryAgain` while the plan depends on ranks that have not registered, and `UsageError` for an invalid
+        entry.
         """
-        context, world = self._context, client.world
-        if context.settings.redundancy != "none" or world == 1 or context.coordinator.is_multi_node:
-            return None
+        context = self._context
         # validate first, so that one rank's error does not fail the others
         await context.workers.urgent(check_entries, entries)
-        registration = (entries, tuple(unsplittable))
-        current = self._rounds.get(job)
-        if current is None or current.token != token:
-            current = self._rounds[job] = _Round(token, world)
+        available = await context.workers.urgent(context.available_memory, job.name)
+        registration = _Registration(entries, tuple(unsplittable))
+        aux_capacity = aux_capacity_for(aux_bytes)
+        current = self._current_round(job, client, token, node_plans)
+        if not current.synchronized:
+            current.registered[client.rank] = registration
+            current.aux_capacity = max(current.aux_capacity, aux_capacity)
+            current.reviewing = False
+            # A rank that has not grown keeps its slots, whereas a switch would need new ones beside them.
+            needs_slots = _has_grown(job, client.rank, entries)
+            if needs_slots and self._may_exceed_memory(current, available) and any(map(can_deduplicate, entries)):
+                current = self._rounds[job] = current.restart()
+            else:
+                if not current.missing:
+                    current.since_step = job.planner.latest_step
+                    sizes = await context.workers.urgent(_node_sizes, dict(current.registered), current.aux_capacity)
+                    self._report_shortage(job, current, available, sizes.shards, sizes.unique)
+                if self._rounds.get(job) is not current:
+                    raise TryAgain(f"job {job.name}: the ranks on this node have begun to deduplicate in the meantime.")
+                return None
         changed = current.registered.get(client.rank) != registration
         if changed and not current.missing:
-            current = self._rounds[job] = _Round(token, world)  # a different tree: all ranks must register again
+            current = self._rounds[job] = current.restart()  # a different tree: all ranks must register again
         current.registered[client.rank] = registration
+        current.aux_capacity = max(current.aux_capacity, aux_capacity)
         if changed and not current.missing:
-            context.tasks.start(self._make_first_plan(job, current), f"deduplication of {job.name}")
+            work = self._make_first_plan(job, current, available)
+            context.tasks.start(work, f"deduplication of {job.name}")
         if current.missing:
             self._request_registration(job, token, current.missing)
         if changed or not current.missing:
@@ -110,6 +173,8 @@ class DedupHandler:
             raise TryAgain(f"job {job.name}: another rank has registered different tensors in the meantime.")
         if not current.result.done():
             missing = current.missing
+            if not missing:
+                raise TryAgain(f"job {job.name}: the share of rank {client.rank} is being computed.")
             verb = "has" if len(missing) == 1 else "have"
             raise TryAgain(
                 f"job {job.name}: {format_ranks(missing)} {verb} not registered tensors yet, so the share of rank "
@@ -117,8 +182,54 @@ class DedupHandler:
             )
         return current.result.result()
 
+    def _current_round(self, job: LocalJob, client: Client, token: FencingToken, node_plans: bool) -> _Round:
+        """Return the round of the attempt, and start one if there is none or its ranks have changed."""
+        current = self._rounds.get(job)
+        if current is not None and current.token != token:
+            current = None
+        ranks = self._local_ranks(job, client, token) | (current.ranks if current is not None else frozenset())
+        possible = (
+            self._context.settings.deduplicate != "never"
+            and len(ranks) > 1
+            and (len(ranks) == client.world or node_plans)
+        )
+        if current is None or (current.ranks, current.can_deduplicate) != (ranks, possible):
+            reason = (_recorded(job, token, "dedup_reason") if current is None else current.reason) if possible else ""
+            synchronized = possible and (self._is_required() or bool(reason))
+            current = _Round(token, client.world, ranks, synchronized, reason, can_deduplicate=possible)
+            self._rounds[job] = current
+        return current
+
+    def _local_ranks(self, job: LocalJob, client: Client, token: FencingToken) -> frozenset[int]:
+        """Return the attempt's ranks on this node. All of them have resumed here before the first one registers."""
+        if not self._context.coordinator.is_multi_node:
+            return frozenset(range(client.world))
+        connected = (other.rank for other in job.clients.of_job(job.name) if other.attempt_id == token.incarnation)
+        recorded = (rank for rank, record in job.layouts.items() if token_from_record(record["token"]) == token)
+        return frozenset((client.rank, *connected, *recorded))
+
+    def _is_required(self) -> bool:
+        """Return True if the settings ask for deduplication, whatever the memory and the overhead."""
+        settings = self._context.settings
+        unprotected = settings.redundancy == "none" and not self._context.coordinator.is_multi_node
+        return settings.deduplicate == "always" or unprotected
+
+    def layout_fields(self, job: LocalJob, token: FencingToken) -> Record:
+        """Return the fields to add to a rank's layout record, so that the decision survives a daemon restart."""
+        current = self._rounds.get(job)
+        if current is None or current.token != token:
+            return {}
+        fields = {"dedup_reason": current.reason, "shortage": current.shortage}
+        return {key: text for key, text in fields.items() if text}
+
     def announce_plan(self, job: LocalJob, token: FencingToken, plan: bytes) -> None:
         """Record that a rank now saves under `plan` (empty: everything), and make ranks with another plan switch."""
+        current = self._rounds.get(job)
+        if current is not None and current.token == token and current.synchronized:
+            if not current.result.done():
+                return  # a new round began while the rank's slots were being allocated, and will ask it again
+            newest = current.result.result()
+            plan = b"" if newest is None else newest.plan
         self._latest_plan[job] = (token, plan)
         others = [rank for rank, record in job.layouts.items() if record.get("plan", b"") != plan]
         self._request_registration(job, token, others)
@@ -126,61 +237,11 @@ class DedupHandler:
     def is_outdated(self, job: LocalJob, client: Client) -> bool:
         """Return True if a reconnecting rank missed a request to register again."""
         current, newest = self._rounds.get(job), self._latest_plan.get(job)
-        if current is not None and current.token == client.token and client.rank in current.missing:
+        is_awaited = current is not None and current.token == client.token and current.synchronized
+        if current is not None and is_awaited and client.rank in current.missing:
             return True
         plan = job.layouts[client.rank].get("plan", b"")
         return newest is not None and newest[0] == client.token and newest[1] != plan
-
-    def maybe_rebalance(self, job: LocalJob) -> None:
-        """Compare the current plan with the measured capacities. Cheap enough to call at every step."""
-        current = self._rounds.get(job)
-        if (
-            current is None
-            or current.rebalancing
-            or not current.result.done()
-            or current.missing
-            or current.token != job.token
-        ):
-            return
-        now, division, newest = self._context.clock(), current.result.result(), job.planner.latest_step
-        if newest < current.since_step:
-            current.since_step = newest  # a new attempt restarted from an earlier step
-        if (
-            division is None
-            or newest - current.since_step < MIN_MEASURED_STEPS
-            or now - current.checked_at < REBALANCE_INTERVAL
-        ):
-            return
-        current.checked_at = now
-        capacity = job.planner.capacities(range(current.world))
-        if capacity is None or max_load(division.nbytes, capacity) <= 1:
-            return  # not measured yet, or everything fits
-        current.rebalancing = True
-        self._context.tasks.start(self._rebalance(job, current, division, capacity), f"deduplication of {job.name}")
-
-    async def _rebalance(
-        self, job: LocalJob, current: _Round, division: DedupPlan, capacity: Mapping[int, int]
-    ) -> None:
-        """Compute a plan weighted by capacity, and have all ranks register again if it is sufficiently better."""
-        try:
-            candidate = await self._context.workers.urgent(self._compute_plan, current, capacity)
-        except BaftError as error:
-            job.log.warning("not_divided", why=str(error), note="keeping the current deduplication plan")
-            return
-        finally:
-            current.rebalancing = False
-        before, after = max_load(division.nbytes, capacity), max_load(candidate.nbytes, capacity)
-        if self._rounds.get(job) is not current or candidate.plan == division.plan or after > REBALANCE_RATIO * before:
-            return
-        current.result = asyncio.get_running_loop().create_future()
-        current.result.set_result(candidate)
-        current.since_step = job.planner.latest_step
-        job.log.info(
-            "divided", plan=candidate.plan.hex()[:8], bytes=sum(candidate.nbytes), most=max(candidate.nbytes),
-            why=f"the busiest rank fills {after:.0%} of its windows, down from {before:.0%}",
-        )  # fmt: skip
-        job.counters.add("divided_anew")
-        self._request_registration(job, current.token, range(current.world))
 
     def _request_registration(self, job: LocalJob, token: FencingToken, ranks: Collection[int]) -> None:
         """Ask those of `ranks` that are already registered to register again."""
@@ -189,24 +250,205 @@ class DedupHandler:
                 text = "the deduplication plan is being recomputed."
                 self._context.server.send(client.peer, ErrorReply(code="try_again", message=text, field="declare"))
 
-    async def _make_first_plan(self, job: LocalJob, current: _Round) -> None:
-        result: DedupPlan | None = None
+    # ------------------------------------------------------------------ memory
+
+    def _policy(self, current: _Round) -> MemoryPolicy:
+        settings = self._context.settings
+        nodes = math.ceil(current.world / len(current.ranks))
+        configured = settings.slots if isinstance(settings.slots, int) else None
+        durable = self._context.tier is not None
+        # In a cluster, a job that runs on one node has the same slots as any other.
+        slot_nodes = max(nodes, 2) if self._context.coordinator.is_multi_node else nodes
+        slots = slot_counts(settings.redundancy, nodes=slot_nodes, durable=durable, configured=configured)
+        return MemoryPolicy(slots, settings.redundancy, nodes, settings.copies, settings.parity_group)
+
+    def _may_exceed_memory(self, current: _Round, available: int) -> bool:
+        """Return True if deduplication is possible, and may be needed if all ranks are as large as the largest yet."""
+        if not current.can_deduplicate:
+            return False
+        largest = max(_tensor_bytes(registration) for registration in current.registered.values())
+        shards = len(current.ranks) * (largest + current.aux_capacity)
+        return self._policy(current).peak_bytes(shards, shards) > available
+
+    def _report_shortage(self, job: LocalJob, current: _Round, available: int, shards: int, unique: int) -> None:
+        """Log and record that the snapshot frequency is limited, if the peak number of slots does not fit."""
+        policy = self._policy(current)
+        slots = max(policy.slots.minimum, policy.slots_within(available, shards, unique))
+        current.shortage = ""
+        if slots < policy.slots.peak:
+            holder = "a durable write" if policy.nodes < 2 else "a replication or a durable write"
+            current.shortage = (
+                f"{format_bytes(available)} of memory allows {slots} of {policy.slots.peak} slots per rank, so "
+                f"snapshots are skipped while {holder} holds a slot"
+            )
+            job.log.warning("snapshots_limited", why=current.shortage)
+
+    # ------------------------------------------------------------------ plans
+
+    async def _make_first_plan(self, job: LocalJob, current: _Round, available: int) -> None:
+        """Decide whether to deduplicate, now that all ranks have registered, and set the round's result."""
+        workers, result = self._context.workers, None
         try:
-            result = await self._context.workers.urgent(self._compute_plan, current, None)
-            job.log.info("divided", plan=result.plan.hex()[:8], bytes=sum(result.nbytes), most=max(result.nbytes))
+            plan = await workers.urgent(_compute_plan, current, None)
+            sizes = await workers.urgent(_node_sizes, current.registered, current.aux_capacity)
+            policy, reduced = self._policy(current), sum(plan.nbytes) + len(current.ranks) * current.aux_capacity
+            decided = self._is_required() or bool(current.reason)
+            if not decided and policy.should_deduplicate(available, sizes.shards, sizes.unique, reduced):
+                needed = format_bytes(policy.peak_bytes(sizes.shards, sizes.unique))
+                reason = f"full copies need up to {needed} of memory, and {format_bytes(available)} is available"
+                self._set_reason(job, current, reason)
+            if decided or current.reason:
+                result = plan
+                job.log.info("divided", plan=plan.plan.hex()[-8:], bytes=sum(plan.nbytes), most=max(plan.nbytes))
+            self._report_shortage(job, current, available, sizes.shards if result is None else reduced, sizes.unique)
         except BaftError as error:
+            current.reason = ""
             job.log.warning("not_divided", why=str(error), note="every rank saves all of its tensors")
         finally:
             current.since_step = job.planner.latest_step
             current.result.set_result(result)
 
     @staticmethod
-    def _compute_plan(current: _Round, capacity: Mapping[int, int] | None) -> DedupPlan:
-        from baftd.checkpoint.planning.dedup import plan_dedup  # imports NumPy, which most daemons never need
+    def _set_reason(job: LocalJob, current: _Round, reason: str) -> None:
+        current.reason = reason
+        job.log.warning("deduplicating", why=reason, note="a killed rank's step can no longer be salvaged")
 
-        registered = {rank: entries for rank, (entries, _) in current.registered.items()}
-        unsplittable = {rank: indices for rank, (_, indices) in current.registered.items()}
-        return plan_dedup(registered, unsplittable, capacity)
+    def maybe_rebalance(self, job: LocalJob) -> None:
+        """Compare the current plan, or full copies, with the measurements. Cheap enough to call at every step."""
+        current = self._rounds.get(job)
+        if current is None or current.reviewing or not current.can_deduplicate or current.token != job.token:
+            return
+        now, newest = self._context.clock(), job.planner.latest_step
+        if newest < current.since_step:
+            current.since_step = newest  # a new attempt restarted from an earlier step
+        if (
+            newest - current.since_step < MIN_MEASURED_STEPS
+            or now - current.checked_at < REVIEW_INTERVAL
+            or current.missing
+            or (current.synchronized and not current.result.done())
+        ):
+            return
+        current.checked_at = now
+        plan = current.result.result() if current.synchronized else None
+        if plan is None:
+            if not self._is_overhead_high(job):
+                return
+            work = self._deduplicate_for_overhead(job, current)
+        else:
+            self.announce_plan(job, current.token, plan.plan)  # a rank that was registering may have missed a switch
+            capacity = job.planner.capacities(range(current.world)) if len(current.ranks) == current.world else None
+            if capacity is None or max_load(plan.nbytes, capacity) <= 1:
+                return  # not measured yet, or everything fits
+            work = self._rebalance(job, current, plan, capacity)
+        current.reviewing = True
+        self._context.tasks.start(work, f"deduplication of {job.name}")
+
+    def _is_overhead_high(self, job: LocalJob) -> bool:
+        """Return True if the cost of copying forces a long automatic interval."""
+        if job.view is None or self._context.settings.interval is not None:
+            return False
+        every = job.view.cadence.every
+        is_long = every >= MIN_INTERVAL_STEPS and every * job.progress.median_step >= MIN_INTERVAL_SECONDS
+        return is_long and job.planner.is_copy_bound
+
+    async def _deduplicate_for_overhead(self, job: LocalJob, current: _Round) -> None:
+        """Switch from full copies to deduplication if that gains a lot and both layouts fit into memory together."""
+        workers = self._context.workers
+        snapshot = current.restart()
+        snapshot.registered, snapshot.aux_capacity = dict(current.registered), current.aux_capacity
+        try:
+            plan = await workers.urgent(_compute_plan, snapshot, None)
+        except BaftError as error:
+            job.log.info("not_divided", why=str(error), note="every rank saves all of its tensors")
+            return  # `reviewing` stays set: the registrations will conflict next time too
+        sizes = await workers.urgent(_node_sizes, snapshot.registered, snapshot.aux_capacity)
+        available = await workers.urgent(self._context.available_memory, job.name)
+        policy, most = self._policy(current), max(plan.nbytes)
+        if most * MIN_SPEEDUP > sizes.largest and current.registered == snapshot.registered:
+            return  # likewise: the gain depends only on the registrations
+        current.reviewing = False
+        new_slots = policy.slots.minimum * (sum(plan.nbytes) + len(current.ranks) * current.aux_capacity)
+        fits = policy.peak_bytes(sizes.shards, sizes.unique) + new_slots <= available
+        if not fits or self._rounds.get(job) is not current or current.registered != snapshot.registered:
+            return
+        budget = self._context.settings.shown("overhead_budget")
+        reason = (
+            f"full copies of {format_bytes(sizes.largest)} per rank are too slow for the overhead budget of {budget}; "
+            f"each rank now copies up to {format_bytes(most)}"
+        )
+        self._set_reason(job, snapshot, reason)
+        snapshot.since_step = job.planner.latest_step
+        snapshot.result.set_result(plan)
+        self._rounds[job] = snapshot
+        self._request_registration(job, current.token, current.ranks)
+
+    async def _rebalance(self, job: LocalJob, current: _Round, plan: DedupPlan, capacity: Mapping[int, int]) -> None:
+        """Compute a plan weighted by capacity, and have all ranks register again if it is sufficiently better."""
+        workers = self._context.workers
+        try:
+            candidate = await workers.urgent(_compute_plan, current, capacity)
+            available = await workers.urgent(self._context.available_memory, job.name)
+        except BaftError as error:
+            job.log.warning("not_divided", why=str(error), note="keeping the current deduplication plan")
+            return
+        finally:
+            current.reviewing = False
+        before, after = max_load(plan.nbytes, capacity), max_load(candidate.nbytes, capacity)
+        if self._rounds.get(job) is not current or candidate.plan == plan.plan or after > REBALANCE_RATIO * before:
+            return
+        slots = self._policy(current).slots
+        if (slots.peak + slots.minimum) * (sum(plan.nbytes) + current.world * current.aux_capacity) > available:
+            return  # the old and the new slots would not fit together
+        current.result = asyncio.get_running_loop().create_future()
+        current.result.set_result(candidate)
+        current.since_step = job.planner.latest_step
+        job.log.info(
+            "divided", plan=candidate.plan.hex()[-8:], bytes=sum(candidate.nbytes), most=max(candidate.nbytes),
+            why=f"the busiest rank fills {after:.0%} of its windows, down from {before:.0%}",
+        )  # fmt: skip
+        job.counters.add("divided_anew")
+        self._request_registration(job, current.token, current.ranks)
+
+
+def _compute_plan(current: _Round, capacity: Mapping[int, int] | None) -> DedupPlan:
+    """Compute the plan of a round in which all ranks have registered. Blocks. Raises `LayoutError`."""
+    registered = {rank: registration.entries for rank, registration in current.registered.items()}
+    if len(registered) < current.world:
+        return plan_node_dedup(registered, current.world)
+    from baftd.checkpoint.planning.dedup import plan_dedup  # imports NumPy, which most daemons never need
+
+    unsplittable = {rank: registration.unsplittable for rank, registration in current.registered.items()}
+    return plan_dedup(registered, unsplittable, capacity)
+
+
+def _has_grown(job: LocalJob, rank: int, entries: Sequence[TensorEntry]) -> bool:
+    """Return True if this is the rank's first registration in the attempt, or has more stable bytes than the last."""
+    stable = sum(entry.nbytes for entry in entries if entry.kind == "stable")
+    return not job.is_registered(rank) or stable > int(job.layouts[rank].get("stable", 0))
+
+
+def _tensor_bytes(registration: _Registration) -> int:
+    return sum(entry.nbytes for entry in registration.entries)
+
+
+def _node_sizes(registered: Mapping[int, _Registration], aux_capacity: int) -> _NodeSizes:
+    """Add up the full copies of a node's ranks. Blocks."""
+    sizes = [_tensor_bytes(registration) for registration in registered.values()]
+    replicas = find_replicas({rank: registration.entries for rank, registration in registered.items()})
+    shards = sum(sizes) + len(sizes) * aux_capacity
+    return _NodeSizes(shards, shards - sum(entry.nbytes * len(ranks) for entry, ranks in replicas.items()), max(sizes))
+
+
+def _recorded(job: LocalJob, token: FencingToken | None, key: str) -> str:
+    """Return a text that `DedupHandler.layout_fields` added to any layout record of the attempt, or ""."""
+    records = (record for record in job.layouts.values() if key in record)
+    return next((str(record[key]) for record in records if token_from_record(record["token"]) == token), "")
+
+
+def recorded_adaptation(job: LocalJob) -> str:
+    """Describe how this node has adapted the newest attempt's snapshots, or return "" if it has not."""
+    reason, shortage = _recorded(job, job.token, "dedup_reason"), _recorded(job, job.token, "shortage")
+    return "; ".join(filter(None, (reason and f"replicas are deduplicated: {reason}", shortage)))
 
 
 def max_load(nbytes: Sequence[int], capacity: Mapping[int, int]) -> float:

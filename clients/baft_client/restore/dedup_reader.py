@@ -17,6 +17,7 @@ import numpy as np
 import numpy.typing as npt
 
 from baft_client.restore.shard_reader import ShardReader
+from baftd.checkpoint.model.dedup_groups import shards_to_load
 from baftd.checkpoint.planning.reshard import ReadPlan, ReadRequest, SavedSet, SavedTensor, plan_reads
 from baftd.checkpoint.serialization.shard import TensorEntry, check_entries
 from baftd.checkpoint.sharding.ranges import Box
@@ -26,11 +27,11 @@ __all__ = ["DedupShardReader", "ShardSet"]
 
 
 class ShardSet(Protocol):
-    """Read access to the shards of all ranks that saved one step."""
+    """Read access to the shards of the ranks that saved one step."""
 
     @property
-    def world(self) -> int:
-        """Number of ranks that saved the step."""
+    def plans(self) -> Mapping[int, bytes]:
+        """The deduplication plan ID of each open shard, by rank."""
 
     def entries(self, rank: int) -> Mapping[str, TensorEntry]:
         """Return the entries of one rank's shard, keyed by stored name."""
@@ -90,11 +91,12 @@ class DedupShardReader:
 
     @cached_property
     def _saved(self) -> SavedSet:
-        # Index by registered name only. Aliases are local to a rank.
+        # Read only from the ranks that share this rank's plan, which ran on its node. Index by registered name only.
+        # Aliases are local to a rank.
         return SavedSet.of(
             {
                 rank: [(name, replace(entry, aliases=())) for name, entry in self._shards.entries(rank).items()]
-                for rank in range(self._shards.world)
+                for rank in shards_to_load(self._shards.plans, [self._rank])
             },
             self._shards.same_bytes,
         )

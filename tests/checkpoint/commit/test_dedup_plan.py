@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from baftd.checkpoint.commit.machine import CommitPolicy, JobCoordinator, StepAborted
+from baftd.checkpoint.model.dedup_groups import find_plan_conflict, node_plan_id, shards_to_load
 from baftd.checkpoint.model.history import History
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.model.metadata import (
@@ -84,6 +86,43 @@ def test_what_is_committed_and_restored_has_one_plan(plans: list[tuple[bytes, by
     assert found.is_deduplicated == bool(plans[wanted.step - 1][0])
     for said in found.passed_over:
         assert "ranks 0 and 1 saved it under different deduplication plans" in said
+
+
+A, B, C = (node_plan_id(2, letter * 16) for letter in (b"a", b"b", b"c"))
+
+
+def test_the_stored_form_of_a_node_plan_id() -> None:
+    assert A.hex() == "6e6f6431000002616161616161616161"
+
+
+@pytest.mark.parametrize(
+    ("plans", "complete"),
+    [
+        ((A, A, B, B), True),
+        ((A, A, b"", b""), True),
+        ((b"", b"", B, B), True),
+        ((A, C, B, B), False),
+        ((A, A, B, b""), False),
+        ((b"", A, B, B), False),
+        ((PLAN, PLAN, B, B), False),
+        ((A, A, PLAN, PLAN), False),
+    ],
+)
+def test_nodes_may_differ_but_not_the_ranks_of_a_node(plans: tuple[bytes, ...], complete: bool) -> None:
+    core = JobCoordinator("job", store=STORE, policy=CommitPolicy())
+    core.open_epoch(TOKEN.incarnation, plan_restore(core.history, []), world=4, expected=0, now=0.0)
+    for node in ("n0", "n1"):
+        core.join(node, NODE, None, 0.0)
+    for rank, plan in enumerate(plans):
+        saved = replace(shard(0, 1, plan), rank=rank, world=4)
+        core.report(ShardReport(STORE, f"n{rank // 2}", NODE, saved, "memory", 1, (1,)), 0.0)
+    assert (core.committed is not None) == complete
+    assert (not find_plan_conflict(dict(enumerate(plans)))) == complete
+
+
+def test_a_rank_needs_only_the_shards_with_its_plan() -> None:
+    plans = dict(enumerate((A, B, A, B, b"", b"")))
+    assert [shards_to_load(plans, [rank]) for rank in (0, 1, 4)] == [[0, 2], [1, 3], [4]]
 
 
 def test_facts_of_former_versions_are_not_divided() -> None:
