@@ -67,6 +67,8 @@ class CapacityPlan:
         domains: Mapping[str, str] | None = None,
         slots: int | None = None,
         nodes_note: str = "",
+        deduplicate: str = "auto",
+        device: bool = False,
     ) -> CapacityPlan:
         """Choose a redundancy mode, verify that it saves every byte, and compute the totals.
 
@@ -84,6 +86,8 @@ class CapacityPlan:
             domains: The failure domain of each node.
             slots: Slots per rank, if the `slots` setting is a number.
             nodes_note: Text to print after the number of nodes.
+            deduplicate: The value of the `deduplicate` setting.
+            device: Whether the state is on accelerators.
         """
         from baftd.checkpoint.planning.assignment import assign_deduplicated
         from baftd.checkpoint.planning.commit_plan import CommitPlan
@@ -105,6 +109,8 @@ class CapacityPlan:
             aux_capacity=max(source.aux_bytes.values(), default=1 << 20),
             max_failures=max(1, max_lost_nodes),
             slots=slots,
+            deduplicate=deduplicate,
+            device=device,
         )
         divided = assign_deduplicated(layout, windows)
         chosen = choice.selected.assignment

@@ -23,7 +23,7 @@ import heapq
 import json
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 from math import prod
 from typing import TYPE_CHECKING, Literal, NamedTuple, TypeAlias
@@ -31,6 +31,7 @@ from typing import TYPE_CHECKING, Literal, NamedTuple, TypeAlias
 import numpy as np
 
 from baftd.checkpoint.planning.balance import balance_loads
+from baftd.checkpoint.planning.node_dedup import choose_savers
 from baftd.checkpoint.sharding.ranges import Box, Cell, flat_boxes, format_box, volume
 from baftd.errors import UsageError
 
@@ -47,12 +48,13 @@ __all__ = [
     "ReplicaClass",
     "SavedRange",
     "assign_deduplicated",
+    "assign_per_node",
     "assign_to_all_holders",
     "first_gap",
     "header_name_bytes",
 ]
 
-AssignmentMode: TypeAlias = Literal["divided", "all"]
+AssignmentMode: TypeAlias = Literal["divided", "node", "all"]
 
 SLACK = 64
 """A rank may exceed its exact quota by 1 / SLACK of its load, so that splits can fall between rows."""
@@ -121,10 +123,11 @@ class _TensorGroup(NamedTuple):
 
 @dataclass(frozen=True, eq=False)
 class Assignment:
-    """The ranges of a layout that each rank saves. Create it with `assign_deduplicated` or `assign_to_all_holders`.
+    """The ranges of a layout that each rank saves. Create it with one of the `assign_` functions.
 
     Attributes:
-        mode: "divided" if each replicated byte is saved by one rank, or "all" if every holder saves all that it holds.
+        mode: "divided" if each replicated byte is saved by one rank, "node" if by one rank of each node that
+            deduplicates, or "all" if every holder saves all that it holds.
         capacity: The capacity of each rank, or None if all ranks count as equal.
         loads: The bytes that each rank saves.
         entries: The number of ranges that each rank saves.
@@ -143,13 +146,19 @@ class Assignment:
     """The lowest possible peak `fill` among ranks with a window if elements were divisible, or 0 if no rank has one."""
     _groups: tuple[_TensorGroup, ...]
     _pieces: Mapping[int, tuple[CellPiece, ...]]
+    _shared_in_node: Collection[tuple[int, int]] = frozenset()
+    """(group, rank) for the ranges that the rank shares with others on a node that deduplicates."""
+    _saved_for_node: Mapping[int, Sequence[SavedRange]] = field(default_factory=dict)
+    """Those of these ranges that each rank saves."""
 
     def ranges_of(self, rank: int) -> tuple[SavedRange, ...]:
         """Return the ranges that a rank saves, sorted by tensor and box. The result is not cached."""
-        ranges: list[SavedRange] = []
+        ranges = list(self._saved_for_node.get(rank, ()))
         for index in self._groups_of.get(rank, ()):
             group = self._groups[index]
-            if self.mode == "all" or not group.replicated:
+            if (index, rank) in self._shared_in_node:
+                continue
+            if self.mode != "divided" or not group.replicated:
                 boxes: Sequence[Box] = group.holding.held[rank]
             else:
                 boxes = self._sole[index].get(rank, ())
@@ -223,6 +232,8 @@ class Assignment:
         state.update(self.mode.encode())
         for rank in sorted(self._pieces):
             state.update(np.array([(rank, 0, 0, 0), *self._pieces[rank]], dtype="<i8").tobytes())
+        if self.mode == "node":
+            state.update(np.array(self.loads, dtype="<i8").tobytes())
         return state.digest()
 
     @cached_property
@@ -360,6 +371,67 @@ def assign_to_all_holders(layout: Layout, capacity: Mapping[int, int] | None = N
     return assignment
 
 
+def assign_per_node(
+    layout: Layout, node_of_rank: Mapping[int, str], nodes: Collection[str], capacity: Mapping[int, int] | None = None
+) -> Assignment:
+    """Predict the result of `plan_node_dedup` on each of `nodes`. The ranks of other nodes save all that they hold.
+
+    `capacity` only affects `Assignment.fill`.
+    """
+    full = assign_to_all_holders(layout, capacity)
+    loads, entries, names = dict(enumerate(full.loads)), list(full.entries), list(full.name_bytes)
+    sizes: dict[tuple[int, ...], int] = defaultdict(int)
+    taken: dict[tuple[int, ...], dict[int, int]] = defaultdict(lambda: defaultdict(int))
+    shared: set[tuple[int, int]] = set()
+    items: list[tuple[int, SavedRange, list[int], tuple[int, ...]]] = []  # bytes, range, local holders, all holders
+    for index, group in enumerate(full._groups):
+        pattern = group.holding.pattern
+        for ranks, boxes, elements in zip(group.holding.ranks, pattern.parts, pattern.elements, strict=True):
+            nbytes = elements * group.itemsize * len(group.tensors)
+            for holders in [ranks] if group.replicated else [(rank,) for rank in ranks]:
+                sizes[holders] += nbytes
+                by_node: dict[str, list[int]] = defaultdict(list)
+                for rank in holders:
+                    by_node[node_of_rank[rank]].append(rank)
+                for node, local in by_node.items():
+                    if len(local) == 1 or node not in nodes:
+                        for rank in local:
+                            taken[holders][rank] += nbytes
+                        continue
+                    for rank in local:
+                        shared.add((index, rank))
+                        loads[rank] -= nbytes
+                        entries[rank] -= len(boxes) * len(group.tensors)
+                        names[rank] -= len(boxes) * group.name_bytes
+                    for box in boxes:
+                        size = volume(box) * group.itemsize
+                        items += [(size, SavedRange(tensor, box), local, holders) for tensor in group.tensors]
+    items.sort(key=lambda item: (-item[0], item[1]))
+    savers = choose_savers(((size, local) for size, _, local, _ in items), loads)
+    saved: dict[int, list[SavedRange]] = defaultdict(list)
+    for (size, saved_range, _, holders), rank in zip(items, savers, strict=True):
+        saved[rank].append(saved_range)
+        taken[holders][rank] += size
+        entries[rank] += 1
+        names[rank] += header_name_bytes(layout.tensors[saved_range.tensor].name)
+    assignment = Assignment(
+        layout=layout,
+        mode="node",
+        capacity=full.capacity,
+        loads=tuple(loads.values()),
+        entries=tuple(entries),
+        name_bytes=tuple(names),
+        classes=tuple(ReplicaClass(key, sizes[key], dict(taken[key])) for key in sorted(sizes) if sizes[key]),
+        optimum=0.0,
+        _groups=full._groups,
+        _pieces={},
+        _shared_in_node=shared,
+        _saved_for_node=saved,
+    )
+    object.__setattr__(assignment, "optimum", assignment.peak)  # The plan ignores the capacities.
+    return assignment
+
+
 @dataclass(frozen=True)
 class CoverageGap:
     """A range that an assignment does not save exactly once. `rank` is the rank assigned to it, if any."""
@@ -385,7 +457,7 @@ def first_gap(layout: Layout, assignment: Assignment) -> CoverageGap | None:
     """
     if assignment.layout is not layout and assignment.layout.digest() != layout.digest():
         raise UsageError("the assignment was made for a different layout.")
-    if assignment.mode == "all":
+    if assignment.mode != "divided":
         return None
     assigned: dict[tuple[int, int], list[tuple[int, int, int]]] = defaultdict(list)
     for rank, pieces in assignment._pieces.items():

@@ -3,7 +3,7 @@
 A plan is built from an `Assignment` and validated on creation: every element of every tensor must be saved by a rank
 that holds it. A checkpoint is complete when each part has a verified shard from one of its ranks. The parts are:
 
-    ranges   mode "divided": the ranges that one rank saves, which only its shard has
+    ranges   modes "divided" and "node": the ranges that one rank saves, which only its shard has
              mode "all": the ranges with the same holders, which any holder's shard has
     small    the auxiliary state of one rank, which only its shard has
 
@@ -57,7 +57,7 @@ class CommitPlan:
     def of(assignment: Assignment, generation: int = 1) -> CommitPlan:
         """Build the plan for an assignment. Raise `LayoutError` if it does not cover the layout."""
         world = assignment.layout.world
-        if assignment.mode == "divided":
+        if assignment.mode != "all":
             ranges = [PlanPart("ranges", (rank,), nbytes) for rank, nbytes in enumerate(assignment.loads) if nbytes]
         else:
             ranges = [
@@ -88,7 +88,7 @@ class CommitPlan:
 
     @property
     def mode(self) -> AssignmentMode:
-        """Whether replicated ranges are deduplicated ("divided") or saved by every holder ("all")."""
+        """Whether replicated ranges are saved once ("divided"), once per node ("node") or by every holder ("all")."""
         return self.assignment.mode
 
     @cached_property
@@ -105,8 +105,4 @@ class CommitPlan:
         """Return the ranges of a part. The result is not cached."""
         if part.kind == "small":
             return ()
-        return (
-            self.assignment.ranges_of(part.shards[0])
-            if self.mode == "divided"
-            else self.assignment.held_by(part.shards)
-        )
+        return self.assignment.ranges_of(part.shards[0]) if self.mode != "all" else self.assignment.held_by(part.shards)

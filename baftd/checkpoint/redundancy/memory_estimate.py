@@ -1,8 +1,7 @@
 """Estimate the shared memory that each node needs for slots, from the layout alone and before anything is reserved.
 
-A slot holds a 4 KiB header block, the shard's JSON header, the rank's tensors and space for its auxiliary state. A rank
-has 3 slots with only the memory tier (committed, sealed, filling), 4 with a durable tier or in a cluster, and 5 with
-replication, which also keeps the step being replicated and the newest replicated step.
+A slot holds a 4 KiB header block, the shard's JSON header, the rank's tensors and space for its auxiliary state. The
+number of slots per rank follows `memory_policy`.
 
 A node has 2 buffers for each replica or parity block that it stores: the newest complete one and the incoming one.
 Ranges that the node holds itself take no space in a replica. After a layout change, the old generation stays until the
@@ -11,13 +10,14 @@ new one commits, so both must fit. All sizes are in bytes, and the JSON header s
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from baftd.checkpoint.planning.assignment import Assignment
+from baftd.checkpoint.redundancy.memory_policy import slot_counts
 from baftd.checkpoint.redundancy.replica_buffers import NUM_BUFFERS
-from baftd.checkpoint.redundancy.replica_plan import Redundancy, ReplicaPlan
+from baftd.checkpoint.redundancy.replica_plan import ReplicaPlan
 from baftd.checkpoint.serialization.shard import PAGE
 from baftd.display import format_bytes
 
@@ -26,7 +26,6 @@ __all__ = [
     "describe_shortfall",
     "memory_per_node",
     "slot_bytes",
-    "slots_per_rank",
 ]
 
 _HEADER_BASE = 2048
@@ -39,16 +38,25 @@ class NodeMemory:
     """Bytes of shared memory on one node. The field names are keys of `baftd plan --json`.
 
     Attributes:
-        slots: Slots of the node's own ranks.
+        slots: Slots of the node's own ranks, at the peak.
         received: Buffers for replicas of other nodes' shards.
         parity: Buffers for the parity of the node's group.
         before: Everything of the previous layout generation.
+        steady_slots: The part of `slots` that is in use between durable writes and replications.
+        slots_per_rank: The number of slots at the peak.
     """
 
     slots: int = 0
     received: int = 0
     parity: int = 0
     before: int = 0
+    steady_slots: int = 0
+    slots_per_rank: int = 0
+
+    @property
+    def steady(self) -> int:
+        """The bytes in use between durable writes and replications."""
+        return self.steady_slots + self.received + self.parity
 
     @property
     def generation(self) -> int:
@@ -71,15 +79,6 @@ class NodeMemory:
         return tuple((label, nbytes) for label, nbytes in named if nbytes)
 
 
-def slots_per_rank(mode: Redundancy, *, nodes: int, durable: bool, configured: int | None = None) -> int:
-    """Return the number of slots that the daemon creates for each rank. A `configured` number is used unchanged."""
-    if configured is not None:
-        return configured
-    if nodes > 1:
-        return 5 if mode in ("auto", "peer", "parity") else 4
-    return 4 if durable else 3
-
-
 def slot_bytes(assignment: Assignment, rank: int, aux_capacity: int) -> int:
     """Return the size of one slot file of the rank, with `aux_capacity` bytes for auxiliary state."""
     return PAGE + _round_to_pages(_header_bytes(assignment, rank) + assignment.loads[rank] + aux_capacity)
@@ -87,7 +86,7 @@ def slot_bytes(assignment: Assignment, rank: int, aux_capacity: int) -> int:
 
 def _header_bytes(assignment: Assignment, rank: int) -> int:
     header = _HEADER_BASE + _HEADER_ENTRY * assignment.entries[rank] + assignment.name_bytes[rank]
-    if assignment.mode == "divided":  # The header then also lists the ranges that the rank holds.
+    if assignment.mode != "all":  # The header then also lists the ranges that the rank holds.
         entries, names = assignment.held[rank]
         header += _HEADER_ENTRY * entries + names
     return _round_to_pages(header)
@@ -102,12 +101,16 @@ def memory_per_node(
     aux_capacity: int = 1 << 20,
     slots: int | None = None,
     before: Mapping[str, NodeMemory] | None = None,
+    limit: int | None = None,
+    device: bool = False,
 ) -> dict[str, NodeMemory]:
     """Return the shared memory that each node needs.
 
     Args:
         slots: The configured number of slots for each rank, if any.
         before: The memory of the running generation, if the layout is about to change.
+        limit: The bytes that a node may use. Ranks get fewer slots, down to the minimum, to stay within it.
+        device: The state is on accelerators.
     """
     shard: dict[str, int] = defaultdict(int)
     unique: dict[str, int] = defaultdict(int)
@@ -125,17 +128,27 @@ def memory_per_node(
             others = [shard[other] for other in group if other != node and other in shard]
             if others:
                 parity[node] = NUM_BUFFERS * _round_to_pages(-(-max(others) // (len(group) - 1)))
-    slot_count = slots_per_rank(replica_plan.mode, nodes=len(shard), durable=durable, configured=slots)
+    ranks_on = Counter(node_of_rank[rank] for rank in range(assignment.layout.world))
     old = before or {}
-    return {
-        node: NodeMemory(
-            slots=slot_count * shard.get(node, 0),
+    memory = {}
+    for node in sorted({*shard, *received, *parity, *old}):
+        size = shard.get(node, 0)
+        buffers = NodeMemory(
             received=received.get(node, 0),
             parity=parity.get(node, 0),
             before=old[node].generation if node in old else 0,
         )
-        for node in sorted({*shard, *received, *parity, *old})
-    }
+        counts = slot_counts(
+            replica_plan.mode, nodes=len(shard), durable=durable, configured=slots,
+            slot_bytes=size // max(1, ranks_on[node]), device=device,
+        )  # fmt: skip
+        count = counts.peak if size else 0
+        if limit is not None and size:
+            count = max(counts.minimum, min(count, (limit - buffers.total) // size))
+        memory[node] = replace(
+            buffers, slots=count * size, steady_slots=min(count, counts.steady) * size, slots_per_rank=count
+        )
+    return memory
 
 
 def describe_shortfall(memory: Mapping[str, NodeMemory], limit: int) -> str:

@@ -1,7 +1,7 @@
 """Decide what a node does when full copies exceed its memory. The daemon and `baftd plan` share these rules.
 
 A node first deduplicates the tensors that several of its ranks hold. If the peak still does not fit, ranks get fewer
-slots, and snapshots are skipped while a durable write or a replication holds one. Below two slots the job does not fit.
+slots, and snapshots are skipped while a durable write or a replication holds one. There is a minimum number of slots.
 """
 
 from __future__ import annotations
@@ -15,14 +15,16 @@ __all__ = ["MemoryPolicy", "SlotCounts", "slot_counts"]
 
 MIN_SAVING = 0.05
 """The smallest share of the memory that deduplication must save, unless the job would not fit at all without it."""
+SMALL_POOL_BYTES = 64 << 20
+"""If all slot files of a rank together are no larger than this, all of them keep their memory."""
 
 
 class SlotCounts(NamedTuple):
     """The slots of one rank that occupy memory.
 
     Attributes:
-        minimum: The newest commit and the slot being filled.
-        steady: In addition, the newest replicated step.
+        minimum: The number without which the rank cannot register.
+        steady: The newest commit, the slot being filled and, in a cluster, the newest replicated step.
         peak: In addition, the steps that are being replicated and written to the durable tier.
     """
 
@@ -31,13 +33,24 @@ class SlotCounts(NamedTuple):
     peak: int
 
 
-def slot_counts(mode: str, *, nodes: int, durable: bool, configured: int | None = None) -> SlotCounts:
-    """Return the slot counts of a job on `nodes` nodes. A `configured` number is always allocated."""
+def slot_counts(
+    mode: str, *, nodes: int, durable: bool, configured: int | None = None, slot_bytes: int = 0, device: bool = False
+) -> SlotCounts:
+    """Return the slot counts of a job on `nodes` nodes. A `configured` number is always allocated.
+
+    Args:
+        mode: The `redundancy` setting.
+        slot_bytes: The size of a slot, or 0 if it is large.
+        device: The state is on an accelerator, whose host starts a snapshot before the previous copy has finished.
+    """
     if configured is not None:
         return SlotCounts(configured, configured, configured)
-    if nodes > 1:
-        return SlotCounts(2, 3, 5 if durable and mode in ("auto", "peer", "parity") else 4)
-    return SlotCounts(2, 2, 3 if durable else 2)
+    minimum = 3 if nodes > 1 and mode != "none" else 2
+    files = 5 if nodes > 1 and mode in ("auto", "peer", "parity") else 4 if nodes > 1 or durable else 3
+    if 0 < files * slot_bytes <= SMALL_POOL_BYTES:
+        return SlotCounts(minimum, files, files)
+    steady = max(3 if nodes > 1 else 2, minimum + device)
+    return SlotCounts(minimum, steady, min(files, max(steady, 4 if nodes > 1 else 2) + durable))
 
 
 @dataclass(frozen=True)

@@ -7,6 +7,8 @@
                replicas, and each group survives one failure
     none       nothing is replicated; on a single node, each byte is saved by only one rank
 
+In every mode, the `deduplicate` setting and the memory decide which nodes save replicated ranges only once.
+
 The cost of a mode is the larger of two ratios per step: bytes to save over window capacity on the most loaded rank, and
 bytes to send over network capacity on the busiest node. The network never delays memory snapshots. If it is too slow
 for every step, it replicates every second step or fewer.
@@ -14,12 +16,15 @@ for every step, it replicates every second step or fewer.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass
+from functools import cache
 
-from baftd.checkpoint.planning.assignment import Assignment, assign_deduplicated, assign_to_all_holders
+from baftd.checkpoint.planning.assignment import Assignment, assign_deduplicated, assign_per_node, assign_to_all_holders
 from baftd.checkpoint.redundancy.fault_tolerance import FaultTolerance, fault_tolerance
 from baftd.checkpoint.redundancy.memory_estimate import NodeMemory, describe_shortfall, memory_per_node
+from baftd.checkpoint.redundancy.memory_policy import MemoryPolicy, SlotCounts, slot_counts
 from baftd.checkpoint.redundancy.replica_plan import NodeRanges, Redundancy, ReplicaPlan
 from baftd.checkpoint.sharding.layout import Layout
 from baftd.errors import UsageError
@@ -39,6 +44,8 @@ class ModeEstimate:
         network_bytes: The tensor bytes that the busiest node sends per step.
         network_fill: `network_bytes` over the network capacity per step, or 0 if that is unknown.
         problem: Why the mode is unusable, or an empty string.
+        deduplicating: The nodes that save replicated ranges only once.
+        slots: The number of slots per rank if memory is plentiful.
     """
 
     mode: Redundancy
@@ -50,6 +57,8 @@ class ModeEstimate:
     network_bytes: int
     network_fill: float
     problem: str
+    deduplicating: frozenset[str]
+    slots: SlotCounts
 
     @property
     def survives_one_failure(self) -> bool:
@@ -96,6 +105,8 @@ def compare_modes(
     max_failures: int = 2,
     slots: int | None = None,
     before: Mapping[str, NodeMemory] | None = None,
+    deduplicate: str = "auto",
+    device: bool = False,
 ) -> ModeComparison:
     """Estimate every redundancy mode and select the `wanted` one.
 
@@ -109,6 +120,8 @@ def compare_modes(
         max_failures: The largest number of simultaneous node failures to analyze.
         slots: The configured number of slots for each rank, if any.
         before: The memory that the running layout generation uses on each node.
+        deduplicate: The `deduplicate` setting.
+        device: The state is on accelerators.
 
     Raises:
         UsageError: The mode is unknown, `copies` is less than 1, a rank has no node, or `window_bytes` is invalid.
@@ -121,12 +134,36 @@ def compare_modes(
     if missing is not None:
         raise UsageError(f"rank {missing} is not assigned to a node.")
     replicated = assign_to_all_holders(layout, window_bytes)
-    ranges = NodeRanges(replicated, node_of_rank)
+    full_ranges = NodeRanges(replicated, node_of_rank)
+    ranks_on = Counter(node_of_rank[rank] for rank in range(layout.world))
+
+    @cache
+    def assign(deduplicating: frozenset[str]) -> tuple[Assignment, NodeRanges]:
+        if not deduplicating:
+            return replicated, full_ranges
+        if len(ranks_on) == 1:
+            return assign_deduplicated(layout, window_bytes), full_ranges
+        assignment = assign_per_node(layout, node_of_rank, deduplicating, window_bytes)
+        return assignment, NodeRanges(replicated, node_of_rank, deduplicating)
+
+    def deduplicates(node: str, policy: MemoryPolicy) -> bool:
+        if deduplicate == "never":
+            return False
+        if len(ranks_on) == 1 and (deduplicate == "always" or policy.mode == "none"):
+            return True
+        if deduplicate == "always" or memory is None:
+            return deduplicate == "always" and ranks_on[node] > 1
+        aux, (all_copies, one_copy) = ranks_on[node] * aux_capacity, full_ranges.replicated_bytes(node)
+        shards = full_ranges.total_bytes(node) + aux
+        reduced = layout.unique_bytes + aux if len(ranks_on) == 1 else shards - all_copies + one_copy
+        return policy.should_deduplicate(memory, shards, shards - all_copies, reduced)
+
     estimates = []
     for mode in MODES:
-        assignment = (
-            assign_deduplicated(layout, window_bytes) if mode == "none" and len(ranges.nodes) == 1 else replicated
-        )
+        counts = slot_counts(mode, nodes=len(ranks_on), durable=durable, configured=slots)
+        policy = MemoryPolicy(counts, mode, len(ranks_on), copies, group)
+        deduplicating = frozenset(node for node in ranks_on if deduplicates(node, policy))
+        assignment, ranges = assign(deduplicating)
         replica_plan = ReplicaPlan.of(mode, ranges, copies=copies, group=group, domains=domains)
         tolerance = fault_tolerance(ranges.nodes, replica_plan, max_failures=max(max_failures, 1), durable=durable)
         need = memory_per_node(
@@ -137,6 +174,8 @@ def compare_modes(
             aux_capacity=aux_capacity,
             slots=slots,
             before=before,
+            limit=memory,
+            device=device,
         )
         sent = _max_bytes_sent(ranges, replica_plan)
         estimates.append(
@@ -150,6 +189,8 @@ def compare_modes(
                 network_bytes=sent,
                 network_fill=0.0 if network_bytes is None or not sent else _ratio(sent, network_bytes),
                 problem=_mode_problem(mode, tolerance, need, memory, sent, network_bytes),
+                deduplicating=deduplicating,
+                slots=counts,
             )
         )
     return ModeComparison(next(estimate for estimate in estimates if estimate.mode == wanted), tuple(estimates))

@@ -10,7 +10,7 @@ none       no redundancy
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Literal, TypeAlias
@@ -26,22 +26,30 @@ Redundancy: TypeAlias = Literal["auto", "replicas", "peer", "parity", "none"]
 class NodeRanges:
     """The tensor ranges that the ranks of each node hold."""
 
-    def __init__(self, assignment: Assignment, node_of_rank: Mapping[int, str]) -> None:
-        """Index the ranges by node. `node_of_rank` must include every rank."""
+    def __init__(
+        self, assignment: Assignment, node_of_rank: Mapping[int, str], deduplicating: Collection[str] = ()
+    ) -> None:
+        """Index the ranges by node. `node_of_rank` must include every rank.
+
+        The `deduplicating` nodes save one copy of the ranges that several of their ranks hold.
+        """
         self.nodes = tuple(sorted(set(node_of_rank.values())))
         self._bytes: list[int] = []
         """The bytes per rank of each group of ranges with the same holders."""
         self._held: dict[str, dict[int, int]] = {node: defaultdict(int) for node in self.nodes}
-        """For each node and index into `_bytes`, the number of the node's ranks that hold those ranges."""
+        """For each node and index into `_bytes`, the number of the node's ranks that save those ranges."""
         self._own: dict[str, int] = defaultdict(int)
         """For each node, the bytes that are not replicated on any other rank."""
         for index, held in enumerate(assignment.held_ranges()):
             self._bytes.append(held.nbytes)
             for rank in held.ranks:
-                if held.replicated:
-                    self._held[node_of_rank[rank]][index] += 1
+                node = node_of_rank[rank]
+                if not held.replicated:
+                    self._own[node] += held.nbytes
+                elif node in deduplicating:
+                    self._held[node][index] = 1
                 else:
-                    self._own[node_of_rank[rank]] += held.nbytes
+                    self._held[node][index] += 1
         holders: dict[int, list[str]] = defaultdict(list)
         for node in self.nodes:
             for index in self._held[node]:
@@ -68,6 +76,11 @@ class NodeRanges:
         theirs = self._held[holder]
         shared = sum(self._bytes[index] * ranks for index, ranks in self._held[node].items() if index not in theirs)
         return shared + self._own[node]
+
+    def replicated_bytes(self, node: str) -> tuple[int, int]:
+        """Return the size of the ranges that several ranks of `node` save: of all their copies, and of one."""
+        counts = [(self._bytes[index], ranks) for index, ranks in self._held[node].items() if ranks > 1]
+        return sum(nbytes * ranks for nbytes, ranks in counts), sum(nbytes for nbytes, _ in counts)
 
     def total_bytes(self, node: str) -> int:
         """Return the tensor bytes in the shards of `node`."""

@@ -103,7 +103,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     output.add_argument("--rank", type=count_argument, metavar="R", help="list the tensor ranges that this rank saves")
     output.add_argument("--save-layout", metavar="FILE", help="save the layout for later use with --layout")
     add_json(output)
-    add_settings(parser, ["run_dir", "shm_dir", "interval", "overhead_budget"])
+    add_settings(parser, ["run_dir", "shm_dir", "interval", "overhead_budget", "memory_limit", "deduplicate"])
 
 
 def size_argument(text: str) -> int:
@@ -158,6 +158,8 @@ def run(arguments: argparse.Namespace) -> int:
         max_lost_nodes=arguments.lose,
         domains={} if arguments.nodes_per_domain is None else failure_domains(nodes, arguments.nodes_per_domain),
         slots=source.slots,
+        deduplicate=resolve_settings(arguments).deduplicate,
+        device=bool(arguments.accelerator),
         nodes_note=""
         if nodes_are_known
         else f" of up to {_DEFAULT_RANKS_PER_NODE} ranks (assumed; set --ranks-per-node)",
@@ -218,13 +220,11 @@ def _nodes(arguments: argparse.Namespace, source: LayoutSource) -> tuple[str, ..
 
 def _node_memory(arguments: argparse.Namespace, source: LayoutSource) -> int | None:
     """Return the bytes of shared memory that the job's slots may use on a node, or None for no limit."""
-    if arguments.node_memory is not None:
-        given: int = arguments.node_memory
-        return given
-    if arguments.job is None:
-        return None
     settings = resolve_settings(arguments)
-    return available_slot_memory(settings.shm_dir, in_use=source.slot_bytes, reserve=settings.memory_reserve)
+    available: int | None = arguments.node_memory
+    if available is None and arguments.job is not None:
+        available = available_slot_memory(settings.shm_dir, in_use=source.slot_bytes, reserve=settings.memory_reserve)
+    return min((limit for limit in (available, settings.memory_limit or None) if limit is not None), default=None)
 
 
 def _pacing(arguments: argparse.Namespace, source: LayoutSource) -> JobPacing:

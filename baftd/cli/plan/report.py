@@ -59,7 +59,7 @@ def print_plan(plan: CapacityPlan, ranks: range, rank: int | None, *, bubbles: b
     _print_modes(plan)
     print()
     print_line(f"redundancy: {_format_choice(plan)}")
-    for line in (_format_windows(plan, bubbles), _format_network(plan), _format_memory(plan), _format_commit(plan)):
+    for line in (_format_windows(plan, bubbles), _format_network(plan), *_memory_lines(plan), _format_commit(plan)):
         print_line(line)
     print_line("node failures:")
     for sentence in survival_sentences(plan):
@@ -91,6 +91,7 @@ def _print_modes(plan: CapacityPlan) -> None:
                 _format_fill(offer.window_fill) if plan.window_bytes is not None else "-",
                 format_bytes(offer.network_bytes),
                 _format_fill(offer.network_fill) if plan.network_bytes is not None else "-",
+                format_bytes(max(usage.steady for usage in offer.memory.values())),
                 format_bytes(offer.node_memory),
                 "yes" if offer.survives_one_failure else "no",
                 _format_problem(plan, offer),
@@ -102,10 +103,11 @@ def _print_modes(plan: CapacityPlan) -> None:
         "of windows",
         "sent per node",
         "of network",
-        "node memory",
+        "steady memory",
+        "peak memory",
         "survives node loss",
     ]
-    print_table([*columns, "problem"], rows, right=columns[1:6])
+    print_table([*columns, "problem"], rows, right=columns[1:7])
 
 
 def _print_ranks(plan: CapacityPlan, ranks: range) -> None:
@@ -185,13 +187,29 @@ def _format_network(plan: CapacityPlan) -> str:
     return f"network: {comparison}: one step in {ceil(plan.offer.network_fill)} is replicated"
 
 
-def _format_memory(plan: CapacityPlan) -> str:
-    node = plan.fullest_node()
-    need = plan.offer.memory[node]
+def _memory_lines(plan: CapacityPlan) -> list[str]:
+    """Describe the fullest node's memory, and how the job adapts to the limit."""
+    offer, node = plan.offer, plan.fullest_node()
+    need = offer.memory[node]
     parts = " + ".join(f"{what} {format_bytes(nbytes)}" for what, nbytes in need.parts())
     total = f" = {format_bytes(need.total)}" if len(need.parts()) > 1 else ""
     limit = "" if plan.node_memory is None else f" of {format_bytes(plan.node_memory)}"
-    return f"memory: {parts}{total}{limit} on the fullest node ({node})"
+    lines = [f"memory: {parts}{total}{limit} on the fullest node ({node})"]
+    layout = plan.source.layout
+    state = sum(layout.bytes_of(rank) for rank, name in enumerate(plan.nodes) if name == node)
+    if state:
+        steady = f"; {format_bytes(need.steady)} in steady state" if need.steady < need.total else ""
+        lines.append(f"  the peak is {need.total / state:.1f}x the {format_bytes(state)} that its ranks hold{steady}")
+    if offer.assignment.mode == "node":
+        count, nodes = len(offer.deduplicating), len(offer.memory)
+        lines.append(f"  {count} of {nodes} nodes save the tensors that several of their ranks hold only once")
+    if need.slots_per_rank < offer.slots.peak and plan.memory_error() is None:
+        holder = "a durable write" if len(offer.memory) == 1 else "a replication or a durable write"
+        lines.append(
+            f"  {need.slots_per_rank} of {offer.slots.peak} slots per rank fit: snapshots are skipped while {holder} "
+            "holds a slot"
+        )
+    return lines
 
 
 def _format_commit(plan: CapacityPlan) -> str:
@@ -245,7 +263,15 @@ def plan_document(plan: CapacityPlan, ranks: range, rank: int | None, memory_err
     """Return the plan as JSON values. Sizes are bytes. Stages are lists, since a rank may hold several."""
     layout = plan.source.layout
     offer = plan.offer
-    needs = {node: {**asdict(memory), "total": memory.total} for node, memory in offer.memory.items()}
+    needs = {
+        node: {
+            **asdict(memory),
+            "steady": memory.steady,
+            "total": memory.total,
+            "deduplicated": node in offer.deduplicating,
+        }
+        for node, memory in offer.memory.items()
+    }
     breaking = [sorted(one) for one in offer.tolerance.fatal_sets if len(one) <= plan.max_lost_nodes]
     fields: dict[str, Any] = {
         "source": plan.source.description,

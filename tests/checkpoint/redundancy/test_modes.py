@@ -12,8 +12,8 @@ from baftd.checkpoint.redundancy.memory_estimate import (
     describe_shortfall,
     memory_per_node,
     slot_bytes,
-    slots_per_rank,
 )
+from baftd.checkpoint.redundancy.memory_policy import slot_counts
 from baftd.checkpoint.redundancy.modes import MODES, ModeComparison, ModeEstimate, compare_modes
 from baftd.checkpoint.redundancy.replica_plan import NodeRanges, ReplicaPlan
 from baftd.checkpoint.serialization.header import plan_shard
@@ -109,7 +109,7 @@ def test_slots_are_those_that_the_daemon_makes(run_dirs: RunDirs) -> None:
                 several = SimpleNamespace(settings=settings, links=object(), tier=one.tier)
                 for nodes, context in ((1, one), (4, several)):
                     made = DaemonContext.slots.fget(context)  # type: ignore[attr-defined]
-                    assert slots_per_rank(mode, nodes=nodes, durable=durable) == made
+                    assert slot_counts(mode, nodes=nodes, durable=durable, slot_bytes=MIB).peak == made
 
 
 def test_one_node_cannot_survive_itself() -> None:
@@ -144,9 +144,9 @@ def test_slots_and_places() -> None:
     each = slot_bytes(every, 0, MIB)
     apart = each - 4096 - 4 * MIB
     auto = memory_per_node(every, NODES, ReplicaPlan.of("auto", ranges))
-    assert auto["node1"] == NodeMemory(slots=2 * 5 * each, received=2 * 2 * apart)
+    assert (auto["node1"].slots, auto["node1"].received) == (2 * 5 * each, 2 * 2 * apart)
     peer = memory_per_node(every, NODES, ReplicaPlan.of("peer", ranges, copies=2))
-    assert peer["node0"] == NodeMemory(slots=2 * 5 * each, received=2 * 2 * 2 * (each - 4096))
+    assert (peer["node0"].slots, peer["node0"].received) == (2 * 5 * each, 2 * 2 * 2 * (each - 4096))
     none = memory_per_node(every, NODES, ReplicaPlan.of("none", ranges), durable=True)
     assert none["node1"].parts() == (("own slots", 2 * 4 * each),)
     parity = memory_per_node(every, NODES, ReplicaPlan.of("parity", ranges, group=4))

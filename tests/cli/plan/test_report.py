@@ -112,9 +112,9 @@ def test_memory_that_is_not_there_is_refused_with_the_number(cli: Cli, declared:
     assert code == 5
     assert "memory: own slots " in out  # the table is there nevertheless
     assert re.search(r"slots do not fit: node node-\d needs own slots .* MiB of shared memory, but only 20\.0 MiB", err)
-    assert err.endswith("Add shared memory or spread the job over more nodes (--ranks-per-node).\n")
-    _, _, err = cli(*given, "--node-memory", "60 MiB")
     assert re.search(r"or use --redundancy none \([\d.]+ MiB, which does not survive a node failure\)\.\n$", err)
+    _, _, err = cli(*given, "--node-memory", "10 MiB")
+    assert err.endswith("Add shared memory or spread the job over more nodes (--ranks-per-node).\n")
     code, found = cli.json(*given, "--node-memory", "20 MiB")
     assert code == 5
     assert found["refused"]["code"] == "no_room"
@@ -130,10 +130,15 @@ def test_what_needs_less_memory_is_named(cli: Cli, declared: Path) -> None:
     _, found = cli.json(*given)
     needs = {offer["mode"]: offer["node_memory"] for offer in found["redundancy"]["offers"]}
     assert needs["none"] < needs["replicas"] < needs["auto"] < needs["peer"]
-    code, _, err = cli(*given, "--node-memory", f"{needs['auto'] - 1} B")
+    code, out, _ = cli(*given, "--memory-limit", f"{needs['auto'] - 1} B")
+    assert code == 0
+    assert "slots per rank fit: snapshots are skipped while" in out
+    _, found = cli.json(*given, "--node-memory", "1 MiB")
+    least = {offer["mode"]: offer["node_memory"] for offer in found["redundancy"]["offers"]}
+    code, _, err = cli(*given, "--redundancy", "peer", "--node-memory", f"{least['auto']} B")
     assert code == 5
-    assert re.search(r"or use --redundancy replicas \([\d.]+ MiB\)\.\n$", err)
-    code, out, err = cli(*given, "--redundancy", "none", "--node-memory", f"{needs['none'] - 1} B")
+    assert re.search(r"or use --redundancy (auto|parity|replicas) \([\d.]+ MiB\)\.\n$", err)
+    code, out, err = cli(*given, "--redundancy", "none", "--node-memory", f"{least['none'] - 1} B")
     assert code == 5
     assert "MiB of node memory missing" in out
     assert "Add shared memory or spread the job over more nodes (--ranks-per-node)." in err
