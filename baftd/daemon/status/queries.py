@@ -16,6 +16,7 @@ from baftd.checkpoint.node.slots import Slot
 from baftd.checkpoint.recovery.parity_sources import resolve_parity
 from baftd.daemon.durable.inventory import private_store_id
 from baftd.daemon.durable.writer import DurableWriter
+from baftd.daemon.handlers.dedup import recorded_adaptation
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.recovery.restore import Restorer
 from baftd.daemon.replication.replicator import Replicator
@@ -329,6 +330,7 @@ class QueryHandler:
             copies_problem=replicator.problem[:4000] if replicator is not None else "",
             copies_kept=sorted({copy.shard.rank for copy in job.replicas}),
             copies_bytes=job.replicas.nbytes,
+            adaptation=recorded_adaptation(job),
             problems=[problem.message for problem in job_problems(job, self._durable)],
         )
 
