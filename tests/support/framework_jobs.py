@@ -13,7 +13,7 @@ import os
 import signal
 import sys
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -59,10 +59,19 @@ class Run:
 class Jobs:
     """Runs one program against the daemon of `dirs`. The zygote should preload the program."""
 
-    def __init__(self, zygote: Zygote, program: str, dirs: RunDirs) -> None:
-        self._zygote, self._program, self.dirs = zygote, program, dirs
+    def __init__(self, zygote: Zygote, program: str, dirs: RunDirs, *, nodes: Sequence[RunDirs] = ()) -> None:
+        """In a cluster, `nodes` has the directories of each rank's node."""
+        self._zygote, self._program, self.dirs, self._nodes = zygote, program, dirs, nodes
 
-    def run(self, *, world: int = 1, env: Mapping[str, str] | None = None, timeout: float = 100, **options: Any) -> Run:
+    def run(
+        self,
+        *,
+        world: int = 1,
+        env: Mapping[str, str] | None = None,
+        timeout: float = 100,
+        grace: float = GRACE,
+        **options: Any,
+    ) -> Run:
         """Run the program to its end in `dirs.base`. More than one rank gets the variables that torchrun sets."""
         base = self.dirs.base / f"run-{next(_serial)}"
         environ = {**self.dirs.environ(), "GLOO_SOCKET_IFNAME": "lo", **(env or {})}
@@ -74,6 +83,8 @@ class Jobs:
         ranks = []
         for rank, (log, result) in enumerate(zip(logs, results, strict=True)):
             own = {"RANK": str(rank), "LOCAL_RANK": str(rank)} if world > 1 else {}
+            if self._nodes:
+                own = {**self._nodes[rank].environ(), **(env or {}), **own}
             with log.open("wb") as out:
                 arguments = [json.dumps(options), str(result), str(timeout)]
                 ranks.append(
@@ -81,14 +92,14 @@ class Jobs:
                         self._program, arguments, env=environ | own, cwd=self.dirs.base, stdout=out, stderr=out
                     )
                 )
-        timed_out = _wait(ranks, timeout)
+        timed_out = _wait(ranks, timeout, grace)
         output = "\n".join(log.read_text(errors="replace") for log in logs)
         codes = [rank.wait(10) for rank in ranks]
         assert not timed_out, f"still running after {timeout} s\n{output[-8000:]}"
         return Run(codes, output, [json.loads(path.read_text()) if path.exists() else None for path in results])
 
 
-def _wait(ranks: list[Forked], timeout: float) -> bool:
+def _wait(ranks: list[Forked], timeout: float, grace: float) -> bool:
     """Wait for the ranks and kill any that remain. Return True on a timeout without a failed rank."""
     deadline, failed = time.monotonic() + timeout, False
     while time.monotonic() < deadline:
@@ -96,7 +107,7 @@ def _wait(ranks: list[Forked], timeout: float) -> bool:
         if None not in codes:
             return False
         if any(codes) and not failed:
-            deadline, failed = time.monotonic() + GRACE, True
+            deadline, failed = time.monotonic() + grace, True
         time.sleep(0.02)
     for rank in ranks:
         rank.kill()
