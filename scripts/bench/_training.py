@@ -14,7 +14,7 @@ import tempfile
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
 from _report import Report, median, ratio
 from _service import Service
@@ -30,10 +30,18 @@ def dlrover_segments() -> set[Path]:
     return set(Path("/dev/shm").glob("ckpt_shm_*"))
 
 
+class HasEnviron(Protocol):
+    """A daemon that trainers can connect to."""
+
+    @property
+    def environ(self) -> dict[str, str]:
+        """Return the environment for its clients."""
+
+
 class Trainer:
     """A trainer subprocess that reports in JSON lines."""
 
-    def __init__(self, service: Service, *, script: str = "_trainer.py", **spec: object) -> None:
+    def __init__(self, service: HasEnviron, *, script: str = "_trainer.py", **spec: object) -> None:
         """Start `script`, relative to this directory, with `spec` as its JSON argument."""
         self._log = tempfile.TemporaryFile()  # noqa: SIM115  # closed in close()
         environ = {**service.environ, "OPENBLAS_NUM_THREADS": "1", "OMP_NUM_THREADS": "1", "MKL_NUM_THREADS": "1"}
