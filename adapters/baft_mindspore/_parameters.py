@@ -275,7 +275,8 @@ def _source(named: NamedParameter, shard: tuple[tuple[int, ...], Box] | None, *,
     entry = TensorEntry(
         named.name, tag_of(str(parameter.dtype)), shape, nbytes, kind, global_shape=global_shape, ranges=ranges
     )  # fmt: skip
-    return Source(entry, 0, None, int(parameter.itemsize), frozen=not (named.updated or parameter.requires_grad))
+    frozen = named.weight and not named.updated and not parameter.requires_grad
+    return Source(entry, 0, None, int(parameter.itemsize), frozen=frozen)
 
 
 def _copy(data: bytes, address: int) -> None:
