@@ -114,7 +114,8 @@ int main(int count, char **arguments) {
         end += sizes[i];
     }
     CHECK(count == 2 && baft_table_chunks(&table) && (engine = baft_engine_new(-1, 0, 0, false)));
-    uint8_t *destination = malloc(end), first[16 * BAFT_DIGEST];
+    uint8_t *destination = malloc(end), first[16 * BAFT_DIGEST], wrong[16 * BAFT_DIGEST];
+    memset(wrong, 1, sizeof wrong);
     pthread_t one, other, third;
     uint64_t copied = 0, bytes[BAFT_KINDS];
     pthread_create(&one, NULL, windows, NULL);
@@ -126,7 +127,10 @@ int main(int count, char **arguments) {
         memset(destination, 0xAA, end);
         new_sources(&table);
         turn++;
-        CHECK(baft_engine_start(engine, &table, destination, NULL, copy % 2));
+        /* In every third copy, all chunks are hashed first and turn out to differ. */
+        bool compared = copy % 3 == 0;
+        CHECK(baft_engine_start(engine, &table, destination, compared ? wrong : NULL, copy % 2));
+        uint64_t work = compared && baft_cpu->digests ? 2 * table.total : table.total;
         usleep(next_random(&seed) % 1000);
         bool complete = false;
         switch (next_random(&seed) % 3) {
@@ -149,8 +153,8 @@ int main(int count, char **arguments) {
             CHECK(memcmp(destination + s->offset, (void *)(uintptr_t)s->source, s->nbytes) == 0);
         }
         baft_engine_copied(engine, bytes);
-        CHECK(bytes[BAFT_INSIDE] + bytes[BAFT_OUTSIDE] + bytes[BAFT_FENCE] == table.total);
-        copied += table.total;
+        CHECK(bytes[BAFT_INSIDE] + bytes[BAFT_OUTSIDE] + bytes[BAFT_FENCE] == work);
+        copied += work;
         if (done++ == 0) memcpy(first, digests, chunks * BAFT_DIGEST);
         CHECK(memcmp(first, digests, chunks * BAFT_DIGEST) == 0);
         free_sources(&table);
