@@ -56,6 +56,7 @@ __all__ = [
     "NodeRequest",
     "NodeSnapshotReply",
     "NodeSnapshotRequest",
+    "PatchRequest",
     "PersistCheckpoint",
     "PersistNewest",
     "RankDied",
@@ -361,6 +362,13 @@ ChunkLength = Annotated[int, Meta(ge=1, le=CHUNK)]
 Certificate = Annotated[bytes, Meta(max_length=4096)]
 
 
+class PatchRequest(Struct, frozen=True):
+    """Asks for the blocks of `chunks` that differ from the same rank's shard of an earlier checkpoint."""
+
+    base: tuple[Epoch, Count]
+    chunks: list[Count]
+
+
 class FetchRequest(NodeMessage, tag="fetch_request"):
     """Hold a verified shard and return how to fetch it. Reply: `FetchOffer`, with a new ticket each time."""
 
@@ -374,6 +382,8 @@ class FetchRequest(NodeMessage, tag="fetch_request"):
     """This is a background transfer that yields to training."""
     certificate: Certificate = b""
     """The fetcher's TLS certificate. Empty for an unencrypted transfer."""
+    patches: PatchRequest | None = None
+    """Offer patches instead of the shard."""
 
 
 class FetchOffer(Message, tag="fetch_offer"):
@@ -388,6 +398,10 @@ class FetchOffer(Message, tag="fetch_offer"):
     """Digests of those chunks, 16 bytes each."""
     certificate: Certificate = b""
     """The sender's TLS certificate. Empty for an unencrypted transfer."""
+    examined: Count = 0
+    """How many chunks of a `PatchRequest` this offer answers, or 0 if it offers the shard."""
+    patched: list[Count] = []
+    """Those of them that have a patch. `lengths` and `digests` then describe the patches."""
 
 
 class RebuildOffer(Message, tag="portion"):
