@@ -21,7 +21,15 @@ _MAX_CHILDREN = 100
 def live_schedulers(optimizers: Sequence[Any]) -> list[Any]:
     """Return every LRScheduler of `optimizers`. Scans the heap, because an optimizer does not know its schedulers."""
     ids = set(map(id, optimizers))
-    found = (each for each in gc.get_objects() if issubclass(type(each), LRScheduler))
+    # Unlike `gc.get_objects`, this changes no reference counts, so it is faster and copies no pages after a fork.
+    referrers = gc.get_referrers(*optimizers)
+    # A scheduler refers to its optimizer directly or through its `__dict__`. A module's globals are no such dict.
+    namespaces = [
+        each for each in referrers if type(each) is dict and "optimizer" in each and "__builtins__" not in each
+    ]
+    if namespaces:
+        referrers += gc.get_referrers(*namespaces)
+    found = {id(each): each for each in referrers if issubclass(type(each), LRScheduler)}.values()
     return [each for each in found if id(vars(each).get("optimizer")) in ids]
 
 
