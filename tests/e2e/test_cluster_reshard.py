@@ -264,3 +264,24 @@ def test_reshard_after_node_loss(zygote: Zygote, redundancy: str) -> None:
         for _ in range(2):  # the first attempt commits nothing
             with launch(cluster, [A, B]) as ranks:
                 assert on_all(ranks, Rank.resume) == [1, 1]
+
+
+def test_exchanged_ranks_fetch_into_each_others_free_slots(zygote: Zygote) -> None:
+    def inodes(node: Node, rank: int) -> set[int]:
+        return {path.stat().st_ino for path in look_for(node.dirs.shm, f"rank-{rank:05d}.slot-*")}
+
+    with make_cluster(zygote) as cluster:
+        with launch(cluster, [A, B]) as ranks:
+            for call in (Rank.resume, Rank.train, Rank.train):
+                on_all(ranks, call)
+        # These ranks are threads, so the daemons would otherwise consider their process alive.
+        for name in (A, B):
+            cluster[name].daemon.restart()
+        before = inodes(cluster[A], 0)
+        with launch(cluster, [B, A]) as ranks:
+            assert on_all(ranks, Rank.resume) == [2, 2]
+            assert len(inodes(cluster[A], 1) & before) == 1
+            assert not inodes(cluster[A], 1) & inodes(cluster[A], 0)
+            assert on_all(ranks, Rank.train) == [None, None]
+        with launch(cluster, [A, B]) as ranks:
+            assert on_all(ranks, Rank.resume) == [3, 3]

@@ -7,13 +7,16 @@ leader then plans again without that source.
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from baftd.checkpoint.model.history import BadSource
 from baftd.checkpoint.model.ids import FencingToken
 from baftd.checkpoint.model.metadata import ShardAddress, ShardMetadata, StoredShard, TierName
+from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.node.commands import ReceiveSlot, RefuseGrant
+from baftd.checkpoint.node.slots import DAEMON
 from baftd.checkpoint.recovery.parity_sources import ParityRebuild
 from baftd.checkpoint.recovery.planner import RestorePlan
 from baftd.checkpoint.serialization.shard import aux_capacity_for
@@ -22,6 +25,7 @@ from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.replication.parity_decoder import PartUnavailable, fetch_from_parity
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.slots.fetch import fetch_shard
+from baftd.daemon.slots.verify import verify_slot
 from baftd.errors import BaftError, Degraded, NoRoom, Unreachable, UsageError, VerificationFailed
 from baftd.memory.slot_file import IMAGE_OFFSET, file_size
 from baftd.storage.base.interface import FileSink
@@ -32,6 +36,12 @@ __all__ = ["LoadResult", "ProgressCallback", "ShardLoader", "describe_bad_shard"
 
 ProgressCallback = Callable[[str, int, int], None]
 """Called with (description, bytes done, total bytes)."""
+
+MAX_VERIFY_THREADS = 4
+"""Maximum number of threads that verify one shard."""
+
+MAX_RECYCLED_SIZE = 1.25
+"""Maximum size of another rank's slot that is reused for a shard, relative to a new slot."""
 
 _FARTHEST_FIRST: tuple[TierName, ...] = ("durable", "peer", "memory")
 
@@ -66,6 +76,29 @@ class LoadResult:
 def _slot_capacity(held: StoredShard) -> int:
     """Return the slot size for a fetched shard. Slots reserve more space for auxiliary state than files do."""
     return held.shard.image_length + aux_capacity_for(1 << 19)
+
+
+def _recycle_slot(job: LocalJob, rank: int, index: int, held: StoredShard) -> bool:
+    """Turn a free slot of a rank that has left this node into slot `index` of `rank`. Return False if none fits.
+
+    Allocating new pages costs several times as much as fetching the shard into them.
+    """
+    live = {client.rank for client in job.clients.of_job(job.name) if client.alive}
+    if rank not in live or job.orphans:  # it is not known yet which ranks run here
+        return False
+    largest = MAX_RECYCLED_SIZE * _slot_capacity(held)
+    for owner in sorted(job.machine.tables.keys() - live):
+        active = [slot for slot in job.machine.tables[owner] if not slot.retired]
+        capacities = job.files.find(owner)
+        for slot in active:
+            is_unused = slot.state is SlotState.FREE and slot.is_backed and slot.reserved_for is None
+            if is_unused and held.shard.image_length <= capacities.get(slot.index, 0) <= largest:
+                job.files.forget(owner, slot.index)
+                os.rename(job.arena.slot_path(owner, slot.index), job.arena.slot_path(rank, index))
+                job.apply(job.machine.shrink_slots(owner, DAEMON, [one.index for one in active if one is not slot]))
+                job.files.free(rank, index, 0)
+                return True
+    return False
 
 
 def describe_bad_shard(
@@ -165,7 +198,7 @@ class ShardLoader:
             known = job.machine.find_slot(rank, source.shard.checkpoint)
             if known is not None:
                 held += job.files.get(rank, known.index).size
-            elif not self._usable_slots(job, rank, _slot_capacity(source)):
+            elif not self._usable_slots(job, rank, source.shard.image_length):
                 fetched += file_size(_slot_capacity(source))
         if not fetched:
             return
@@ -192,10 +225,9 @@ class ShardLoader:
     async def _load_shard(
         self, job: LocalJob, rank: int, held: StoredShard, progress: Callable[[int, int], None]
     ) -> SlotShard:
-        workers = self._context.workers
         if held.source.tier == "memory" and held.source.node == self._context.node:
             slot = int(held.source.place["slot"])
-            found = await workers.urgent(job.files.verify, rank, slot, workers.cancel)
+            found = await self._verify(job, rank, slot)
             if (found.root_digest, found.tree_digest) != (held.shard.root_digest, held.shard.tree_digest):
                 raise VerificationFailed(
                     f"{job.arena.slot_path(rank, slot)} no longer holds the data that was verified when it was sealed."
@@ -204,11 +236,21 @@ class ShardLoader:
             return job.files.image(rank, slot, found)
         known = job.machine.find_slot(rank, held.shard.checkpoint)
         if known is not None and known.shard is not None and known.shard.root_digest == held.shard.root_digest:
-            # An earlier try has already fetched it.
-            found = await workers.urgent(job.files.verify, rank, known.index, workers.cancel)
-            if found.root_digest == held.shard.root_digest:
-                return job.files.image(rank, known.index, found)
+            # An earlier try has already fetched it. If it is damaged, that says nothing about the plan's source.
+            try:
+                found = await self._verify(job, rank, known.index)
+            except VerificationFailed as error:
+                job.apply(job.machine.damaged(rank, held.shard.checkpoint, str(error)))
+            else:
+                if found.root_digest == held.shard.root_digest:
+                    return job.files.image(rank, known.index, found)
         return await self._fetch(job, rank, held, progress)
+
+    async def _verify(self, job: LocalJob, rank: int, slot: int) -> ShardMetadata:
+        """Read a slot in full and check it against its header. The ranks are waiting, so use several threads."""
+        workers, threads = self._context.workers, min(MAX_VERIFY_THREADS, len(os.sched_getaffinity(0)))
+        file = job.files.get(rank, slot)
+        return (await workers.urgent(lambda: verify_slot(file, cancel=workers.cancel, threads=threads))).metadata
 
     async def _fetch(
         self, job: LocalJob, rank: int, held: StoredShard, progress: Callable[[int, int], None]
@@ -218,7 +260,7 @@ class ShardLoader:
 
         async def receive() -> ReceiveSlot:
             async with self._context.allocation_lock:
-                return await self._reserve_slot(job, rank, _slot_capacity(held))
+                return await self._reserve_slot(job, rank, held)
 
         command = await allocate(self._context, job, receive)
         try:
@@ -236,15 +278,17 @@ class ShardLoader:
             raise UsageError(f"job {job.name}: another run took over while step {shard.step} was being fetched.")
         return job.files.image(rank, command.slot, shard)
 
-    async def _reserve_slot(self, job: LocalJob, rank: int, capacity: int) -> ReceiveSlot:
-        """Reserve a slot of at least `capacity` bytes, creating one if necessary."""
+    async def _reserve_slot(self, job: LocalJob, rank: int, held: StoredShard) -> ReceiveSlot:
+        """Reserve a slot that the shard fits in, creating one if necessary."""
+        capacity = _slot_capacity(held)
         for attempt in range(2):
-            usable = self._usable_slots(job, rank, capacity)
+            usable = self._usable_slots(job, rank, held.shard.image_length)
             created: list[int] = []
             if attempt or not usable:
                 slot = job.files.next_index(rank)
-                self._context.memory.check(own=file_size(capacity))
-                await self._context.workers.urgent(job.files.create, rank, slot, capacity)
+                if not _recycle_slot(job, rank, slot, held):
+                    self._context.memory.check(own=file_size(capacity))
+                    await self._context.workers.urgent(job.files.create, rank, slot, capacity)
                 usable = created = [slot]
             ready = job.machine.receive(rank, usable, created=created)
             job.apply(ready)

@@ -8,7 +8,8 @@ block and run in worker threads.
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -17,7 +18,7 @@ import xxhash
 from baftd.checkpoint.model.metadata import ShardMetadata
 from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.serialization.header import ShardHeader, header_length, parse_shard_header
-from baftd.checkpoint.serialization.shard import DIGEST_BYTES, ShardMap, TensorPlacement, root_digest
+from baftd.checkpoint.serialization.shard import CHUNK, DIGEST_BYTES, ShardChunk, ShardMap, TensorPlacement, root_digest
 from baftd.errors import Degraded, FormatError, VerificationFailed
 from baftd.memory.header import NO_DIGEST, SlotHeader
 
@@ -37,6 +38,9 @@ __all__ = [
 
 NO_INSTANCE_ID = "0" * 32
 """The node instance ID of a source that is not in any node's memory."""
+
+BATCH_CHUNKS = 16
+"""Chunks that a thread digests at a time if several share a slot."""
 
 
 @dataclass(frozen=True)
@@ -95,19 +99,20 @@ def verify_slot(
     digests: bytes = b"",
     cancel: threading.Event | None = None,
     pace: Callable[[int], object] | None = None,
+    threads: int = 1,
 ) -> VerifiedSlot:
     """Check that the contents of a sealed slot match its header.
 
     If `digests` is given (16 bytes per chunk, computed by the copy engine while the data was in cache), it is checked
     against the header's root digest without rereading the data. Otherwise every chunk is read and digested, and `pace`
-    is called with each chunk's size first and may block.
+    is called with each chunk's size first and may block. Up to `threads` threads share a large slot.
 
     Raises `FormatError` for bad headers, `VerificationFailed` for bad data, and `Degraded` if cancelled.
     """
     header, image = read_sealed(slot)
     chunks = image.all_chunks()
     if not digests:
-        digests = slot.digest_chunks(chunks, None if cancel is None else cancel.is_set, pace)
+        digests = _digest_chunks(slot, chunks, None if cancel is None else cancel.is_set, pace, threads)
         if len(digests) != DIGEST_BYTES * len(chunks):
             raise Degraded(f"{slot.path}: verification was canceled because the daemon is shutting down.")
     elif len(digests) != DIGEST_BYTES * len(chunks):
@@ -124,6 +129,20 @@ def verify_slot(
     if header.root_digest == NO_DIGEST and header.state is SlotState.VERIFIED:
         raise VerificationFailed(f"{slot.path}: the slot is marked as verified but has no digest.")
     return VerifiedSlot(header, image, shard_metadata(header, image, root, digests))
+
+
+def _digest_chunks(
+    slot: SlotFile,
+    chunks: Sequence[ShardChunk],
+    cancel: Callable[[], bool] | None,
+    pace: Callable[[int], object] | None,
+    threads: int,
+) -> bytes:
+    if threads == 1 or sum(length for _, length in chunks) <= BATCH_CHUNKS * CHUNK:
+        return slot.digest_chunks(chunks, cancel, pace)
+    batches = [chunks[first : first + BATCH_CHUNKS] for first in range(0, len(chunks), BATCH_CHUNKS)]
+    with ThreadPoolExecutor(threads, thread_name_prefix="baftd-verify") as pool:
+        return b"".join(pool.map(lambda batch: slot.digest_chunks(batch, cancel, pace), batches))
 
 
 def shard_metadata(header: SlotHeader, image: ShardMap, root: bytes, digests: bytes) -> ShardMetadata:
