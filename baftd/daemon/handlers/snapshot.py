@@ -159,7 +159,11 @@ class SnapshotHandler:
         workers = self._context.workers
         aux_capacity = aux_capacity_for(message.small_bytes)
         held = [to_entry(entry) for entry in message.entries]
-        division = await self._dedup.register(job, client, token, held, message.uncut) if message.dedup else None
+        division = None
+        if message.dedup:
+            division = await self._dedup.register(
+                job, client, token, held, message.uncut, aux_bytes=message.small_bytes, node_plans=message.node_dedup
+            )
         plan = b"" if division is None else division.plan
         shares = () if division is None else division.slices[client.rank]
 
@@ -179,6 +183,7 @@ class SnapshotHandler:
             schedule=message.schedule, device=message.device, numa_node=message.numa_node,
             sparse=message.sparse_slots,
         )  # fmt: skip
+        record |= self._dedup.layout_fields(job, token)
         job.record_layout(client.rank, record)
         self._dedup.announce_plan(job, token, plan)
         grants: list[Grant] = []
