@@ -289,6 +289,7 @@ class NodeStateMachine:
         device: bool = False,
         unbacked: Collection[int] = (),
         minimum: int | None = None,
+        pinned: bool = False,
     ) -> Effects[NodeCommand]:
         """Register a trainer's layout, which uses the existing slot files `slots`. The rank's other slots are retired.
 
@@ -298,6 +299,7 @@ class NodeStateMachine:
             device: The trainer's copies run asynchronously on an accelerator.
             unbacked: The new files among `slots` that have no memory yet.
             minimum: The number of slots that stay backed whatever the need. By default, all of them.
+            pinned: The trainer pins the slots that it is granted, so they are never released while it is registered.
 
         Raises:
             RankError: Another process with the same token has registered the rank.
@@ -322,7 +324,7 @@ class NodeStateMachine:
         table.set_active(slots)
         for index in unbacked:
             table.slots[index].backing = Backing.UNBACKED
-        self._pools[rank] = SlotPool(table, len(slots) if minimum is None else minimum)
+        self._pools[rank] = SlotPool(table, len(slots) if minimum is None else minimum, pinned=pinned)
         self._drop_unused(rank, table, writer, out)
         for slot in table:
             if slot.writer != writer or slot.state is not SlotState.FILLING:

@@ -82,8 +82,14 @@ def _is_replicated(slot: Slot, view: JobView | None) -> bool:
 class SlotPool:
     """Backs and releases the slots of one rank, which it shares with the node state machine."""
 
-    def __init__(self, table: SlotTable, minimum: int = 0) -> None:
-        """Create the pool. `minimum` slots stay backed whatever the need; it is 0 for a rank without a trainer."""
+    def __init__(self, table: SlotTable, minimum: int = 0, *, pinned: bool = False) -> None:
+        """Create the pool.
+
+        Args:
+            minimum: The number of slots that stay backed whatever the need. It is 0 for a rank without a trainer.
+            pinned: A device has pinned the slots. It would keep writing to released pages, so the pool only grows.
+        """
+        self._pinned = pinned
         self.minimum = minimum
         self.denial = ""
         """Why the last slot could not be backed. Cleared once one is backed or none has been missing for a while."""
@@ -114,7 +120,7 @@ class SlotPool:
     @property
     def is_shrinking(self) -> bool:
         """True if a slot is released as soon as a tick finds one free."""
-        return self.backed > self.target > 0
+        return not self._pinned and self.backed > self.target > 0
 
     def require(self, needed: int, out: EffectsBuilder, *, missed: bool = False) -> None:
         """Record that `needed` slots are needed now, and back the next one if the pool is too small.
@@ -179,7 +185,7 @@ class SlotPool:
 
     def _release_surplus(self, out: EffectsBuilder) -> None:
         rank = self._table.rank
-        for slot in reversed(list(self._table)):
+        for slot in () if self._pinned else reversed(list(self._table)):
             releasable = slot.is_backed and slot.state is SlotState.FREE and slot.reserved_for is None
             if releasable and not slot.retired and self.backed > self.target:
                 slot.backing = Backing.RELEASING

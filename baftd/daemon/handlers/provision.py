@@ -34,11 +34,16 @@ REPLICA_BUFFERS = 2
 
 @dataclass(frozen=True)
 class RankSlots:
-    """The slots of a layout. `unbacked` have no memory yet, and `minimum` of `indices` are always kept backed."""
+    """The slots of a layout. `unbacked` have no memory yet, and `minimum` of `indices` are always kept backed.
+
+    `sparse` says that the trainer accepts unbacked slots, and `pinned` that it may pin those that have memory.
+    """
 
     indices: list[int]
     unbacked: list[int]
     minimum: int
+    sparse: bool
+    pinned: bool
 
 
 class SlotProvisioner:
@@ -62,6 +67,8 @@ class SlotProvisioner:
         self._capacity = capacity
         self._size = file_size(capacity)
         self._check_active = check_active
+        self._on_device = message.device is not None or bool(message.uncut)
+        self._pinned = self._on_device or not message.sparse_slots
 
     async def provision(self) -> RankSlots:
         """Reuse or create the slots. Register them with the state machine before the next `await`. Raises `NoRoom`."""
@@ -94,7 +101,7 @@ class SlotProvisioner:
         job, rank, writer = self._job, self._rank, self._job.writer_of(self._client)
         with contextlib.ExitStack() as stack:
             # Unlinking a slot does not free its memory while the trainer, which waits for the reply, still maps it.
-            mapped = job.files.find(rank) if job.is_registered(rank) and job.layouts[rank].get("sparse") else {}
+            mapped = job.files.find(rank) if job.is_registered(rank) and not job.may_pin_slots(rank) else {}
             files = {slot: stack.enter_context(SlotFile.open_rw(job.arena.slot_path(rank, slot))) for slot in mapped}
             for other in [other for other in job.machine.tables if other == rank or not job.is_registered(other)]:
                 job.apply(job.machine.shrink_slots(other, writer, keep if other == rank else []))
@@ -107,7 +114,7 @@ class SlotProvisioner:
         Slots in `taken` are excluded: a process of an older attempt may write to them for as long as it lives.
         """
         job, rank = self._job, self._rank
-        if self._message.sparse_slots and job.may_pin_slots(rank):
+        if not self._pinned and job.may_pin_slots(rank):
             return []  # they could be released while the previous process still has them pinned
         capacity = self._size - IMAGE_OFFSET
         max_capacity = capacity + capacity // 4 + (1 << 20)
@@ -141,9 +148,11 @@ class SlotProvisioner:
 
         def run() -> RankSlots:
             context = self._context
-            preferred = context.required_slots if inherited else self._preferred_minimum()
+            preferred, files = self._slot_counts()
+            if inherited:
+                preferred = context.required_slots
             counts = range(preferred, (preferred if exact else context.required_slots) - 1, -1)
-            candidates = [*reusable, *range(first, first + max(preferred, context.slots))]
+            candidates = [*reusable, *range(first, first + files)][:files]
             minimum = self._reserve(candidates, inherited, counts, held, margin)
             return self._create_files(candidates, reusable, minimum, deferred=len(inherited))
 
@@ -156,24 +165,24 @@ class SlotProvisioner:
         waiting = sum(not job.is_registered(rank) for rank in local - {self._rank})
         return self._size * (context.required_slots * waiting + REPLICA_BUFFERS * len(local) * context.replicates)
 
-    def _preferred_minimum(self) -> int:
-        """Return the number of slots that should stay backed if there is memory for them."""
-        context, message = self._context, self._message
+    def _slot_counts(self) -> tuple[int, int]:
+        """Return the number of slots that should stay backed if there is memory for them, and the number of files."""
+        context, message, files = self._context, self._message, self._context.slots
         if isinstance(context.settings.slots, int):
-            return context.slots
-        total = context.slots * self._size
+            return files, files
+        total = files * self._size
         small = total <= SMALL_POOL_BYTES and total <= SMALL_POOL_SHARE * context.available_memory(self._job.name)
-        if message.device is not None or message.uncut:
-            # One more than required, because the host starts a snapshot while the device still copies the last.
-            return (context.slots if small else context.required_slots + 1) + min(message.spare_slots, MAX_SPARE_SLOTS)
-        # A strict trainer would raise at a snapshot that is skipped while a slot is being backed.
-        return context.slots if small or not message.sparse_slots or self._client.strict else context.required_slots
+        if self._on_device:  # Pinned slots are never released, so a passing need must not claim many.
+            files = (files if small else context.required_slots + 1) + min(message.spare_slots, MAX_SPARE_SLOTS)
+        # A strict trainer would raise at a snapshot that is skipped for lack of a slot.
+        fixed = small or self._client.strict or message.spare_slots or not message.sparse_slots
+        return files if fixed else context.required_slots, files
 
     def _create_files(self, candidates: list[int], reusable: list[int], minimum: int, *, deferred: int) -> RankSlots:
         """Create the missing files. `deferred` of the `minimum` slots cannot be backed yet. Blocks. Raises `NoRoom`."""
         context, job, rank = self._context, self._job, self._rank
         # A trainer that does not accept sparse slots may pin all of them right away.
-        indices = candidates[: max(minimum, context.slots) if self._message.sparse_slots else minimum]
+        indices = candidates if self._message.sparse_slots else candidates[:minimum]
         synchronous = not self._message.sparse_slots or minimum * self._size <= SMALL_POOL_BYTES
         created = [slot for slot in indices if slot not in reusable]
         unbacked = [slot for slot in created if not synchronous or slot not in indices[: minimum - deferred]]
@@ -193,7 +202,7 @@ class SlotProvisioner:
             raise
         if set(unbacked).isdisjoint(indices[:minimum]):
             context.memory.cancel(job.name, rank)
-        return RankSlots(indices, unbacked, minimum)
+        return RankSlots(indices, unbacked, minimum, self._message.sparse_slots, self._pinned)
 
     def _reserve(self, candidates: list[int], inherited: list[int], counts: range, held: int, margin: int) -> int:
         """Reserve memory for the first of `counts` slots that fits, and return that number. Blocks. Raises `NoRoom`.
@@ -203,7 +212,7 @@ class SlotProvisioner:
         context, job, rank = self._context, self._job, self._rank
 
         def reserve(count: int) -> int:
-            paths = [job.arena.slot_path(rank, slot) for slot in (*candidates[: max(count, context.slots)], *inherited)]
+            paths = [job.arena.slot_path(rank, slot) for slot in (*candidates, *inherited)]
             spare = margin if count > context.required_slots else 0
             headroom = context.memory.reserve(job.name, rank, paths, self._size, count=count, held=held, margin=spare)
             for warning in headroom.warnings if headroom is not None else ():

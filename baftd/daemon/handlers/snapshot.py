@@ -81,7 +81,6 @@ def layout_record(
     schedule: ScheduleInfo | None = None,
     device: DeviceInfo | None = None,
     numa_node: int = -1,
-    sparse: bool = False,
 ) -> Record:
     """Build the journal record of a registered layout.
 
@@ -112,10 +111,10 @@ def layout_record(
         record["device"] = msgspec.to_builtins(device)
     if device is not None or numa_node >= 0:
         record["numa"] = numa_node
-    if sparse:
+    if slots.sparse:
         record["sparse"] = True
-    else:
-        record["writer"] = [client.pid, client.pid_start]
+    if slots.pinned:
+        record["pinned_by"] = [client.pid, client.pid_start]
     return record
 
 
@@ -181,7 +180,6 @@ class SnapshotHandler:
             client, token, layout, slots, message.stages, message.coordinates,
             held=sum(entry.nbytes for entry in held if entry.kind == "stable") if plan else 0,
             schedule=message.schedule, device=message.device, numa_node=message.numa_node,
-            sparse=message.sparse_slots,
         )  # fmt: skip
         record |= self._dedup.layout_fields(job, token)
         job.record_layout(client.rank, record)
@@ -198,6 +196,7 @@ class SnapshotHandler:
                 slots=slots.indices,
                 unbacked=slots.unbacked,
                 minimum=slots.minimum,
+                pinned=slots.pinned,
                 device=message.device is not None,
             ),
             keep_grants=grants,
@@ -255,6 +254,7 @@ class SnapshotHandler:
                 slots=slots,
                 device=job.has_device(client.rank),
                 minimum=int(record.get("minimum", len(slots))),
+                pinned="pinned_by" in record,
             )
         )
         self._register_with_planner(job, client.rank, record)

@@ -392,12 +392,11 @@ class LocalJob:
 
     def may_pin_slots(self, rank: int) -> bool:
         """Return True if a live process may have the slots of the rank's last layout pinned for a device."""
-        record = self.layouts.get(rank)
-        if record is None or record.get("sparse"):
-            return False
-        pid, start = record.get("writer", (0, 0))
+        pinned_by = self.layouts.get(rank, {}).get("pinned_by")
+        if pinned_by is None:  # 0.1.0 did not record it
+            return self.has_device(rank)
         try:
-            return is_running(pid, start) if pid else self.has_device(rank)
+            return is_running(*pinned_by)
         except OSError:  # /proc hides the process, so it exists
             return True
 

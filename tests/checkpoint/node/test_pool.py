@@ -13,9 +13,9 @@ from tests.checkpoint.node_machine import FREE, NodeMachine
 class SparseRank(NodeMachine):
     """Rank 0 with four sparse slots, of which `affordable` fit. Commands to back a slot wait for `finish_backing`."""
 
-    def __init__(self, affordable: int = 4) -> None:
+    def __init__(self, affordable: int = 4, *, pinned: bool = False) -> None:
         super().__init__()
-        self.affordable = affordable
+        self.affordable, self.pinned = affordable, pinned
         self.memory: set[int] = set()
         self.pending: list[commands.BackSlot | commands.ReleaseSlot] = []
         self.refusals: list[commands.RefuseGrant] = []
@@ -24,7 +24,7 @@ class SparseRank(NodeMachine):
 
     def do(self, method: str, *args: Any, **kwargs: Any) -> Effects[Any]:
         if method == "register":
-            kwargs |= {"unbacked": kwargs["slots"], "minimum": MIN_SLOTS}
+            kwargs |= {"unbacked": kwargs["slots"], "minimum": MIN_SLOTS, "pinned": self.pinned}
         return super().do(method, *args, **kwargs)
 
     def carry_out(self, order: Any) -> None:
@@ -103,6 +103,17 @@ def test_missed_snapshots_add_one_slot_until_it_is_unused() -> None:
     rank.wait(3)
     assert len(rank.memory) == 2
     rank.train(3)
+
+
+def test_pinned_slots_are_never_released() -> None:
+    rank = SparseRank(pinned=True)
+    rank.finish_backing()
+    rank.train(3)
+    rank.miss()
+    rank.train(3)
+    rank.wait(3 * LINGER_TICKS)
+    rank.do("release_unused")
+    assert (len(rank.memory), rank.pending) == (3, [])
 
 
 def test_recurring_need_stops_the_releases() -> None:
