@@ -143,8 +143,8 @@ class Declare(Message, tag="declare"):
     are allocated only if the `slots` setting is auto and they fit, and at most `MAX_SPARE_SLOTS` of them.
     """
     sparse_slots: bool = False
-    """The trainer accesses a slot only while it is granted, and pins none. The daemon may then back slots with memory
-    in the background and release them, so `Declared` may carry no grant.
+    """The trainer accesses or pins a slot only once it is granted, and pins none unless `uncut` is set. The daemon may
+    then back slots in the background, so `Declared` may carry no grant, and release those that are not pinned.
     """
 
 
