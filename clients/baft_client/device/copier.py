@@ -36,6 +36,8 @@ class StreamCopier:
         self.warnings = DeviceWarnings(get_logger("client"))
         self._device_of = device_of
         self._devices = devices
+        self.always_pins = bool(devices)
+        """Whether it pins slots even if all tensors are in host memory, which the daemon cannot tell."""
         self._streams: dict[int, DeviceStreams] = {}
 
     @property

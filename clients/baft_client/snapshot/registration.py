@@ -102,6 +102,7 @@ class RegisteredLayout:
             OSError: A slot or the control page cannot be opened.
         """
         info, device_node = device.describe(sources, staging_bytes) if isinstance(device, StreamCopier) else (None, -1)
+        always_pins = device.always_pins if isinstance(device, StreamCopier) else device is not None
         message = Declare(
             token=token,
             rank=self._identity.rank,
@@ -116,6 +117,7 @@ class RegisteredLayout:
             node_dedup=True,
             device=info,
             spare_slots=spare_slots,
+            sparse_slots=not always_pins or any(source.device for source in sources),
         )
         reply = ask(message)
         identity = self._identity
