@@ -194,6 +194,8 @@ def options(facts: RankStats, costs: SecondCosts) -> tuple[Option, ...]:
         rung = "divided" if facts.held_bytes > max(facts.bytes, sure_bytes(facts, facts.spend)) else "windows"
         offer(rung, copy_plan(facts, spend, rung), facts.bytes - left, 0.0, left / facts.alone)
     excess = max(facts.bytes - reliable, int(NEGLIGIBLE * facts.bytes) if facts.rung == "overlap" else 0)
+    if not available:  # Rare steps with short windows can rule out that strategy although most steps have room.
+        excess = max(excess, ceil(left))
     if excess > 0:
         pace = pace_for(excess + shortfall.get("overlap", 0.0) * facts.alone, facts)
         if pace < NO_LIMIT:

@@ -163,6 +163,11 @@ def test_the_rungs_in_their_order() -> None:
     assert _rung(facts(10_000 * MB), SecondCosts(0.0, 1.0))[2] == "interval"
 
 
+def test_rank_whose_windows_rarely_vanish_has_a_strategy() -> None:
+    stats = facts(usable=(0.2,) * 16 + (0.0,))
+    assert [option.rung for option in options(stats, FREE)] == ["overlap"]
+
+
 def test_windows_are_used_before_anything_else_and_the_rest_is_small() -> None:
     overlap = next(one for one in options(facts(2000 * MB), FREE) if one.rung == "overlap")
     assert sum(overlap.plan.windows) == pytest.approx(0.95 * 0.1996 * 9e9, rel=0.01)
