@@ -260,18 +260,28 @@ class Governor:
             trace = Step.of(record.rank, record.step, record.begun, record.period, unpack_events(record.events))
         if record.device_timed and not rank.on_device:  # It registered with an older daemon, which ignored its device.
             rank = self._ranks[record.rank] = DeviceRankPlanner(rank.setup)
-        timed = rank.add(record if record.apart else self._clip(record), trace)
+        timed = rank.add(self._clip(record), trace)
         if timed is not None:
             snapshot = self._costs.add(record.rank, timed, len(self._ranks), on_device=self._on_device)
             self._snapshots_at_interval += snapshot
 
     def _clip(self, record: StepRecord) -> StepRecord:
         clipped = {}
-        for name in ("fence_ns", "held_ns", "in_windows", "outside", "at_fence", "overruns", "unchanged"):
+        for name in (
+            "fence_ns",
+            "held_ns",
+            "boundary_ns",
+            "in_windows",
+            "outside",
+            "at_fence",
+            "overruns",
+            "unchanged",
+        ):
             value, limit = getattr(record, name), record.period if name.endswith("_ns") else NO_LIMIT
             if not 0 <= value <= limit:
                 clipped[name] = min(max(0, value), limit)
-        self.refused += len(clipped)
+        if not record.apart:  # A registration can stall for longer than the period that follows it.
+            self.refused += len(clipped)
         return record._replace(**clipped) if clipped else record
 
     # ------------------------------------------------------------ decisions

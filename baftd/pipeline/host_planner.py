@@ -44,6 +44,18 @@ class HostRankPlanner(RankPlanner):
         self._planned_fraction = 0.0
         self._basis: Basis | None = None
         """The measurements from which the current plan was made."""
+        self._boundary_ns = 0
+        """Duration of the boundary that began the next period to be reported."""
+
+    def add(self, record: StepRecord, trace: Step | None) -> TimedStep | None:
+        """Record a step, timed from the start of its own boundary to the start of the next.
+
+        A reported period ends with the boundary that starts the next snapshot. Leaving that stall in the control step
+        would subtract it from the snapshot's cost instead of adding it.
+        """
+        opening = self._boundary_ns if record.step == self.latest_step + 1 else record.boundary_ns
+        self._boundary_ns = record.boundary_ns
+        return super().add(record._replace(period=max(1, record.period - record.boundary_ns + opening)), trace)
 
     def _add_step(self, record: StepRecord, trace: Step | None) -> TimedStep:
         seconds, stall = record.period * 1e-9, Stall.from_record(record)

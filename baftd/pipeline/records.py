@@ -41,6 +41,8 @@ class StepRecord(NamedTuple):
     """The rank cannot copy during computation, so training waits for the whole transfer."""
     unchanged: int = 0
     """Bytes of the snapshot that its slot already held."""
+    boundary_ns: int = 0
+    """The end of `period` that the next step's boundary took."""
 
 
 @dataclass(frozen=True)

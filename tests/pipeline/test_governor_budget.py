@@ -67,7 +67,10 @@ def test_is_copy_bound_only_if_smaller_snapshots_would_help() -> None:
 
 
 class HiddenCosts:
-    """One rank with 0.7 s steps, whose costs appear in no event. All costs are in seconds."""
+    """One rank with 0.7 s steps, whose costs appear in no event. Only `base` and `held` are reported as stalls.
+
+    Costs are in seconds. As in a trainer, a period ends with the stall of the next step's boundary.
+    """
 
     STEP = 0.7
 
@@ -78,7 +81,7 @@ class HiddenCosts:
         self.every, self.probe = 1, 0
         self.lost: list[float] = []
         self.rounds = 0
-        self._next_round = 0.0
+        self._next_round = self._boundary = 0.0
         governor.declare(RankSetup(0, MB))
 
     def run(self, steps: int, *, schedule: tuple[int, int] | None = None) -> None:
@@ -97,11 +100,16 @@ class HiddenCosts:
                 lost += self.costs["round"]
             noise = self.random.gauss(0, 0.005) + (self.random.random() < 0.03) * self.random.expovariate(10)
             seconds = self.STEP * (1 + noise) + lost
+            next_is_due = (self.step + 1) % every == 0 and not is_probe(self.step + 1, probe)
+            boundary = self.costs.get("base", 0.0) + self.costs.get("held", 0.0) * next_is_due
+            period = seconds - self._boundary + boundary
+            self._boundary = boundary
             self.governor.add(
                 StepRecord(
-                    0, self.step, int(self.now * 1e9), int(seconds * 1e9), copied=self.copied, held_ns=int(held * 1e9)
+                    0, self.step, int(self.now * 1e9), int(period * 1e9), copied=self.copied, held_ns=int(held * 1e9),
+                    boundary_ns=int(boundary * 1e9),
                 )
-            )
+            )  # fmt: skip
             self.now += seconds
             self.lost.append(lost)
             if self.step % 8 == 0 and (decision := self.governor.decide()) is not None:

@@ -364,6 +364,7 @@ class SnapshotPlanner:
                 device_timed=message.device_timed,
                 blocking=mode.is_blocking,
                 unchanged=message.unchanged,
+                boundary_ns=message.boundary_ns,
             )
         )
         rank.latest_step, rank.reported_at, rank.copy_mode = step, now, mode

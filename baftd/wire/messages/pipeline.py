@@ -100,6 +100,8 @@ class Timings(Message, tag="timings"):
     """
     unchanged: Count = 0
     """Bytes of the snapshot that its slot already held."""
+    boundary_ns: Count = 0
+    """Duration of the boundary that ended the period. It is part of `period`, and of the next report's `held_ns`."""
 
 
 class CopyPlan(Message, tag="copy_plan"):
