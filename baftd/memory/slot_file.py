@@ -290,10 +290,12 @@ class SlotFile:
 
     def release(self) -> None:
         """Free the memory of everything but the header. The size and all mappings stay valid. Raises `OSError`."""
+        before = os.fstat(self.fd)
         for offset in range(IMAGE_OFFSET, self.size, RESERVE_STEP):
             while _libc.fallocate(self.fd, _PUNCH_HOLE, offset, min(RESERVE_STEP, self.size - offset)) != 0:
                 if (code := ctypes.get_errno()) != errno.EINTR:
                     raise OSError(code, f"the memory of slot {self.path} cannot be released: {os.strerror(code)}")
+        os.utime(self.fd, ns=(before.st_atime_ns, before.st_mtime_ns))  # `memory_retention` counts from this time
 
     def prefault(
         self,

@@ -28,7 +28,9 @@ def test_no_seed_breaks_an_invariant(first: int) -> None:
 def test_sparse_slots_keep_the_invariants() -> None:
     """Slots are backed, denied and released under faults. Jobs that can afford only the minimum must still commit."""
     outcomes = [simulate(seed, sparse=True) for seed in range(SEEDS // 10)]
-    bad = [f"python -m tests.simulation --sparse --trace --seed {o.seed}: {o.violation}" for o in outcomes if o.violation]
+    bad = [
+        f"python -m tests.simulation --sparse --trace --seed {o.seed}: {o.violation}" for o in outcomes if o.violation
+    ]
     assert not bad, "\n".join(bad)
     memories = [outcome.memory for outcome in outcomes if outcome.memory is not None]
     assert sum(memory.released for memory in memories) > len(outcomes) // 2

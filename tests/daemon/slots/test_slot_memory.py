@@ -165,7 +165,9 @@ def test_reserved_memory_is_not_promised_twice(run_dirs: RunDirs) -> None:
         assert slot.is_backed
         assert budget.available("second") == 4 * MIB
         budget.cancel("first", 0)
+        changed = arena.last_change()
         slot.release()
+        assert arena.last_change() == changed
         assert not slot.is_backed
         assert slot.read_header() is None
     assert budget.available("second") > 7 * MIB
