@@ -21,7 +21,7 @@ from _goodput_analysis import Attempt, Cost, Failure, Waste, failure_schedule, m
 from _goodput_model import DEVICE_MTBF, MethodModel
 from _goodput_run import Launcher, launcher, start_fork_server
 from _report import Report, make_parser, median
-from _service import Service
+from _service import Service, daemon_overhead
 
 from baftd.wire.client import Connection
 from baftd.wire.messages import PacingStatus, StatusReply, StatusRequest
@@ -144,7 +144,12 @@ class Bench:
         self.add("interval_steps", (interval, 0), "steps", how, goal=4)
         how = "cost per snapshot, divided by the interval"
         self.add("overhead_percent", median(cost.totals), "%", how, goal=1, scale=100 / (interval * cost.step))
+        plain = [stall for stall, step in zip(attempt.stalls[window], steps, strict=True) if not step.saved]
+        self.add("standby_stall_ms", median(plain), "ms", "stall of a step without a snapshot", scale=1e3)
         if pacing is not None:
+            self.add(
+                "daemon_overhead_percent", daemon_overhead(pacing), "%", "the daemon's estimate of overhead_percent"
+            )
             self.report.note(f"{self.job}: the daemon reports: {pacing.why}")
         first, normal = attempt.first_step_seconds, without.first_step_seconds
         how = f"first step relative to a normal one; {normal / cost.step:.2f} without checkpoints"

@@ -18,6 +18,7 @@ from _budget import parse_minutes, split_minutes
 from _overhead_analysis import Overhead, Series, gap_errors, inside_share, measured_gaps
 from _overhead_run import Job, Record, run_job
 from _report import Report, make_parser, median
+from _service import daemon_overhead
 
 from baftd.pipeline.events import EventKind
 from baftd.pipeline.operations import StageTimes, Times
@@ -141,6 +142,9 @@ class Bench:
         schedule = f"interval {interval}, strategy {strategy}"
         how = f"{case.how}; {case.state // MB} MB per rank, {schedule}, n={overhead.samples}"
         self._add(case.figure, overhead, case.goal, how)
+        if record.pacing:
+            self.report.add(f"daemon_{case.figure}", daemon_overhead(record.pacing[-1]), unit="%", goal=None,
+                            better="lower", how="the daemon's own estimate of the figure above")  # fmt: skip
         name = {"overhead_matmul_1gb_percent": ("interval_matmul_1gb_steps", 3.0),
                 "overhead_zero_bubble_percent": ("interval_zero_bubble_steps", None)}.get(case.figure)  # fmt: skip
         if name is not None:
