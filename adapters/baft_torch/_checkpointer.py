@@ -380,10 +380,13 @@ class Checkpointer(LoopCheckpointer):
         with _rng.preserved(self._generators):
             return self._aux_state(None)
 
-    def _small_on_standby(self) -> dict[str, object]:
-        aux_state = self._small_in_between()
-        self._data.cursor.saved_rng = None  # only real snapshots warn about random numbers drawn after step()
-        return aux_state
+    def _small_unscheduled(self) -> dict[str, object]:
+        rng = _rng.capture(self._generators)
+        try:
+            return {**self._aux_state(None), "rng": rng}  # training continues from `rng`, whatever was drawn since
+        finally:
+            _rng.restore(rng, self._generators)
+            self._data.cursor.saved_rng = None  # only scheduled snapshots warn about draws after step()
 
     # ------------------------------------------------------------ restore
 

@@ -123,11 +123,11 @@ class LoopCheckpointer(ABC):
         """Remove the hooks and anything else that was installed on the user's objects."""
 
     def _small_in_between(self) -> dict[str, object] | DeferredAuxState:
-        """Return the auxiliary state for a step at which no snapshot is scheduled."""
+        """Return the auxiliary state without affecting training, since other runs of the job may not read it now."""
         return self._small()
 
-    def _small_on_standby(self) -> dict[str, object] | DeferredAuxState:
-        """Return the auxiliary state for a standby snapshot, which is unlikely to be saved."""
+    def _small_unscheduled(self) -> dict[str, object] | DeferredAuxState:
+        """Return the auxiliary state at the boundary of a step that the schedule does not include."""
         return self._small_in_between()
 
     def _unready(self) -> str:
@@ -477,7 +477,7 @@ class LoopCheckpointer(ABC):
         on_standby = not (due or session.requested(self._step) or session.undeclared)
         try:
             sources = self._collect()
-            small = self._small() if due else self._small_on_standby() if on_standby else self._small_in_between()
+            small = self._small() if due else self._small_unscheduled()
         except Exception as error:  # noqa: BLE001  raised by a user's state_dict()
             problem = error if isinstance(error, BaftError) else UsageError(_describe_failure(error))
             if on_standby:

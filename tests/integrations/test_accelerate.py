@@ -62,6 +62,12 @@ def check_resumes(jobs: Jobs, kills: Mapping[int, int] = KILLS, **options: Any) 
     return resumed
 
 
+def test_an_exception_during_an_accumulation_saves_the_last_step(jobs: Jobs) -> None:
+    assert "OutOfMemoryError" in jobs.run(job="job", fail_at=7, env={"BAFTD_INTERVAL": "50 steps"}).output
+    resumed = jobs.run(job="job")
+    assert (resumed.reports[0]["start"], finals(resumed)) == (3, finals(jobs.run()))
+
+
 @pytest.mark.parametrize("options", LOADERS)
 def test_resume_is_exact(jobs: Jobs, options: dict[str, Any]) -> None:
     # Every pair of loader options runs on both one and two ranks.

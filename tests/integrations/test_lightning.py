@@ -119,6 +119,12 @@ def test_exception_and_interrupt_keep_the_checkpoints(jobs: Jobs) -> None:
     assert_resumed(jobs.run(job="gpt"), reference(jobs), 4)
 
 
+def test_an_exception_saves_the_last_step(jobs: Jobs) -> None:
+    run = jobs.run(job="gpt", stop_after=3, stop_with="error", commit=False, env={"BAFTD_INTERVAL": "50 steps"})
+    assert "training failed" in run.output
+    assert_resumed(jobs.run(job="gpt"), reference(jobs), 3)
+
+
 @pytest.mark.parametrize(("signal_after", "resume_step"), [(1, 2), (2, 2)], ids=["training", "validation"])
 def test_sigterm_saves_the_step_only_if_it_is_complete(jobs: Jobs, signal_after: int, resume_step: int) -> None:
     """Lightning completes the batch in which the signal arrives, but aborts the validation that follows step 3."""

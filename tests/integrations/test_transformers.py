@@ -58,6 +58,12 @@ def test_resumes_with_the_default_interval(trainers: Trainers) -> None:
     trainers.check_resume([6], env={"BAFTD_INTERVAL": "auto"})
 
 
+def test_an_exception_saves_the_last_step(trainers: Trainers) -> None:
+    assert "OutOfMemoryError" in trainers.run(fail_after=3, env=RARELY).output
+    report = trainers.finish()
+    assert (report["starts"], report["result"]) == ([3], trainers.reference())
+
+
 def test_resumes_after_a_kill_that_does_not_wait_for_the_commit(trainers: Trainers) -> None:
     trainers.run(kill=2).check_killed()
     trainers.run(kill=10, commit=False).check_killed()

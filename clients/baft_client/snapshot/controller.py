@@ -501,7 +501,8 @@ class SnapshotController:
             updates = self._rank_info.updates
             if locked and promote and self.standby.current is not None:
                 count = None if updates is None else updates()
-                self.standby.promote(count, min(FORCE_WAIT, within / 2), self._start_promoted)
+                slot_wait = within / 2 if self._state.allocating else min(FORCE_WAIT, within / 2)
+                self.standby.promote(count, slot_wait, self._start_promoted)
             snapshot = self.snapshot if locked else None
             if snapshot is not None:
                 self._unordered = snapshot.device

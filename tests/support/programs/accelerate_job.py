@@ -44,6 +44,8 @@ class Options:
     seed: int = 0
     kill_at: int = 0
     """Number of micro-batches after which the run kills itself."""
+    fail_at: int = 0
+    """Number of the micro-batch whose backward pass raises."""
     wait: bool = True
     """Wait for each step's commit."""
     reshard: bool = False
@@ -159,6 +161,8 @@ def train(args: Options) -> dict[str, Any]:
                 progress.batches += 1
                 with accelerator.accumulate(model):
                     loss = model(batch).sub(batch[:, :2]).square().mean()
+                    if progress.batches == args.fail_at:
+                        raise torch.OutOfMemoryError
                     accelerator.backward(loss * float("inf") if args.scaler and progress.batches == 3 else loss)
                     optimizer.step()
                     scheduler.step()
