@@ -453,8 +453,9 @@ class Settings:
         kind="auto or interval", show=lambda interval: "auto" if interval is None else str(interval),
     )  # fmt: skip
     overhead_budget: float = _setting(
-        parse_share, "1 %", "maximum increase in step time due to snapshots", kind="share", show=format_share
-    )
+        parse_share, "1 %", "maximum increase in step time due to snapshots and replication",
+        kind="share", show=format_share,
+    )  # fmt: skip
     overhead_probe: int = _setting(
         _probe, "64 steps",
         "with `interval` auto, skip the snapshot of one random step in this many, to measure the overhead",
