@@ -61,6 +61,10 @@ class OpenCheckpoint:
         plans, problems = find_reads(self._tensors, [request], rank=self._preferred)
         return problems[0] if problems else plans[0]
 
+    def prefetch(self, sources: Sequence[ReadPlan | bytes | None]) -> None:
+        """Fetch the ranges that are on other nodes or in the durable tier, in one request."""
+        self._shards.prefetch(source for source in sources if isinstance(source, ReadPlan))
+
     def read(self, plan: ReadPlan, target: torch.Tensor) -> None:
         """Copy a range into `target`, converting it to the target's dtype and device."""
         dtype = dtype_of(plan.request.dtype)

@@ -87,6 +87,7 @@ class BaftStorageReader(StorageReader):
         sources, problems = checkpoint.locate(plan.items)
         if problems:
             raise to_layout_error(problems)
+        checkpoint.prefetch(sources)
         for item, source in zip(plan.items, sources, strict=True):
             if isinstance(source, bytes):
                 planner.load_bytes(item, io.BytesIO(source))
