@@ -177,6 +177,7 @@ class StepTimings:
                 apart=self.atypical,
                 cadence=cadence,
                 gate=self.gate,
+                boundary_ns=now - began,
             )
             report = partial(_add_copy_stats, message, self.copied, granted, self._plan)
         if self.relay is not None:
