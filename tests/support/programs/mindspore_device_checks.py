@@ -165,6 +165,25 @@ def check_unreadable_parameters_are_refused() -> None:
         baft_mindspore.attach(net, [], job="refused")
 
 
+def check_frozen_weights_stay_in_the_slots() -> None:
+    """Skip the transfer of a frozen weight that is declared stable, and restore it."""
+    install("GPU")
+
+    def train_last_layer(parameters: list[Any], rate: float) -> Any:
+        parameters[0].requires_grad = False
+        return nn.Adam(parameters[1:], rate)
+
+    one = Loop("frozen", train_last_layer, audit=0, stable=["first.weight"])
+    warm_up(one, 10)
+    assert one.ckpt.counters.bytes_unchanged >= one.net.first.weight.nbytes
+    saved = one.state()
+    one.ckpt.close()
+    new = again("frozen", make=train_last_layer, stable=["first.weight"])
+    assert new.ckpt.resume(takeover=True) == 10
+    assert new.state() == saved
+    new.ckpt.close()
+
+
 def check_a_snapshot_step_runs_while_the_device_is_stopped() -> None:
     """Take a snapshot without any progress on the device, also on CANN 8.2, and fork a dataset worker meanwhile."""
     backend = install(old_cann=True, to_host_rate=SLOW_LINK)
