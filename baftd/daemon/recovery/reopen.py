@@ -128,7 +128,7 @@ def _is_valid_record(record: Record) -> bool:
             {str(axis): int(place) for axis, place in record.get("axes", {}).items()}
             int(record["capacity"]), int(record.get("stable", 0)), int(record.get("held", 0))
             msgspec.convert(record.get("device"), DeviceInfo | None), int(record.get("numa", -1))
-            int(record.get("minimum", 0)), WriterId(*map(int, record.get("writer", (0, 0))))
+            int(record.get("minimum", 0)), WriterId(*map(int, record.get("pinned_by", (0, 0))))
             return isinstance(record["token"], list)
         if kind in ("grant", "verified", "free"):
             rebuild_table(NodeStateMachine.table_class(int(record["rank"])), [record], {})
