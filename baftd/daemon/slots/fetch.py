@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 import ssl
 import threading
 from collections.abc import Awaitable, Callable, Container
@@ -21,7 +22,7 @@ from baftd.peers.file_range import FileRange
 from baftd.peers.missing import MissingChunks
 from baftd.peers.tls import context as tls_context
 from baftd.telemetry.spans import Spans
-from baftd.wire.messages.nodes import FetchOffer, FetchRequest
+from baftd.wire.messages.nodes import FetchOffer, FetchRequest, PatchRequest
 
 __all__ = ["FetchingJob", "ShardTransfer", "client_tls_context", "fetch_chunks", "fetch_shard", "run_until_stopped"]
 
@@ -136,6 +137,13 @@ class ShardTransfer:
         self._node = node
         self._shard = shard
         self._background = background
+        self._patches: PatchRequest | None = None
+
+    def for_patches(self, patches: PatchRequest) -> ShardTransfer:
+        """Return a transfer of patches for the same shard, which stops when this one does."""
+        transfer = copy.copy(self)
+        transfer._patches = patches
+        return transfer
 
     def _is_stopped(self) -> bool:
         return self.stop.is_set() or self._context.workers.cancel.is_set()
@@ -152,6 +160,7 @@ class ShardTransfer:
             root=shard.root_digest,
             yields=self._background,
             certificate=context.bulk.public if context.bulk is not None else b"",
+            patches=self._patches,
         )
         future = asyncio.run_coroutine_threadsafe(context.ask(node, request, timeout=REQUEST_TIMEOUT), context.loop)
         while not wait({future}, timeout=CANCEL_POLL_INTERVAL).done:
@@ -171,6 +180,8 @@ class ShardTransfer:
                 f"node {one} encrypts shard transfers and node {other} does not.",
                 hint="Set bulk_tls to the same value on all nodes.",
             )
+        if self._patches is not None:
+            return offer  # the patched chunks are verified instead
         length = sum(offer.lengths)
         if length != shard.image_length or root_digest(offer.digests, length) != shard.root_digest:
             raise VerificationFailed(
