@@ -24,7 +24,7 @@ from typing import Literal
 sys.path.append(str(Path(__file__).resolve().parents[2]))
 
 from scripts.harness.cluster import Cluster, Node
-from scripts.harness.daemon import look_for
+from scripts.harness.daemon import look_for, wait_until
 from scripts.harness.zygote import Zygote
 
 __all__ = ["CASES", "SHARDS", "Case", "Jobs", "Restore", "jobs"]
@@ -81,13 +81,13 @@ class Restore:
 class Rank:
     """A rank process that is driven through its stdin and stdout."""
 
-    def __init__(self, node: Node, job: str, rank: int, world: int, incarnation: str, nbytes: int) -> None:
+    def __init__(self, node: Node, job: str, rank: int, world: int, incarnation: str, arguments: Sequence[str]) -> None:
         self.rank = rank
         self._log = Path(node.dirs.base, f"{job}-{rank}-{incarnation[-4:]}.log")
         environ = {"RANK": str(rank), "WORLD_SIZE": str(world), "BAFTD_INCARNATION": incarnation}
         with self._log.open("wb") as log:
             self.process = subprocess.Popen(
-                [sys.executable, str(_SCRIPT), job, str(nbytes)],
+                [sys.executable, str(_SCRIPT), job, *arguments],
                 env={**node.dirs.environ(), **environ}, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log,
             )  # fmt: skip
 
@@ -131,20 +131,22 @@ class Jobs:
         self._start(job, nodes, nbytes)
         self._command("train")
         self._command("save" if case.durable else "train")  # uses the second slots, so that no prefaulting runs later
-        files = self._files(job, nodes, durable=case.durable)
+        # A transfer of the previous run would compete with the restore, but not with the baseline.
+        wait_until(lambda: cluster.committed(nodes[0], job, tier="peer") == STEPS, "replicas", timeout=COMMAND_TIMEOUT)
         killed = monotonic()
         self.kill_ranks()
         if case.lost == "one":
-            cluster.replace(nodes.pop())
-            nodes.append(list(cluster.nodes)[-1])
+            nodes[1] = cluster.replace(nodes[1]).name
         elif case.lost:
             self.clear()
         if case.lost:
             killed = monotonic()  # exclude the simulated reboot
-        replies = self._start(job, nodes[::-1] if case.swapped else nodes, nbytes)
+        nodes = nodes[::-1] if case.swapped else nodes
+        replies = self._start(job, nodes, nbytes)
         if any(reply["step"] != STEPS for reply in replies):
             raise RuntimeError(f"expected the ranks to resume from step {STEPS}, got {replies}")
         began, asked, resumed = (max(reply[key] for reply in replies) for key in ("began", "asked", "resumed"))
+        files = self._files(job, nodes, durable=case.durable)
         if case.durable:
             for path in files:
                 drop_page_cache(path)
@@ -154,11 +156,36 @@ class Jobs:
         shutil.rmtree(cluster.durable / job, ignore_errors=True)
         return Restore(began - killed, asked - began, resumed - asked, copied)
 
-    def _start(self, job: str, nodes: Sequence[str], nbytes: int) -> list[dict[str, float]]:
+    def measure_reshard(self, nbytes: int, *, durable: bool) -> float:
+        """Reshard `nbytes` from two nodes to three, and return the highest cost of a node relative to what it reads.
+
+        The cost is the shared memory that a restore from the durable tier occupies, or else the bytes received.
+        """
+        cluster, job = self._cluster, f"bench-{next(self._numbers)}"
+        nodes = list(cluster.nodes)
+
+        def received() -> list[float]:
+            return [cluster[name].daemon.status().counters["bulk_fetched"] for name in nodes]
+
+        self._start(job, nodes[:2], nbytes, "sharded")
+        self._command("save" if durable else "train")
+        self.kill_ranks()
+        if durable:
+            self.clear()
+        before = received()
+        replies = self._start(job, nodes, nbytes, "sharded")
+        if any(reply["step"] != 1 for reply in replies):
+            raise RuntimeError(f"expected the ranks to resume from step 1, got {replies}")
+        traffic = [after - start for after, start in zip(received(), before, strict=True)]
+        self._command("train")  # fails if a rank has read wrong values
+        self.kill_ranks()
+        return max([reply["shm"] for reply in replies] if durable else traffic) / (nbytes / len(nodes))
+
+    def _start(self, job: str, nodes: Sequence[str], nbytes: int, *options: str) -> list[dict[str, float]]:
         incarnation = f"{next(self._numbers):032x}"
         for rank, name in enumerate(nodes):
             node = self._cluster[name]
-            self._ranks.append(Rank(node, job, rank, len(nodes), incarnation, nbytes))
+            self._ranks.append(Rank(node, job, rank, len(nodes), incarnation, [str(nbytes), *options]))
         return [rank.receive() for rank in self._ranks]
 
     def _command(self, *commands: str) -> list[dict[str, float]]:
@@ -174,7 +201,8 @@ class Jobs:
             base = self._cluster.durable if durable else self._cluster[name].dirs.shm
             assert base is not None
             pattern = f"rank-{rank:05}.safetensors" if durable else f"rank-{rank:05}.slot-*"
-            found += [path for path in look_for(base, pattern) if job in path.parts][:1]
+            paths = [path for path in look_for(base, pattern) if job in path.parts]
+            found.append(max(paths, key=lambda path: path.stat().st_blocks))  # other slots may be sparse
         return found
 
     def kill_ranks(self) -> None:

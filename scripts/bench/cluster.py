@@ -1,7 +1,8 @@
 """Benchmark multi-node operation.
 
 Measures shard transfer between nodes against a plain socket copy, restores of a two-rank job on three nodes against a
-plain copy of the same bytes, and the time from a rank failure until all ranks train again.
+plain copy of the same bytes, the bytes that a reshard moves, and the time from a rank or node failure until all ranks
+train again.
 """
 
 from __future__ import annotations
@@ -199,7 +200,7 @@ def bench_restores(report: Report, cases: Sequence[Case], *, nbytes: int, rounds
             f"restore_ratio_{case.name}",
             ratio(copied, ours),
             unit="",
-            goal=None,
+            goal=0.3 if case.name == "memory_permuted" else None,
             better="higher",
             how="restore throughput relative to both ranks reading the same files without verification",
         )
@@ -214,6 +215,38 @@ def bench_restores(report: Report, cases: Sequence[Case], *, nbytes: int, rounds
         report.warn_if_noisy(f"restore_ratio_{case.name}", copied)
         if case is CASES[0]:
             report_restart(report, "large", nbytes, samples)
+
+
+def bench_reshard(report: Report, *, nbytes: int) -> None:
+    """Report the traffic and memory of the busiest node in a reshard, relative to the bytes that its rank reads."""
+    with jobs() as running:
+        for name, durable, what in (
+            ("reshard_traffic_ratio", False, "bytes received from peers"),
+            ("reshard_memory_ratio", True, "shared memory used to load from the durable tier"),
+        ):
+            report.add(
+                name,
+                median([running.measure_reshard(nbytes, durable=durable)]),
+                unit="",
+                goal=1.2,
+                better="lower",
+                how=f"{nbytes / 1e9:.3g} GB from 2 nodes to 3, busiest node: {what}, relative to what it reads",
+            )
+
+
+def bench_replacement(report: Report, *, rounds: int) -> None:
+    """Report how long a job with little state waits when it restarts at once on a replacement node."""
+    (case,) = (case for case in CASES if case.lost == "one")
+    with jobs() as running:
+        seconds = [running.measure(case, 10**6).resume for _ in range(rounds)]
+    report.add(
+        "replaced_wait_s",
+        median(seconds),
+        unit="s",
+        goal=1.0,
+        better="lower",
+        how="resume() of 2 ranks of 1 MB while the lease of the lost node is still valid",
+    )
 
 
 def bench_restarts(report: Report, *, nbytes: int, rounds: int) -> None:
@@ -249,8 +282,9 @@ def main() -> None:
         send(int(sys.argv[2]), int(sys.argv[3]))
         return
     parser = make_parser(__doc__ or "")
-    parts = ["bulk", "restores", *(case.name for case in CASES), "restarts"]
-    parser.add_argument("--only", choices=parts, help="run only this part or restore scenario")
+    parts = ["bulk", "restores", *(case.name for case in CASES), "reshard", "replacement", "restarts", "goals"]
+    selects = "run only this part or restore scenario; goals selects memory_permuted, reshard and replacement"
+    parser.add_argument("--only", choices=parts, help=selects)
     needed = f"state per rank in MB (default: 700); needs {SHARDS} times as much memory"
     parser.add_argument("--mb", type=int, default=700, help=needed)
     options = parser.parse_args()
@@ -258,9 +292,14 @@ def main() -> None:
     report = Report("cluster")
     if options.only in (None, "bulk"):
         bench_transfer(report, nbytes=(64 if quick else 1024) * MIB, rounds=2 if quick else 61)
-    if cases := [case for case in CASES if options.only in (None, "restores", case.name)]:
-        size = (4 if quick else options.mb) * 10**6
-        bench_restores(report, cases, nbytes=size, rounds=1 if quick else 3, clear=not quick)
+    size = (4 if quick else options.mb) * 10**6
+    scenario = "memory_permuted" if options.only == "goals" else options.only
+    if cases := [case for case in CASES if scenario in (None, "restores", case.name)]:
+        bench_restores(report, cases, nbytes=size, rounds=1 if quick else 3 if len(cases) > 1 else 7, clear=not quick)
+    if options.only in (None, "goals", "reshard"):
+        bench_reshard(report, nbytes=2 * size)
+    if options.only in (None, "goals", "replacement"):
+        bench_replacement(report, rounds=1 if quick else 3)
     if options.only in (None, "restarts") and not quick:  # with --quick, the restores already use a small state
         bench_restarts(report, nbytes=10**6, rounds=11)
     if quick:

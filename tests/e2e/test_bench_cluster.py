@@ -42,3 +42,10 @@ def test_quick_restores_from_each_tier(
     assert cases == {"memory_same", "memory_permuted", "durable_same", "durable_permuted", "replaced"}
     assert all(figure["value"] > 0 for figure in by_name.values())
     assert by_name["again_s_large"]["value"] > by_name["again_baftd_ms_large"]["value"] / 1e3
+
+
+@pytest.mark.full
+def test_quick_reports_the_restore_goals() -> None:
+    figures = quick("cluster", "--only", "goals", timeout=200)["figures"]
+    goals = {"restore_ratio_memory_permuted", "reshard_traffic_ratio", "reshard_memory_ratio", "replaced_wait_s"}
+    assert {figure["name"] for figure in figures if figure["goal"] is not None} == goals
