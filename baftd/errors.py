@@ -219,7 +219,7 @@ class TornSnapshot(BaftError):
 
 
 def _classes_by_code(cls: type[BaftError]) -> dict[str, type[BaftError]]:
-    found = {cls.code: cls}
+    found = {cls.code: cls} if "code" in vars(cls) else {}  # a subclass that inherits its code must not take it over
     for child in cls.__subclasses__():
         found.update(_classes_by_code(child))
     return found
