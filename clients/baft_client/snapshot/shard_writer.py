@@ -113,13 +113,6 @@ class ShardWriter:
         """Return whether the slot belongs to this layout."""
         return slot in self._slots
 
-    def prefault(self, slot: int) -> None:
-        """Populate a granted slot's page tables, so that the first copy does not take page faults."""
-        target = self._slots[slot]
-        if not target.populated:
-            target.file.prefault()
-            target.populated = True
-
     def start_prefault(self, slot: int, generation: int) -> None:
         """Start populating the page tables of a slot that has just been granted. Any thread."""
         target = self._slots.get(slot)
