@@ -6,6 +6,8 @@ coordinator to check that decisions were stored before they were announced.
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from baftd.checkpoint.commit.machine import (
@@ -399,6 +401,30 @@ def test_the_last_step_is_copied_though_none_follows(stage: Stage) -> None:
         stage.now = 31.0
         await coordinator.tick()
         assert stage.view.replicating == CheckpointId(1, 2)
+        await coordinator.close()
+
+    run(story())
+
+
+def test_replication_is_spaced_out_only_while_steps_are_committed(stage: Stage) -> None:
+    stage.policy = CommitPolicy(copies=True, copies_seconds=2.0)
+
+    async def story() -> None:
+        coordinator = await stage.open()
+        token = await begin(coordinator, "a" * 32, 1)
+        replicated = []
+        for step in range(1, 25):
+            stage.now = float(step)
+            await say(coordinator, report(stage, token, 0, step, 1))
+            if stage.view.replicating is not None:
+                replicated.append(step)
+                done = report(stage, token, 0, step, 1, "peer")
+                await say(coordinator, replace(done, place={"spacing": 10.0, "idle": 3.5}))
+        assert replicated == [1, 11, 21]
+        assert await coordinator.tick() == pytest.approx(3.5)
+        stage.now = 27.5
+        await coordinator.tick()
+        assert stage.view.replicating == CheckpointId(1, 24)
         await coordinator.close()
 
     run(story())
