@@ -58,9 +58,16 @@ class Node:
     clients: ClientTable
 
     async def start(
-        self, name: str, directory: Path, links: FakeControlChannel, slot: Slot | None, *, bulk_tls: bool = False
+        self,
+        name: str,
+        directory: Path,
+        links: FakeControlChannel,
+        slot: Slot | None,
+        *,
+        bulk_tls: bool = False,
+        previous: Slot | None = None,
     ) -> None:
-        """Start the node with a job whose rank 0 holds `slot`, verified, or has no slot."""
+        """Start the node with a job whose rank 0 holds `slot` and `previous`, verified, or has no slot."""
         settings = Settings(
             node=name,
             run_dir=directory / "run",
@@ -77,6 +84,9 @@ class Node:
             arena.create()
             with arena.create_slot(slot.rank, 0, slot.length) as file:
                 write_sealed(file.path, slot)
+            if previous is not None:
+                with arena.create_slot(slot.rank, 1, previous.length) as file:
+                    write_sealed(file.path, previous)
         coordinator = InProcessCoordinator(
             settings.state_dir, policy=CommitPolicy(), files=JournalFiles(), random_bits=lambda: 1, clock=time.monotonic
         )

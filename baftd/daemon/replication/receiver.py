@@ -15,6 +15,7 @@ from baftd.checkpoint.model.metadata import ShardMetadata, replicated_from_recor
 from baftd.checkpoint.serialization.shard import DIGEST_BYTES
 from baftd.daemon.durable.allocation import allocate
 from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.replication.patches import PatchFetcher
 from baftd.daemon.runtime.context import DaemonContext, start_optional_task
 from baftd.daemon.runtime.throttle import TransferThrottle
 from baftd.daemon.runtime.wire_convert import read_token
@@ -143,11 +144,12 @@ class ReplicaReceiver:
             )
             work.done[rank] = before + missing.done
 
-        def on_reused(nbytes: int) -> None:
+        def on_chunk(received: int, reused: int) -> None:
             if transfer.stop.is_set() or context.workers.cancel.is_set():
                 raise Degraded(f"storing the replica of rank {rank}, step {shard.step}, was canceled.")
-            work.reused += nbytes
-            local_throttle(nbytes)
+            work.done[rank] = work.done.get(rank, 0) + received
+            work.reused += reused
+            local_throttle(reused)
 
         def run() -> StoredReplica:
             with job.spans.span("keep", rank=rank, step=shard.step):
@@ -170,10 +172,16 @@ class ReplicaReceiver:
                     raise
                 try:
                     target = FileRange(fd, 0, shard.image_length)
-                    # Receive first, so that the ticket does not expire and the sender's slot is released early.
-                    receive(offer, target, set(wanted) - reusable.numbers)
-                    if damaged := reusable.fill(replicas.files, fd, on_reused):
-                        receive(transfer.request_offer(), target, damaged)
+                    needed = set(wanted) - reusable.numbers
+                    patcher = PatchFetcher(offer, needed, others)
+                    # Use the offer before any local work, so that its ticket does not expire.
+                    receive(offer, target, needed.difference(patcher.candidates))
+                    missing = set(patcher.candidates)
+                    if missing:
+                        missing -= patcher.fetch(transfer, replicas.files, fd, context.transfer_throttle(), on_chunk)
+                    missing |= reusable.fill(replicas.files, fd, partial(on_chunk, 0))
+                    if missing:
+                        receive(transfer.request_offer(), target, missing)
                 finally:
                     os.close(fd)
                 base_ranks = tuple(sorted(set(shared.values())))

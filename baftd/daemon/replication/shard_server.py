@@ -11,6 +11,7 @@ from collections.abc import Callable
 
 from baftd.checkpoint.model.ids import CheckpointId
 from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.replication.patches import offer_patches
 from baftd.daemon.replication.receiver import offer_replica
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.peer_links import resolve_listen_address
@@ -63,6 +64,8 @@ async def offer_shard(context: DaemonContext, job: LocalJob, request: FetchReque
     bulk = context.bulk
     if bulk is None:
         raise Degraded(f"node {context.node} does not serve shards to other nodes.")
+    if request.patches is not None:
+        return await offer_patches(context, bulk, job, request)
     slot = job.machine.send(rank, checkpoint, preemptible=request.yields)
     if slot is None or slot.shard is None:
         replica = job.replicas.find(rank, checkpoint, request.root)

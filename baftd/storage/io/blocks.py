@@ -6,11 +6,12 @@ Import this module only when it is needed: most daemons never load NumPy.
 from __future__ import annotations
 
 import numpy as np
+import numpy.typing as npt
 import xxhash
 
 from baftd.storage.base.chunk_map import BLOCK_BYTES, BLOCK_DIGEST_BYTES, PATCH_ENTRY_BYTES
 
-__all__ = ["apply_patch", "block_digests", "make_patch", "patch_digests"]
+__all__ = ["apply_patch", "block_digests", "make_patch", "patch_between", "patch_digests"]
 
 _WORDS = BLOCK_BYTES // 4
 _KEYS = np.array([xxhash.xxh3_64_intdigest(bytes([word])) | 1 for word in range(_WORDS)], np.uint64)
@@ -31,12 +32,20 @@ def block_digests(data: memoryview) -> bytes:
 
 def make_patch(data: memoryview, old_digests: bytes | bytearray, new_digests: bytes, limit: int) -> bytes:
     """Return a patch of the blocks whose digests differ, or b"" if there is none or it would exceed `limit` bytes."""
-    new = np.frombuffer(new_digests, "<u8")
-    changed = np.flatnonzero(new != np.frombuffer(old_digests, "<u8"))
-    if len(changed) * PATCH_ENTRY_BYTES > limit:
-        return b""
-    blocks = np.frombuffer(data, _BLOCK)[changed]
-    return b"".join((new[changed].tobytes(), changed.astype("<u2").tobytes(), blocks.tobytes()))
+    changed = np.flatnonzero(np.frombuffer(new_digests, "<u8") != np.frombuffer(old_digests, "<u8"))
+    return _pack(data, changed) if len(changed) * PATCH_ENTRY_BYTES <= limit else b""
+
+
+def patch_between(old: memoryview, new: memoryview, limit: int) -> bytes:
+    """Return a patch like `make_patch`, by comparing two versions of a chunk directly."""
+    differs = np.frombuffer(old, np.uint64) != np.frombuffer(new, np.uint64)
+    changed = np.flatnonzero(differs.reshape(-1, BLOCK_BYTES // 8).any(axis=1))
+    return _pack(new, changed) if len(changed) * PATCH_ENTRY_BYTES <= limit else b""
+
+
+def _pack(data: memoryview, changed: npt.NDArray[np.intp]) -> bytes:
+    blocks = np.frombuffer(data, _BLOCK)[changed].tobytes()
+    return b"".join((block_digests(memoryview(blocks)), changed.astype("<u2").tobytes(), blocks))
 
 
 def apply_patch(data: memoryview, patch: memoryview, count: int) -> None:

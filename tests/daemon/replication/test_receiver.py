@@ -13,6 +13,7 @@ import pytest
 
 from baftd.checkpoint.model.ids import CheckpointId, ReplicatedCheckpoint
 from baftd.checkpoint.model.metadata import JobView, ShardMetadata, StoredShard
+from baftd.daemon.replication import patches
 from baftd.daemon.replication.receiver import ReplicaReceiver
 from baftd.daemon.replication.shard_server import offer_shard
 from baftd.daemon.runtime.wire_convert import wire_token
@@ -281,22 +282,36 @@ FROZEN = 9 << 20
 
 
 class Sender:
-    """Replicates successive steps with one frozen tensor to a node, each from a new sending node."""
+    """Replicates successive steps with one large tensor to a node, each from a new sending node."""
 
     def __init__(self, directory: Path, holder: Node, links: FakeControlChannel) -> None:
         self._directory, self._holder, self._links = directory, holder, links
+        self.touched = 0
+        """Rows of 256 bytes of the large tensor that each step changes."""
+        self.keeps_previous = True
 
     def slot(self, step: int, frozen: int = 0) -> Slot:
-        contents = {"model.embedding": random.Random(frozen).randbytes(FROZEN)}
-        return make_slot(self._directory, step=step, entries=default_entries(large=FROZEN), contents=contents)
+        table = bytearray(random.Random(frozen).randbytes(FROZEN))
+        for rng in map(random.Random, range(10, step + 1)):
+            for row in rng.sample(range(FROZEN // 256), self.touched):
+                table[256 * row] ^= 1
+        contents = {"model.embedding": bytes(table)}
+        # Rank 1 never reports, so no step is committed and the previous one stays in its slot.
+        return make_slot(self._directory, step=step, world=2, entries=default_entries(large=FROZEN), contents=contents)
 
     async def replicate(self, step: int, frozen: int = 0) -> ReplicateReply:
         """Replicate a step and check the bytes of the new replica."""
         slot, node, name, job = self.slot(step, frozen), Node(), f"node-{step}", self._holder.job
         (self._directory / name).mkdir()
-        await node.start(name, self._directory / name, self._links, slot)
+        await node.start(
+            name,
+            self._directory / name,
+            self._links,
+            slot,
+            previous=self.slot(step - 1) if self.touched and self.keeps_previous else None,
+        )
         try:
-            (held,) = node.job.machine.inventory().shards
+            (held,) = (one for one in node.job.machine.inventory().shards if one.shard.step == step)
             if job.token is None:
                 await taking(self._holder, held.shard)
             receiver, request = ReplicaReceiver(self._holder.context), keep(held.shard, step - 1, node=name)
@@ -344,5 +359,28 @@ def test_a_damaged_chunk_is_not_reused(shm_path: Path, damaged: list[int], refet
                 sender.damage(step)
             reply = await sender.replicate(12)
             assert (reply.fetched, reply.reused) == (intact.fetched + refetched, intact.reused - refetched)
+
+    asyncio.run(body())
+
+
+@pytest.mark.parametrize("case", ["sparse", "several offers", "damaged base", "base not in a slot", "dense"])
+def test_a_sparse_table_is_sent_as_patches(shm_path: Path, monkeypatch: pytest.MonkeyPatch, case: str) -> None:
+    if case == "several offers":
+        monkeypatch.setattr(patches, "OFFER_BYTES", 1)
+    in_full = {"damaged base": 4 << 20, "base not in a slot": FROZEN, "dense": FROZEN}.get(case, 0)
+
+    async def body() -> None:
+        async with two_nodes(shm_path, make_slot(shm_path)) as (_, b, links):
+            sender = Sender(shm_path, b, links)
+            sender.touched = FROZEN // 256 // (1 if case == "dense" else 100)
+            sender.keeps_previous = case != "base not in a slot"
+            size = (await sender.replicate(10)).fetched
+            if case == "damaged base":
+                sender.damage(10)
+            previous = sender.file(10).read_bytes()
+            reply = await sender.replicate(11)
+            assert in_full < reply.fetched < in_full + 0.015 * FROZEN
+            assert reply.fetched + reply.reused == size
+            assert sender.file(10).read_bytes() == previous
 
     asyncio.run(body())
