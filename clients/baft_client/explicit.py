@@ -67,7 +67,7 @@ class ExplicitSession(Session):
             This rank's shard, or all shards if `reshard` is set. None if the job has no checkpoint.
         """
         resumed = self.resume(fresh=fresh, takeover=takeover, reshard=reshard, timeout=self.settings.connect_timeout)
-        self._require_token(0.0)  # `fresh` alone would start without a daemon
+        self._saver.require_token(0.0)  # `fresh` alone would start without a daemon
         self.has_durable_tier = resumed.durable
         shards = resumed.shards
         if isinstance(resumed.image, ShardReader):
@@ -129,11 +129,11 @@ class ExplicitSession(Session):
         sources = [Source(entry, 0, None) for entry in entries]
         deadline = self._reserved_at + timeout
         while True:
-            token = self._require_token(timeout)
+            token = self._saver.require_token(timeout)
             if not self._is_registered(sources, aux_bytes):
                 check_entries(entries)
-                self._snapshots.register_retry_at = 0.0
-                if (error := self._snapshots.register(token, sources, aux_bytes)) is not None:
+                self._snapshots.registrar.retry_at = 0.0
+                if (error := self._snapshots.registrar.register(token, sources, aux_bytes)) is not None:
                     raise error
                 self._grant = None  # the daemon repeats or revokes unused grants
                 if self._layout.dedup is not None:
@@ -197,7 +197,7 @@ class ExplicitSession(Session):
         writer, grant, identity = self._writer, self._grant, self._identity
         if grant is None:
             raise UsageError("seal() must be called after reserve().")
-        token = self._require_token(None)
+        token = self._saver.require_token(None)
         header, digests = writer.seal_filled(
             grant.slot, grant.generation, FencingToken(token.epoch, token.incarnation), step=self._step,
             small=aux_state, writer=(identity.pid, identity.pid_start),

@@ -27,10 +27,10 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Literal, TypeVar, cast
 
-from baft_client.connection.handshake import Handshake, request_reply
+from baft_client.connection.handshake import Handshake
 from baft_client.connection.health import ProblemReporter
 from baft_client.connection.io_thread import IoThread, LinkState
-from baft_client.connection.pins import Pins, check_pin
+from baft_client.connection.pins import check_pin
 from baft_client.connection.state import Identity, SessionState
 from baft_client.device.blocking import DeviceCopier
 from baft_client.device.copier import StreamCopier
@@ -38,10 +38,12 @@ from baft_client.engine.base import EngineHooks
 from baft_client.on_demand import OnDemandSaver
 from baft_client.process import fork_hooks, sigterm
 from baft_client.process.launcher import find_attempt_id, find_rank
+from baft_client.saving import SAVE_TIMEOUT, StepSaver
 from baft_client.snapshot.clock_windows import ClockWindows
-from baft_client.snapshot.controller import FORCE_WAIT, RankDescription, SnapshotController
+from baft_client.snapshot.controller import SnapshotController
+from baft_client.snapshot.registrar import RankDescription
 from baft_client.snapshot.registration import RegisteredLayout
-from baft_client.snapshot.save_log import log_finished, warn_while_uncommitted
+from baft_client.snapshot.save_log import log_finished
 from baft_client.snapshot.shard_writer import ALL_MUTATION_CHECKS
 from baft_client.snapshot.skips import SkipReporter
 from baft_client.snapshot.standby import Standby
@@ -54,12 +56,10 @@ from baftd.errors import BaftError, Degraded, Fenced, UsageError
 from baftd.procfs import start_time
 from baftd.settings import Settings, load_settings
 from baftd.telemetry import get_logger
-from baftd.wire.messages import Finish, Leave, Save, Saved, ScheduleInfo, WireToken
+from baftd.wire.messages import Leave, Saved, ScheduleInfo
 
-__all__ = ["Session", "check_pin"]
+__all__ = ["SAVE_TIMEOUT", "Session", "check_pin"]
 
-SAVE_TIMEOUT = 600.0
-"""Seconds without a message from the daemon after which `save` and `finish` time out."""
 LEAVE_TIMEOUT = 2.0
 
 _retained: list[object] = []
@@ -129,12 +129,12 @@ class Session:
         self.clock_windows = ClockWindows(self._snapshots, self._layout, self.windows, self._timings, log=self._log)
         """Timed copy windows, for steps that run as one opaque launch."""
         self._on_demand: OnDemandSaver = OnDemandSaver(settings, self._state, self._link, self._snapshots, clock)
-        self._pins = Pins(self.job, self._link, self._log)
+        self._saver = StepSaver(
+            settings, self._state, self._link, self._snapshots, self._skips, self._on_demand.is_committed, clock
+        )
         self._reporter = ProblemReporter(self._log)
         self._step = self._resumed_step = 0
         self._pause_depth = 0
-        self._reach_timed_out = False
-        """Whether `reach` just timed out waiting for the daemon."""
 
     # ------------------------------------------------------------------------------------ set by adapters
 
@@ -351,7 +351,7 @@ class Session:
     @property
     def undeclared(self) -> bool:
         """Whether the layout is still unregistered, so that `boundary` needs the sources even if no snapshot is due."""
-        return self._is_active and self._snapshots.needs_registration
+        return self._is_active and self._snapshots.registrar.needs_registration
 
     def needs_state(self, step: int) -> bool:
         """Return whether to end `step` with `boundary`. If not, `pass_by` spares the adapter collecting its state."""
@@ -455,7 +455,7 @@ class Session:
 
         def stage(began: float) -> None:
             if self.undeclared:
-                self._snapshots.register_early(step, sources, small)
+                self._snapshots.registrar.register_early(step, sources, small)
                 began = self._clock()
             if self._is_active and standby.enabled:
                 standby.stage(step, updates, sources, small, recheck, began)
@@ -562,33 +562,8 @@ class Session:
         Args:
             timeout: Maximum wait in seconds. The `connect_timeout` setting always applies.
         """
-        if self._phase == "training" and not self.fenced and self._state.token is not None:
-            self._reach_timed_out = False
-            if self._link.state is not LinkState.UP:
-                self._log.warning(
-                    "waiting", phase="the daemon is unreachable", step=self._step, why=self._link.last_error
-                )
-                self._reach_timed_out = not self._link.wait_connected(self._connect_timeout(timeout))
-
-    def _connect_timeout(self, timeout: float | None) -> float:
-        """Return how many seconds to wait for an unreachable daemon."""
-        wait = self.settings.connect_timeout
-        return wait if timeout is None else min(wait, timeout)
-
-    def _require_token(self, timeout: float | None) -> WireToken:
-        """Wait for the daemon and return the fencing token for `save` or `finish`.
-
-        Does not wait again if `reach` has just timed out. Raises `Fenced` or `Unreachable`.
-        """
-        timed_out, self._reach_timed_out = self._reach_timed_out, False
-        wait = 0.0 if timed_out else self._connect_timeout(timeout)
-        if self._state.fenced:
-            raise Fenced(f"job {self.job}, rank {self.rank}: {self._state.fenced}.")
-        if self._state.token is None:
-            raise self._link.unreachable("no fencing token")
-        if not self._link.wait_connected(wait):
-            raise self._link.unreachable(f"no answer within {wait:g} s" if wait else "still no answer")
-        return self._state.token
+        if self._phase == "training":
+            self._saver.reach(self._step, timeout)
 
     def fence(self, updates: int | None = None) -> Outcome:
         """Run the staging barrier: finish copying the snapshot in progress, check it for mutations and seal it.
@@ -631,13 +606,6 @@ class Session:
         waited = time.monotonic_ns() - began_ns
         self._timings.record_stall(waited)
         self._counters.held_seconds += waited * 1e-9
-
-    def _require_copies(self, timeout: float | None) -> None:
-        if not self.wait_for_copies(timeout):
-            raise Degraded(
-                f"job {self.job}, rank {self.rank}: step {self._step} was not saved: the device has not finished it.",
-                hint="Check whether it is waiting for a rank that has died.",
-            )
 
     def _check_gate(self) -> None:
         """Drop a snapshot that overlapped a launch whose update gate did not fire: the update may have changed it."""
@@ -706,18 +674,7 @@ class Session:
         Returns:
             False if the wait timed out.
         """
-        deadline = self._clock() + timeout
-        state = self._state
-        if not self.wait_for_copies(timeout):
-            return False
-        with state.changed:
-            return state.changed.wait_for(
-                lambda: (
-                    state.committed.get("memory", 0) >= self._snapshots.last_sealed
-                    and (state.granted > 0 or self._layout.writer is None)
-                ),
-                max(0.0, deadline - self._clock()),
-            )
+        return self._saver.settle(timeout)
 
     def save(self, *, durable: bool = True, timeout: float | None = None, pin: str | None = None) -> Saved:
         """Save the last completed step now. Call this on all ranks at the same step.
@@ -740,47 +697,15 @@ class Session:
         check_pin(pin, durable=durable)
         self._check_usable()
         self.fence()
-        self._require_copies(timeout)
         self._timings.atypical = True
-        limit = SAVE_TIMEOUT if timeout is None else timeout
-        waiting = warn_while_uncommitted(self._log, self._step, self.world, self._on_demand.is_committed, self._clock)
-        if not durable:
-            with waiting:
-                self._wait_for_commit(limit)
-            return Saved(step=self._step, tier="memory")
-        token = self._require_token(timeout)
-        with waiting:
-            message = Save(token=token, rank=self.rank, step=self._step)
-            saved = request_reply(self._link, message, limit, Saved, log=self._log)
-        if pin is not None:
-            self._pins.move(pin, saved.step, current=self._step, epoch=token.epoch, timeout=limit)
-        return saved
+        return self._saver.save(self._step, durable=durable, timeout=timeout, pin=pin)
 
     def update_small(self, small: object) -> None:
         """Replace the auxiliary state in this step's snapshot, for values that were set between the step and `save`.
 
         If the snapshot can no longer be updated, a pinned `save` of this step warns and adds a backup pin.
         """
-        self._pins.stale_step = -1 if self._snapshots.update_aux_state(small) else self._step
-
-    def _wait_for_commit(self, timeout: float) -> None:
-        """Wait until the current step is committed in memory. Raise as soon as that has become impossible."""
-        state, step, deadline = self._state, self._step, self._clock() + timeout
-
-        def failure() -> str:
-            if self._snapshots.last_sealed != step:
-                skipped, reason = self._skips.last_skip
-                return reason if skipped == step and reason else "no snapshot of it was taken"
-            return state.aborted[1] if state.aborted is not None and state.aborted[0] == step else ""
-
-        with state.changed:
-            state.changed.wait_for(lambda: self._on_demand.is_committed(step) or self.fenced or failure(), timeout)
-            if self.fenced:
-                raise Fenced(f"job {self.job}, rank {self.rank}: step {step} was not saved: {state.fenced}.")
-            if not self._on_demand.is_committed(step):
-                reason = failure() or f"it was not committed within {timeout:g} s"
-                raise Degraded(f"job {self.job}, rank {self.rank}: step {step} was not saved: {reason.rstrip('.')}.")
-        self.settle(min(FORCE_WAIT, deadline - self._clock()))  # so that the next step finds a slot
+        self._saver.pins.stale_step = -1 if self._snapshots.update_aux_state(small) else self._step
 
     def finish(self, timeout: float | None = None) -> Saved | None:
         """Finish the job: write the last step to the durable tier, if there is one, and free the slots.
@@ -806,10 +731,7 @@ class Session:
             if self._phase == "training":
                 self._check_gate()
                 self._snapshots.guard(self._step, lambda: self._snapshots.fence(None))
-                self._require_copies(timeout)
-            message = Finish(token=self._require_token(timeout), rank=self.rank, step=self._step)
-            limit = SAVE_TIMEOUT if timeout is None else timeout
-            saved = request_reply(self._link, message, limit, Saved, log=self._log)
+            saved = self._saver.finish(self._step, timeout)
         except BaftError as error:
             self._log.error("finish_failed", step=self._step, why=str(error))
             self._end()

@@ -249,7 +249,7 @@ def test_no_room_is_told_once_and_not_asked_for_at_every_step(where: Places, dae
         assert trainer.session.counters.skipped == {"no_room": 3}
         assert "no_room" in daemon.wait_for(Skip)[0].reason
         daemon.refuse.clear()
-        trainer.session._snapshots.register_retry_at = 0.0
+        trainer.session._snapshots.registrar.retry_at = 0.0
         assert trainer.one_step().kind is OutcomeKind.SEALED
 
 
@@ -263,7 +263,7 @@ def test_the_former_layout_is_declared_anew_where_another_found_no_room(where: P
         assert "12 GB" in trainer.one_step().reason
         del trainer.small["more"]
         daemon.refuse.clear()
-        trainer.session._snapshots.register_retry_at = 0.0
+        trainer.session._snapshots.registrar.retry_at = 0.0
         assert trainer.one_step().kind is OutcomeKind.SEALED
         assert trainer.session.counters.declares == 2
 

@@ -10,13 +10,10 @@ import contextlib
 import threading
 import time
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, field
 
-from baft_client.connection.handshake import request_reply
 from baft_client.connection.io_thread import IoThread, LinkState
 from baft_client.connection.state import Identity, SessionState
-from baft_client.device.blocking import DeviceCopier
-from baft_client.device.copier import StreamCopier, StreamLayoutCopier
+from baft_client.device.copier import StreamLayoutCopier
 from baft_client.device.copy import StreamCopy
 from baft_client.device.interface import CopyOptions, DeviceCopy
 from baft_client.device.timeline import DeviceTimeline
@@ -25,11 +22,11 @@ from baft_client.snapshot.aux_state import AuxState
 from baft_client.snapshot.backoff import SlotBackoff
 from baft_client.snapshot.pending import PendingSnapshots, Result
 from baft_client.snapshot.records import Snapshot
+from baft_client.snapshot.registrar import LayoutRegistrar, RankDescription
 from baft_client.snapshot.registration import RegisteredLayout
 from baft_client.snapshot.results import ResultReporter
 from baft_client.snapshot.shard_writer import ShardWriter
 from baft_client.snapshot.skips import SkipReporter
-from baft_client.snapshot.spare_slots import SpareSlots
 from baft_client.snapshot.standby import StandbyStager
 from baft_client.source import Counters, DeviceCounters, Outcome, OutcomeKind, Source
 from baft_client.windows.step_timings import StepTimings
@@ -38,16 +35,14 @@ from baftd.checkpoint.model.ids import FencingToken
 from baftd.errors import BaftError, Degraded, Fenced, ProtocolError, TryAgain, Unreachable
 from baftd.settings import Settings
 from baftd.telemetry import get_logger
-from baftd.wire.messages import Begin, CopyPlan, Declared, Grant, ScheduleInfo, WireToken
+from baftd.wire.messages import Begin, CopyPlan, Grant, ScheduleInfo
 
-__all__ = ["RankDescription", "ScheduleInfo", "SnapshotController"]
+__all__ = ["ScheduleInfo", "SnapshotController"]
 
 FLUSH_TIMEOUT = 60.0
 """Seconds that the staging barrier waits for the rest of a copy, plus one second per 200 MB."""
 STARTUP_SNAPSHOTS = 8
 """Number of snapshots at the start of a run during which a late slot is expected and causes no warning."""
-REGISTER_RETRY_DELAY = 30.0
-"""Seconds before a layout registration that the daemon rejected is retried."""
 FORCE_WAIT = 5.0
 """Seconds that a forced snapshot waits for other ranks to register, and then again for a slot."""
 CLOSE_TIMEOUT = 2.0
@@ -56,24 +51,6 @@ CLOSE_TIMEOUT = 2.0
 
 def _flush_timeout(nbytes: int) -> float:
     return FLUSH_TIMEOUT + nbytes / 200e6
-
-
-@dataclass(eq=False)
-class RankDescription:
-    """Information about a rank that the adapter provides before the first step boundary."""
-
-    device: StreamCopier | DeviceCopier | None = None
-    """Copier for sources in accelerator memory."""
-    stages: tuple[int, ...] = ()
-    """Pipeline stages that this rank holds."""
-    coordinates: dict[str, int] = field(default_factory=dict)
-    """Coordinate of the rank on each named mesh axis."""
-    schedule: ScheduleInfo | None = None
-    """The pipeline schedule that the rank runs."""
-    updates: Callable[[], int] | None = None
-    """Returns the number of optimizer updates so far. May be called from any thread."""
-    caller_copies: bool = False
-    """Whether the caller fills the slots itself (`baft_client.explicit`)."""
 
 
 class SnapshotController:
@@ -103,10 +80,7 @@ class SnapshotController:
         self.device_counters = DeviceCounters()
         self.plan: CopyPlan | None = None
         """The copy plan for this period, or None if none has been received."""
-        self.register_retry_at = 0.0
-        """Earliest time at which a rejected registration may be retried."""
         self._identity = identity
-        self._settings = settings
         self._rank_info = rank_info
         self._layout = layout
         self._state = state
@@ -123,9 +97,6 @@ class SnapshotController:
         """The `Begin` message of the current snapshot, until it is posted."""
         self._armed = False
         """Whether a snapshot was started in this period."""
-        self._register_error: BaftError | None = None
-        self._can_register_early = True
-        """Whether to register the layout before the first snapshot is due."""
         self._window_sources: tuple[str, ...] = ()
         """The window sources that were registered for this period."""
         self._windows_seen = True
@@ -137,7 +108,11 @@ class SnapshotController:
         self._pending = PendingSnapshots(state.outbox, self.results.report_pending, lambda: state.fenced)
         self._awaits_audit = False
         """Whether the latest snapshot is an automatic audit of device tensors."""
-        self._spare_slots = SpareSlots()
+        self.registrar = LayoutRegistrar(
+            settings, rank_info, layout=layout, state=state, link=link, skips=skips, clock=clock,
+            wait_idle=lambda: layout.writer is None or self._pending.wait_idle(_flush_timeout(layout.writer.nbytes)),
+            on_registered=self._on_registered,
+        )  # fmt: skip
         self._timeline: DeviceTimeline | None = None
         self._unordered: DeviceCopy | None = None
         """A copy that `hurry` has sealed. The next update must still wait for the part of it that is stuck."""
@@ -150,6 +125,11 @@ class SnapshotController:
     def last_sealed(self) -> int:
         """Step of the newest sealed snapshot."""
         return self.results.last_sealed
+
+    @property
+    def is_registered(self) -> bool:
+        """Whether a layout is registered."""
+        return self._layout.writer is not None
 
     @property
     def has_device_tensors(self) -> bool:
@@ -212,7 +192,7 @@ class SnapshotController:
         aux_state = AuxState(small)
         if self._state.must_register or not self._layout.fits(sources, len(aux_state.encoded)):
             until = self._clock() + (FORCE_WAIT if force else 0.0)
-            while isinstance(problem := self.register(token, sources, len(aux_state.encoded)), TryAgain):
+            while isinstance(problem := self.registrar.register(token, sources, len(aux_state.encoded)), TryAgain):
                 if self._clock() >= until:
                     return skip(step, "not_divided", problem.message, retryable=True)
                 self._state.wait_for_change(0.05)
@@ -240,7 +220,11 @@ class SnapshotController:
             return skip(step, "no_slot", self._state.no_grant_reason, retryable=True, expected=True, warn=False)
         if grant is None:
             self._backoff.record_miss()
-            if self._pending and self._state.has_used_all_slots and self._spare_slots.record_miss(number, committed):
+            if (
+                self._pending
+                and self._state.has_used_all_slots
+                and self.registrar.spare_slots.record_miss(number, committed)
+            ):
                 self._state.must_register = True
             why = self._state.no_grant_reason or "no snapshot buffer was free for this step; training continues"
             return skip(step, "no_slot", why, Degraded, retryable=True, warn=not self._is_awaiting_first_slots())
@@ -350,37 +334,6 @@ class SnapshotController:
         exhausted = self._state.no_grant_reason and self._state.has_used_all_slots
         return self._counters.began < STARTUP_SNAPSHOTS and not exhausted
 
-    @property
-    def needs_registration(self) -> bool:
-        """Whether `register_early` should be called now."""
-        if not self._can_register_early or self._layout.writer is not None:
-            return False
-        return self._state.token is not None and self._link.state is LinkState.UP
-
-    def register_early(self, step: int, sources: Sequence[Source], small: object) -> None:
-        """Register the layout at a step without a snapshot.
-
-        This makes the job known to the daemon, and reports insufficient memory now instead of hours later. A failure is
-        not retried until a snapshot is due. A strict session raises it at its next call.
-        """
-        token, self._can_register_early = self._state.token, False
-        assert token is not None
-        problem: Exception | None
-        try:
-            problem = self.register(token, sources, len(AuxState(small).encoded))
-        except Exception as error:  # noqa: BLE001 - never raise into the training loop
-            problem = error
-        if isinstance(problem, TryAgain):
-            self._can_register_early = True  # other ranks have not registered yet
-        elif problem is not None:
-            note = "snapshots cannot be taken yet; registration is retried when the first one is due"
-            why = f"{type(problem).__name__}: {problem}"
-            self._log.warning("not_declared", step=step, why=why, note=note)
-            if not isinstance(problem, BaftError):
-                job, rank = self._identity.job, self._identity.rank
-                problem = BaftError(f"job {job}, rank {rank}, step {step}: layout registration failed: {why}")
-            self._skips.defer_error(problem)
-
     def _outside_rate(self) -> int | None:
         """Return the copy rate outside windows in bytes per second, or None to copy continuously at full speed.
 
@@ -400,51 +353,11 @@ class SnapshotController:
         if message is not None:
             self._link.post(message)
 
-    def register(self, token: WireToken, sources: Sequence[Source], small_bytes: int) -> BaftError | None:
-        """Register the layout, blocking until the daemon replies. Return the error, if any.
-
-        `TryAgain` means that other ranks have not registered yet.
-        """
-        if self._link.state is not LinkState.UP:
-            return self._link.unreachable("no answer")
-        if self._register_error is not None and self._clock() < self.register_retry_at:
-            return self._register_error
-        if self._layout.writer is not None and small_bytes > self._layout.aux_capacity:
-            note = "the slots are being reallocated"
-            self._log.warning("small_state_grew", bytes=small_bytes, had=self._layout.aux_capacity, note=note)
-        timeout, rank_info = self._settings.declare_timeout, self._rank_info
-        if self._layout.writer is not None and not self._pending.wait_idle(_flush_timeout(self._layout.writer.nbytes)):
-            self._register_error = Degraded("the slots cannot be replaced while the device is copying into them.")
-            self.register_retry_at = self._clock() + REGISTER_RETRY_DELAY
-            return self._register_error
-        self._state.begin_registration()
-        try:
-            reply = self._layout.register(
-                token,
-                sources,
-                small_bytes,
-                ask=lambda message: request_reply(self._link, message, timeout, Declared, log=self._log),
-                device=rank_info.device,
-                staging_bytes=self._settings.device_staging,
-                spare_slots=self._spare_slots.count,
-                stages=rank_info.stages,
-                coordinates=rank_info.coordinates,
-                schedule=rank_info.schedule,
-                caller_copies=rank_info.caller_copies,
-            )
-        except BaftError as error:
-            if not isinstance(error, TryAgain):
-                self._register_error, self.register_retry_at = error, self._clock() + REGISTER_RETRY_DELAY
-            self._state.must_register |= not isinstance(error, TryAgain)  # the old slots may have been freed
-            return error
-        self._register_error = None
-        self._layout.publish(step=self._state.current_step)
+    def _on_registered(self) -> None:
         self._counters.declares += 1
-        self._state.end_registration(reply)
         self._timings.atypical = True
         self._start_timeline()
         self.open_period()  # the previous plan was for another layout
-        return None
 
     def _start_timeline(self) -> None:
         """Time the periods on the device if the registered layout has tensors there."""
@@ -506,6 +419,8 @@ class SnapshotController:
             snapshot = self.snapshot if locked else None
             if snapshot is not None:
                 self._unordered = snapshot.device
+                if snapshot.device is None and self._layout.writer is not None:
+                    self._layout.writer.flush(max(0.0, until - self._clock()))  # so that `updates` covers the copy
                 left = max(0.0, until - self._clock())
                 self._seal(snapshot, None if updates is None else updates(), self._clock(), left, hurried=True)
             if self._pending:

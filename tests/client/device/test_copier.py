@@ -309,7 +309,7 @@ def test_a_dropped_snapshot_is_counted_before_the_wait_for_it_ends(
 def test_tensors_may_change_device_before_the_first_snapshot(new_job: NewJob) -> None:
     job = new_job(windows=1, seed=0)
     job.resume()
-    job.session._snapshots.register_early(0, list(job.sources.values()), {})
+    job.session._snapshots.registrar.register_early(0, list(job.sources.values()), {})
     for tensor in DEFAULT_TENSORS:
         job.place(tensor._replace(device=1))
     job.next_step()

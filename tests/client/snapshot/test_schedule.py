@@ -156,7 +156,7 @@ def test_slots_that_do_not_fit_are_told_of_at_once_and_tried_again_when_due(
         assert trainer.session.counters.skipped == {}
         assert not [message for message in daemon.received if isinstance(message, Skip)], "no step is dead for it"
         daemon.refuse.clear()
-        trainer.session._snapshots.register_retry_at = 0.0
+        trainer.session._snapshots.registrar.retry_at = 0.0
         assert trainer.one_step().kind is OutcomeKind.SEALED
 
 

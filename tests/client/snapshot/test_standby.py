@@ -50,7 +50,9 @@ def start(where: Places, daemon: ScriptedDaemon, monkeypatch: pytest.MonkeyPatch
 
         def run(steps: int = 3, **options: Any) -> Trainer:
             trainer = stack.enter_context(Trainer(where, **options)).join()
-            trainer.session._snapshots.register_early(0, trainer.sources, trainer.small)  # fetches the schedule
+            trainer.session._snapshots.registrar.register_early(
+                0, trainer.sources, trainer.small
+            )  # fetches the schedule
             for _ in range(steps):
                 step(trainer)
             return trainer

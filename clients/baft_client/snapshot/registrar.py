@@ -1,0 +1,153 @@
+"""Registering a rank's layout with the daemon: when to try, and what to do after a failure."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+
+from baft_client.connection.handshake import request_reply
+from baft_client.connection.io_thread import IoThread, LinkState
+from baft_client.connection.state import SessionState
+from baft_client.device.blocking import DeviceCopier
+from baft_client.device.copier import StreamCopier
+from baft_client.snapshot.aux_state import AuxState
+from baft_client.snapshot.registration import RegisteredLayout
+from baft_client.snapshot.skips import SkipReporter
+from baft_client.snapshot.spare_slots import SpareSlots
+from baft_client.source import Source
+from baftd.errors import BaftError, Degraded, TryAgain
+from baftd.settings import Settings
+from baftd.telemetry import get_logger
+from baftd.wire.messages import Declared, ScheduleInfo, WireToken
+
+__all__ = ["LayoutRegistrar", "RankDescription"]
+
+REGISTER_RETRY_DELAY = 30.0
+"""Seconds before a layout registration that the daemon rejected is retried."""
+
+
+@dataclass(eq=False)
+class RankDescription:
+    """Information about a rank that the adapter provides before the first step boundary."""
+
+    device: StreamCopier | DeviceCopier | None = None
+    """Copier for sources in accelerator memory."""
+    stages: tuple[int, ...] = ()
+    """Pipeline stages that this rank holds."""
+    coordinates: dict[str, int] = field(default_factory=dict)
+    """Coordinate of the rank on each named mesh axis."""
+    schedule: ScheduleInfo | None = None
+    """The pipeline schedule that the rank runs."""
+    updates: Callable[[], int] | None = None
+    """Returns the number of optimizer updates so far. May be called from any thread."""
+    caller_copies: bool = False
+    """Whether the caller fills the slots itself (`baft_client.explicit`)."""
+
+
+class LayoutRegistrar:
+    """Registers the layout of one rank. Use it from the training thread."""
+
+    def __init__(
+        self,
+        settings: Settings,
+        rank_info: RankDescription,
+        *,
+        layout: RegisteredLayout,
+        state: SessionState,
+        link: IoThread,
+        skips: SkipReporter,
+        clock: Callable[[], float],
+        wait_idle: Callable[[], bool],
+        on_registered: Callable[[], None],
+    ) -> None:
+        """Initialize the registrar. `wait_idle` returns False if a device keeps writing to the current slots."""
+        self.retry_at = 0.0
+        """Earliest time at which a rejected registration may be retried."""
+        self.spare_slots = SpareSlots()
+        self._settings = settings
+        self._rank_info = rank_info
+        self._layout = layout
+        self._state = state
+        self._link = link
+        self._skips = skips
+        self._clock = clock
+        self._wait_idle = wait_idle
+        self._on_registered = on_registered
+        self._error: BaftError | None = None
+        self._can_register_early = True
+        """Whether to register the layout before the first snapshot is due."""
+        self._log = get_logger("client").bind(job=state.identity.job, rank=state.identity.rank)
+
+    @property
+    def needs_registration(self) -> bool:
+        """Whether `register_early` should be called now."""
+        if not self._can_register_early or self._layout.writer is not None:
+            return False
+        return self._state.token is not None and self._link.state is LinkState.UP
+
+    def register_early(self, step: int, sources: Sequence[Source], small: object) -> None:
+        """Register the layout at a step without a snapshot.
+
+        This makes the job known to the daemon, and reports insufficient memory now instead of hours later. A failure is
+        not retried until a snapshot is due. A strict session raises it at its next call.
+        """
+        token, self._can_register_early = self._state.token, False
+        assert token is not None
+        problem: Exception | None
+        try:
+            problem = self.register(token, sources, len(AuxState(small).encoded))
+        except Exception as error:  # noqa: BLE001 - never raise into the training loop
+            problem = error
+        if isinstance(problem, TryAgain):
+            self._can_register_early = True  # other ranks have not registered yet
+        elif problem is not None:
+            note = "snapshots cannot be taken yet; registration is retried when the first one is due"
+            why = f"{type(problem).__name__}: {problem}"
+            self._log.warning("not_declared", step=step, why=why, note=note)
+            if not isinstance(problem, BaftError):
+                job, rank = self._state.identity.job, self._state.identity.rank
+                problem = BaftError(f"job {job}, rank {rank}, step {step}: layout registration failed: {why}")
+            self._skips.defer_error(problem)
+
+    def register(self, token: WireToken, sources: Sequence[Source], small_bytes: int) -> BaftError | None:
+        """Register the layout, blocking until the daemon replies. Return the error, if any.
+
+        `TryAgain` means that other ranks have not registered yet.
+        """
+        if self._link.state is not LinkState.UP:
+            return self._link.unreachable("no answer")
+        if self._error is not None and self._clock() < self.retry_at:
+            return self._error
+        if self._layout.writer is not None and small_bytes > self._layout.aux_capacity:
+            note = "the slots are being reallocated"
+            self._log.warning("small_state_grew", bytes=small_bytes, had=self._layout.aux_capacity, note=note)
+        timeout, rank_info = self._settings.declare_timeout, self._rank_info
+        if not self._wait_idle():
+            self._error = Degraded("the slots cannot be replaced while the device is copying into them.")
+            self.retry_at = self._clock() + REGISTER_RETRY_DELAY
+            return self._error
+        self._state.begin_registration()
+        try:
+            reply = self._layout.register(
+                token,
+                sources,
+                small_bytes,
+                ask=lambda message: request_reply(self._link, message, timeout, Declared, log=self._log),
+                device=rank_info.device,
+                staging_bytes=self._settings.device_staging,
+                spare_slots=self.spare_slots.count,
+                stages=rank_info.stages,
+                coordinates=rank_info.coordinates,
+                schedule=rank_info.schedule,
+                caller_copies=rank_info.caller_copies,
+            )
+        except BaftError as error:
+            if not isinstance(error, TryAgain):
+                self._error, self.retry_at = error, self._clock() + REGISTER_RETRY_DELAY
+            self._state.must_register |= not isinstance(error, TryAgain)  # the old slots may have been freed
+            return error
+        self._error = None
+        self._layout.publish(step=self._state.current_step)
+        self._state.end_registration(reply)
+        self._on_registered()
+        return None
