@@ -41,7 +41,7 @@ def slot_counts(
     Args:
         mode: The `redundancy` setting.
         slot_bytes: The size of a slot, or 0 if it is large.
-        device: The state is on an accelerator, whose host starts a snapshot before the previous copy has finished.
+        device: The state is on an accelerator, whose rank gets at most one extra slot and then keeps it.
     """
     if configured is not None:
         return SlotCounts(configured, configured, configured)
@@ -49,8 +49,11 @@ def slot_counts(
     files = 5 if nodes > 1 and mode in ("auto", "peer", "parity") else 4 if nodes > 1 or durable else 3
     if 0 < files * slot_bytes <= SMALL_POOL_BYTES:
         return SlotCounts(minimum, files, files)
-    steady = max(3 if nodes > 1 else 2, minimum + device)
-    return SlotCounts(minimum, steady, min(files, max(steady, 4 if nodes > 1 else 2) + durable))
+    if device:
+        return SlotCounts(minimum, minimum + 1, minimum + 1)
+    if nodes > 1:
+        return SlotCounts(minimum, 3, min(files, 4 + durable))
+    return SlotCounts(minimum, 2, 2 + durable)
 
 
 @dataclass(frozen=True)

@@ -203,11 +203,11 @@ def _memory_lines(plan: CapacityPlan) -> list[str]:
     if offer.assignment.mode == "node":
         count, nodes = len(offer.deduplicating), len(offer.memory)
         lines.append(f"  {count} of {nodes} nodes save the tensors that several of their ranks hold only once")
-    if need.slots_per_rank < offer.slots.peak and plan.memory_error() is None:
+    fewest = min(usage.slots_per_rank for usage in offer.memory.values() if usage.slots)
+    if fewest < offer.slots.peak and plan.memory_error() is None:
         holder = "a durable write" if len(offer.memory) == 1 else "a replication or a durable write"
         lines.append(
-            f"  {need.slots_per_rank} of {offer.slots.peak} slots per rank fit: snapshots are skipped while {holder} "
-            "holds a slot"
+            f"  {fewest} of {offer.slots.peak} slots per rank fit: snapshots are skipped while {holder} holds a slot"
         )
     return lines
 

@@ -21,7 +21,14 @@ from baftd.settings.addresses import parse_address
 from baftd.wire.messages.nodes import CapacityReply, CapacityRequest
 from baftd.wire.messages.operator import IncompleteStatus, NodeLossStatus
 
-__all__ = ["free_memory", "incomplete_status", "node_loss_status", "probe_nodes", "recoverable_state"]
+__all__ = [
+    "available_memory",
+    "free_memory",
+    "incomplete_status",
+    "node_loss_status",
+    "probe_nodes",
+    "recoverable_state",
+]
 
 PROBE_TIMEOUT = 5.0
 """Seconds for another node to answer."""
@@ -134,6 +141,14 @@ def free_memory(settings: Settings) -> int:
     try:
         return max(0, preflight.check(settings.shm_dir, own=0).available - settings.memory_reserve)
     except (NoRoom, OSError):
+        return 0
+
+
+def available_memory(context: DaemonContext) -> int:
+    """Return the bytes still available for slots and replicas on this node, under `memory_limit`. Blocks briefly."""
+    try:
+        return context.memory.available()
+    except OSError:
         return 0
 
 

@@ -130,9 +130,9 @@ def test_what_needs_less_memory_is_named(cli: Cli, declared: Path) -> None:
     _, found = cli.json(*given)
     needs = {offer["mode"]: offer["node_memory"] for offer in found["redundancy"]["offers"]}
     assert needs["none"] < needs["replicas"] < needs["auto"] < needs["peer"]
-    code, out, _ = cli(*given, "--memory-limit", f"{needs['auto'] - 1} B")
+    code, out, _ = cli(*given, "--durable", "--memory-limit", f"{needs['auto'] - 1} B")
     assert code == 0
-    assert "slots per rank fit: snapshots are skipped while" in out
+    assert "4 of 5 slots per rank fit: snapshots are skipped while" in out
     _, found = cli.json(*given, "--node-memory", "1 MiB")
     least = {offer["mode"]: offer["node_memory"] for offer in found["redundancy"]["offers"]}
     code, _, err = cli(*given, "--redundancy", "peer", "--node-memory", f"{least['auto']} B")
