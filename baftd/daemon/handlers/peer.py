@@ -23,7 +23,7 @@ from baftd.daemon.replication.shard_server import offer_shard
 from baftd.daemon.runtime.clients import ClientTable
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.wire_convert import read_token
-from baftd.daemon.status.node_loss import free_memory
+from baftd.daemon.status.node_loss import available_memory
 from baftd.errors import Degraded, Fenced, ProtocolError
 from baftd.storage.base.relocated import relocation_problem
 from baftd.wire.messages import Ack
@@ -89,7 +89,7 @@ class PeerHandler:
     async def handle(self, node: str, message: NodeRequest) -> NodeReply:
         """Answer one request from the daemon on `node`. A raised `BaftError` is sent back."""
         if isinstance(message, CapacityRequest):
-            return CapacityReply(free=await self._context.workers.urgent(free_memory, self._context.settings))
+            return CapacityReply(free=await self._context.workers.urgent(available_memory, self._context))
         check_job_name(message.job)
         if isinstance(message, DropMemory) and message.release and message.job in self._holds:
             job = await self._open_job(message.job)
