@@ -292,7 +292,7 @@ def test_one_rank_that_asks_to_reshard_asks_for_all(run_dirs: RunDirs, daemon: D
 
 def test_both_generations_are_counted_before_anything_is_made(run_dirs: RunDirs, started: Started) -> None:
     saved = tensors(0, elements=2 << 20)
-    daemon = started(memory_reserve="1 MiB")
+    daemon = started(memory_reserve="1 MiB", deduplicate="never")
     with start_of(run_dirs, 1, A) as ranks:
         together(ranks, WireRank.restored)
         ranks[0].declare(saved)
@@ -312,7 +312,7 @@ def test_both_generations_are_counted_before_anything_is_made(run_dirs: RunDirs,
 @pytest.mark.parametrize("first", [0, 1])
 def test_slots_of_the_former_layout_make_room(run_dirs: RunDirs, started: Started, first: int) -> None:
     """Four slots for all, and then for the halves beside one of them: no more fits. Whoever declares first."""
-    with small_tmpfs(run_dirs.shm, "31m"), started(durable_every="1000000 steps") as daemon:
+    with small_tmpfs(run_dirs.shm, "31m"), started(durable_every="1000000 steps", deduplicate="never") as daemon:
         with start_of(run_dirs, 1, A) as ranks:
             together(ranks, WireRank.restored)
             ranks[0].declare(tensors(0, elements=4 << 20))

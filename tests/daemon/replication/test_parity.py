@@ -87,7 +87,7 @@ def test_a_member_without_room_is_named_to_the_others(shm_path: Path, monkeypatc
     async def body() -> None:
         async with parity_group(shm_path, dict.fromkeys("abc", 1000)) as group:
             parity = group.nodes["b"].job.parity
-            monkeypatch.setattr(parity, "_settings", replace(parity._settings, memory_reserve=1 << 60))
+            monkeypatch.setattr(parity._memory, "_reserve", 1 << 60)
             problems = {str(one) for one in await group.encode("abc") if one is not None}
             assert len(problems) == 1
             assert "node b cannot store parity: not enough shared memory" in problems.pop()
