@@ -17,7 +17,7 @@ MAX_SAVE_TIMEOUT = 86400.0
 class SnapshotRequest(Message, tag="snapshot_request"):
     """Ask a trainer to promote its standby snapshot and to snapshot every following step. One-way and repeatable.
 
-    The request overrides the cadence and the stall budget, so that ranks that are a step apart meet at a common step.
+    The request overrides the cadence, so that ranks that are a step apart meet at a common step.
     It ends when a step >= `step` is committed in memory, when it is withdrawn, or when `exit_wait` and at least three
     steps have passed. It is sent only to trainers that set `Hello.accepts_snapshot_requests`.
     """
