@@ -74,6 +74,8 @@ class _Round:
     """Why the node deduplicates although the settings do not require it. Once set, it is kept for the attempt."""
     shortage: str = ""
     """Why snapshots may have to wait for memory."""
+    replica_bytes: int = 0
+    """The expected size of the buffers for other nodes' replicas or parity."""
     registered: dict[int, _Registration] = field(default_factory=dict)
     aux_capacity: int = 0
     """The largest space for auxiliary state among the ranks."""
@@ -219,8 +221,8 @@ class DedupHandler:
         current = self._rounds.get(job)
         if current is None or current.token != token:
             return {}
-        fields = {"dedup_reason": current.reason, "shortage": current.shortage}
-        return {key: text for key, text in fields.items() if text}
+        fields = {"dedup_reason": current.reason, "shortage": current.shortage, "replica_bytes": current.replica_bytes}
+        return {key: value for key, value in fields.items() if value}
 
     def announce_plan(self, job: LocalJob, token: FencingToken, plan: bytes) -> None:
         """Record that a rank now saves under `plan` (empty: everything), and make ranks with another plan switch."""
@@ -271,10 +273,10 @@ class DedupHandler:
         return self._policy(current).peak_bytes(shards, shards) > available
 
     def _report_shortage(self, job: LocalJob, current: _Round, available: int, shards: int, unique: int) -> None:
-        """Log and record that the snapshot frequency is limited, if the peak number of slots does not fit."""
+        """Record the memory that replicas need, and report if the peak number of slots does not fit beside them."""
         policy = self._policy(current)
         slots = max(policy.slots.minimum, policy.slots_within(available, shards, unique))
-        current.shortage = ""
+        current.shortage, current.replica_bytes = "", policy.replica_bytes(shards, unique)
         if slots < policy.slots.peak:
             holder = "a durable write" if policy.nodes < 2 else "a replication or a durable write"
             current.shortage = (

@@ -1,0 +1,29 @@
+"""The memory that an additional slot must leave for the rest of its job.
+
+An additional slot only makes snapshots more frequent, and it cannot be taken back while it holds one. It must not take
+the memory of another rank's first slot, without which no step commits, or of the replicas that protect other nodes.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from baftd.daemon.job.local_job import LocalJob
+
+__all__ = ["slot_margin"]
+
+
+def slot_margin(job: LocalJob, rank: int, slot_bytes: int) -> int:
+    """Return the bytes that must stay available if `rank` backs a slot that its reservation does not cover."""
+    backed = [slot for slot in job.machine.tables.get(rank) or () if slot.is_backed]
+    if all(slot.retired for slot in backed):
+        return 0
+    plans = {other: record.get("plan", b"") for other, record in job.layouts.items() if job.is_registered(other)}
+    local = {client.rank for client in job.clients.of_job(job.name) if client.alive and client.token == job.token}
+    margin = slot_bytes * sum(plans.get(other) != plans.get(rank) for other in local)
+    expected = max((int(job.layouts[other].get("replica_bytes", 0)) for other in plans), default=0)
+    if expected and len(backed) >= job.context.required_slots:
+        stored = job.arena.usage() - sum(slot.bytes for slot in job.arena.slots())
+        margin += max(0, expected - stored)
+    return margin
