@@ -85,10 +85,11 @@ class MemoryBudget:
         return headroom
 
     @contextlib.contextmanager
-    def growing(self, job: str, key: Hashable, path: str, nbytes: int) -> Iterator[None]:
+    def growing(self, job: str, key: Hashable, path: str, nbytes: int, *, margin: int = 0) -> Iterator[None]:
         """Reserve memory while a block grows the file `path` to `nbytes`. Raises `NoRoom`.
 
         The unused part of the job's reservation under `key` pays first, if that reservation includes the file.
+        If it does not cover the growth, `margin` bytes must stay available in addition.
         """
         growth = _Reservation(job, (path,), nbytes)
         with self._lock:
@@ -100,7 +101,7 @@ class MemoryBudget:
             else:
                 covered = False
             if not covered:
-                self._check(reservations.values(), own=growth.unused())
+                self._check(reservations.values(), own=growth.unused(), others=margin)
                 self._reservations[job, growth] = growth
         try:
             yield

@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
+from functools import partial
 from typing import Protocol
 
 from baftd.checkpoint.health.node_loss import ReplicationMonitor
@@ -58,6 +59,7 @@ from baftd.daemon.scheduling.progress import StepProgress
 from baftd.daemon.scheduling.step_stats import StepStats
 from baftd.daemon.slots.backing import SlotBacker
 from baftd.daemon.slots.files import SlotFiles
+from baftd.daemon.slots.margin import slot_margin
 from baftd.daemon.slots.parity_store import ParityStore
 from baftd.daemon.slots.replica_store import ReplicaStore
 from baftd.errors import FormatError
@@ -169,7 +171,9 @@ class LocalJob:
             counters=self.counters,
             spans=self.spans,
         )
-        self.backer = SlotBacker(context, machine, self.apply, self.files, self._has_process)
+        self.backer = SlotBacker(
+            context, machine, self.apply, self.files, self._has_process, partial(slot_margin, self)
+        )
         self._notifier = ClientNotifier(context, machine, clients, self.counters)
         self._outbox = CoordinatorOutbox(context, machine, self.apply)
 

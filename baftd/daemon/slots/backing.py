@@ -32,13 +32,20 @@ class SlotBacker:
         apply: Callable[[Effects[NodeCommand]], None],
         files: SlotFiles,
         has_process: Callable[[int], bool],
+        margin: Callable[[int, int], int],
     ) -> None:
-        """Create the backer. `has_process` returns whether a live process may have a rank's slots mapped."""
+        """Create the backer.
+
+        Args:
+            has_process: Returns whether a live process may have a rank's slots mapped.
+            margin: Returns the bytes that an additional slot of a rank, with the given size, must leave available.
+        """
         self._context = context
         self._machine = machine
         self._apply = apply
         self._files = files
         self._has_process = has_process
+        self._margin = margin
         self._log = context.log.bind(job=machine.job)
         self._backing: dict[tuple[int, int], tuple[ThrottledWork, threading.Event]] = {}
         """(rank, slot) -> the work in progress, and the event that cancels it."""
@@ -125,10 +132,10 @@ class SlotBacker:
     async def _fill(self, command: BackSlot, file: SlotFile, numa_node: int) -> None:
         """Reserve memory for the slot and allocate it. Raises `NoRoom`, `Degraded` if cancelled, or `OSError`."""
         rank, workers, memory, job = command.rank, self._context.workers, self._context.memory, self._machine.job
-        cancelled = threading.Event()
+        cancelled, margin = threading.Event(), self._margin(rank, file.size)
 
         def run() -> None:
-            with memory.growing(job, rank, file.path, file.size):
+            with memory.growing(job, rank, file.path, file.size, margin=margin):
                 file.back(cancel=lambda: cancelled.is_set() or workers.cancel.is_set(), numa_node=numa_node, pace=work)
 
         with workers.create_work("touch", file.size, within=file.size / MIN_BACKING_RATE) as work:
