@@ -25,7 +25,7 @@ TICK_SECONDS = 2.0
 """Seconds between calls of `SlotPool.tick`. Two ticks must be shorter than a forced snapshot's wait for a slot."""
 LINGER_TICKS = 5
 """Ticks for which a slot that is no longer needed keeps its memory."""
-IDLE_LINGER_TICKS = 15
+IDLE_LINGER_TICKS = 60
 """The same after the trainer has exited. A restarted trainer reuses the memory."""
 THRASH_TICKS = 60
 """A slot that is needed again within this many ticks of its release is kept across such a gap from then on."""
@@ -34,7 +34,12 @@ RETRY_TICKS = 3
 
 _IN_FLIGHT = (DispositionReason.DIGESTING, DispositionReason.WAITING, DispositionReason.UNREPORTED)
 _REPLICA_SOURCES = (DispositionReason.LIGHT, DispositionReason.PREEMPTIBLE)
-_FREED_BY_NEXT_COMMIT = (DispositionReason.COMMITTED, DispositionReason.RESTORE, DispositionReason.UNHEARD)
+_FREED_BY_NEXT_COMMIT = (
+    DispositionReason.COMMITTED,
+    DispositionReason.RESTORE,
+    DispositionReason.UNHEARD,
+    DispositionReason.SEND,  # Outside a replication, readers such as the divergence scan finish within moments.
+)
 
 
 def slots_needed(

@@ -347,13 +347,16 @@ class SnapshotHandler:
         self._record_step(job, client, message.step)
         client.mutation_check_passed &= not message.torn
         job.counters.add("torn" if message.torn else "skipped")
+        no_slot = message.reason.startswith("no_slot:")
+        if no_slot:
+            job.counters.add("no_slot")
         repeated = job.stats.record_skip(client.rank, message.step, message.reason)
         log = job.log.debug if repeated else job.log.info  # a fast job that skips every step must not fill the log
         log("skipped", rank=client.rank, step=message.step, torn=message.torn, why=message.reason)
         job.apply(
             job.machine.skip(
                 client.rank, writer, token, message.step, message.reason, message.slot, message.generation,
-                no_slot=message.reason.startswith("no_slot:"),
+                no_slot=no_slot,
             )
         )  # fmt: skip
         self.authorize(job, client, message.token, message.rank)

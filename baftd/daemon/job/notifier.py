@@ -50,9 +50,8 @@ class ClientNotifier:
         if isinstance(command, GrantSlot):
             reply = grant_message(command)
         elif isinstance(command, RefuseGrant):
-            if not command.allocating:
-                self._counters.add("no_slot")
-                self._log.info("no_slot", rank=command.rank, why=command.reason)
+            # This is routine with two slots, between a seal and its commit. Only a skipped snapshot is counted.
+            self._log.debug("no_slot", rank=command.rank, why=command.reason)
             reply = NoGrant(
                 token=wire_token(command.token), reason=command.reason[:4000], allocating=command.allocating
             )

@@ -92,6 +92,19 @@ def test_steady_state_has_two_slots() -> None:
     assert rank.allocations == len(rank.memory) == 2
 
 
+def test_brief_reader_adds_no_slot() -> None:
+    """The divergence scan reads the restored slot at the start of every run."""
+    rank = started()
+    (committed,) = rank.core.tables[0].verified_slots()
+    assert committed.shard is not None
+    rank.core.send(0, committed.shard.checkpoint)
+    rank.train(1)
+    rank.wait(1)
+    assert len(rank.memory) == 2
+    rank.wait(1)
+    assert len(rank.memory) == 3, "a rank must not stay without a slot"
+
+
 def test_missed_snapshots_add_one_slot_until_it_is_unused() -> None:
     rank = started()
     for _ in range(3):
