@@ -145,6 +145,8 @@ class SlotProvisioner:
         old = job.machine.find_slot(rank, newest) if tight and newest and self._message.sparse_slots else None
         inherited = [] if old is None or old.index in reusable else [old.index]
         margin = self._margin()
+        # Until it has to, a rank leaves one slot for each of the others, which may need no more than that.
+        floor = 0 if tight else self._size * len(self._unregistered_ranks())
 
         def run() -> RankSlots:
             context = self._context
@@ -153,16 +155,21 @@ class SlotProvisioner:
                 preferred = context.required_slots
             counts = range(preferred, (preferred if exact else context.required_slots) - 1, -1)
             candidates = [*reusable, *range(first, first + files)][:files]
-            minimum = self._reserve(candidates, inherited, counts, held, margin)
+            minimum = self._reserve(candidates, inherited, counts, held, margin, floor)
             return self._create_files(candidates, reusable, minimum, deferred=len(inherited))
 
         return await self._context.workers.urgent(run)
 
+    def _local_ranks(self) -> set[int]:
+        return {client.rank for client in self._job.clients.of_job(self._job.name) if client.alive} | {self._rank}
+
+    def _unregistered_ranks(self) -> list[int]:
+        """Return the job's other local ranks that have not registered yet."""
+        return [rank for rank in self._local_ranks() - {self._rank} if not self._job.is_registered(rank)]
+
     def _margin(self) -> int:
         """Return the bytes that optional slots must leave for the job's other local ranks and for replicas."""
-        job, context = self._job, self._context
-        local = {client.rank for client in job.clients.of_job(job.name) if client.alive} | {self._rank}
-        waiting = sum(not job.is_registered(rank) for rank in local - {self._rank})
+        context, local, waiting = self._context, self._local_ranks(), len(self._unregistered_ranks())
         return self._size * (context.required_slots * waiting + REPLICA_BUFFERS * len(local) * context.replicates)
 
     def _slot_counts(self) -> tuple[int, int]:
@@ -204,16 +211,19 @@ class SlotProvisioner:
             context.memory.cancel(job.name, rank)
         return RankSlots(indices, unbacked, minimum, self._message.sparse_slots, self._pinned)
 
-    def _reserve(self, candidates: list[int], inherited: list[int], counts: range, held: int, margin: int) -> int:
+    def _reserve(
+        self, candidates: list[int], inherited: list[int], counts: range, held: int, margin: int, floor: int
+    ) -> int:
         """Reserve memory for the first of `counts` slots that fits, and return that number. Blocks. Raises `NoRoom`.
 
         The memory of the slots in `inherited` counts toward the reservation, because the first commit frees it.
+        Optional slots must leave `margin` bytes available, and required ones `floor` bytes.
         """
         context, job, rank = self._context, self._job, self._rank
 
         def reserve(count: int) -> int:
             paths = [job.arena.slot_path(rank, slot) for slot in (*candidates, *inherited)]
-            spare = margin if count > context.required_slots else 0
+            spare = margin if count > context.required_slots else floor
             headroom = context.memory.reserve(job.name, rank, paths, self._size, count=count, held=held, margin=spare)
             for warning in headroom.warnings if headroom is not None else ():
                 job.log.warning("memory", why=warning)
