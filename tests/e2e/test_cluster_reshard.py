@@ -18,12 +18,15 @@ import pytest
 from baft_client import ArrayCheckpointer, Part, attach_arrays
 from baft_client.connection import handshake
 from baft_client.restore.checkpoint_reader import SavedShards
+from baft_client.restore.shard_reader import ShardReader
+from baftd.checkpoint.planning.reshard import ReadGeometry
 from baftd.checkpoint.serialization.shard import CHUNK
 from baftd.errors import BaftError, Degraded, TryAgain
 from baftd.wire.messages import Resume
 from scripts.harness.cluster import Cluster, Node
 from scripts.harness.daemon import look_for, wait_until
 from scripts.harness.zygote import Zygote
+from tests.support.object_server import ObjectServer
 
 A, B, C = "node-a", "node-b", "node-c"
 CHUNKS = 6
@@ -186,6 +189,36 @@ def test_durable_reshard_reads_only_needed_chunks(zygote: Zygote, shared: bool) 
             assert_about([partial_fetched(rank.node) for rank in ranks], [2, 2, 2])
             assert not any(slot_ranks(rank.node) for rank in ranks)
             assert on_all(ranks, lambda rank: rank.train(durable=True)) == [None] * 3
+
+
+@pytest.mark.slow
+def test_object_store_reshard_reads_only_needed_chunks(zygote: Zygote, object_server: ObjectServer) -> None:
+    cluster, url = make_cluster(zygote), object_server.fresh_url()
+    for node in cluster.nodes.values():
+        node.dirs.more.update(durable_dir="off", durable_url=url, durable_endpoint=object_server.endpoint)
+    with cluster:
+        save_step(cluster, [A, B], durable=True)
+        reboot(cluster)
+        with launch(cluster, [A, B, C]) as ranks:
+            assert on_all(ranks, Rank.resume) == [1, 1, 1]
+            assert_about([rank.partial_bytes for rank in ranks], [2, 2, 2])
+
+
+def test_every_read_path_fetches_its_chunks(zygote: Zygote) -> None:
+    with make_cluster(zygote) as cluster:
+        save_step(cluster, [A, B, C])
+        with launch(cluster, [A]) as (rank,):
+            shards, expected = rank.ckpt.session.resume(reshard=True).shards, rank.expected(1)
+            assert shards is not None
+            second, third = shards.image(1), shards.image(2)
+            assert isinstance(second, ShardReader)
+            # One element from each chunk: such a sparse read is not verified, so a hole would go unnoticed.
+            view = second.region("weight", ReadGeometry((2,), 0, (CHUNK,), 0, (4,)), 4)
+            assert view.tobytes() == expected[2 * CHUNK // 4 :: CHUNK // 4][:2].tobytes()
+            assert third.array("weight").tobytes() == expected[4 * CHUNK // 4 :].tobytes()
+            third.verify_rest()
+            del view
+            rank.ckpt.session.restored()
 
 
 def test_replicated_tensor_is_read_from_a_local_shard(zygote: Zygote) -> None:

@@ -9,11 +9,13 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from baftd.checkpoint.commit.events import CommitPolicy
+from baftd.checkpoint.commit.machine import JobCoordinator
 from baftd.checkpoint.model.divergence import Divergence
 from baftd.checkpoint.model.history import BadSource, History
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.model.metadata import ShardAddress, ShardInventory, ShardMetadata, StoredShard, next_incarnation
-from baftd.checkpoint.recovery.planner import format_ranks, plan_restore, recovery_points
+from baftd.checkpoint.recovery.planner import format_ranks, has_newest_commit, plan_restore, recovery_points
 from baftd.errors import NothingRestorable, UsageError
 
 PROFILE = settings(max_examples=120, deadline=None, derandomize=True)
@@ -194,6 +196,28 @@ def begun() -> History:
     history = History()
     history.open_epoch(token(1), world=WORLD, parent=None, expected=0)
     return history
+
+
+@pytest.mark.parametrize(
+    ("committed", "durable", "highest", "expected"),
+    [
+        (4, None, 9, True),
+        (3, 3, 9, True),
+        (5, None, 5, False),
+        (4, 5, 5, False),
+        (None, None, 4, True),
+        (None, None, 5, False),
+    ],
+)
+def test_has_newest_commit(committed: int | None, durable: int | None, highest: int, expected: bool) -> None:
+    view = replace(
+        JobCoordinator("job", store="", policy=CommitPolicy()).view,
+        committed=CheckpointId(1, committed) if committed else None,
+        durable=CheckpointId(1, durable) if durable else None,
+    )
+    shards = [shard(1, rank, 4) for rank in range(WORLD)]
+    assert has_newest_commit(begun(), view, [memory(*shards, highest_step=highest)]) is expected
+    assert not has_newest_commit(begun(), view, [memory(*shards[1:], highest_step=highest)])
 
 
 def test_what_is_missing_is_named_with_its_rank_and_reason() -> None:
