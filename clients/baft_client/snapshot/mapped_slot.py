@@ -50,8 +50,8 @@ class MappedSlot:
         intact = self._is_intact(generation)
         if not intact:
             self.clean = self.populated = False
+        self.file.mark_filling(generation)  # If this raises, the next claim must still see the gap.
         self._generation = generation
-        self.file.mark_filling(generation)
         return intact
 
     def prefault(self, generation: int) -> None:

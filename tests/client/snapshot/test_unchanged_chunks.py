@@ -16,6 +16,7 @@ import pytest
 
 from baft_client.engine.base import CHUNK
 from baft_client.engine.factory import load_engine
+from baft_client.snapshot import unchanged as unchanged_module
 from baft_client.snapshot.shard_writer import Sealed, ShardWriter, Snapshot, Torn
 from baft_client.source import Source
 from baftd.checkpoint.model.ids import FencingToken
@@ -134,6 +135,36 @@ def test_an_audit_finds_and_repairs_a_damaged_slot(rank: Rank) -> None:
     result = rank.writer.seal(snapshot, updates=None, deadline=60.0)
     assert isinstance(result, Torn)
     assert (result.check, result.name) == ("audit", "t3")
+    assert rank.save(0) == sum(SIZES)
+
+
+def test_undetected_damage_is_overwritten_in_turn(rank: Rank, monkeypatch: pytest.MonkeyPatch) -> None:
+    for _ in range(3):
+        rank.save(0)
+    monkeypatch.setattr(unchanged_module, "REWRITE_PERIOD", 4)
+    for placement in rank.layout.by_index:
+        rank.files[0].pwrite(b"bad", placement.offset)
+    copied = 0
+    for _ in range(4):
+        snapshot = rank.stage(0)
+        rank.writer.start_copy(snapshot)
+        assert isinstance(rank.writer.seal(snapshot, updates=None, deadline=60.0), Sealed)
+        copied += sum(SIZES) - snapshot.bytes_unchanged
+    assert copied == sum(SIZES)
+    assert rank.save(0) < sum(SIZES)
+
+
+def test_a_gap_is_remembered_if_the_claim_fails(rank: Rank, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(*args: object) -> None:
+        raise OSError("no header")
+
+    for _ in range(3):
+        rank.save(0)
+    rank.overwrite(0)
+    with monkeypatch.context() as patch:
+        patch.setattr(SlotFile, "mark_filling", fail)
+        with pytest.raises(OSError, match="no header"):
+            rank.stage(0)
     assert rank.save(0) == sum(SIZES)
 
 
