@@ -35,8 +35,11 @@ class DeviceShard:
         slots: Mapping[int, SlotMemory],
         engine: CopyEngine,
         staging_bytes: int,
+        *,
+        skip_frozen: bool,
     ) -> None:
         """Bind the copier to the layout. A slot is pinned when it is first claimed."""
+        self._skip_frozen = skip_frozen
         self._placements = layout.by_index
         on_device = [i for i, source in enumerate(sources) if source.device and source.entry.nbytes]
         self._stable = [i for i in on_device if sources[i].entry.kind == "stable"]
@@ -69,7 +72,7 @@ class DeviceShard:
         An audit first takes a reference copy, for which it waits up to `timeout` seconds.
         """
         assert self.copier is not None
-        if self.copier.can_skip:
+        if self._skip_frozen and self.copier.can_skip:
             plan = snapshot.skip_plan = self._frozen.plan(snapshot.slot, snapshot.sources, skip=not options.audited)
             options = options._replace(skipped=plan.skipped, refreshed=plan.refreshed)
             self.latest_skipped = plan.nbytes

@@ -112,7 +112,8 @@ class FrozenTensors:
         """Compare what has arrived in the slot with earlier copies, and record what the slot holds.
 
         Returns:
-            None, or the name of a skipped tensor that may be stale. The name is empty if an earlier snapshot found it.
+            None, or the name of a tensor with an untracked write if the skipped tensors may be stale. The name is empty
+            if an earlier snapshot found the write.
         """
         if plan.skipped and plan.basis is not self._records:
             return ""
@@ -127,7 +128,9 @@ class FrozenTensors:
                 record.digests, record.confirmed = found, bool(record.digests)
                 record.slots.add(plan.slot)
             elif record.confirmed:
-                self.distrust(self._entries[i].name)
+                self.distrust(name := self._entries[i].name)
+                if plan.skipped:  # the same code may have written to them
+                    return name
             else:  # it has never been skipped
                 self._untrusted.add(self._entries[i].name)
                 record.digests, record.slots = found, {plan.slot}

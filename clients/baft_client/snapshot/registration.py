@@ -84,6 +84,7 @@ class RegisteredLayout:
         ask: Callable[[Declare], Declared],
         device: StreamCopier | DeviceCopier | None,
         staging_bytes: int = 0,
+        skip_frozen: bool = True,
         spare_slots: int = 0,
         stages: Sequence[int] = (),
         coordinates: Mapping[str, int] | None = None,
@@ -138,8 +139,8 @@ class RegisteredLayout:
             for slot in reply.slots:
                 files[slot.slot] = SlotFile.open_rw(slot.path)
             self.writer = ShardWriter(
-                layout, saved, engine, files, device=device, staging_bytes=staging_bytes, witnesses=self._witnesses,
-                caller_copies=caller_copies,
+                layout, saved, engine, files, device=device, staging_bytes=staging_bytes, skip_frozen=skip_frozen,
+                witnesses=self._witnesses, caller_copies=caller_copies,
             )  # fmt: skip
         except BaseException:
             for file in files.values():

@@ -58,6 +58,7 @@ class ShardWriter:
         *,
         device: StreamCopier | DeviceCopier | None = None,
         staging_bytes: int = 0,
+        skip_frozen: bool = True,
         witnesses: frozenset[str] = ALL_MUTATION_CHECKS,
         caller_copies: bool = False,
     ) -> None:
@@ -98,7 +99,9 @@ class ShardWriter:
         self._digests = engine.digests and on_device is None
         self._fixed_digests = bytes(layout.digest_table(0))
         memory = {number: SlotMemory(slot.address, slot.file.capacity) for number, slot in self._slots.items()}
-        self.device = None if device is None else DeviceShard(device, layout, sources, memory, engine, staging_bytes)
+        self.device: DeviceShard | None = None
+        if device is not None:
+            self.device = DeviceShard(device, layout, sources, memory, engine, staging_bytes, skip_frozen=skip_frozen)
 
     @property
     def nbytes(self) -> int:
