@@ -602,6 +602,11 @@ class Settings:
         "device memory per rank for staging snapshots that take longer to copy than a forward and backward pass",
         kind="size or off", reader="trainer", show=lambda size: format_size(size) if size else "off",
     )  # fmt: skip
+    device_skip_frozen: bool = _setting(
+        _boolean, "true",
+        "transfer frozen weights from an accelerator only once; set to false if the script writes them through `.data`",
+        kind="true or false", reader="trainer", show=_show_boolean,
+    )  # fmt: skip
     launch_callback: bool = _setting(
         _boolean, "false", "MindSpore GRAPH mode: copy during the next step, using a private interface of MindSpore",
         kind="true or false", reader="trainer", show=_show_boolean,
