@@ -72,6 +72,10 @@ class MappedSlot:
             _populate(self.file, self.address, generation)
             self.populated = True
 
+    def abandon_in_child(self) -> None:
+        """Drop the views that keep the slot mapped. The frames of the parent's other threads may refer to this slot."""
+        del self.view, self.memory
+
 
 def _populate(file: SlotFile, address: int, generation: int) -> None:
     """Map a slot's pages while its grant lasts. The memory is not accessed, so the slot may be closed meanwhile."""

@@ -209,7 +209,7 @@ class RegisteredLayout:
     def abandon_in_child(self) -> None:
         """Unmap and close inherited resources in a forked child, which has no engine thread to stop."""
         if self.writer is not None:
-            self.writer.unmap()
+            self.writer.abandon_in_child()
             self.writer = None
         self._engine = None
         if self._control is not None:

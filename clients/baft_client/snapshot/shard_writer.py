@@ -522,10 +522,15 @@ class ShardWriter:
         self._engine.cancel()
         if self.device is not None:
             self.device.close()
-        self.unmap()
+        self._unmap()
 
-    def unmap(self) -> None:
-        """Unmap the slots and close their files, without calling the device. The engine must not be copying."""
+    def abandon_in_child(self) -> None:
+        """Unmap the slots in a forked child, without calling the engine or the device."""
+        for slot in self._slots.values():
+            slot.abandon_in_child()
+        self._unmap()
+
+    def _unmap(self) -> None:
         self._slots.clear()
         for file in self._files.values():
             file.close()
