@@ -124,12 +124,12 @@ def test_what_status_says_between_the_loss_of_a_node_and_the_next_start(node_zyg
         assert re.search(said, job_status(node), re.M)
 
 
-def test_what_every_node_has_fetched_needs_no_copies(node_zygote: Zygote) -> None:
-    """So it is where a start has fewer ranks than saved the step: status looks what there is, not for copies."""
+def test_replicas_of_the_previous_attempt_protect_a_resharded_step(node_zygote: Zygote) -> None:
+    """The resharded attempt does not replicate the step, so status must count the replicas that already exist."""
     with Cluster(2, zygote=node_zygote, redundancy="peer", durable_every="1 h") as cluster:
         places = ["node-a", "node-b", "node-b"]
-        start = cluster.launch(places, steps=1_000_000, pause=0.02, replicas=True)
-        start.wait_committed(3)
+        start = cluster.launch(places, steps=1_000_000, replicas=True, save_at=3, stuck_at=3)
+        wait_until(lambda: cluster.committed("node-a", tier="peer") == 3, "step 3 replicated", timeout=60)
         start.kill()
         again = cluster.launch(places[:2], steps=1_000_000, replicas=True, reshard=True, wait_at="resumed")
         step = again.resumed()
