@@ -135,6 +135,7 @@ class LayoutRegistrar:
                 ask=lambda message: request_reply(self._link, message, timeout, Declared, log=self._log),
                 device=rank_info.device,
                 staging_bytes=self._settings.device_staging,
+                skip_frozen=self._settings.device_skip_frozen,
                 spare_slots=self.spare_slots.count,
                 stages=rank_info.stages,
                 coordinates=rank_info.coordinates,

@@ -418,6 +418,7 @@ def test_a_forked_child_makes_no_device_call_and_maps_no_slot(new_job: NewJob) -
     job.begin()
     job.next_step()
     job.begin()
+    _in_use = list(job.session._layout.writer._slots.values())  # as if another thread were using the slots
     if not (pid := os.fork()):
         try:
             job.fence()
