@@ -49,6 +49,10 @@ class MemoryBudget:
         """Raise `NoRoom` unless an allocation fits. See `preflight.check` for the arguments."""
         return self._check(self._reservations.copy().values(), own=own, others=others, held=held, fetched=fetched)
 
+    def check_host(self, nbytes: int) -> None:
+        """Raise `NoRoom` unless the host has `nbytes` free, whatever `memory_limit`. For small buffers of a restore."""
+        preflight.check(self._root.shm_dir, own=0, others=nbytes, reserve=self._reserve)
+
     def reserve(
         self,
         job: str,

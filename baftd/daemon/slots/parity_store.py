@@ -188,7 +188,7 @@ class ParityStore:
         try:
             return self._scratch.pop()
         except IndexError:
-            self._check_free_space(DECODE_BATCH_BYTES)
+            self._memory.check_host(DECODE_BATCH_BYTES)  # a node at its `memory_limit` must still rebuild shards
             fd = self._files.scratch(DECODE_BATCH_BYTES)
             try:
                 return ScratchBuffer(fd, DECODE_BATCH_BYTES)
