@@ -773,11 +773,18 @@ class NodeStateMachine:
         The caller must also call the coordinator's `source_failed`, so that no restore plan uses the shard.
         """
         out = EffectsBuilder()
+        self.mark_suspect(rank, checkpoint)
         slot = self.find_slot(rank, checkpoint)
         if slot is not None and not slot.persisting and not slot.sending:
-            self._clear(rank, slot, out, damaged=True)
+            self._clear(rank, slot, out)
             out.actions.append(DropShard(rank, checkpoint, reason))
         return self._reconcile(out)
+
+    def mark_suspect(self, rank: int, checkpoint: CheckpointId) -> None:
+        """Make the trainer rewrite all of this shard's slot when the slot is granted again."""
+        slot = self.find_slot(rank, checkpoint)
+        if slot is not None:
+            slot.suspect = True
 
     def restored(self, rank: int, token: FencingToken) -> Effects[NodeCommand]:
         """Record that the rank's trainer has loaded the resume checkpoint from this node's slots."""
@@ -1443,7 +1450,8 @@ class NodeStateMachine:
                 self._clear(rank, slot, out)
 
     def _clear(self, rank: int, slot: Slot, out: EffectsBuilder, *, damaged: bool = False) -> None:
-        if damaged or (slot.shard is not None and slot.shard.checkpoint in self.history.quarantined):
+        quarantined = slot.shard is not None and slot.shard.checkpoint in self.history.quarantined
+        if damaged or slot.suspect or quarantined:
             slot.generation += 1  # The trainer must not rely on the bytes that it left in the slot.
         slot.clear()
         out.records.append(slot_record("free", rank, slot))

@@ -154,6 +154,8 @@ class Slot:
     """Other nodes hold or are receiving this step's auxiliary state. Those replicas rely on the tensors in this
     slot.
     """
+    suspect: bool = False
+    """The bytes may not match their digests, so the trainer must not reuse them in its next snapshot."""
     retired: bool = False
     """The slot belongs to an older layout. It is no longer granted, and is removed once it is free."""
     dead_writer: WriterId | None = None
@@ -180,6 +182,7 @@ class Slot:
             self.undo
         ) = False
         self.sending = self.preemptible = 0
+        self.suspect = False
 
 
 @dataclass
