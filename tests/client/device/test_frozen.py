@@ -114,6 +114,25 @@ def test_the_rotation_finds_a_sparse_untracked_write(new_job: NewJob, monkeypatc
     job.train(4)
 
 
+def test_a_snapshot_that_finds_an_untracked_write_does_not_trust_its_skipped_tensors(new_job: NewJob) -> None:
+    job = start(new_job)
+    job.wait_for_slot()
+    base = next(i for i, entry in enumerate(job.session._layout.writer.entries) if entry.name == "base")
+    job.session._layout.writer.device._frozen._records[base].slots.clear()  # confirmed, but copied again
+    for name in ("base", "embedding"):
+        write(job, name, slice(101, 102))
+    job.train(4)
+    assert set(skips(job)) == {"frozen_changed"}
+    assert not job.wrong_steps
+
+
+def test_without_skipping_a_sparse_untracked_write_is_saved_at_once(new_job: NewJob) -> None:
+    job = start(new_job, settings={"device_skip_frozen": "false"})
+    write(job, "base", slice(101, 102))
+    assert transferred(job) >= 350_000
+    assert (job.session.counters.bytes_unchanged, skips(job), list(job.wrong_steps)) == (0, [], [])
+
+
 def test_an_audit_transfers_everything(new_job: NewJob) -> None:
     job = start(new_job, audit=1)
     write(job, "base", slice(101, 102))
