@@ -29,6 +29,7 @@ from baftd.checkpoint.planning.node_dedup import DedupPlan, can_deduplicate, fin
 from baftd.checkpoint.recovery.planner import format_ranks
 from baftd.checkpoint.redundancy.memory_policy import MemoryPolicy, slot_counts
 from baftd.checkpoint.serialization.shard import TensorEntry, aux_capacity_for, check_entries
+from baftd.daemon.job.adaptation import recorded_adaptation, recorded_text
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.runtime.clients import Client
 from baftd.daemon.runtime.context import DaemonContext
@@ -196,7 +197,9 @@ class DedupHandler:
             and (len(ranks) == client.world or node_plans)
         )
         if current is None or (current.ranks, current.can_deduplicate) != (ranks, possible):
-            reason = (_recorded(job, token, "dedup_reason") if current is None else current.reason) if possible else ""
+            reason = (
+                (recorded_text(job, token, "dedup_reason") if current is None else current.reason) if possible else ""
+            )
             synchronized = possible and (self._is_required() or bool(reason))
             current = _Round(token, client.world, ranks, synchronized, reason, can_deduplicate=possible)
             self._rounds[job] = current
@@ -439,18 +442,6 @@ def _node_sizes(registered: Mapping[int, _Registration], aux_capacity: int) -> _
     replicas = find_replicas({rank: registration.entries for rank, registration in registered.items()})
     shards = sum(sizes) + len(sizes) * aux_capacity
     return _NodeSizes(shards, shards - sum(entry.nbytes * len(ranks) for entry, ranks in replicas.items()), max(sizes))
-
-
-def _recorded(job: LocalJob, token: FencingToken | None, key: str) -> str:
-    """Return a text that `DedupHandler.layout_fields` added to any layout record of the attempt, or ""."""
-    records = (record for record in job.layouts.values() if key in record)
-    return next((str(record[key]) for record in records if token_from_record(record["token"]) == token), "")
-
-
-def recorded_adaptation(job: LocalJob) -> str:
-    """Describe how this node has adapted the newest attempt's snapshots, or return "" if it has not."""
-    reason, shortage = _recorded(job, job.token, "dedup_reason"), _recorded(job, job.token, "shortage")
-    return "; ".join(filter(None, (reason and f"replicas are deduplicated: {reason}", shortage)))
 
 
 def max_load(nbytes: Sequence[int], capacity: Mapping[int, int]) -> float:

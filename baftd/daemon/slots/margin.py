@@ -6,22 +6,44 @@ the memory of another rank's first slot, without which no step commits, or of th
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Mapping
+from typing import Protocol
 
-if TYPE_CHECKING:
-    from baftd.daemon.job.local_job import LocalJob
+from baftd.checkpoint.model.ids import FencingToken
+from baftd.checkpoint.model.metadata import Record
+from baftd.checkpoint.node.machine import NodeStateMachine
+from baftd.daemon.runtime.clients import ClientTable
+from baftd.daemon.runtime.context import DaemonContext
+from baftd.memory.arena import JobArena
 
 __all__ = ["slot_margin"]
 
 
-def slot_margin(job: LocalJob, rank: int, slot_bytes: int) -> int:
+class _Job(Protocol):
+    """The part of `LocalJob` that determines the margin."""
+
+    context: DaemonContext
+    clients: ClientTable
+    machine: NodeStateMachine
+    arena: JobArena
+
+    @property
+    def layouts(self) -> Mapping[int, Record]: ...
+
+    @property
+    def token(self) -> FencingToken | None: ...
+
+    def is_registered(self, rank: int) -> bool: ...
+
+
+def slot_margin(job: _Job, rank: int, slot_bytes: int) -> int:
     """Return the bytes that must stay available if `rank` backs a slot that its reservation does not cover."""
     backed = [slot for slot in job.machine.tables.get(rank) or () if slot.is_backed]
     if all(slot.retired for slot in backed):
         return 0
     plans = {other: record.get("plan", b"") for other, record in job.layouts.items() if job.is_registered(other)}
     local = {client.rank for client in job.clients.of_job(job.name) if client.alive and client.token == job.token}
-    margin = slot_bytes * sum(plans.get(other) != plans.get(rank) for other in local)
+    margin = slot_bytes * len([other for other in local if plans.get(other) != plans.get(rank)])
     expected = max((int(job.layouts[other].get("replica_bytes", 0)) for other in plans), default=0)
     if expected and len(backed) >= job.context.required_slots:
         stored = job.arena.usage() - sum(slot.bytes for slot in job.arena.slots())

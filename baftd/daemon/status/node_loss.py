@@ -14,16 +14,13 @@ from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.recovery.restore import Restorer
 from baftd.daemon.runtime.clients import Client
 from baftd.daemon.runtime.context import DaemonContext
-from baftd.errors import BaftError, NoRoom
-from baftd.memory import preflight
-from baftd.settings import Settings
+from baftd.errors import BaftError
 from baftd.settings.addresses import parse_address
 from baftd.wire.messages.nodes import CapacityReply, CapacityRequest
 from baftd.wire.messages.operator import IncompleteStatus, NodeLossStatus
 
 __all__ = [
     "available_memory",
-    "free_memory",
     "incomplete_status",
     "node_loss_status",
     "probe_nodes",
@@ -134,14 +131,6 @@ def incomplete_status(job: LocalJob) -> IncompleteStatus | None:
     """Return the current attempt's run of incomplete steps and its cause, or None if there is none."""
     found = job.incomplete.current(job.token.epoch) if job.token is not None else None
     return IncompleteStatus(found.steps, found.seconds, found.why[:4000], found.late) if found is not None else None
-
-
-def free_memory(settings: Settings) -> int:
-    """Return the bytes of shared memory still available for slots and replicas on this node. Blocks briefly."""
-    try:
-        return max(0, preflight.check(settings.shm_dir, own=0).available - settings.memory_reserve)
-    except (NoRoom, OSError):
-        return 0
 
 
 def available_memory(context: DaemonContext) -> int:
