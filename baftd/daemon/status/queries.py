@@ -16,7 +16,7 @@ from baftd.checkpoint.node.slots import Slot
 from baftd.checkpoint.recovery.parity_sources import resolve_parity
 from baftd.daemon.durable.inventory import private_store_id
 from baftd.daemon.durable.writer import DurableWriter
-from baftd.daemon.handlers.dedup import recorded_adaptation
+from baftd.daemon.job.adaptation import recorded_adaptation
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.recovery.restore import Restorer
 from baftd.daemon.replication.replicator import Replicator
