@@ -28,7 +28,7 @@ from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.job.waiters import SaveWaiters
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.throttle import UNTHROTTLED_BYTES, ThrottledWork
-from baftd.errors import BaftError, Degraded, NoRoom, TryAgain, Unreachable
+from baftd.errors import BaftError, Degraded, NoRoom, TryAgain, Unreachable, VerificationFailed
 from baftd.memory.slot_file import IMAGE_OFFSET
 from baftd.storage.base.interface import IncrementalOptions, ShardRecord, ShardWrite, Tier
 from baftd.wire.messages import Ack
@@ -204,6 +204,8 @@ class DurableWriter:
         except (BaftError, OSError) as error:
             self._running.pop(key, None)
             self._changed.set()
+            if isinstance(error, VerificationFailed):
+                job.machine.mark_suspect(command.rank, shard.checkpoint)
             failure = self._local_error(error)
             if not write.cancel.is_set() or self._aborted.get(job.name) != shard.checkpoint:
                 self._record_failure(job, command.rank, shard.checkpoint, failure)
