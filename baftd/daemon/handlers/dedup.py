@@ -29,7 +29,7 @@ from baftd.checkpoint.planning.node_dedup import DedupPlan, can_deduplicate, fin
 from baftd.checkpoint.recovery.planner import format_ranks
 from baftd.checkpoint.redundancy.memory_policy import MemoryPolicy, slot_counts
 from baftd.checkpoint.serialization.shard import TensorEntry, aux_capacity_for, check_entries
-from baftd.daemon.job.adaptation import recorded_adaptation, recorded_text
+from baftd.daemon.job.adaptation import recorded_text
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.runtime.clients import Client
 from baftd.daemon.runtime.context import DaemonContext
@@ -37,7 +37,7 @@ from baftd.display import format_bytes
 from baftd.errors import BaftError, TryAgain
 from baftd.wire.messages import ErrorReply
 
-__all__ = ["DedupHandler", "max_load", "recorded_adaptation"]
+__all__ = ["DedupHandler", "max_load"]
 
 REBALANCE_RATIO = 0.9
 """A new plan is adopted only if its highest load is at most this fraction of the current one."""
