@@ -421,8 +421,9 @@ class NodeStateMachine:
             return out.build()
         trainer = self._trainers.get(rank)
         if trainer is None or trainer.token != shard.token:
+            self._clear(rank, granted, out)  # The trainer does not seal it again after it has registered.
             out.actions.append(RejectMessage(rank, writer, "declare", f"rank {rank} has not registered its layout"))
-            return out.build()
+            return self._reconcile(out)
         problem = self._validate_shard(trainer, shard, rank)
         if problem:
             self._clear(rank, granted, out, damaged=True)

@@ -426,6 +426,9 @@ def rebuild_table(
     If records were lost (the journal does not know the slot or its generation), the header alone is used and the
     contents are verified again.
 
+    A FILLING header does not show that a snapshot has begun, because a standby snapshot writes one too. The grant
+    counts as unused until the trainer repeats its `Begin`.
+
     Raises:
         FormatError: A record is malformed.
     """
@@ -446,10 +449,7 @@ def rebuild_table(
             if header is None or header.generation != slot.generation or not _matches_header(slot, header):
                 slot.clear()
         elif slot.state is SlotState.FILLING and header is not None and header.generation == slot.generation:
-            if header.state in (SlotState.SEALED, SlotState.VERIFIED) and header.shard is not None:
-                slot.state, slot.shard, slot.step = SlotState.SEALED, header.shard, header.shard.step
-            elif header.state is SlotState.FILLING and header.shard is not None:
-                slot.step = header.shard.step
+            _restore_seal(slot, header)
         if slot.state is SlotState.FILLING and slot.writer == DAEMON:
             slot.clear()
         if slot.state is SlotState.FREE:
@@ -482,11 +482,15 @@ def _replay(table: SlotTable, record: Record) -> int:
 
 def _restore_from_header(slot: Slot, header: SlotHeaderInfo) -> None:
     slot.generation = header.generation
+    if header.state is SlotState.FILLING and header.shard is not None and header.writer is not None:
+        slot.state, slot.writer, slot.token = SlotState.FILLING, header.writer, header.shard.token
+    else:
+        _restore_seal(slot, header)
+
+
+def _restore_seal(slot: Slot, header: SlotHeaderInfo) -> None:
     if header.state in (SlotState.SEALED, SlotState.VERIFIED) and header.shard is not None:
         slot.state, slot.shard, slot.step = SlotState.SEALED, header.shard, header.shard.step
-    elif header.state is SlotState.FILLING and header.shard is not None and header.writer is not None:
-        slot.state, slot.writer, slot.token = SlotState.FILLING, header.writer, header.shard.token
-        slot.step = header.shard.step
 
 
 def _matches_header(slot: Slot, header: SlotHeaderInfo) -> bool:

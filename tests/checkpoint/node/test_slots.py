@@ -271,7 +271,7 @@ def test_journal_and_header_together_say_what_a_slot_is(
 def test_other_ranks_and_other_records_are_passed_over() -> None:
     others: list[Record] = [{**VERIFIED_1, "rank": 1}, {"k": "layout", "rank": 0}, {"k": "epoch"}]
     slot, _ = rebuilt([GRANT, *others], header(FILLING, 3))
-    assert (slot.state, slot.step) == (FILLING, 1)
+    assert (slot.state, slot.step) == (FILLING, None)
 
 
 def test_a_slot_without_a_file_is_gone() -> None:
