@@ -27,11 +27,15 @@ class _Reservation:
 
     def unused(self) -> int:
         """Return the reserved bytes that the files do not occupy yet."""
-        used = 0
-        for path in self.paths:
-            with contextlib.suppress(FileNotFoundError):
-                used += min(self.nbytes, os.stat(path).st_blocks * 512)
+        used = sum(min(self.nbytes, _occupied(path)) for path in self.paths)
         return max(0, self.count * self.nbytes - used)
+
+
+def _occupied(path: str) -> int:
+    try:
+        return os.stat(path).st_blocks * 512
+    except FileNotFoundError:
+        return 0
 
 
 class MemoryBudget:
@@ -107,6 +111,22 @@ class MemoryBudget:
             if not covered:
                 self._check(reservations.values(), own=growth.unused(), others=margin)
                 self._reservations[job, growth] = growth
+        try:
+            yield
+        finally:
+            self.cancel(job, growth)
+
+    @contextlib.contextmanager
+    def allocating(self, job: str, path: str, *, own: int = 0, others: int = 0, fetched: int = 0) -> Iterator[None]:
+        """Reserve memory while a block allocates it in the file `path`. Raises `NoRoom`.
+
+        Unlike `check`, this keeps a concurrent allocation from taking the same memory. See `preflight.check` for the
+        sizes, which are in addition to what the file occupies already.
+        """
+        growth = _Reservation(job, (path,), _occupied(path) + own + others + fetched)
+        with self._lock:
+            self.check(own=own, others=others, fetched=fetched)
+            self._reservations[job, growth] = growth
         try:
             yield
         finally:

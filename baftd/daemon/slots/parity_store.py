@@ -45,6 +45,7 @@ class ParityStore:
     """Stores one job's parity blocks. Use on the event loop, except for the methods marked as blocking."""
 
     def __init__(self, machine: NodeStateMachine, arena: JobArena, memory: MemoryBudget) -> None:
+        self._arena = arena
         self._files = ParityFiles(arena)
         self._machine = machine
         self._memory = memory
@@ -120,8 +121,8 @@ class ParityStore:
             del accumulator
             fd = self._files.create(index, capacity)
             try:
-                self._check_free_space(capacity)
-                accumulator = XorAccumulator(fd, capacity)
+                with self._memory.allocating(self._arena.job, self._arena.parity_path(index), others=capacity):
+                    accumulator = XorAccumulator(fd, capacity)
             finally:
                 os.close(fd)
         accumulator.clear()
@@ -159,9 +160,6 @@ class ParityStore:
             del self._blocks[index]
             self._accumulators.pop(index, None)
             self._files.remove(index)
-
-    def _check_free_space(self, need: int) -> None:
-        self._memory.check(others=need)
 
     # ------------------------------------------------------------------ decoding
 
