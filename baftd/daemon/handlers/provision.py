@@ -36,13 +36,12 @@ REPLICA_BUFFERS = 2
 class RankSlots:
     """The slots of a layout. `unbacked` have no memory yet, and `minimum` of `indices` are always kept backed.
 
-    `sparse` says that the trainer accepts unbacked slots, and `pinned` that it may pin those that have memory.
+    `pinned` says that the trainer may pin those that have memory.
     """
 
     indices: list[int]
     unbacked: list[int]
     minimum: int
-    sparse: bool
     pinned: bool
 
 
@@ -209,7 +208,7 @@ class SlotProvisioner:
             raise
         if set(unbacked).isdisjoint(indices[:minimum]):
             context.memory.cancel(job.name, rank)
-        return RankSlots(indices, unbacked, minimum, self._message.sparse_slots, self._pinned)
+        return RankSlots(indices, unbacked, minimum, self._pinned)
 
     def _reserve(
         self, candidates: list[int], inherited: list[int], counts: range, held: int, margin: int, floor: int

@@ -111,8 +111,6 @@ def layout_record(
         record["device"] = msgspec.to_builtins(device)
     if device is not None or numa_node >= 0:
         record["numa"] = numa_node
-    if slots.sparse:
-        record["sparse"] = True
     if slots.pinned:
         record["pinned_by"] = [client.pid, client.pid_start]
     return record

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import os
 import threading
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection
 
-from baftd.checkpoint.model.metadata import Record, ShardMetadata, WriterId
+from baftd.checkpoint.model.metadata import ShardMetadata, WriterId
 from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.node.slots import SlotHeaderInfo
 from baftd.checkpoint.serialization.shard import DIGEST_BYTES, ShardMap, root_digest
@@ -64,17 +64,10 @@ class SlotFiles:
         with self._lock:
             self._files[rank, slot] = file
 
-    def unbacked(self, journal: Iterable[Record]) -> set[tuple[int, int]]:
-        """Return (rank, slot) for the slots that lack some of their memory, or cannot be opened.
-
-        Slots of a layout that was registered without sparse slots always count as backed, since they may be pinned.
-        """
-        layouts = {int(record["rank"]): record for record in journal if record["k"] == "layout"}
+    def unbacked(self, _journal: object = None) -> set[tuple[int, int]]:
+        """Return (rank, slot) for the slots that lack some of their memory, or cannot be opened."""
         found = set()
         for ref in self.arena.slots():
-            layout = layouts.get(ref.rank)
-            if layout is not None and not layout.get("sparse") and ref.index in layout["slots"]:
-                continue
             try:
                 backed = self.get(ref.rank, ref.index).is_backed
             except (FormatError, OSError):

@@ -171,3 +171,34 @@ def test_reserved_memory_is_not_promised_twice(run_dirs: RunDirs) -> None:
         assert not slot.is_backed
         assert slot.read_header() is None
     assert budget.available("second") > 7 * MIB
+
+
+def test_released_slots_of_an_old_trainer_stay_unbacked_after_a_restart(run_dirs: RunDirs, node_zygote: Zygote) -> None:
+    """A trainer without sparse slots must never be given a slot that was released while its job was idle."""
+    with Daemon(run_dirs, zygote=node_zygote, memory_limit="160 MiB") as daemon:
+        run_job(run_dirs, "job", nbytes=STATE)
+        daemon.restart()  # The daemon forgets the trainer, whose process is this one.
+        with trainer(run_dirs, "second") as second:  # It needs the memory of the idle job's free slots.
+            commit_next(daemon, second, "second")
+            second.ckpt.finish()
+        assert backed(run_dirs) < len(slot_files(run_dirs, "job"))
+        daemon.restart()
+        assert run_job(run_dirs, "job", steps=0, nbytes=STATE) == 2
+        assert backed(run_dirs) == len(slot_files(run_dirs, "job"))
+
+
+def test_an_allocation_in_progress_counts_toward_the_limit(run_dirs: RunDirs) -> None:
+    root = ArenaRoot(run_dirs.shm)
+    budget, arena = MemoryBudget(root, limit=10 * MIB), root.job("first")
+    arena.create()
+    path = arena.slot_path(0, 0)
+    with budget.allocating("first", path, own=6 * MIB):
+        with pytest.raises(NoRoom, match="memory_limit"):
+            budget.reserve("second", 0, [], 6 * MIB)
+        arena.create_slot(0, 0, 6 * MIB - 4096).close()
+        assert budget.available("second") == 4 * MIB
+    with budget.allocating("first", path, fetched=3 * MIB):
+        assert budget.available("second") == MIB
+    assert budget.available("second") == 4 * MIB
+    with pytest.raises(NoRoom, match="memory_limit"), budget.allocating("first", path, others=5 * MIB):
+        pass
