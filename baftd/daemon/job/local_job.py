@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
+from functools import partial
 from typing import Protocol
 
 from baftd.checkpoint.health.node_loss import ReplicationMonitor
@@ -58,6 +59,7 @@ from baftd.daemon.scheduling.progress import StepProgress
 from baftd.daemon.scheduling.step_stats import StepStats
 from baftd.daemon.slots.backing import SlotBacker
 from baftd.daemon.slots.files import SlotFiles
+from baftd.daemon.slots.margin import slot_margin
 from baftd.daemon.slots.parity_store import ParityStore
 from baftd.daemon.slots.replica_store import ReplicaStore
 from baftd.errors import FormatError
@@ -169,7 +171,9 @@ class LocalJob:
             counters=self.counters,
             spans=self.spans,
         )
-        self.backer = SlotBacker(context, machine, self.apply, self.files, self._has_process, self._slot_margin)
+        self.backer = SlotBacker(
+            context, machine, self.apply, self.files, self._has_process, partial(slot_margin, self)
+        )
         self._notifier = ClientNotifier(context, machine, clients, self.counters)
         self._outbox = CoordinatorOutbox(context, machine, self.apply)
 
@@ -405,26 +409,6 @@ class LocalJob:
         if self.orphans or any(client.alive and client.rank == rank for client in self.clients.of_job(self.name)):
             return True
         return lock_holder(self.arena.lock_path(rank)) is not None
-
-    def _slot_margin(self, rank: int, slot_bytes: int) -> int:
-        """Return the bytes that must stay available if `rank` backs a slot that its reservation does not cover.
-
-        An additional slot only makes snapshots more frequent, and it cannot be taken back while it holds one. It must
-        not take the memory of another rank's first slot, without which no step commits, or of other nodes' replicas.
-        """
-        backed = [slot for slot in self.machine.tables.get(rank) or () if slot.is_backed]
-        if all(slot.retired for slot in backed):
-            return 0
-        plans = {other: record.get("plan", b"") for other, record in self.layouts.items() if self.is_registered(other)}
-        local = {
-            client.rank for client in self.clients.of_job(self.name) if client.alive and client.token == self.token
-        }
-        margin = slot_bytes * len([other for other in local if plans.get(other) != plans.get(rank)])
-        expected = max((int(self.layouts[other].get("replica_bytes", 0)) for other in plans), default=0)
-        if expected and len(backed) >= self.context.required_slots:
-            stored = self.arena.usage() - sum(slot.bytes for slot in self.arena.slots())
-            margin += max(0, expected - stored)
-        return margin
 
     def restored_slots(self) -> dict[tuple[int, int], int]:
         """Return the size of each (rank, slot) that holds the restored checkpoint and will be removed after a commit.
