@@ -174,10 +174,10 @@ class PartialShards:
         nbytes = sum(table[number][1] for number in numbers)
 
         def reserve(fd: int) -> None:
-            context.memory.check(fetched=nbytes)
             try:
-                for first, last in chunk_runs(table, numbers):
-                    os.posix_fallocate(fd, IMAGE_OFFSET + table[first][0], sum(table[last]) - table[first][0])
+                with context.memory.allocating(self._job.name, shard.path, fetched=nbytes):
+                    for first, last in chunk_runs(table, numbers):
+                        os.posix_fallocate(fd, IMAGE_OFFSET + table[first][0], sum(table[last]) - table[first][0])
             except OSError as error:
                 raise NoRoom(f"{shard.path} cannot grow by {nbytes} bytes: {error.strerror}.") from error
 

@@ -287,8 +287,9 @@ class ShardLoader:
             if attempt or not usable:
                 slot = job.files.next_index(rank)
                 if not _recycle_slot(job, rank, slot, held):
-                    self._context.memory.check(own=file_size(capacity))
-                    await self._context.workers.urgent(job.files.create, rank, slot, capacity)
+                    path = job.arena.slot_path(rank, slot)
+                    with self._context.memory.allocating(job.name, path, own=file_size(capacity)):
+                        await self._context.workers.urgent(job.files.create, rank, slot, capacity)
                 usable = created = [slot]
             ready = job.machine.receive(rank, usable, created=created)
             job.apply(ready)
