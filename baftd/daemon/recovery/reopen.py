@@ -59,7 +59,7 @@ async def open_job(
         log.warning("journal_records_dropped", count=len(contents.all_records) - len(records))
     manifest = _open_manifest(context, name)
     files = SlotFiles(arena)
-    headers, unbacked = files.headers(), files.unbacked(records)
+    headers, unbacked = files.headers(), files.unbacked()
     files.close()
     history = _merge_history(records, manifest)
     with contextlib.suppress(Unreachable):  # the node's own manifest is enough to continue
