@@ -139,6 +139,7 @@ class JoinHandler:
             highest_step=history.highest_step,
             fenced=fenced,
             lock_path=client.lock_path,
+            fixed_interval=self._context.settings.interval is not None,
         )
         self._context.server.send(peer, welcome)
         job.log.info("hello", rank=client.rank, pid=client.pid, world=client.world, token=token is not None)

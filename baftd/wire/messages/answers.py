@@ -67,6 +67,8 @@ class Welcome(Message, tag="welcome"):
     """File on which the trainer holds a POSIX record lock for its lifetime, or an empty string. The daemon uses it to
     detect the death of a trainer whose PID it cannot see.
     """
+    fixed_interval: bool = False
+    """Whether `interval` is configured, so that `overhead_budget` does not determine it."""
 
 
 class ResumeProgress(Message, tag="resume_progress"):
