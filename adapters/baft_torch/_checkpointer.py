@@ -30,7 +30,7 @@ from baft_torch._shared_state import SharedState
 from baft_torch._state import TrainingState
 from baft_torch._tensors import has_nonzero_gradients
 from baft_torch._unwrap import OptimizerSet, merges_states
-from baft_torch._waits import WaitTracker
+from baft_torch._waits import WaitTracker, count_collectives
 from baftd.errors import FormatError, ModelMismatch, UsageError
 from baftd.pipeline.events import EventKind
 from baftd.telemetry import get_logger
@@ -319,6 +319,9 @@ class Checkpointer(LoopCheckpointer):
             self._report(self._checks.structure())
             self._checked_layout, self._next_check, self._check_extras = layout, 16 * self._since_resume, True
         return sources
+
+    def _count_collectives(self) -> int:
+        return count_collectives() if self.world > 1 else 0
 
     def _identities(self) -> Iterable[tuple[int, ...]]:
         return self._state.identities()

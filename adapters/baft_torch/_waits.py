@@ -20,7 +20,7 @@ the step, so the indices must not depend on timing.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from threading import get_ident
 from time import monotonic_ns
 from typing import TYPE_CHECKING, Any
@@ -39,12 +39,14 @@ if TYPE_CHECKING:
     from baft_client.windows.recorder import Recorder
     from baft_client.windows.tracker import Windows
 
-__all__ = ["WaitTracker"]
+__all__ = ["WaitTracker", "count_collectives"]
 
 _COLLECTIVE = EventKind.WAIT_COLLECTIVE
 _KINDS = {12: EventKind.WAIT_SEND, 13: EventKind.WAIT_RECV, 14: EventKind.WAIT_RECV}
 """Event kinds by the integer value of c10d's OpType: SEND, RECV and RECVANYSOURCE."""
 
+_work_waits = 0
+"""Number of calls to the wrapped `Work.wait`."""
 _attached: tuple[WaitTracker, ...] = ()
 """The trackers of all jobs attached in this process."""
 _undo: list[Callable[[], None]] = []
@@ -204,6 +206,19 @@ class WaitTracker:
 # ------------------------------------------------------------ wrappers
 
 
+def count_collectives() -> int:
+    """Return a number that grows whenever this process communicates through torch.distributed.
+
+    Neither source is complete: a blocking NCCL collective has no `Work`, and only some backends count their operations.
+    """
+    count = _work_waits
+    if torch.distributed.is_available():
+        for group in tuple(torch.distributed.distributed_c10d._world.pg_map):
+            with suppress(AttributeError, RuntimeError):  # the backend has no sequence numbers
+                count += group._get_sequence_number_for_group()
+    return count
+
+
 def _attach(waits: WaitTracker) -> None:
     global _attached
     if not _attached and torch.distributed.is_available():
@@ -237,6 +252,8 @@ def _wrap_work() -> Callable[[], None]:
     kind_of = getattr(_distributed_c10d.Work, "_get_op_type", None)
 
     def wait(work: Any, *args: Any, **kwargs: Any) -> Any:
+        global _work_waits
+        _work_waits += 1
         trackers = _active_trackers()
         if not trackers:  # The usual case in a pipeline. A call with `**` is slower, even with an empty dict.
             return original(work, *args, **kwargs) if args or kwargs else original(work)

@@ -130,6 +130,10 @@ class LoopCheckpointer(ABC):
         """Return the auxiliary state at the boundary of a step that the schedule does not include."""
         return self._small_in_between()
 
+    def _count_collectives(self) -> int:
+        """Return a number that changes when this process communicates with other ranks, if the adapter can tell."""
+        return 0
+
     def _unready(self) -> str:
         """Return an adapter-specific reason why the state cannot be saved now, or an empty string."""
         return ""
@@ -476,8 +480,7 @@ class LoopCheckpointer(ABC):
             self._accumulation.record_snapshot()
         on_standby = not (due or session.requested(self._step) or session.undeclared)
         try:
-            sources = self._collect()
-            small = self._small() if due else self._small_unscheduled()
+            sources, small = self._collect_state(scheduled=due)
         except Exception as error:  # noqa: BLE001  raised by a user's state_dict()
             problem = error if isinstance(error, BaftError) else UsageError(_describe_failure(error))
             if on_standby:
@@ -490,6 +493,15 @@ class LoopCheckpointer(ABC):
             recheck=self._identities, force=force, gathered=perf_counter() - began,
         )  # fmt: skip
         self._begun = outcome.kind is OutcomeKind.BEGAN
+
+    def _collect_state(self, *, scheduled: bool) -> tuple[Sequence[Source], object]:
+        """Return the tensors and the auxiliary state, and tell the session if reading them ran a collective."""
+        collectives = self._count_collectives()
+        try:
+            return self._collect(), self._small() if scheduled else self._small_unscheduled()
+        finally:
+            if self._count_collectives() != collectives:
+                self._session.record_collective()
 
     def _before_update(self) -> None:
         """Run the staging barrier before an update. Called from hooks in the user's loop, so it never raises."""

@@ -60,6 +60,8 @@ class OnDemandSaver:
     ) -> None:
         self.training = False
         """Whether the session has resumed and not yet ended."""
+        self.enabled = True
+        """Whether this rank may collect its state at a step that the other ranks might not snapshot."""
         self.lost_at = -1
         """This rank's step when another rank was reported dead, or -1."""
         self._settings = settings
@@ -80,6 +82,14 @@ class OnDemandSaver:
     def start(self, resumed_step: int) -> None:
         """Start taking snapshots, now that the state of `resumed_step` is loaded."""
         self._resumed_step, self.training = resumed_step, True
+
+    def disable(self, why: str) -> None:
+        """Take only scheduled and explicit snapshots from now on, and log `why`."""
+        if self.enabled:
+            self.enabled = False
+            self._snapshots.standby.disable()
+            note = "signals, exceptions and `baftd save` fall back to the last scheduled snapshot"
+            self._log.warning("on_demand_off", why=why, note=note)
 
     @property
     def _step(self) -> int:
@@ -103,7 +113,7 @@ class OnDemandSaver:
             and not self.is_committed(request.step)
             and (self._clock() < request.expires_at or self._step < request.last_step)
         ]
-        return max(steps) if steps and self.training and not self._state.fenced else None
+        return max(steps) if steps and self.enabled and self.training and not self._state.fenced else None
 
     def on_message(self, message: RankLost | SnapshotRequest) -> None:
         """Handle a message from the daemon. Runs in the I/O thread."""
@@ -127,7 +137,7 @@ class OnDemandSaver:
         return self._decision[1]
 
     def _follows_rank_loss(self, step: int) -> bool:
-        return 0 <= self.lost_at >= step - 1
+        return self.enabled and 0 <= self.lost_at >= step - 1
 
     def _await_last_snapshot(self) -> None:
         """Wait briefly for a snapshot that would satisfy the requests.

@@ -356,7 +356,13 @@ class Session:
     def needs_state(self, step: int) -> bool:
         """Return whether to end `step` with `boundary`. If not, `pass_by` spares the adapter collecting its state."""
         staged = self._is_active and self._snapshots.standby.enabled
-        return self.requested(step) or staged or self.due(step) or self.undeclared
+        # Registration is retried on only some ranks, so a retry must not run collectives.
+        registers = self.undeclared and self._on_demand.enabled
+        return self.requested(step) or staged or self.due(step) or registers
+
+    def record_collective(self) -> None:
+        """Record that collecting the state ran a collective, so that no rank may collect it at a step of its own."""
+        self._on_demand.disable("a state_dict() or checkpoint hook communicates with other ranks")
 
     @property
     def standby(self) -> Standby | None:

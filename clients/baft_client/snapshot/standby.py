@@ -108,6 +108,10 @@ class StandbyStager:
                 "budget", f"staging takes {cost:.3g} ms per step, and overhead_budget allows {allowance:.3g} ms"
             )
 
+    def disable(self) -> None:
+        """Stage no further steps."""
+        self._enabled = False
+
     def report(self, kind: str, why: str) -> None:
         """Log why steps are not staged, once per kind of reason."""
         if kind not in self._reported:
