@@ -223,9 +223,8 @@ def test_nodes_with_different_plans_restore_reshard_and_export(node_zygote: Zygo
             step = cluster.committed(a.name, JOB, tier="durable")
             out = tmp_path / "export"
             assert a.baftd("pin", str(step), "--job", JOB).code == 0
-            # A step is exported from the durable tier only once it has left the memory of the other node.
-            export = ("restore", "--job", JOB, "--step", str(step), "--to", str(out))
-            first.train_until(lambda: a.baftd(*export).code == 0, lambda: a.baftd(*export).output)
+            export = a.baftd("restore", "--job", JOB, "--step", str(step), "--to", str(out))
+            assert export.code == 0, export.output
         whole = parts_of(0, 1, stages=1, weight_mib=2, moment_mib=6)
         exported = {name: array for file in out.glob("*.safetensors") for name, array in load_file(file).items()}
         assert all(np.array_equal(exported[name], array) for name, array in state_at(step, whole).items())

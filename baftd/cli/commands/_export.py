@@ -159,6 +159,13 @@ def _request_plan(arguments: argparse.Namespace, settings: Settings) -> RestoreR
 def _planned_shards(plan: RestoreReply, job: str, settings: Settings) -> list[ShardLocation]:
     remote = next((one for one in plan.sources if one.tier == "peer" or one.where.startswith("node ")), None)
     if remote is not None:
+        from baftd.convert.shard_files import durable_shards
+
+        # A restore prefers another node's memory, but the same checkpoint may be durable too.
+        checkpoint = CheckpointId(plan.epoch, plan.step)
+        tier = _open_tier(settings, settings.durable_place) if settings.durable_place else None
+        if tier is not None and (found := tier.describe(job, checkpoint)) is not None and found.state == "complete":
+            return durable_shards(tier, job, checkpoint)
         raise UsageError(
             f"step {plan.step} cannot be exported from this node: rank {remote.rank} is {remote.where}.",
             hint=f"Export a durable step instead: list them with `baftd list --job {job}` and select one with --step.",
