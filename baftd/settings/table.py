@@ -603,8 +603,8 @@ class Settings:
         kind="size or off", reader="trainer", show=lambda size: format_size(size) if size else "off",
     )  # fmt: skip
     device_skip_frozen: bool = _setting(
-        _boolean, "true",
-        "transfer frozen weights from an accelerator only once; set to false if the script writes them through `.data`",
+        _boolean, "false",
+        "transfer frozen weights from an accelerator only once; unsafe if the script writes them through `.data`",
         kind="true or false", reader="trainer", show=_show_boolean,
     )  # fmt: skip
     launch_callback: bool = _setting(

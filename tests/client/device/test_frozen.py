@@ -21,8 +21,9 @@ TRAINED_BYTES = sum(tensor.nbytes for tensor in TRAINED)
 WARM_UP = 10
 
 
-def start(new_job: NewJob, tensors: tuple[Tensor, ...] = FROZEN, **options: Any) -> DeviceJob:
-    job = new_job((*tensors, *TRAINED), **options).start()
+def start(new_job: NewJob, tensors: tuple[Tensor, ...] = FROZEN, *, skip: str = "true", **options: Any) -> DeviceJob:
+    settings = {"device_skip_frozen": skip, **options.pop("settings", {})} if skip else {}
+    job = new_job((*tensors, *TRAINED), settings=settings, **options).start()
     job.train(WARM_UP)
     return job
 
@@ -95,7 +96,7 @@ def test_a_dense_untracked_write_drops_the_snapshots_in_flight(new_job: NewJob) 
 
 
 def test_a_tensor_that_is_always_written_sparsely_is_never_skipped(new_job: NewJob) -> None:
-    job = new_job((*FROZEN, *TRAINED)).start()
+    job = new_job((*FROZEN, *TRAINED), settings={"device_skip_frozen": "true"}).start()
     for step in range(WARM_UP):
         write(job, "base", slice(101 + step, 102 + step))
         old = job.tensors["base"]
@@ -126,8 +127,8 @@ def test_a_snapshot_that_finds_an_untracked_write_does_not_trust_its_skipped_ten
     assert not job.wrong_steps
 
 
-def test_without_skipping_a_sparse_untracked_write_is_saved_at_once(new_job: NewJob) -> None:
-    job = start(new_job, settings={"device_skip_frozen": "false"})
+def test_by_default_a_sparse_untracked_write_is_saved_at_once(new_job: NewJob) -> None:
+    job = start(new_job, skip="")
     write(job, "base", slice(101, 102))
     assert transferred(job) >= 350_000
     assert (job.session.counters.bytes_unchanged, skips(job), list(job.wrong_steps)) == (0, [], [])

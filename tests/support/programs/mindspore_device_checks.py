@@ -167,6 +167,7 @@ def check_unreadable_parameters_are_refused() -> None:
 
 def check_frozen_weights_stay_in_the_slots() -> None:
     """Skip the transfer of a frozen weight that is declared stable, and restore it."""
+    os.environ["BAFTD_DEVICE_SKIP_FROZEN"] = "true"
     install("GPU")
 
     def train_last_layer(parameters: list[Any], rate: float) -> Any:

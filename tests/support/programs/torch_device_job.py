@@ -369,6 +369,7 @@ def released_format(flavor: str) -> None:
 
 def frozen_weights(flavor: str) -> None:
     """Leave a frozen layer in the slots, and copy it again once it is written or unfrozen."""
+    os.environ["BAFTD_DEVICE_SKIP_FROZEN"] = "true"
     model = nn.Sequential(nn.Linear(16, 4096).requires_grad_(False), nn.Linear(4096, 2)).to(flavor)
     base, optimizer = model[0].weight, torch.optim.AdamW(model.parameters())
     ckpt = baft_torch.attach(model, optimizer, job="device", audit=0, strict=True)
