@@ -95,6 +95,7 @@ class WireRank:
         self.token: WireToken | None = None
         self.plan: ResumePlan | None = None
         self.grants: list[Grant] = []
+        self._used: list[Grant] = []
         self.committed: list[int] = []
         self.asked_to_declare = 0
         self.declared: Declared | None = None
@@ -131,7 +132,8 @@ class WireRank:
             raise AssertionError(f"rank {self.rank}: {what} in time")
         reply: Message = codec.decode_reply(self._socket.recv_multipart())
         if isinstance(reply, Grant):
-            self.grants.append(reply)
+            if reply not in (*self.grants, *self._used):  # The daemon repeats grants after a reconnect.
+                self.grants.append(reply)
         elif isinstance(reply, Committed) and reply.tier == "memory":
             self.committed.append(reply.step)
         elif isinstance(reply, ErrorReply) and not reply.id and reply.field == "declare":
@@ -202,6 +204,7 @@ class WireRank:
         while not self.grants:
             self._next(deadline, "no grant")
         grant = self.grants.pop(0)
+        self._used.append(grant)
         room = self.declared.small_room
         layout = plan_shard(self.entries, room, job=self.job, rank=self.rank, world=self.world)
         small = b"small state of rank %d" % self.rank
