@@ -12,7 +12,6 @@ import torch
 from torch.utils.data import DataLoader, TensorDataset
 
 import baft_torch
-from baft_client.snapshot import standby_budget
 from scripts.harness.daemon import Daemon, RunDirs
 from tests.support.torch_loop import Loop
 
@@ -22,8 +21,7 @@ BATCHES, EPOCHS = 6, 3
 
 
 @pytest.fixture
-def daemon(run_dirs: RunDirs, monkeypatch: pytest.MonkeyPatch) -> Iterator[Daemon]:
-    monkeypatch.setattr(standby_budget, "BUDGET_SHARE", 1e9)  # these steps are too short for the default budget
+def daemon(run_dirs: RunDirs) -> Iterator[Daemon]:
     with Daemon(run_dirs, interval="50 steps") as started:
         yield started
 

@@ -112,6 +112,8 @@ class SessionState(ConnectionHandler):
         """Number of one-way messages that the daemon rejected."""
         self.outages = 0
         self.connects = 0
+        self.fixed_interval = False
+        """Whether the daemon has a configured `interval`."""
         self.started_without_daemon = False
         """Whether training started without a daemon (`fresh=True`) and should join one when it appears."""
         self.link: IoThread | None = None
@@ -324,6 +326,7 @@ class SessionState(ConnectionHandler):
         with self.changed:
             again = self.connects > 0
             self.connects += 1
+            self.fixed_interval = welcome.fixed_interval
             self.rejection = None
             self._plan_generation = 0
             self._drop_unused_grants()

@@ -101,7 +101,7 @@ class StandbyStager:
 
     def record_step(self, seconds: float) -> None:
         """Record the duration of a step, which determines whether staging fits the budget."""
-        self.budget.record_step(seconds)
+        self.budget.record_step(seconds, fixed_interval=self._state.fixed_interval)
         if self.budget.exceeded:
             cost, allowance = self.budget.cost * 1e3, self.budget.allowance * 1e3
             self.report(

@@ -9,6 +9,8 @@ __all__ = ["StandbyBudget"]
 
 BUDGET_SHARE = 0.5
 """Part of `overhead_budget` that staging may use."""
+FIXED_INTERVAL_ALLOWANCE = 0.005
+"""Seconds that staging may always take with a configured interval, which `overhead_budget` does not govern."""
 MIN_SAMPLES, MAX_SAMPLES = 3, 9
 """Bounds on the number of steps in each median, which ignores one-time costs such as first-step checks."""
 RETRY_FACTOR = 10
@@ -43,10 +45,12 @@ class StandbyBudget:
         """Record the time that one step took to collect and stage its state."""
         self._costs.append(seconds)
 
-    def record_step(self, seconds: float) -> None:
+    def record_step(self, seconds: float, *, fixed_interval: bool = False) -> None:
         """Record the duration of a step, and decide whether to stage the following ones."""
         self._step_times.append(seconds)
         self._unused = self._unused + self._share * seconds if self.exceeded else 0.0
         if self._unused > RETRY_FACTOR * MIN_SAMPLES * self.cost:
             self._costs.clear()
         self.exceeded = len(self._costs) >= MIN_SAMPLES and self.cost > self.allowance
+        if self.exceeded and fixed_interval:  # the minimum, so that a busy host does not turn staging off
+            self.exceeded = len(self._costs) == MAX_SAMPLES and min(self._costs) > FIXED_INTERVAL_ALLOWANCE

@@ -282,11 +282,11 @@ def test_a_rank_that_is_behind_a_dead_one_saves_its_next_step(start: Start, daem
     assert [seal.step for seal in daemon.wait_for(Seal)] == [4]
 
 
-def run(budget: StandbyBudget, steps: int, step_time: float, cost: float) -> int:
+def run(budget: StandbyBudget, steps: int, step_time: float, cost: float, *, fixed_interval: bool = False) -> int:
     """Return how many of the steps are staged."""
     staged = 0
     for _ in range(steps):
-        budget.record_step(step_time)
+        budget.record_step(step_time, fixed_interval=fixed_interval)
         if not budget.exceeded:
             budget.record_staging(cost)
             staged += 1
@@ -304,6 +304,13 @@ def test_expensive_staging_stays_within_the_budget_and_recovers(step_time: float
     assert run(budget, steps, step_time, cost) * cost < 0.001 * steps * step_time
     run(budget, steps, step_time, step_time / 1000)
     assert not budget.exceeded
+
+
+@pytest.mark.parametrize(
+    ("step_time", "cost", "staged"), [(0.001, 0.004, 100), (10.0, 0.04, 100), (0.1, 0.006, standby_budget.MAX_SAMPLES)]
+)
+def test_a_fixed_interval_stops_only_expensive_staging(step_time: float, cost: float, staged: int) -> None:
+    assert run(StandbyBudget(0.01), 100, step_time, cost, fixed_interval=True) == staged
 
 
 def test_staging_over_the_budget_is_reported_once(

@@ -15,7 +15,6 @@ import numpy as np
 from mindspore import dataset, nn
 from mindspore.train import Callback, Model
 
-from baft_client.snapshot import standby_budget
 from baft_mindspore import BaftCallback
 
 
@@ -63,7 +62,6 @@ def main() -> None:
     graph = parser.parse_known_args()[0].kind == "graph"
     ms.set_device("CPU")
     ms.set_context(mode=ms.GRAPH_MODE if graph else ms.PYNATIVE_MODE)
-    standby_budget.BUDGET_SHARE = 1e9
     runs = [train("failing", 9), train("failing", 12, updated=True), train("failing")]
     assert [first for first, _ in runs[:2]] == [0, 8]
     assert runs[2][0] in (8, 9), "a run's first step is always scheduled, if it finds a slot"

@@ -20,7 +20,6 @@ import threading
 import numpy as np
 
 from baft_client import attach_arrays
-from baft_client.snapshot import standby_budget
 from scripts.harness.daemon import wait_until
 
 FINISHED = 7
@@ -29,7 +28,6 @@ FINISHED = 7
 def main() -> None:
     """Run the job, without a `with` block."""
     event, phase, handler = sys.argv[1:]
-    standby_budget.BUDGET_SHARE = 1e9
     number = signal.Signals[event] if event != "error" else signal.SIGUSR2
     handled: list[int] = []
     if handler == "before":
