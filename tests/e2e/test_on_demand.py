@@ -31,7 +31,6 @@ SETTINGS = {
     "interval": "50 steps",
     "durable_every": "1000000 steps",
     "save_signal": "SIGUSR1",
-    "overhead_budget": "100 %",  # otherwise such short steps leave no time for standby snapshots
 }
 STEP = 7
 
