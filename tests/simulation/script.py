@@ -161,6 +161,9 @@ class Script:
             if rank.node == name and rank.alive and not rank.fenced:
                 rank.grants.clear()
                 self._declare(rank)
+                if rank.filling is not None:  # A trainer repeats its unacknowledged messages.
+                    slot, generation, step = rank.filling
+                    self._client(rank, "begin", rank.rank, rank.writer, self._token(rank), step, slot, generation)
 
     def do_away(self) -> None:
         """The coordinator stops answering; what it has not written down is lost."""
@@ -471,7 +474,8 @@ class Script:
             self._to_coordinator(name, "copy_failed", order.token, order.step, order.rank, order.reason, order.pause)
         elif isinstance(order, commands.GrantSlot):
             rank = self.ranks[order.rank]
-            if rank.writer == order.writer and (order.slot, order.generation) not in rank.grants:
+            known = [*rank.grants, rank.filling and rank.filling[:2]]
+            if rank.writer == order.writer and (order.slot, order.generation) not in known:
                 rank.grants.append((order.slot, order.generation))
         elif isinstance(order, commands.RefuseGrant):
             self.said.append(f"{name}: no grant for rank {order.rank}: {order.reason}")
