@@ -64,7 +64,7 @@ class SlotFiles:
         with self._lock:
             self._files[rank, slot] = file
 
-    def unbacked(self, _journal: object = None) -> set[tuple[int, int]]:
+    def unbacked(self) -> set[tuple[int, int]]:
         """Return (rank, slot) for the slots that lack some of their memory, or cannot be opened."""
         found = set()
         for ref in self.arena.slots():
