@@ -140,6 +140,7 @@ class JoinHandler:
             fenced=fenced,
             lock_path=client.lock_path,
             fixed_interval=self._context.settings.interval is not None,
+            overhead_budget=self._context.settings.overhead_budget,
         )
         self._context.server.send(peer, welcome)
         job.log.info("hello", rank=client.rank, pid=client.pid, world=client.world, token=token is not None)

@@ -69,6 +69,8 @@ class Welcome(Message, tag="welcome"):
     """
     fixed_interval: bool = False
     """Whether `interval` is configured, so that `overhead_budget` does not determine it."""
+    overhead_budget: float = 0.0
+    """The daemon's setting, or 0 if it is not reported."""
 
 
 class ResumeProgress(Message, tag="resume_progress"):
