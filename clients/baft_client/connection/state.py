@@ -339,7 +339,7 @@ class SessionState(ConnectionHandler):
             self._join_late()
 
     def _drop_unused_grants(self) -> None:
-        """Drop the grants that the daemon repeats after a handshake. A restarted one sees a staged slot as begun."""
+        """Drop the grants that the daemon repeats after a handshake, except the one that holds a standby snapshot."""
         self._grants = OrderedDict(item for item in self._grants.items() if item[1] == self.staged_grant)
 
     def _hold_lock(self, path: str) -> None:
