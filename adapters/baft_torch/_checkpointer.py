@@ -13,6 +13,7 @@ from baft_client.restore.checkpoint_reader import SavedShards
 from baft_client.session import Session
 from baft_client.source import DeferredAuxState, Resumed, Source
 from baft_torch import _rng
+from baft_torch._collective_errors import CollectiveMonitor
 from baft_torch._custom_state import CustomState
 from baft_torch._data import DataState
 from baft_torch._device_reads import DeviceReads, PinnedBuffers
@@ -352,11 +353,15 @@ class Checkpointer(LoopCheckpointer):
         return self._accumulates
 
     def _small(self) -> dict[str, object] | DeferredAuxState:
+        return self._read_aux_state({})
+
+    def _read_aux_state(self, overrides: Mapping[str, object]) -> dict[str, object] | DeferredAuxState:
+        """Return the auxiliary state with `overrides` applied, if possible without waiting for the device."""
         devices = self._state.copied_devices
         if len(devices) != 1 or self._check_extras:  # the check needs the values now
-            return self._aux_state(None)
+            return {**self._aux_state(None), **overrides}
         reads = self._pinned_buffers.begin_reads(*devices)
-        return reads.wrap(self._aux_state(reads))
+        return reads.wrap({**self._aux_state(reads), **overrides})
 
     def _aux_state(self, reads: DeviceReads | None) -> dict[str, object]:
         """Return the auxiliary state. See `to_tree` for `reads`."""
@@ -383,10 +388,10 @@ class Checkpointer(LoopCheckpointer):
         with _rng.preserved(self._generators):
             return self._aux_state(None)
 
-    def _small_unscheduled(self) -> dict[str, object]:
+    def _small_unscheduled(self) -> dict[str, object] | DeferredAuxState:
         rng = _rng.capture(self._generators)
         try:
-            return {**self._aux_state(None), "rng": rng}  # training continues from `rng`, whatever was drawn since
+            return self._read_aux_state({"rng": rng})  # training continues from `rng`, whatever was drawn since
         finally:
             _rng.restore(rng, self._generators)
             self._data.cursor.saved_rng = None  # only scheduled snapshots warn about draws after step()
@@ -524,6 +529,8 @@ def describe_rank(session: Session, state: TrainingState) -> None:
             "own_tensors", name=name, tensors=count, note=f"saved as rank-local: {remark}"
         )
     session.device = create_copier()
+    monitor = CollectiveMonitor()
+    session.collectives_ok = monitor.is_ok if monitor.is_ok() else None
 
 
 def _check_format(aux_state: Any) -> dict[str, Any]:

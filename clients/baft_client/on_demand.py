@@ -119,12 +119,19 @@ class OnDemandSaver:
         """Handle a message from the daemon. Runs in the I/O thread."""
         if isinstance(message, SnapshotRequest):
             self._daemon_request = self._make_request(message.step) if message.active else None
-            if self._target() is not None and not self._snapshots.has_device_tensors:
+            if self._target() is not None and self._can_seal_early():
                 self._seal_in_background(COPY_TIMEOUT)
         else:  # This process is about to be killed, or to hang in a collective.
             if message.rank is not None:
                 self.lost_at = self._step
             self._seal_in_background(self._settings.exit_wait, promote=message.rank is not None)
+
+    def _can_seal_early(self) -> bool:
+        """Return whether `seal` would leave the scheduled device copies of a healthy job alone."""
+        snapshots = self._snapshots
+        if not snapshots.has_device_tensors:
+            return True
+        return snapshots.standby.current is not None and not snapshots.has_device_copies
 
     def is_requested(self, step: int) -> bool:
         """Return whether `step` needs a snapshot whatever the schedule. Call it from the training thread.

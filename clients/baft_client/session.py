@@ -73,8 +73,9 @@ class Session:
 
     Call methods from the training thread only, unless their docstring says otherwise.
 
-    Before the first step boundary, an adapter may set `device`, `stages`, `coordinates`, `schedule` and `updates`.
-    During training it opens copy windows through `windows` or `clock_windows` and records events with `recorder`.
+    Before the first step boundary, an adapter may set `device`, `stages`, `coordinates`, `schedule`, `updates` and
+    `collectives_ok`. During training it opens copy windows through `windows` or `clock_windows` and records events
+    with `recorder`.
     """
 
     def __init__(
@@ -191,6 +192,18 @@ class Session:
     @updates.setter
     def updates(self, value: Callable[[], int] | None) -> None:
         self._rank_info.updates = value
+
+    @property
+    def collectives_ok(self) -> Callable[[], bool] | None:
+        """Function that returns False if a collective on the device may have been aborted. Any thread may call it.
+
+        A device continues with wrong values after an abort, so device tensors have no standby snapshots without it.
+        """
+        return self._rank_info.collectives_ok
+
+    @collectives_ok.setter
+    def collectives_ok(self, value: Callable[[], bool] | None) -> None:
+        self._rank_info.collectives_ok = value
 
     # ------------------------------------------------------------------------------------ startup
 
@@ -871,7 +884,7 @@ class Session:
         self._phase, self._on_demand.training = "forked", False
         writer = self._layout.writer
         if writer is not None and writer.device is not None:
-            _retained.append((self, writer.device, self._snapshots.snapshot))
+            _retained.append((self, writer.device, self._snapshots.snapshot, self.standby))
         self._snapshots.abandon_in_child()
         self._link.abandon_in_child()
         self._state.abandon_in_child()

@@ -9,7 +9,8 @@ from baft_client.device.copy import Runs, StreamCopy
 from baft_client.device.host_memory import HostMemory
 from baft_client.device.interface import CopyOptions, SlotMemory
 from baft_client.device.runtime import Device
-from baft_client.device.streams import DeviceStreams, DeviceWarnings
+from baft_client.device.standby_buffer import StandbyBuffer
+from baft_client.device.streams import DeviceStreams, DeviceWarnings, Marker
 from baft_client.device.tensors import DeviceTensors
 from baft_client.device.transfer import Transfer
 from baft_client.source import Source
@@ -18,6 +19,9 @@ from baftd.telemetry import get_logger
 from baftd.wire.messages import DeviceInfo
 
 __all__ = ["StreamCopier", "StreamLayoutCopier"]
+
+MAX_STANDBY_BYTES = 16 << 20
+"""Most bytes that a standby snapshot copies on the compute stream. The host cannot time that copy without waiting."""
 
 
 class StreamCopier:
@@ -118,6 +122,7 @@ class StreamLayoutCopier:
         self.warnings = owner.warnings
         self._samples: dict[tuple[SlotMemory, int], int] = {}
         """The sample buffer of each slot and device."""
+        self.standby = StandbyBuffer(tensors[0]) if len(tensors) == 1 else None
 
     def holds(self, sources: Sequence[Source]) -> bool:
         """See `LayoutCopier`."""
@@ -137,13 +142,10 @@ class StreamLayoutCopier:
             self._allocate_staging()
         try:
             for number, tensors in enumerate(self.tensors):
-                if (slot, number) not in self._samples:
-                    self._samples[slot, number] = self.memory.allocate(max(1, tensors.sample_bytes))
+                sample = self._sample_buffer(slot, number)
                 with tensors.streams.runtime.current():
                     tensors.refresh(sources)
-                    transfers.append(
-                        Transfer(tensors, base, self._samples[slot, number], options._replace(staged=staged))
-                    )
+                    transfers.append(Transfer(tensors, base, sample, options._replace(staged=staged)))
                 staged = max(0, staged - transfers[-1].staged)
         except BaseException:
             self.memory.release(base)
@@ -151,6 +153,36 @@ class StreamLayoutCopier:
         return StreamCopy(
             transfers, options, slot=slot, base=base, memory=self.memory, runs=self._runs, warnings=self.warnings
         )
+
+    def _sample_buffer(self, slot: SlotMemory, number: int) -> int:
+        if (slot, number) not in self._samples:
+            self._samples[slot, number] = self.memory.allocate(max(1, self.tensors[number].sample_bytes))
+        return self._samples[slot, number]
+
+    def find_standby_obstacle(self) -> str:
+        """Return why this layout cannot have standby snapshots, or an empty string."""
+        if self.standby is None:
+            return "the rank has tensors on several devices"
+        if self.memory.kind != "pinned":
+            return "the slots cannot be pinned"
+        if self.standby.nbytes > MAX_STANDBY_BYTES:
+            return f"the buffers on the device exceed {MAX_STANDBY_BYTES >> 20} MiB"
+        return "a copy from the device has failed" if self.standby.failed else ""
+
+    def stage(self, sources: Sequence[Source], slot: SlotMemory) -> Marker | None:
+        """Enqueue the boundary of a standby snapshot for a pinned slot. See `StandbyBuffer.capture`."""
+        assert self.standby is not None
+        self._sample_buffer(slot, 0)  # at a promotion, an allocation could wait for a stuck stream
+        return self.standby.capture(sources)
+
+    def promote(self, sources: Sequence[Source], slot: SlotMemory, boundary: Marker) -> StreamCopy:
+        """Return a started copy for a boundary that is in `standby`. Its `rescue` copies the stable tensors."""
+        assert self.standby is not None
+        copy = self.prepare(sources, slot, CopyOptions(gated=True))
+        (transfer,) = copy.transfers
+        self.standby.unload(slot.address, transfer.sample)
+        transfer.start_after(boundary)
+        return copy
 
     def _allocate_staging(self) -> None:
         """Allocate the staging buffers when a plan first needs them. By then training has reached its peak usage."""
@@ -169,6 +201,8 @@ class StreamLayoutCopier:
         for tensors in self.tensors:
             self.warnings.release(tensors.free_staging)
         self.memory.close()
+        if self.standby is not None:
+            self.warnings.release(self.standby.close)
 
 
 def _find_runs(sources: Sequence[Source], offsets: Sequence[int]) -> Runs:

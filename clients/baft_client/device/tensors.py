@@ -55,6 +55,8 @@ class DeviceTensors:
         sizes = [sources[i].entry.nbytes for i in self._stable]
         self._numbers = {index: number for number, index in enumerate(self._stable)}
         self._stable_extents = [self._extents[i] for i in self._stable]
+        self.volatile_extents = [self._extents[i] for i in self._volatile]
+        """The place of each volatile tensor in a slot."""
         self.total = sum(sizes)
         """Bytes of the stable tensors."""
         self._addresses: tuple[list[int], list[int]] = ([], [])

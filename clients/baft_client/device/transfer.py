@@ -99,6 +99,11 @@ class Transfer:
                 sources = self.selection.between(self.selection.sources, self._staging.start, self.selection.total)
                 self._copy("copy", copy_stream, self._staging.views, sources, Direction.ON_DEVICE)
 
+    def start_after(self, boundary: Marker) -> None:
+        """Replace `start` for a boundary that the device has passed, and whose copies are already in place."""
+        self.boundary = Interval(boundary, boundary)
+        self._tails["compute"] = self.streams.stream("rescue"), boundary
+
     def enqueue(self, budget: int) -> int:
         """Enqueue up to `budget` of the remaining bytes, and return how many."""
         with self._runtime.current():

@@ -27,7 +27,7 @@ from baft_client.snapshot.registration import RegisteredLayout
 from baft_client.snapshot.results import ResultReporter
 from baft_client.snapshot.shard_writer import ShardWriter
 from baft_client.snapshot.skips import SkipReporter
-from baft_client.snapshot.standby import StandbyStager
+from baft_client.snapshot.standby import Standby, StandbyStager
 from baft_client.source import Counters, DeviceCounters, Outcome, OutcomeKind, Source
 from baft_client.windows.step_timings import StepTimings
 from baft_client.windows.tracker import NO_LIMIT, Windows
@@ -118,7 +118,9 @@ class SnapshotController:
         """A copy that `hurry` has sealed. The next update must still wait for the part of it that is stuck."""
         self._lock = threading.RLock()
         """Held while a snapshot is started, sealed or dropped."""
-        self.standby = StandbyStager(settings, layout, state, self._audit, self._lock, counters, audited=audit != 0)
+        self.standby = StandbyStager(
+            settings, rank_info, layout, state, self._audit, self._lock, counters, audited=audit != 0
+        )
         self._log = get_logger("client").bind(job=identity.job, rank=identity.rank)
 
     @property
@@ -136,6 +138,11 @@ class SnapshotController:
         """Whether the registered layout has tensors in accelerator memory."""
         writer = self._layout.writer
         return writer is not None and writer.has_device_tensors
+
+    @property
+    def has_device_copies(self) -> bool:
+        """Whether a device is still copying a snapshot, which `hurry` would treat as stuck."""
+        return bool(self._pending)
 
     # ------------------------------------------------------------ periods
 
@@ -280,14 +287,28 @@ class SnapshotController:
         self._counters.began += 1
         return Begin(token=token, rank=rank, step=step, slot=snapshot.slot, generation=snapshot.generation)
 
-    def _start_promoted(self, snapshot: Snapshot, aux_state: AuxState) -> None:
-        """Make a standby snapshot the one in progress. Requires `_lock`."""
-        assert self._layout.writer is not None
+    def _start_promoted(self, standby: Standby, until: float) -> None:
+        """Make a standby snapshot the one in progress, and copy its device tensors by `until`. Requires `_lock`."""
+        writer, snapshot, aux_state = self._layout.writer, standby.snapshot, standby.aux_state
+        assert writer is not None
+        assert snapshot is not None
         self.snapshot, self._armed, self._timings.atypical = snapshot, True, True
         self._skips.withdraw_retryable_skip(snapshot.step)
         self._state.record_unscheduled(snapshot.step)
-        self._layout.writer.start_copy(snapshot)
+        writer.start_copy(snapshot)
         self._link.post(self._record_start(snapshot, aux_state))
+        device, boundary = writer.device, standby.boundary
+        if device is None or boundary is None:
+            return
+
+        def copy_now() -> Outcome:
+            copy = device.promote(snapshot, boundary)
+            self._pending.add(snapshot, writer)
+            copy.rescue(max(0.0, until - self._clock()))  # so that the mutation checks follow the copy
+            return Outcome(OutcomeKind.BEGAN, snapshot.step)
+
+        snapshot.deferred_aux = None if aux_state.deferred is None else aux_state
+        self.guard(snapshot.step, copy_now)  # drops a failed copy before the barrier can take the lock and seal it
 
     def _start_device_copy(self, snapshot: Snapshot, writer: ShardWriter) -> None:
         assert writer.device is not None
@@ -413,9 +434,10 @@ class SnapshotController:
         try:
             updates = self._rank_info.updates
             if locked and promote and self.standby.current is not None:
-                count = None if updates is None else updates()
-                slot_wait = within / 2 if self._state.allocating else min(FORCE_WAIT, within / 2)
-                self.standby.promote(count, slot_wait, self._start_promoted)
+                if self._pending:  # earlier steps first, since the device may never finish this one
+                    self._pending.rescue(max(0.0, until - self._clock()))
+                count, wait = None if updates is None else updates(), max(0.0, until - self._clock()) / 2
+                self.standby.promote(count, wait, lambda standby: self._start_promoted(standby, until))
             snapshot = self.snapshot if locked else None
             if snapshot is not None:
                 self._unordered = snapshot.device

@@ -8,9 +8,9 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 
 from baft_client.device.blocking import BlockingLayoutCopier, DeviceCopier
-from baft_client.device.copier import StreamCopier
+from baft_client.device.copier import StreamCopier, StreamLayoutCopier
 from baft_client.device.interface import CopyOptions, DeviceCopy, LayoutCopier, Piece, SlotMemory
-from baft_client.device.streams import poll_until
+from baft_client.device.streams import Marker, poll_until
 from baft_client.engine.base import CopyEngine
 from baft_client.snapshot.frozen import FrozenTensors
 from baft_client.snapshot.records import Snapshot, Torn
@@ -89,6 +89,32 @@ class DeviceShard:
             snapshot.sources, self._slots[snapshot.slot], options
         )
         copy.start()
+        return copy
+
+    def find_standby_obstacle(self) -> str:
+        """Return why these tensors cannot have standby snapshots, or an empty string."""
+        if not isinstance(self.copier, StreamLayoutCopier):
+            return "the device copier has no streams"
+        return self.copier.find_standby_obstacle()
+
+    def stage(self, snapshot: Snapshot) -> Marker | None:
+        """Enqueue the boundary of a standby snapshot, which does not write to the slot. Return None if impossible."""
+        assert isinstance(self.copier, StreamLayoutCopier)
+        if self.find_standby_obstacle():  # claiming the slot may just have failed to pin it
+            return None
+        return self.copier.stage(snapshot.sources, self._slots[snapshot.slot])
+
+    def wait_for_boundary(self, boundary: Marker, timeout: float) -> bool:
+        """Wait up to `timeout` seconds for the device to reach the newest result of `stage`."""
+        assert isinstance(self.copier, StreamLayoutCopier)
+        return self.copier.standby is not None and self.copier.standby.wait(boundary, timeout)
+
+    def promote(self, snapshot: Snapshot, boundary: Marker) -> DeviceCopy:
+        """Replace `start` for a standby snapshot whose boundary has been reached. Nothing is enqueued yet."""
+        assert isinstance(self.copier, StreamLayoutCopier)
+        self._frozen.forget(snapshot.slot)
+        copy = snapshot.device = self.copier.promote(snapshot.sources, self._slots[snapshot.slot], boundary)
+        self.latest, self.latest_skipped = copy, 0
         return copy
 
     def _take_reference(self, snapshot: Snapshot, timeout: float) -> None:

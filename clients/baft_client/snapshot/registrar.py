@@ -40,6 +40,8 @@ class RankDescription:
     """The pipeline schedule that the rank runs."""
     updates: Callable[[], int] | None = None
     """Returns the number of optimizer updates so far. May be called from any thread."""
+    collectives_ok: Callable[[], bool] | None = None
+    """See `Session.collectives_ok`."""
     caller_copies: bool = False
     """Whether the caller fills the slots itself (`baft_client.explicit`)."""
 

@@ -6,6 +6,9 @@ staging barrier *withdraws* the standby snapshot, any thread can *promote* it to
 
 The slot's salvage mark outlives the barrier. It vouches only for the bytes that were staged, so if the rank is killed
 in its update, the daemon can still complete the step from ranks that have not begun theirs.
+
+Device tensors are staged in a `StandbyBuffer` instead. The device does not write to the slot before a promotion, and
+the slot has no salvage mark until then.
 """
 
 from __future__ import annotations
@@ -17,19 +20,28 @@ from copy import copy
 from dataclasses import dataclass
 
 from baft_client.connection.state import SessionState
+from baft_client.device.streams import Marker
 from baft_client.snapshot.audit import AuditPolicy
 from baft_client.snapshot.aux_state import AuxState
+from baft_client.snapshot.device_shard import DeviceShard
 from baft_client.snapshot.records import Snapshot
+from baft_client.snapshot.registrar import RankDescription
 from baft_client.snapshot.registration import RegisteredLayout
 from baft_client.snapshot.shard_writer import ShardWriter
 from baft_client.snapshot.standby_budget import StandbyBudget
 from baft_client.source import Counters, Source
 from baftd.checkpoint.model.ids import FencingToken
+from baftd.errors import Degraded
 from baftd.settings import Settings
 from baftd.telemetry import get_logger
 from baftd.wire.messages import Grant
 
 __all__ = ["Standby", "StandbyStager"]
+
+MAX_SLOT_WAIT = 5.0
+"""Most seconds that a promotion waits for a slot, unless one is being allocated."""
+MAX_BOUNDARY_WAIT = 10.0
+"""Most seconds that a promotion waits for the device to finish the step. The staging barrier waits meanwhile."""
 
 
 @dataclass(eq=False)
@@ -48,6 +60,8 @@ class Standby:
     """The samples of the stable tensors at the step boundary, if there was no slot."""
     reference: list[bytes] | None = None
     """Digests of the stable tensors at the step boundary, if this step is audited."""
+    boundary: Marker | None = None
+    """The step boundary in the compute stream, if there are device tensors."""
     promoted: bool = False
 
 
@@ -57,6 +71,7 @@ class StandbyStager:
     def __init__(
         self,
         settings: Settings,
+        rank_info: RankDescription,
         layout: RegisteredLayout,
         state: SessionState,
         audit: AuditPolicy,
@@ -69,6 +84,7 @@ class StandbyStager:
 
         Args:
             settings: Provide `on_demand` and `overhead_budget`.
+            rank_info: Provides `collectives_ok`.
             layout: The registered layout.
             state: Provides the slot grants.
             audit: The audit policy of ordinary snapshots.
@@ -82,6 +98,7 @@ class StandbyStager:
         self._needs_audit = audited
         self._counters = counters
         self._enabled = settings.on_demand
+        self._rank_info = rank_info
         self._layout = layout
         self._state = state
         self._audit = audit
@@ -94,10 +111,18 @@ class StandbyStager:
     def enabled(self) -> bool:
         """Whether `stage` should be called at this step boundary."""
         writer = self._layout.writer
-        if not self._enabled or writer is None or writer.has_device_tensors:
+        if not self._enabled or writer is None:
+            return False
+        if writer.has_device_tensors and (obstacle := self._find_device_obstacle()):
+            self.report("device", obstacle)
             return False
         # In blocking mode, the script is known to write to stable tensors before the barrier.
         return not (self.budget.exceeded or self._audit.blocking)
+
+    def _find_device_obstacle(self) -> str:
+        if self._rank_info.collectives_ok is None:
+            return "the framework does not report whether a collective on the device has failed"
+        return self._device.find_standby_obstacle()
 
     def record_step(self, seconds: float) -> None:
         """Record the duration of a step, which determines whether staging fits the budget."""
@@ -133,7 +158,7 @@ class StandbyStager:
         """Stage the standby snapshot of `step`. See `Session.boundary` for the arguments. Never raises."""
         try:
             aux_state = AuxState(small)
-            if aux_state.deferred is not None or any(source.device for source in sources):
+            if aux_state.deferred is not None and not self._writer.has_device_tensors:
                 self._enabled = False  # reading the state would wait for the device in every step
             elif self._state.must_register or not self._layout.fits(sources, len(aux_state.encoded)):
                 self.report("layout", "the state no longer fits the slots, which are replaced at the next snapshot")
@@ -145,7 +170,15 @@ class StandbyStager:
 
     def _stage(self, standby: Standby) -> None:
         with self._lock:
-            if (grant := self._state.next_grant) is None:
+            grant = self._state.next_grant
+            if self._writer.has_device_tensors:
+                # Without a grant, a promotion would have to pin a slot, which can wait for a stuck stream.
+                if grant is None or not self._collectives_ok():
+                    return
+                standby.boundary = self._device.stage(self._write(standby, grant))
+                if standby.boundary is None:
+                    return
+            elif grant is None:
                 standby.canary = self._writer.sample(standby.sources)
                 standby.sources = [_detach(source) for source in standby.sources]
             else:
@@ -188,30 +221,51 @@ class StandbyStager:
 
     # ------------------------------------------------------------ in any thread, with the lock held
 
-    def promote(self, updates: int | None, timeout: float, start: Callable[[Snapshot, AuxState], None]) -> None:
+    def promote(self, updates: int | None, timeout: float, start: Callable[[Standby], None]) -> None:
         """Take the slot grant and pass the standby snapshot to `start`, unless the state has changed.
 
         Args:
             updates: Current optimizer update count, or None if it is not tracked.
-            timeout: Seconds to wait for a slot, if none was granted at the step boundary.
+            timeout: Seconds to wait for the device, or for a slot if none was granted at the step boundary.
             start: Starts the copy of the stable tensors.
         """
         standby, state = self.current, self._state
         if standby is None or state.last_skipped_step >= standby.step:
             return
         if standby.snapshot is None:
-            if (grant := state.wait_for_grant(timeout)) is None:
+            if (grant := state.wait_for_grant(timeout if state.allocating else min(MAX_SLOT_WAIT, timeout))) is None:
                 return
             self._write(standby, grant)
         snapshot = standby.snapshot
         assert snapshot is not None
         try:
-            if self._is_unchanged(standby, updates) and state.claim_grant(snapshot.slot, snapshot.generation):
+            ready = self._is_computed(standby, timeout) and self._is_unchanged(standby, updates)
+            if ready and state.claim_grant(snapshot.slot, snapshot.generation):
                 standby.promoted, self._clear_mark = True, None
                 snapshot.audited = standby.reference
-                start(snapshot, standby.aux_state)
+                start(standby)
         finally:
             self.current = None  # last, because the barrier takes no lock once this is None
+
+    def _is_computed(self, standby: Standby, timeout: float) -> bool:
+        """Wait for the device, if any, and return whether it has finished the step with correct results."""
+        if standby.boundary is None:
+            return True
+        try:
+            if not self._device.wait_for_boundary(standby.boundary, min(MAX_BOUNDARY_WAIT, timeout)):
+                why = "the device has not finished the step"
+            elif not self._collectives_ok():  # asked last, so that it covers everything before the boundary
+                why = "a collective has failed, so the step may have used wrong values"
+            else:
+                return True
+        except Degraded as error:
+            why = str(error)
+        self._log.warning("standby_dropped", step=standby.step, why=why, note="the last committed step stays intact")
+        return False
+
+    def _collectives_ok(self) -> bool:
+        check = self._rank_info.collectives_ok
+        return check is not None and check()
 
     def _is_unchanged(self, standby: Standby, updates: int | None) -> bool:
         assert standby.snapshot is not None
@@ -230,7 +284,12 @@ class StandbyStager:
         assert self._layout.writer is not None
         return self._layout.writer
 
-    def _write(self, standby: Standby, grant: Grant) -> None:
+    @property
+    def _device(self) -> DeviceShard:
+        assert self._writer.device is not None
+        return self._writer.device
+
+    def _write(self, standby: Standby, grant: Grant) -> Snapshot:
         writer, identity = self._writer, self._state.identity
         self._state.staged_grant = grant
         snapshot = standby.snapshot = writer.stage(
@@ -250,6 +309,7 @@ class StandbyStager:
         header_only = copy(snapshot)
         header_only.keep, header_only.sources = [], ()  # an update may free the tensors
         self._clear_mark = lambda: writer.invalidate(header_only)
+        return snapshot
 
     def abandon_in_child(self) -> None:
         """Forget the standby snapshot in a forked child, without writing to the slot."""
