@@ -215,7 +215,7 @@ def count_collectives() -> int:
     if torch.distributed.is_available():
         for group in tuple(torch.distributed.distributed_c10d._world.pg_map):
             with suppress(AttributeError, RuntimeError):  # the backend has no sequence numbers
-                count += group._get_sequence_number_for_group()
+                count += group._get_sequence_number_for_group()  # type: ignore[attr-defined]
     return count
 
 

@@ -18,6 +18,7 @@ from typing import Protocol, TypeVar
 from baft_client.adapter.accumulation import AccumulationTracker
 from baft_client.session import Session, check_pin
 from baft_client.snapshot.controller import ScheduleInfo
+from baft_client.snapshot.standby_budget import Stopwatch
 from baft_client.source import Counters, DeferredAuxState, DeviceCounters, Outcome, OutcomeKind, Resumed, Source
 from baftd.errors import BaftError, Degraded, UsageError
 from baftd.pipeline.events import EventKind
@@ -479,6 +480,7 @@ class LoopCheckpointer(ABC):
         if due:
             self._accumulation.record_snapshot()
         on_standby = not (due or session.requested(self._step) or session.undeclared)
+        stopwatch = Stopwatch()
         try:
             sources, small = self._collect_state(scheduled=due)
         except Exception as error:  # noqa: BLE001  raised by a user's state_dict()
@@ -490,7 +492,7 @@ class LoopCheckpointer(ABC):
             return
         outcome = session.boundary(
             self._step, hooks.updates, sources, small,
-            recheck=self._identities, force=force, gathered=perf_counter() - began,
+            recheck=self._identities, force=force, gathered=perf_counter() - began, stopwatch=stopwatch,
         )  # fmt: skip
         self._begun = outcome.kind is OutcomeKind.BEGAN
 

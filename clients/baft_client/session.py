@@ -47,6 +47,7 @@ from baft_client.snapshot.save_log import log_finished
 from baft_client.snapshot.shard_writer import ALL_MUTATION_CHECKS
 from baft_client.snapshot.skips import SkipReporter
 from baft_client.snapshot.standby import Standby
+from baft_client.snapshot.standby_budget import Stopwatch
 from baft_client.source import Counters, DeviceCounters, Outcome, OutcomeKind, Resumed, Source
 from baft_client.windows.recorder import Recorder
 from baft_client.windows.step_timings import StepTimings
@@ -423,6 +424,7 @@ class Session:
         recheck: Callable[[], Iterable[tuple[int, ...]]] | None = None,
         force: bool = False,
         gathered: float = 0.0,
+        stopwatch: Stopwatch | None = None,
     ) -> Outcome:
         """Mark the end of a step and start its snapshot if one is due.
 
@@ -440,6 +442,7 @@ class Session:
                 slot or no daemon, if its state is unchanged. All ranks must force the same step, as `save` and `finish`
                 do.
             gathered: Seconds that the caller spent collecting the arguments. They count as stall time.
+            stopwatch: Started before the arguments were collected. It measures the cost of a standby snapshot.
 
         Returns:
             An outcome of kind BEGAN, NOT_DUE or SKIPPED.
@@ -453,7 +456,7 @@ class Session:
         self._check_usable()
         if self._phase != "training":
             raise UsageError("a step ended before resume() and restored() were called, or after finish().")
-        standby = self._snapshots.standby
+        standby, timer = self._snapshots.standby, stopwatch or Stopwatch()
         self._withdraw_standby()
         if force:
             if step == self._step and self.taken(step):  # promoted since the caller checked
@@ -478,7 +481,7 @@ class Session:
                 began = self._clock()
             if self._is_active and standby.enabled:
                 standby.stage(step, updates, sources, small, recheck, began)
-                standby.budget.record_staging(self._clock() - began)
+                standby.budget.record_staging(timer.elapsed())
 
         forced = force or self.requested(step)
         return self._advance(step, begin, stage, force=forced, gathered=gathered)

@@ -114,6 +114,8 @@ class SessionState(ConnectionHandler):
         self.connects = 0
         self.fixed_interval = False
         """Whether the daemon has a configured `interval`."""
+        self.overhead_budget = 0.0
+        """The daemon's setting, or 0 if it is unknown."""
         self.started_without_daemon = False
         """Whether training started without a daemon (`fresh=True`) and should join one when it appears."""
         self.link: IoThread | None = None
@@ -326,7 +328,7 @@ class SessionState(ConnectionHandler):
         with self.changed:
             again = self.connects > 0
             self.connects += 1
-            self.fixed_interval = welcome.fixed_interval
+            self.fixed_interval, self.overhead_budget = welcome.fixed_interval, welcome.overhead_budget
             self.rejection = None
             self._plan_generation = 0
             self._drop_unused_grants()

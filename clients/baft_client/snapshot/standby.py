@@ -83,7 +83,7 @@ class StandbyStager:
         """Initialize the stager.
 
         Args:
-            settings: Provide `on_demand` and `overhead_budget`.
+            settings: Provide `on_demand`, and `overhead_budget` unless the daemon reports its own.
             rank_info: Provides `collectives_ok`.
             layout: The registered layout.
             state: Provides the slot grants.
@@ -126,6 +126,7 @@ class StandbyStager:
 
     def record_step(self, seconds: float) -> None:
         """Record the duration of a step, which determines whether staging fits the budget."""
+        self.budget.overhead_budget = self._state.overhead_budget or self.budget.overhead_budget
         self.budget.record_step(seconds, fixed_interval=self._state.fixed_interval)
         if self.budget.exceeded:
             cost, allowance = self.budget.cost * 1e3, self.budget.allowance * 1e3
@@ -142,7 +143,9 @@ class StandbyStager:
         if kind not in self._reported:
             self._reported.add(kind)
             note = "a signal saves the next step; an exception or a rank's death falls back to the last snapshot"
-            self._log.info("standby_off", why=why, note=note)
+            # With a configured interval, the user may be counting on standby snapshots to cover a long gap.
+            warn = self._state.fixed_interval and kind in ("budget", "audit")
+            self._log.event("standby_off", level="warning" if warn else "info", why=why, note=note)
 
     # ------------------------------------------------------------ in the training thread
 

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import resource
+import time
 from collections import deque
 from statistics import median_low
 
-__all__ = ["StandbyBudget"]
+__all__ = ["StandbyBudget", "Stopwatch"]
 
 BUDGET_SHARE = 0.5
 """Part of `overhead_budget` that staging may use."""
@@ -17,6 +19,21 @@ RETRY_FACTOR = 10
 """Staging that was too expensive is measured again once its unused budget covers that this many times."""
 
 
+class Stopwatch:
+    """Times the calling thread, without the time for which a busy host did not schedule it."""
+
+    def __init__(self) -> None:
+        self._wall, self._cpu, self._waits = time.monotonic(), time.thread_time(), _count_waits()
+
+    def elapsed(self) -> float:
+        """Return the CPU time so far, or the wall time if the thread has blocked, for example on a file or a device."""
+        return time.thread_time() - self._cpu if _count_waits() == self._waits else time.monotonic() - self._wall
+
+
+def _count_waits() -> int:
+    return resource.getrusage(resource.RUSAGE_THREAD).ru_nvcsw
+
+
 class StandbyBudget:
     """Compares the median cost of staging with the median step time. Times are seconds.
 
@@ -26,10 +43,14 @@ class StandbyBudget:
 
     def __init__(self, overhead_budget: float) -> None:
         self.exceeded = False
-        self._share = overhead_budget * BUDGET_SHARE
+        self.overhead_budget = overhead_budget
         self._costs: deque[float] = deque(maxlen=MAX_SAMPLES)
         self._step_times: deque[float] = deque(maxlen=MAX_SAMPLES)
         self._unused = 0.0
+
+    @property
+    def _share(self) -> float:
+        return self.overhead_budget * BUDGET_SHARE
 
     @property
     def cost(self) -> float:

@@ -8,8 +8,10 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from typing import Any
 
+import numpy as np
 import pytest
 
+from baft_client.arrays import attach_arrays
 from baft_client.restore.shard_reader import ShardReader
 from baft_client.snapshot import standby_budget
 from baft_client.snapshot.standby_budget import StandbyBudget
@@ -28,6 +30,7 @@ from baftd.wire.messages import (
     SnapshotRequest,
     WireToken,
 )
+from scripts.harness.daemon import Daemon, RunDirs
 from tests.support.engines import soon
 from tests.support.fakes.scripted_daemon import ScriptedDaemon
 from tests.support.trainer import INCARNATION, Places, Trainer
@@ -311,6 +314,23 @@ def test_expensive_staging_stays_within_the_budget_and_recovers(step_time: float
 )
 def test_a_fixed_interval_stops_only_expensive_staging(step_time: float, cost: float, staged: int) -> None:
     assert run(StandbyBudget(0.01), 100, step_time, cost, fixed_interval=True) == staged
+
+
+def test_the_stopwatch_counts_a_blocked_thread() -> None:
+    stopwatch = standby_budget.Stopwatch()
+    threading.Event().wait(0.02)
+    assert stopwatch.elapsed() >= 0.01
+
+
+def test_the_daemon_sets_the_budget(run_dirs: RunDirs) -> None:
+    with Daemon(run_dirs, interval="50 steps", overhead_budget="20 %"):
+        settings = run_dirs.settings(overhead_budget="1 %")
+        with attach_arrays("job", {"weights": np.zeros(8)}, rank=0, world=1, settings=settings) as ckpt:
+            ckpt.resume()
+            ckpt.step()
+            ckpt.step()
+            assert ckpt.session._state.fixed_interval
+            assert ckpt.session._snapshots.standby.budget.overhead_budget == 0.2
 
 
 def test_staging_over_the_budget_is_reported_once(
