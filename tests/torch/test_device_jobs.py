@@ -61,6 +61,25 @@ def test_slots_that_cannot_be_pinned(jobs: Jobs, flavor: str, memory: str) -> No
     assert killed.output.count("not_registered") == 1
 
 
+@pytest.mark.parametrize(("flavor", "ranks"), [("cuda", {}), ("npu", {}), ("cuda", {"ddp": True, "world": 2})])
+def test_an_exception_saves_the_last_step(
+    zygote: Zygote, node_zygote: Zygote, run_dirs: RunDirs, flavor: str, ranks: dict[str, Any]
+) -> None:
+    run_dirs.more["interval"] = "50 steps"
+    with Daemon(run_dirs, zygote=node_zygote):
+        jobs = Jobs(zygote, PROGRAM, run_dirs)
+        expected = jobs.run(scenario="reference", flavor=flavor, amp=True, **ranks).check().reports
+        jobs.run(scenario="out_of_memory", flavor=flavor, **ranks).check()
+        assert jobs.run(scenario="resume", flavor=flavor, amp=True, **ranks).check().reports == expected
+
+
+def test_a_step_is_not_saved_after_a_failed_collective(zygote: Zygote, node_zygote: Zygote, run_dirs: RunDirs) -> None:
+    run_dirs.more["interval"] = "50 steps"
+    with Daemon(run_dirs, zygote=node_zygote):
+        run = Jobs(zygote, PROGRAM, run_dirs).run(scenario="failed_group", flavor="cuda", world=2).check()
+    assert run.output.count("standby_dropped") == 4
+
+
 def test_default_settings_with_a_host_that_runs_ahead(zygote: Zygote, run_dirs: RunDirs) -> None:
     run_dirs.more["interval"] = "auto"
     with Daemon(run_dirs, durable_dir=str(run_dirs.durable)):

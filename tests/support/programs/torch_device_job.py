@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from typing import Any
 
 import pytest
@@ -13,6 +13,7 @@ import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 from torch import nn
+from torch._C._distributed_c10d import ErrorType
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.pipelining import PipelineStage, Schedule1F1B
 from torch.distributed.tensor import DTensor, Shard, distribute_tensor
@@ -160,6 +161,47 @@ def steady_state(flavor: str) -> None:
             assert ckpt.counters.sealed == sealed + 1
         training.end_step()
         ckpt.step()
+
+
+def out_of_memory(flavor: str, **arguments: Any) -> None:
+    """Stage steps without waiting for the device, and fail after the backward pass that follows step 5."""
+    backend, training = installed(), Training(flavor, amp=True, **arguments)
+    with suppress(torch.OutOfMemoryError), training.attach() as ckpt:
+        ckpt.resume()
+        run_steps(training, ckpt, 4)
+        training.update()
+        settle(ckpt)
+        training.end_step()
+        ticket = backend.hold()
+        with without_host_waits():
+            ckpt.step()
+        backend.simulator.release(ticket)
+        training.backward()
+        assert ckpt.counters.began == 0
+        if dist.is_initialized():
+            dist.barrier()
+        raise torch.OutOfMemoryError
+    assert ckpt.counters.sealed == 1
+    backend.simulator.assert_clean(released=False)
+
+
+def failed_group(flavor: str) -> None:
+    """Refuse the last step once a process group has reported an error, or has been destroyed."""
+    training, backend = Training(flavor), type(dist.group.WORLD._get_backend(torch.device(flavor)))
+    backend.name, backend.get_error = lambda _: "nccl", lambda _: error
+    for cause in ("error", "destroyed"):
+        error, group = ErrorType.SUCCESS, dist.new_group()
+        ckpt = baft_torch.attach(training.model, training.optimizer, job=cause)
+        ckpt.resume()
+        run_steps(training, ckpt, 3)
+        assert ckpt._session.standby is not None
+        if cause == "error":
+            error = ErrorType.TIMEOUT
+        else:
+            dist.destroy_process_group(group)
+        dist.barrier()  # a rank that leaves makes the other one save
+        ckpt.close()
+        assert ckpt.counters.began == 0
 
 
 def default_settings(flavor: str) -> None:
