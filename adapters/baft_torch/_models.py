@@ -87,7 +87,7 @@ class ModelTree:
         self._slot_columns: list[list[Any]] = []
         self._pretrained: dict[str, bytes] = {}
         self._pretrained_version: int | None = None
-        self._pretrained_shapes: list[tuple[str, torch.Size]] | None = None
+        self._pretrained_shapes: list[tuple[str, torch.Size, bool]] | None = None
         self.reshard_fsdp()
         self.walk()
 
@@ -216,10 +216,10 @@ class ModelTree:
         """Return the auxiliary state that describes the Hugging Face models, or an empty dict if there are none.
 
         It is built by the first call, because trainers still edit the configuration when training starts. It is built
-        again only if `version` has changed and a parameter was added, removed or resized.
+        again only if `version` has changed and a parameter was added, removed, resized or unfrozen.
         """
         if version != self._pretrained_version:
-            shapes = [(name, each.tensor.shape) for name, each in self._parameters.items()]
+            shapes = [(name, each.tensor.shape, each.tensor.requires_grad) for name, each in self._parameters.items()]
             if shapes != self._pretrained_shapes:
                 models = list(self._describe_pretrained())
                 self._pretrained = {AUX_KEY: encode_models(models)} if models else {}

@@ -99,6 +99,12 @@ def test_an_adapter_includes_everything_that_differs_from_the_base_model(jobs: J
     assert not any("magnitude" in key for key in keys_of("out/second/adapter_model.safetensors"))
 
 
+def test_an_adapter_includes_a_base_weight_that_was_unfrozen_during_training(jobs: Jobs, cli: Cli) -> None:
+    trained = run(jobs, "train", lora="unfreezing")
+    export(cli, "huggingface")
+    assert run(jobs, "load_adapter", path="out")["logits"] == trained["logits"]
+
+
 def test_a_merged_adapter_exports_as_a_full_model(jobs: Jobs, cli: Cli) -> None:
     trained = run(jobs, "train", lora="merged")
     export(cli, "huggingface")

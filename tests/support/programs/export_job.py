@@ -67,7 +67,7 @@ def add_lora(lora: str) -> Any:
             model.model.layers[0].mlp, peft.LoraConfig(r=2, target_modules=["up_proj"])
         )
         return model
-    if lora == "plain":
+    if lora in ("plain", "unfreezing"):
         return peft.get_peft_model(model, peft.LoraConfig(**targets))
     model.resize_token_embeddings(40)
     model = peft.get_peft_model(model, peft.LoraConfig(use_dora=True, modules_to_save=["norm"], **targets))
@@ -129,6 +129,9 @@ def train(kind: str = "gpt2", wrap: str = "", lora: str = "") -> None:
         with baft_torch.attach(model, optimizer, job="gpt", extra={"lr": scheduler}) as ckpt:
             inner.generation_config.max_new_tokens = 7  # trainers also edit configs after attaching
             for step in range(ckpt.resume(), SAVED_STEP):
+                if lora == "unfreezing" and step == 1:
+                    weight = inner.base_model.model.model.layers[0].mlp.up_proj.weight
+                    optimizer.param_groups[0]["params"].append(weight.requires_grad_())
                 run_step(model, optimizer, scheduler, step)
                 ckpt.step()
                 ckpt.save(durable=False)
