@@ -117,6 +117,16 @@ def _exit_without_finalizing(code: int) -> None:
     os._exit(code)
 
 
+def _trainer_setting_hint(argument: str) -> str:
+    """Return how to set the trainer setting that an unknown flag names, or "" if it names none."""
+    from baftd.settings import SETTINGS
+
+    setting = next((each for each in SETTINGS.values() if each.flag == argument.partition("=")[0]), None)
+    if setting is None or setting.reader != "trainer":
+        return ""
+    return f"Trainers read this setting: set {setting.variable} in their environment, or put it in baftd.toml."
+
+
 def _run(arguments: list[str]) -> int:
     if arguments and not arguments[0].startswith("-") and arguments[0] not in VERBS:
         near = difflib.get_close_matches(arguments[0], VERBS, n=1)
@@ -129,7 +139,7 @@ def _run(arguments: list[str]) -> int:
     try:
         parsed, unknown = build_parser(arguments[0] if arguments else None).parse_known_args(arguments)
         if unknown:
-            hint = f"Run `baftd {parsed.verb} --help` for usage."
+            hint = _trainer_setting_hint(unknown[0]) or f"Run `baftd {parsed.verb} --help` for usage."
             raise UsageError(f"unrecognized arguments: {' '.join(unknown)}.", hint=hint)
         code = int(parsed.run(parsed))
         sys.stdout.flush()

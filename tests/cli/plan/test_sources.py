@@ -50,6 +50,7 @@ def layout(tmp_path: Path) -> str:
         ((*GPT, "--style", "llama"), "learned position embeddings, but --style llama has none"),
         (("plan", "--preset", "llama-2-7b", "--seq", "8"), "embeddings, but llama-2-7b has none"),
         ((*GPT, "--layers", "10001"), "layers is 10001: the limit is 10000"),
+        ((*GPT, "--save-signal=USR1"), "Trainers read this setting: set BAFTD_SAVE_SIGNAL"),
         ((*GPT, "--tied"), "unrecognized arguments: --tied. Run `baftd plan --help` for usage."),
         ((*GPT, "--zero", "4"), "zero must be 0, 1, 2 or 3, got 4"),
         ((*GPT, "--order", "tp-pp-xx"), "order 'tp-pp-xx' must consist of tp, cp, ep, dp, pp"),
