@@ -57,6 +57,7 @@ class LayoutSource:
         aux_bytes: Bytes reserved for auxiliary state, by rank. Empty means the minimum.
         slot_bytes: Bytes that the job's slots currently occupy on this node.
         pacing: A running job's overhead budget and interval.
+        memory_limit: The `memory_limit` of a running job's daemon, or 0.
     """
 
     layout: Layout
@@ -67,6 +68,7 @@ class LayoutSource:
     aux_bytes: Mapping[int, int] = field(default_factory=dict)
     slot_bytes: int = 0
     pacing: JobPacing | None = None
+    memory_limit: int = 0
 
 
 def source_from_job(reply: LayoutReply) -> LayoutSource:
@@ -90,6 +92,7 @@ def source_from_job(reply: LayoutReply) -> LayoutSource:
         aux_bytes={rank.rank: rank.small_room for rank in reply.ranks},
         slot_bytes=sum(rank.image_bytes * rank.slots for rank in reply.ranks),
         pacing=_pacing(reply),
+        memory_limit=reply.memory_limit,
     )
 
 

@@ -224,7 +224,8 @@ def _node_memory(arguments: argparse.Namespace, source: LayoutSource) -> int | N
     available: int | None = arguments.node_memory
     if available is None and arguments.job is not None:
         available = available_slot_memory(settings.shm_dir, in_use=source.slot_bytes, reserve=settings.memory_reserve)
-    return min((limit for limit in (available, settings.memory_limit or None) if limit is not None), default=None)
+    limit = settings.memory_limit or source.memory_limit or None
+    return min((each for each in (available, limit) if each is not None), default=None)
 
 
 def _pacing(arguments: argparse.Namespace, source: LayoutSource) -> JobPacing:

@@ -310,6 +310,8 @@ class LayoutReply(Message, tag="layout_reply"):
     """Ranks that have not registered on this node."""
     problem: Text = ""
     """Why there is no layout: ranks are missing or their ranges conflict. Empty if `layout` is complete."""
+    memory_limit: Count = 0
+    """The daemon's `memory_limit` in bytes, or 0 if it is off."""
     slots: Count = 0
     """Slots per rank, from this node's settings."""
     durable: bool = False

@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 
 from baft_client import ArrayCheckpointer, attach_arrays
+from baftd.cli.main import main
 from baftd.errors import NoRoom
 from baftd.memory.arena import ArenaRoot
 from baftd.memory.budget import MemoryBudget
@@ -118,6 +119,15 @@ def test_memory_limit_covers_all_jobs(run_dirs: RunDirs, node_zygote: Zygote) ->
             second.train(2)
         assert not slot_files(run_dirs, "second")
         commit_next(daemon, first)
+
+
+def test_plan_of_a_running_job_uses_the_limit_of_its_daemon(
+    run_dirs: RunDirs, node_zygote: Zygote, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with Daemon(run_dirs, zygote=node_zygote, memory_limit="120 MiB") as daemon, trainer(run_dirs, "first") as rank:
+        commit_next(daemon, rank, "first")
+        assert main(["plan", "--job", "first", "--run-dir", str(run_dirs.run), "--shm-dir", str(run_dirs.shm)]) == 0
+    assert "of 120 MiB" in capsys.readouterr().out
 
 
 def test_daemon_restart_keeps_sparse_slots_sparse(run_dirs: RunDirs, node_zygote: Zygote) -> None:
