@@ -542,10 +542,10 @@ class LoopCheckpointer(ABC):
         session, step = self._session, self.steps
         if self._since_resume and not session.taken(step) and not session.gone(step):
             session.reach(timeout)
-            if self._has_changed():
-                self._skip("the state has changed since the step boundary", force=True)
-            else:
+            if not self._has_changed():
                 self._boundary(force=True)
+            elif not session.save_standby():  # an interrupted forward pass changes only what that has already copied
+                self._skip("the state has changed since the step boundary", force=True)
         self._fence_nothrow()
         self._raise_pending()
 

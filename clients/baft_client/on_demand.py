@@ -27,14 +27,14 @@ from baftd.wire.messages import (
     TerminationRequest,
 )
 
-__all__ = ["OnDemandSaver"]
+__all__ = ["COPY_TIMEOUT", "OnDemandSaver"]
 
 MIN_REQUEST_STEPS = 3
 """A request expires after `exit_wait` and at least this many steps."""
 COMMIT_WAIT = 3.0
 """Seconds that a rank waits for a requested snapshot to be committed or aborted before it takes another."""
 COPY_TIMEOUT = 600.0
-"""Upper limit in seconds for the copy of a snapshot that the daemon requested."""
+"""Upper limit in seconds for the copy of a snapshot that was requested without a deadline."""
 POLL_INTERVAL = 0.05
 """Seconds between the heartbeats that ask the daemon whether a step was aborted."""
 

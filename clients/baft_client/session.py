@@ -35,7 +35,7 @@ from baft_client.connection.state import Identity, SessionState
 from baft_client.device.blocking import DeviceCopier
 from baft_client.device.copier import StreamCopier
 from baft_client.engine.base import EngineHooks
-from baft_client.on_demand import OnDemandSaver
+from baft_client.on_demand import COPY_TIMEOUT, OnDemandSaver
 from baft_client.process import fork_hooks, sigterm
 from baft_client.process.launcher import find_attempt_id, find_rank
 from baft_client.saving import SAVE_TIMEOUT, StepSaver
@@ -611,6 +611,13 @@ class Session:
         self._skips.raise_pending()
         self._check_gate()
         return self._snapshots.guard(self._step, lambda: self._snapshots.fence(updates))
+
+    def save_standby(self) -> bool:
+        """Seal the standby snapshot, if it is intact, and return whether the last step now has a snapshot."""
+        self._check_gate()
+        if self.standby is not None:
+            self._on_demand.seal(COPY_TIMEOUT)
+        return self.taken(self._step)
 
     def wait_for_copies(self, timeout: float | None = None) -> bool:
         """Wait until the snapshots that `fence` left pending on a device are sealed or dropped.

@@ -78,6 +78,29 @@ def test_a_failed_run_resumes_exactly(
     torch.testing.assert_close(runs[-1][1], run(daemon, "reference", accumulate=accumulate)[1], rtol=0, atol=0)
 
 
+@pytest.mark.parametrize("ending", ["save", "finish"])
+def test_a_caught_exception_keeps_the_last_step(daemon: Daemon, ending: str) -> None:
+    def build() -> tuple[torch.nn.Module, torch.optim.Optimizer]:
+        model = torch.nn.Sequential(torch.nn.Linear(8, 8), torch.nn.BatchNorm1d(8))
+        return model, torch.optim.SGD(model.parameters(), lr=0.1)
+
+    model, optimizer = build()
+    with baft_torch.attach(model, optimizer, job=ending, settings=daemon.dirs.settings()) as ckpt:
+        for _ in range(ckpt.resume(), 3):
+            model(torch.randn(4, 8)).pow(2).mean().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+            ckpt.step()
+        expected = {name: tensor.clone() for name, tensor in model.state_dict().items()}
+        model(torch.randn(4, 8))  # changes the running statistics, and is then interrupted
+        if ending == "save":
+            ckpt.save(durable=False)
+    model, optimizer = build()
+    with baft_torch.attach(model, optimizer, job=ending, settings=daemon.dirs.settings()) as ckpt:
+        assert ckpt.resume() == 3
+    torch.testing.assert_close(dict(model.state_dict()), expected, rtol=0, atol=0)
+
+
 class Noisy:
     """State whose `state_dict()` draws a random number, or fails."""
 
