@@ -117,6 +117,8 @@ def main() -> None:
                 if stage is not None:
                     run_stage(ck.session, stage, step + 1)
                 if options.get("stuck_at") == step:
+                    if options.get("seal_first"):
+                        ck.session.hurry()
                     emit("stuck", step=step)
                     hang()
                 with ck.update():
@@ -298,8 +300,8 @@ class TrainerProcess:
         """Start the rank, forking it from `zygote` if given.
 
         `main` interprets the `options`: kill={"step": k, "chunk": c}, settle, pause, wait_at, fork_worker, engine,
-        strict, fresh, takeover, reshard, stage, durable_every, tell (emit an event per step), replicas, stuck_at and
-        handler.
+        strict, fresh, takeover, reshard, stage, durable_every, tell (emit an event per step), replicas, stuck_at,
+        seal_first (seal before getting stuck) and handler.
         """
         self.job, self.rank = job, rank
         self.events: list[dict[str, Any]] = []

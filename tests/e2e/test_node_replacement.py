@@ -28,11 +28,9 @@ def make_cluster(zygote: Zygote) -> Cluster:
 
 def train_and_kill(cluster: Cluster, *, durable_step: int) -> None:
     """Train on nodes A and B until step 3 is committed, then kill the ranks."""
-    attempt = cluster.launch([A, B], steps=4, save_at=durable_step, stuck_at=3)
-    for rank in attempt.ranks:
-        rank.wait_for("stuck", 60)
-    attempt.kill()
+    attempt = cluster.launch([A, B], steps=4, save_at=durable_step, stuck_at=3, seal_first=True)
     wait_until(lambda: cluster.committed(A) == cluster.committed(B) == 3, "step 3 committed", timeout=60)
+    attempt.kill()
 
 
 @pytest.mark.parametrize("lose_leader", [False, True])
