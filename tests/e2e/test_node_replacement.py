@@ -29,6 +29,8 @@ def make_cluster(zygote: Zygote) -> Cluster:
 def train_and_kill(cluster: Cluster, *, durable_step: int) -> None:
     """Train on nodes A and B until step 3 is committed, then kill the ranks."""
     attempt = cluster.launch([A, B], steps=4, save_at=durable_step, stuck_at=3, seal_first=True)
+    for rank in attempt.ranks:
+        rank.wait_for("stuck", 60)
     wait_until(lambda: cluster.committed(A) == cluster.committed(B) == 3, "step 3 committed", timeout=60)
     attempt.kill()
 
