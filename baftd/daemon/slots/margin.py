@@ -22,6 +22,7 @@ __all__ = ["slot_margin"]
 class _Job(Protocol):
     """The part of `LocalJob` that determines the margin."""
 
+    name: str
     context: DaemonContext
     clients: ClientTable
     machine: NodeStateMachine

@@ -310,8 +310,6 @@ class LayoutReply(Message, tag="layout_reply"):
     """Ranks that have not registered on this node."""
     problem: Text = ""
     """Why there is no layout: ranks are missing or their ranges conflict. Empty if `layout` is complete."""
-    memory_limit: Count = 0
-    """The daemon's `memory_limit` in bytes, or 0 if it is off."""
     slots: Count = 0
     """Slots per rank, from this node's settings."""
     durable: bool = False
@@ -321,6 +319,8 @@ class LayoutReply(Message, tag="layout_reply"):
     interval_seconds: float = 0.0
     overhead_budget: float | None = None
     """Fraction of the step time that snapshots may cost, from this node's settings."""
+    memory_limit: Count = 0
+    """The daemon's `memory_limit` in bytes, or 0 if it is off."""
 
 
 class Progress(Message, tag="progress"):
