@@ -303,7 +303,10 @@ class Governor:
         costs = SecondCosts(estimate.inside, estimate.outside, estimate.fixed)
         self._step_seconds = job_step([one.step for one in all_stats])
         budget = self._snapshot_budget(self._step_seconds)
-        choice = choose(all_stats, budget, costs, self._fixed, self._interval.level)
+        # On the host, noisy steps can make copying during computation look free, so the interval allows for one error.
+        margin = 0.0 if self._on_device else estimate.outside_error
+        cautious = SecondCosts(estimate.inside, estimate.outside + margin, estimate.fixed)
+        choice = choose(all_stats, budget, cautious, self._fixed, self._interval.level)
         if not self._fixed.auto:
             self._interval.to(choice.interval, step)
         elif not self.is_warming_up:

@@ -37,6 +37,15 @@ def test_copy_finishes_before_a_long_optimizer_update(seed: int) -> None:
     assert run.overhead(240) < BUDGET
 
 
+@pytest.mark.parametrize("seed", range(6))
+def test_noisy_steps_do_not_shorten_the_interval_beyond_the_budget(seed: int) -> None:
+    machine = Machine(outside=0.3, scatter=0.3)
+    job = Job(1, 980 * MB, 0.06, 0.0, 8, pipeline=False, update=0.25, machine=machine, seed=seed)
+    run = Run(job, Governor(Interval(), BUDGET, 64))
+    run.steps(600)
+    assert run.overhead(560) < BUDGET
+
+
 def test_rate_limit_between_windows_ends_at_the_barrier() -> None:
     job = Job(2, 900 * MB, 0.035, 0.02, pipeline=False, update=1.5, machine=Machine(outside=0.05))
     run = Run(job, Governor(Interval(), BUDGET, 64))
