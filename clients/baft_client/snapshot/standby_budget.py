@@ -13,8 +13,8 @@ BUDGET_SHARE = 0.5
 """Part of `overhead_budget` that staging may use."""
 FIXED_INTERVAL_ALLOWANCE = 0.005
 """Seconds that staging may always take with a configured interval, which `overhead_budget` does not govern."""
-MIN_SAMPLES, MAX_SAMPLES = 3, 9
-"""Bounds on the number of steps in each median, which ignores one-time costs such as first-step checks."""
+SAMPLES = 9
+"""Steps in each median. The first few steps of a run have one-time costs, and must not be the majority."""
 RETRY_FACTOR = 10
 """Staging that was too expensive is measured again once its unused budget covers that this many times."""
 
@@ -44,8 +44,8 @@ class StandbyBudget:
     def __init__(self, overhead_budget: float) -> None:
         self.exceeded = False
         self.overhead_budget = overhead_budget
-        self._costs: deque[float] = deque(maxlen=MAX_SAMPLES)
-        self._step_times: deque[float] = deque(maxlen=MAX_SAMPLES)
+        self._costs: deque[float] = deque(maxlen=SAMPLES)
+        self._step_times: deque[float] = deque(maxlen=SAMPLES)
         self._unused = 0.0
 
     @property
@@ -70,8 +70,8 @@ class StandbyBudget:
         """Record the duration of a step, and decide whether to stage the following ones."""
         self._step_times.append(seconds)
         self._unused = self._unused + self._share * seconds if self.exceeded else 0.0
-        if self._unused > RETRY_FACTOR * MIN_SAMPLES * self.cost:
+        if self._unused > RETRY_FACTOR * SAMPLES * self.cost:
             self._costs.clear()
-        self.exceeded = len(self._costs) >= MIN_SAMPLES and self.cost > self.allowance
+        self.exceeded = len(self._costs) == SAMPLES and self.cost > self.allowance
         if self.exceeded and fixed_interval:  # the minimum, so that a busy host does not turn staging off
-            self.exceeded = len(self._costs) == MAX_SAMPLES and min(self._costs) > FIXED_INTERVAL_ALLOWANCE
+            self.exceeded = min(self._costs) > FIXED_INTERVAL_ALLOWANCE

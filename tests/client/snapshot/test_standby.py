@@ -310,7 +310,7 @@ def test_expensive_staging_stays_within_the_budget_and_recovers(step_time: float
 
 
 @pytest.mark.parametrize(
-    ("step_time", "cost", "staged"), [(0.001, 0.004, 100), (10.0, 0.04, 100), (0.1, 0.006, standby_budget.MAX_SAMPLES)]
+    ("step_time", "cost", "staged"), [(0.001, 0.004, 100), (10.0, 0.04, 100), (0.1, 0.006, standby_budget.SAMPLES)]
 )
 def test_a_fixed_interval_stops_only_expensive_staging(step_time: float, cost: float, staged: int) -> None:
     assert run(StandbyBudget(0.01), 100, step_time, cost, fixed_interval=True) == staged
