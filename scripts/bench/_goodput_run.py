@@ -54,7 +54,6 @@ class Launcher:
         interval: int = 0,
         failure: Failure | None = None,
         step_seconds: float = 0.0,
-        lazy: bool = False,
         observe: Callable[[], None] = lambda: None,
     ) -> Attempt:
         """Resume and train for `steps` steps, or until `failure`.
@@ -64,7 +63,6 @@ class Launcher:
             interval: Steps between checkpoints. baftd ignores it.
             failure: The failure to inject.
             step_seconds: Duration of a step, which places the failure within one.
-            lazy: Let the first update allocate the optimizer's state, as in an ordinary script.
             observe: Called repeatedly while the ranks run.
 
         Raises:
@@ -72,7 +70,7 @@ class Launcher:
         """
         logs = Path(tempfile.mkdtemp(dir=self.directory))
         spec = {
-            "method": self.method, "tiny": self.tiny, "steps": steps, "interval": interval, "lazy": lazy,
+            "method": self.method, "tiny": self.tiny, "steps": steps, "interval": interval,
             "failure": failure and dataclasses.asdict(failure), "step_seconds": step_seconds,
             "directory": str(self.directory / "checkpoints"), "events": str(logs / "events"),
         }  # fmt: skip

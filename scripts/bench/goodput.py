@@ -128,12 +128,12 @@ class Bench:
         """Run baftd without failures. Return its cost and the interval that it chose."""
         timed = self.scale.warm_up + self.scale.steady
         with self.launch("none") as job:
-            without = self.check("none", job.attempt(3, lazy=True))
+            without = self.check("none", job.attempt(3))
         # Frequent probes supply steps to compare with, should the interval be 1.
         with self.launch("baftd", durable_every=f"{timed} steps", overhead_probe="4 steps") as job:
             assert job.service is not None
             samples = DaemonSamples(job.service)
-            attempt = self.check("baftd", job.attempt(timed + MEMORY_STEPS, lazy=True, observe=samples.sample))
+            attempt = self.check("baftd", job.attempt(timed + MEMORY_STEPS, observe=samples.sample))
             pacing = pacing_status(job.service)
         window = slice(self.scale.warm_up, timed - 1)
         steps = attempt.steps[window]

@@ -68,9 +68,9 @@ class Job:
             self.schedule = Schedule1F1B(stage, MICRO_BATCHES, loss_fn=_loss)
 
     def allocate_optimizer_state(self) -> None:
-        """Create AdamW's initial state now, so that every method can load into it."""
+        """Create uninitialized AdamW state to load a checkpoint into."""
         for parameter in self.model.parameters():
-            moments = {name: torch.zeros_like(parameter) for name in ("exp_avg", "exp_avg_sq")}
+            moments = {name: torch.empty_like(parameter) for name in ("exp_avg", "exp_avg_sq")}
             self.optimizer.state[parameter] = {"step": torch.zeros(()), **moments}
 
     def state(self) -> dict[str, torch.Tensor]:

@@ -98,6 +98,7 @@ class _FileMethod(Method):
         dist.all_gather_object(steps, self._steps())
         step = max(set.intersection(*map(set, steps)), default=0)
         if step:
+            self._job.allocate_optimizer_state()
             self._load(self._directory / str(step))
         return step
 
@@ -178,6 +179,7 @@ class _Dlrover(Method):
         saved = self._engine.load()
         if not saved:
             return 0
+        self._job.allocate_optimizer_state()
         for name, tensor in self._job.state().items():
             tensor.copy_(saved[name])
         return int(saved["steps"])

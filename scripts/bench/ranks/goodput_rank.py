@@ -69,8 +69,6 @@ def main() -> None:
         os.write(descriptor, json.dumps({"at": time.monotonic(), **event}).encode() + b"\n")
 
     job = Job(tiny=spec["tiny"])
-    if not spec["lazy"]:
-        job.allocate_optimizer_state()
     method = METHODS[spec["method"]](job, Path(spec["directory"]), spec["interval"])
     failure = spec["failure"]
 
