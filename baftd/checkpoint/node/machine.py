@@ -497,7 +497,9 @@ class NodeStateMachine:
             self._clear(rank, granted, out, damaged=damaged)
         trainer = self._trainers.get(rank)
         if no_slot and trainer is not None and trainer.writer == writer:
-            trainer.missed_slot = not trainer.new_slot and not self._pool(rank).is_growing
+            # A reader, such as the divergence scan after a resume, frees its slot sooner than another can be backed.
+            being_read = any(held.sending for held in self._table(rank))
+            trainer.missed_slot = not (trainer.new_slot or being_read or self._pool(rank).is_growing)
         if not self._reject_if_stale(rank, writer, token, out) and step not in self._table(rank).live_steps(token):
             out.records += self.history.observe_step(step)
             self._skip(rank, token, step, reason, out)

@@ -99,6 +99,7 @@ def test_brief_reader_adds_no_slot() -> None:
     assert committed.shard is not None
     rank.core.send(0, committed.shard.checkpoint)
     rank.train(1)
+    rank.miss()
     rank.wait(1)
     assert len(rank.memory) == 2
     rank.wait(1)
