@@ -15,6 +15,8 @@ __all__ = ["Attempt", "Cost", "Failure", "Step", "Waste", "failure_schedule", "m
 KINDS = ("sigkill", "sigterm", "exception")
 CONTROLS = 4
 """Number of nearby steps without checkpoint work that a step is compared with."""
+WARM_UP_STEPS = 5
+"""Steps after the first of an attempt that a method may slow down, for example by mapping its buffers."""
 RESAMPLES = 400
 Event = Mapping[str, Any]
 
@@ -119,6 +121,11 @@ class Attempt:
         ]
 
     @property
+    def unblocked_seconds(self) -> list[float]:
+        """The time of each of `steps`, less its stall."""
+        return [step.seconds - stall for step, stall in zip(self.steps, self.stalls, strict=False)]
+
+    @property
     def losses(self) -> dict[int, float]:
         """The loss of each step."""
         return {e["step"]: e["loss"] for rank in self.events("updated") for e in rank if e["loss"] is not None}
@@ -180,6 +187,8 @@ class Waste:
     saves: Sequence[int]
     exits: Sequence[float]
     """Time from the failure to the exit, beyond the quickest exit. This is where a method saves on demand."""
+    warm_ups: Sequence[float]
+    """Extra time of the first steps of an attempt, beyond their stalls."""
     redone: Sequence[float]
     loads: Sequence[float]
     slowdowns: Sequence[float]
@@ -190,7 +199,10 @@ class Waste:
         """Account for a run in which every attempt but the last ends with a failure."""
         failed = attempts[:-1]
         quickest = min(attempt.exit_seconds for attempt in failed)
+        later = [seconds for attempt in failed for seconds in attempt.unblocked_seconds[WARM_UP_STEPS:]]
+        normal = statistics.median(later or [cost.step])
         return cls(
+            warm_ups=[sum(each - normal for each in one.unblocked_seconds[:WARM_UP_STEPS]) for one in failed],
             training=[(attempt.finished_step - attempt.resumed_step) * cost.step for attempt in failed],
             stalls=[sum(attempt.stalls) for attempt in failed],
             saves=[attempt.saves for attempt in failed],
@@ -204,7 +216,8 @@ class Waste:
         def total(values: Sequence[float]) -> float:
             return sum(values[index] for index in picked)
 
-        overhead = max(0.0, total(self.stalls) + total(self.saves) * slowdown) + total(self.exits)
+        overhead = max(0.0, total(self.stalls) + total(self.saves) * slowdown)
+        overhead += max(0.0, total(self.warm_ups)) + total(self.exits)
         parts = {"overhead": overhead, "redone": total(self.redone), "load": total(self.loads)}
         elapsed = total(self.training) + overhead + parts["load"]
         return {name: seconds / elapsed for name, seconds in {**parts, "waste": sum(parts.values())}.items()}

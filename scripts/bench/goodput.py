@@ -192,7 +192,11 @@ class Bench:
         shares, resampled = waste.shares(), waste.resampled_shares()
         errors = {name: statistics.stdev(each[name] for each in resampled) for name in shares}
         meanings = {
-            "overhead": f"stalls, slowdown and saving on exit; {sum(waste.saves)} checkpoints, interval {interval}",
+            "overhead": (
+                f"{sum(waste.stalls):.1f} s of stalls, {sum(waste.warm_ups):.1f} s of slow steps after restarts, "
+                f"{sum(waste.exits):.1f} s at exits, and the slowdown of {sum(waste.saves)} checkpoints at "
+                f"interval {interval}"
+            ),
             "redone": f"finished steps that ran again: {[round(lost / cost.step) for lost in waste.redone]}",
             "load": f"loading, {statistics.median(waste.loads):.2f} s each",
             "waste": "the sum of these, which is 100% minus the goodput",

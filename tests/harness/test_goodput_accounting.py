@@ -60,6 +60,14 @@ def test_waste_is_split_and_excludes_start_up(analysis):
     assert analysis.waste_ratio(waste, waste) == (1.0, 0.0)
 
 
+def test_slow_steps_after_a_restart_count_as_overhead(analysis):
+    attempts = [attempt(analysis, first, 20, interval=10) for first in (0, 20, 40)]
+    for event in attempts[1].ranks[0]:
+        event["at"] += 3.0 * (event["at"] > 7.5 and event["event"] != "failure")
+    waste = analysis.Waste.from_attempts(attempts, analysis.Cost(1.0, [0.0, 0.0], [0.0, 0.0], 1))
+    assert waste.shares()["overhead"] == pytest.approx(3 / 43)
+
+
 def test_the_schedule_is_seeded_and_has_the_requested_rate(analysis):
     schedule = analysis.failure_schedule(30, 20, 2, seed=1)
     assert schedule == analysis.failure_schedule(30, 20, 2, seed=1) != analysis.failure_schedule(30, 20, 2, seed=2)
