@@ -120,10 +120,10 @@ class Attempt:
             for (begin, end), row in zip(pairwise(ends), boundaries, strict=False)
         ]
 
-    @property
-    def unblocked_seconds(self) -> list[float]:
-        """The time of each of `steps`, less its stall."""
-        return [step.seconds - stall for step, stall in zip(self.steps, self.stalls, strict=False)]
+    def net_seconds(self, slowdown: float) -> list[float]:
+        """Return the time of each of `steps`, less its stall and, if it has a checkpoint, `slowdown`."""
+        pairs = zip(self.steps, self.stalls, strict=False)
+        return [step.seconds - stall - slowdown * step.saved for step, stall in pairs]
 
     @property
     def losses(self) -> dict[int, float]:
@@ -188,7 +188,7 @@ class Waste:
     exits: Sequence[float]
     """Time from the failure to the exit, beyond the quickest exit. This is where a method saves on demand."""
     warm_ups: Sequence[float]
-    """Extra time of the first steps of an attempt, beyond their stalls."""
+    """Extra time of the first steps of an attempt, beyond the stalls and the usual slowdown."""
     redone: Sequence[float]
     loads: Sequence[float]
     slowdowns: Sequence[float]
@@ -199,10 +199,10 @@ class Waste:
         """Account for a run in which every attempt but the last ends with a failure."""
         failed = attempts[:-1]
         quickest = min(attempt.exit_seconds for attempt in failed)
-        later = [seconds for attempt in failed for seconds in attempt.unblocked_seconds[WARM_UP_STEPS:]]
-        normal = statistics.median(later or [cost.step])
+        net = [attempt.net_seconds(statistics.median(cost.slowdowns)) for attempt in failed]
+        normal = statistics.median([seconds for steps in net for seconds in steps[WARM_UP_STEPS:]] or [cost.step])
         return cls(
-            warm_ups=[sum(each - normal for each in one.unblocked_seconds[:WARM_UP_STEPS]) for one in failed],
+            warm_ups=[sum(seconds - normal for seconds in steps[:WARM_UP_STEPS]) for steps in net],
             training=[(attempt.finished_step - attempt.resumed_step) * cost.step for attempt in failed],
             stalls=[sum(attempt.stalls) for attempt in failed],
             saves=[attempt.saves for attempt in failed],
