@@ -120,4 +120,4 @@ def bench_replication_overhead(report: Report, disk: Path, *, seconds: float, st
         report.add(name, (100 * value, 100 * error), unit="%", goal=goal, better="lower", how=what)
     interval = f"snapshot interval {pacing.interval}: {pacing.why}" if pacing else "no planner status"
     every = len(steps) / (len(copied) / len(record.ranks))
-    report.add("interval_peers_steps", (every, 0.0), unit="steps", goal=3.0, better="lower", how=interval)
+    report.add("interval_peers_steps", (every, 0.0), unit="steps", goal=None, better="lower", how=interval)

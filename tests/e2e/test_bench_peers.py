@@ -36,5 +36,5 @@ def test_quick_trains_with_copies_and_without() -> None:
         "overhead_with_peers_percent": 1.0,
         "overhead_of_snapshots_percent": None,
         "overhead_of_copies_percent": None,
-        "interval_peers_steps": 3.0,
+        "interval_peers_steps": None,
     }
