@@ -368,9 +368,7 @@ class NodeMachine(RuleBasedStateMachine):
     def fetch_begins(self) -> None:
         for index in range(self.count):
             self.headers.setdefault(index, FREE)
-        self.do("add_slots", 0, range(self.count))
-        if self.may_fetch():
-            self.do("receive", 0)
+        self.do("receive", 0, created=range(self.count))
 
     def may_fetch(self) -> bool:
         """Between the opening of an epoch and its first process, which waits for what is fetched."""

@@ -535,8 +535,7 @@ class Script:
             source = plan.sources[rank.rank]
             for slot in range(self.slots):
                 machine.slots.setdefault((rank.rank, slot), Bytes())
-            self._node(rank.node, core.add_slots(rank.rank, range(self.slots)))
-            ready = core.receive(rank.rank)
+            ready = core.receive(rank.rank, created=range(self.slots))
             self._node(rank.node, ready)
             place = next(order for order in ready.actions if isinstance(order, commands.ReceiveSlot))
             held = machine.slots[(rank.rank, place.slot)]

@@ -364,11 +364,6 @@ class NodeStateMachine:
             table.set_active(slot.index for slot in table if slot.state is not SlotState.FREE and not slot.retired)
         return self._reconcile(EffectsBuilder())
 
-    def add_slots(self, rank: int, slots: Sequence[int]) -> Effects[NodeCommand]:
-        """Add slots to the rank's current ones. They must have memory."""
-        self._table(rank).set_active({*slots, *(slot.index for slot in self._table(rank) if not slot.retired)})
-        return self._reconcile(EffectsBuilder())
-
     def begin(
         self, rank: int, writer: WriterId, token: FencingToken, step: int, slot: int, generation: int
     ) -> Effects[NodeCommand]:
