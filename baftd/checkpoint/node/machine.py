@@ -608,6 +608,12 @@ class NodeStateMachine:
         self._pool(rank).finish(slot, generation, Backing.BACKING, error=reason)
         return self._reconcile(EffectsBuilder())
 
+    def retry_backing(self, rank: int) -> Effects[NodeCommand]:
+        """Back a denied slot now instead of after a pause, because memory was freed for it."""
+        if rank in self._pools:
+            self._pools[rank].retry()
+        return self._reconcile(EffectsBuilder())
+
     def released(self, rank: int, slot: int, generation: int) -> Effects[NodeCommand]:
         """Record that a slot's memory is free."""
         self._pool(rank).finish(slot, generation, Backing.RELEASING)

@@ -123,8 +123,10 @@ class SlotBacker:
             self._apply(self._machine.backing_failed(rank, slot, command.generation, str(error)))
             if not repeated:
                 self._log.warning("slot_denied", rank=rank, slot=slot, why=str(error))
-                if isinstance(error, NoRoom) and context.reclaim is not None:  # for the next attempt
-                    await context.reclaim(self._machine.job, max(1, error.missing))
+                if isinstance(error, NoRoom) and context.reclaim is not None:
+                    freed, _ = await context.reclaim(self._machine.job, max(1, error.missing))
+                    if freed and not self._timer.cancelled():
+                        self._apply(self._machine.retry_backing(rank))
         else:
             self._log.debug("slot_backed", rank=rank, slot=slot, bytes=file.size)
             self._apply(self._machine.backed(rank, slot, command.generation))

@@ -150,6 +150,20 @@ def test_release_consumes_a_generation() -> None:
     assert rank.journal[-1] == {"k": "free", "rank": 0, "slot": release.slot, "gen": release.generation}
 
 
+def test_denied_slot_is_retried_without_a_pause_when_memory_was_freed() -> None:
+    rank = started(affordable=2)
+    (committed,) = rank.core.tables[0].verified_slots()
+    assert committed.shard is not None
+    rank.core.send(0, committed.shard.checkpoint)
+    rank.train(1)
+    rank.wait(2)
+    assert rank.core.denial(0) == "memory_limit"
+    rank.affordable = 3
+    rank.do("retry_backing", 0)
+    rank.wait(1)
+    assert len(rank.memory) == 3
+
+
 def test_denied_slot_is_reported_and_retried() -> None:
     rank = started(affordable=2)
     rank.miss()
