@@ -189,7 +189,8 @@ class SlotProvisioner:
         context, job, rank = self._context, self._job, self._rank
         # A trainer that does not accept sparse slots may pin all of them right away.
         indices = candidates if self._message.sparse_slots else candidates[:minimum]
-        synchronous = not self._message.sparse_slots or minimum * self._size <= SMALL_POOL_BYTES
+        # A strict trainer expects a snapshot of its first step.
+        synchronous = self._client.strict or not self._message.sparse_slots or minimum * self._size <= SMALL_POOL_BYTES
         created = [slot for slot in indices if slot not in reusable]
         unbacked = [slot for slot in created if not synchronous or slot not in indices[: minimum - deferred]]
         try:
