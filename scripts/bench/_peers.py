@@ -46,7 +46,7 @@ def bench_replication(report: Report, *, nbytes: int, rounds: int, seconds: floa
         Cluster(2, zygote=zygote, durable_every="1000000 steps", redundancy="peer") as cluster,
     ):
         incarnation = f"{1:032x}"
-        ranks = [Rank(cluster[node], "bench", rank, 2, incarnation, size)
+        ranks = [Rank(cluster[node], "bench", rank, 2, incarnation, [str(size)])
                  for rank, (node, size) in enumerate((("node-a", nbytes), ("node-b", 10**6)))]  # fmt: skip
         try:
             for rank in ranks:

@@ -243,7 +243,7 @@ def test_a_lost_node_is_restored_through_what_its_keeper_does(
 def test_a_keeper_has_no_room(node_zygote: Zygote, tmp_path: Path, rows: list[Row]) -> None:
     """Beside its own slots: another node keeps the copies."""
     with small_tmpfs(tmp_path / "memory", "7240k", options="mode=700") as memory:
-        cluster = Cluster(3, zygote=node_zygote, node_lease="1 s", durable_every="1 h")
+        cluster = Cluster(3, zygote=node_zygote, node_lease="1 s", durable_every="1 h", slots="5")
         dirs = cluster["node-b"].dirs
         dirs.shm.rmdir()
         dirs.shm = memory / "shm"
