@@ -7,9 +7,13 @@ is snapshotted, replicated to the peer and written to an incremental durable tie
 from __future__ import annotations
 
 import statistics
+import sys
 from contextlib import ExitStack, closing
 from itertools import pairwise
+from pathlib import Path
 from typing import NamedTuple
+
+sys.path.append(str(Path(__file__).resolve().parents[2]))
 
 from _report import Report, make_parser, median, ratio
 from _training import Trainer

@@ -120,7 +120,8 @@ class Bench:
     def add_cost(self, method: str, cost: Cost) -> None:
         """Report what one checkpoint costs."""
         goal = 3 if method == "baftd" else None
-        self.add(f"{method}_stall_ms", median(cost.stalls), "ms", "stall per checkpoint", goal=goal, scale=1e3)
+        how = "stall per checkpoint, up to the end of the next step's checkpoint call"
+        self.add(f"{method}_stall_ms", median(cost.stalls), "ms", how, goal=goal, scale=1e3)
         how = f"stall and slowdown per checkpoint; {cost.step * 1e3:.0f} ms steps, n={len(cost.totals)}"
         self.add(f"{method}_cost_ms", median(cost.totals), "ms", how, scale=1e3)
 
