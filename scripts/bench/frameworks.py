@@ -57,7 +57,7 @@ def bench_framework(report: Report, framework: str, disk: Path, *, rounds: int, 
     for name, average in (("stall_ratio", statistics.median), ("mean_stall_ratio", statistics.mean)):
         how = f"baftd / own, {average.__name__}s"
         report.add(f"{framework}_{name}", ratio(ours, own, average), unit="", goal=GOAL, better="lower", how=how)
-    report.note(f"{framework}: baftd's first snapshot, which allocates the slots, stalled {first_snapshot:.1f} s")
+    report.note(f"{framework}: baftd's first step, which registers the tensors, stalled {first_snapshot:.1f} s")
 
 
 def bench_dcp(report: Report, disk: Path, *, rounds: int, quick: bool) -> None:
