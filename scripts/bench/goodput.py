@@ -88,6 +88,10 @@ class Bench:
     losses: dict[int, float] = field(default_factory=dict)
     """The loss of each step when it first ran."""
 
+    def figure_name(self, name: str) -> str:
+        """Return the name under which this job reports a figure. The pipeline's names have a prefix."""
+        return name if self.job == "plain" else f"{self.job}_{name}"
+
     def add(
         self,
         name: str,
@@ -98,8 +102,8 @@ class Bench:
         goal: float | None = None,
         scale: float = 1,
     ) -> None:
-        """Report a figure of this job for which lower is better. The pipeline's names have a prefix."""
-        name = name if self.job == "plain" else f"{self.job}_{name}"
+        """Report a figure of this job for which lower is better."""
+        name = self.figure_name(name)
         value, error = scale * measured[0], scale * measured[1]
         self.report.add(name, (value, error), unit=unit, goal=goal, better="lower", how=how)
         print(f"{name}: {value:.4g} ± {error:.2g} {unit}", file=sys.stderr, flush=True)
@@ -204,7 +208,7 @@ class Bench:
         }
         for name, how in meanings.items():
             self.add(f"{method}_{name}_share", (shares[name], errors[name]), "%", how, scale=100)
-        name = f"{method}_goodput" if self.job == "plain" else f"{self.job}_{method}_goodput"
+        name = self.figure_name(f"{method}_goodput")
         goodput = (100 * (1 - shares["waste"]), 100 * errors["waste"])
         self.report.add(name, goodput, unit="%", goal=None, better="higher", how="time in steps that were kept")
         startup = median([self.import_seconds + attempt.startup_seconds for attempt in attempts])
