@@ -143,7 +143,7 @@ class FrozenTensors:
         return any(self._entries[i].name == name for i in plan.skipped)
 
     def distrust(self, name: str) -> None:
-        """Never skip this tensor again, and confirm all others anew, since the same code may write to them."""
+        """Never skip this tensor again, and verify the others again, since the same code may write to them."""
         if name not in self._untrusted:
             get_logger("client").warning(
                 "frozen_tensor_changed", tensor=name,
