@@ -337,8 +337,10 @@ static void after_fork_parent(void) {
 }
 
 static void after_fork_child(void) {
-    /* The control page is shared with the parent, so the child modifies only private memory. */
     for (baft_engine *e = registry; e; e = e->next) {
+        /* Replace the parent's control page with private memory. Freeing the engine would unmap it too, but an engine
+         * that another thread referred to at the fork is never freed. If this fails, the page stays mapped, unused. */
+        (void)mmap(e->page, BAFT_PAGE_BYTES, PROT_READ | PROT_WRITE, MAP_FIXED | MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
         atomic_store(&e->absent, 1);
         if (atomic_load(&e->armed) && !atomic_load(&e->done)) atomic_fetch_sub(&e->table->users, 1);
         atomic_store(&e->armed, 0);

@@ -113,6 +113,19 @@ def test_a_child_holds_nothing_and_the_parent_goes_on(where: Places, daemon: Scr
             assert trainer.session.settle(5)
 
 
+def test_a_child_holds_nothing_that_another_thread_was_using(where: Places, daemon: ScriptedDaemon) -> None:
+    """The frames of the parent's other threads are never released in the child, and neither is what they refer to."""
+    with Trainer(where) as trainer:
+        trainer.join()
+        assert trainer.one_step().kind is OutcomeKind.SEALED
+        trainer.wait_for_grant()
+        in_use = trainer.session._layout.writer  # as when the I/O thread handles a grant
+        assert in_use is not None
+        daemons = tuple(f"{file.fd} -> " for shard in daemon.ranks.values() for file in shard.files)
+        assert [line for line in in_child(lambda: holdings(where)) if not line.startswith(daemons)] == []
+        assert trainer.one_step().kind is OutcomeKind.SEALED
+
+
 def test_a_childs_session_is_inert(where: Places, daemon: ScriptedDaemon) -> None:
     def calls(trainer: Trainer) -> list[str]:
         session = trainer.session
