@@ -1,0 +1,49 @@
+"""The daemon's HTTP endpoint: its routes and its lifetime."""
+
+from __future__ import annotations
+
+import socket
+
+from baftd.daemon.http.server import HttpServer, Request, Response, Route, text_response
+from baftd.daemon.http.status import StatusSource
+from baftd.settings import Settings
+from baftd.settings.addresses import join_address, parse_address
+
+__all__ = ["HttpEndpoint"]
+
+
+class HttpEndpoint:
+    """Serves `http_listen` from the beginning of the daemon's startup to the end of its shutdown.
+
+    Until `attach` is called, the routes that need the daemon's state answer 503.
+
+    Raises:
+        UsageError: If the address cannot be bound.
+    """
+
+    def __init__(self, settings: Settings) -> None:
+        self._routes = {
+            "/healthz": Route(_healthy, any_host=True),
+            "/readyz": Route(_starting, any_host=True),
+            "/metrics": Route(_starting, any_host=True),
+        }
+        host, hostname = parse_address(settings.http_listen)[0], socket.gethostname()
+        allowed_hosts = {host, hostname, settings.node, *settings.http_allowed_hosts}
+        self._server = HttpServer(settings.http_listen, self._routes, allowed_hosts)
+        self.url = f"http://{join_address(hostname if host in ('0.0.0.0', '::') else host, self._server.address[1])}/"
+
+    def attach(self, source: StatusSource) -> None:
+        """Begin to serve the state of a daemon that has finished starting."""
+
+    async def close(self) -> None:
+        """Stop serving."""
+        await self._server.close()
+
+
+async def _healthy(request: Request) -> Response:
+    """Answer the liveness probe. Requests are served by the event loop, so an answer proves that it runs."""
+    return text_response("ok")
+
+
+async def _starting(request: Request) -> Response:
+    return text_response("The daemon is starting.", 503)
