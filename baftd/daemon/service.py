@@ -15,7 +15,7 @@ import signal
 import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from baftd import __version__
 from baftd.checkpoint.model.ids import check_job_name
@@ -96,6 +96,9 @@ from baftd.wire.messages import (
 from baftd.wire.messages.nodes import NodeReply, NodeRequest
 from baftd.wire.server import Incoming, Peer, Server
 
+if TYPE_CHECKING:
+    from baftd.daemon.http.endpoint import HttpEndpoint
+
 __all__ = ["Service", "ServiceHooks", "run_daemon", "serve"]
 
 DRAIN_TIMEOUT = 600.0
@@ -143,6 +146,7 @@ class Service:
         """The task that waits for trainers that are terminated together with the daemon."""
         self._sigterm_at = 0.0
         """Time of the first SIGTERM."""
+        self.http: HttpEndpoint | None = None
 
     async def serve(self) -> None:
         """Run until SIGTERM, SIGINT or a `StopRequest`. Raises `UsageError`, or `TryAgain` if another daemon runs."""
@@ -160,6 +164,10 @@ class Service:
     async def _start_up(self, server: Server) -> None:
         settings, hooks = self.settings, self.hooks
         asyncio.get_running_loop().set_exception_handler(self._on_unhandled_exception)
+        if settings.http_listen:  # first, so that a port in use changes nothing and probes work during a slow startup
+            from baftd.daemon.http.endpoint import HttpEndpoint
+
+            self.http = HttpEndpoint(settings)
         root = ArenaRoot(settings.shm_dir)
         try:
             settings.state_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -217,8 +225,9 @@ class Service:
             self.durable, self.manager,
         ).handle  # fmt: skip
         self.garbage_collector = GarbageCollector(context, self.clients, self.jobs, self.release)
+        http_url = self.http.url if self.http is not None else ""
         self.queries = QueryHandler(
-            context, self.clients, self.jobs, self.replicators, self.durable, self.restorer, self.started
+            context, self.clients, self.jobs, self.replicators, self.durable, self.restorer, self.started, http_url
         )
         self.manual_restore = ManualRestoreHandler(context, self.restorer, self.job, self.queries.known_jobs)
         metadata = NodeInfo(
@@ -247,6 +256,10 @@ class Service:
             except (BaftError, OSError) as error:
                 self._log.error("job_not_taken_up", job=name, why=str(error))
         self._jobs_reopened.set()
+        if self.http is not None:
+            from baftd.daemon.http.status import StatusSource
+
+            self.http.attach(StatusSource(context, self.jobs, self.durable, self.queries, self._is_stopping))
         self._log.info(
             "started", node=settings.node, incarnation=instance_id, new_memory=fresh, socket=settings.socket,
             shm=settings.shm_dir, durable=settings.durable_place or None, jobs=sorted(self.jobs),
@@ -309,10 +322,15 @@ class Service:
         except (BaftError, OSError) as error:
             self._log.warning("durable_unreadable", path=self.settings.durable_place, why=str(error))
 
+    def _is_stopping(self) -> bool:
+        return self._stop.is_set() or self._termination is not None
+
     async def _shut_down(self, server: Server) -> None:
+        if hasattr(self, "context") and self.durable is not None and not self._forced.is_set():
+            await self._drain(self.durable)
+        if self.http is not None:
+            await self.http.close()
         if hasattr(self, "context"):
-            if self.durable is not None and not self._forced.is_set():
-                await self._drain(self.durable)
             if self._tick is not None:
                 self._tick.cancel()
             self.garbage_collector.close()

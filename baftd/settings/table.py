@@ -342,6 +342,30 @@ def _listen(value: object) -> str:
     return join_address(*parse_address(value))
 
 
+def _http_listen(value: object) -> str:
+    if _keyword(value) in ("", "off"):
+        return ""
+    try:
+        return join_address(*parse_address(str(value)))
+    except ValueError:
+        raise ValueError(
+            f'{value!r} is not a valid address; expected "off", "127.0.0.1:7413" (this node only) or "0.0.0.0:7413"'
+        ) from None
+
+
+def _host_names(value: object) -> tuple[str, ...]:
+    """Parse host names from ["a.example.com", ...], "a.example.com,b.example.com" or "none"."""
+    if _keyword(value) in ("", "none"):
+        return ()
+    items = value.split(",") if isinstance(value, str) else value
+    if not isinstance(items, list | tuple):
+        raise ValueError(f"{value!r} is not a list of host names")
+    for item in items:
+        if not isinstance(item, str) or not re.fullmatch(r"[A-Za-z0-9._-]{1,253}", item.strip()):
+            raise ValueError(f'{item!r} is not a host name; expected one such as "baftd.example.com", without a port')
+    return tuple(dict.fromkeys(item.strip().lower() for item in items))
+
+
 # ---------------------------------------------------------------- defaults that depend on the user
 
 
@@ -445,6 +469,16 @@ class Settings:
         _users, "", 'other users whose trainers may connect, such as `["uid:1001"]`',
         kind="users", default_text="none",
         show=lambda users: ", ".join(f"uid:{user}" for user in users) or "none",
+    )  # fmt: skip
+    http_listen: str = _setting(
+        _http_listen, "", 'address for the web page, /metrics, /healthz and /readyz, such as "127.0.0.1:7413"',
+        kind="address or off", default_text="off", show=_show_off,
+    )  # fmt: skip
+    http_allowed_hosts: tuple[str, ...] = _setting(
+        _host_names, "",
+        "further host names under which the web page is served, such as that of a reverse proxy; IP addresses, "
+        "localhost and this node's name are always allowed",
+        kind="names", default_text="none", show=lambda names: ", ".join(names) or "none",
     )  # fmt: skip
 
     interval: Every | None = _setting(

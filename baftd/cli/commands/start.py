@@ -201,6 +201,8 @@ def _spawn(settings: Settings, flags: list[str], wait: float) -> int:
             print_line(f"baftd is running on {status.node} (pid {status.pid}); log {log}, socket {settings.socket}.")
             durable = f"in {status.durable_dir}" if status.durable_dir else "off"
             print_line(f"Slots in {status.shm_dir}, durable tier {durable}.")
+            if status.http_url:
+                print_line(f"Web page at {status.http_url}, metrics at {status.http_url}metrics.")
             _warn_if_durable_unusable(settings)
             _warn_if_redis_unreachable(status)
             _warn_if_logout_unsafe(settings)

@@ -141,6 +141,8 @@ def _daemon_lines(reply: StatusReply, *, verbose: bool) -> Iterator[str]:
     daemon = f"baftd {reply.version} on {reply.node}, pid {reply.pid}, up {format_age(reply.uptime)}"
     yield f"{daemon}, coordinator {reply.coordinator}"
     yield f"durable tier {'in ' + reply.durable_dir if reply.durable_dir else 'off'}"
+    if reply.http_url:
+        yield f"web page {reply.http_url}, metrics {reply.http_url}metrics"
     if verbose:
         yield f"slots in {reply.shm_dir}, daemon memory {format_bytes(reply.rss_bytes)} resident"
         if counters := _format_counters({name: count for name, count in reply.counters.items() if name != "messages"}):

@@ -94,6 +94,7 @@ class QueryHandler:
         durable: DurableWriter | None,
         restorer: Restorer,
         started: float,
+        http_url: str = "",
     ) -> None:
         self._context = context
         self._clients = clients
@@ -102,6 +103,7 @@ class QueryHandler:
         self._durable = durable
         self._restorer = restorer
         self._started = started
+        self._http_url = http_url
         context.server.on_ping = self._heartbeat
 
     def _heartbeat(self, peer: Peer, ping: Ping) -> Pong:
@@ -131,15 +133,7 @@ class QueryHandler:
         if isinstance(message, StatusRequest):
             self._context.server.send(peer, await self._status(message))
         elif isinstance(message, ListRequest):
-            durable_errors: list[str] = []
-            unreachable: dict[str, None] = {}
-            names = await self._job_names(message.job, durable_errors)
-            rows = [row for name in names for row in await self._rows(name, durable_errors, unreachable)]
-            problem = durable_errors[0][:4000] if durable_errors else ""
-            reply = ListReply(
-                id=message.id, rows=rows, durable_problem=problem, absent=join_limited(list(unreachable))[:4000]
-            )
-            self._context.server.send(peer, reply)
+            self._context.server.send(peer, await self.list_checkpoints(message))
         elif isinstance(message, LayoutRequest):
             self._context.server.send(peer, await describe_layout(self._context, self._jobs, message))
         elif isinstance(message, BubblesRequest | TraceRequest):
@@ -190,22 +184,40 @@ class QueryHandler:
     # ------------------------------------------------------------------ status
 
     async def _status(self, message: StatusRequest) -> StatusReply:
-        context, settings = self._context, self._context.settings
-        counters = context.counters.as_dict()
-        counters["bad_messages"] = sum(context.server.counters.refused.values())
-        counters["foreign_peers"] = context.server.counters.refused.get("uid", 0)
-        has_cluster = context.coordinator.is_multi_node and context.coordinator.health().reachable
-        nodes = await self._nodes() if has_cluster else ()
+        context = self._context
+        nodes = await self.cluster_nodes()
         probes = await probe_nodes(context, nodes) if message.look else {}
         shown = [job for name, job in sorted(self._jobs.items()) if message.job in (None, name)]
         wants_survey = message.remains or message.look
         recoverable = {
             job.name: await recoverable_state(context, self._restorer, job, nodes) for job in shown if wants_survey
         }
-        # read last: the queries above may be the first to find the coordinator unreachable
+        # built last: the queries above may be the first to find the coordinator unreachable
+        reply = self._build_status(shown, nodes, probes, recoverable)
+        reply.id = message.id
+        if nodes and message.remains:
+            reply.elsewhere = await self._remote_jobs(message.job)
+        if message.look:
+            reply.settings = {name: context.settings.shown(name)[:4000] for name in SETTINGS}
+        return reply
+
+    def local_status(self, nodes: Sequence[NodeLease]) -> StatusReply:
+        """Return the status without waiting for anything. `nodes` is a result of `cluster_nodes`."""
+        return self._build_status([job for _, job in sorted(self._jobs.items())], nodes, {}, {})
+
+    def _build_status(
+        self,
+        shown: Sequence[LocalJob],
+        nodes: Sequence[NodeLease],
+        probes: Mapping[str, tuple[int | None, str]],
+        recoverable: Mapping[str, NodeLossStatus | None],
+    ) -> StatusReply:
+        context, settings = self._context, self._context.settings
+        counters = context.counters.as_dict()
+        counters["bad_messages"] = sum(context.server.counters.refused.values())
+        counters["foreign_peers"] = context.server.counters.refused.get("uid", 0)
         health = context.coordinator.health()
         return StatusReply(
-            id=message.id,
             node=context.node,
             pid=os.getpid(),
             version=__version__,
@@ -233,9 +245,8 @@ class QueryHandler:
             coordinator_why=health.why[:4000],
             waiting=health.waiting,
             disagreement=describe_settings_mismatch(context.node, nodes)[:4000],
-            elsewhere=await self._remote_jobs(message.job) if nodes and message.remains else {},
-            settings={name: settings.shown(name)[:4000] for name in SETTINGS} if message.look else {},
             ending=self._durable.format_pending(self._jobs.values())[:4000] if self._durable is not None else "",
+            http_url=self._http_url,
         )
 
     async def _remote_jobs(self, only: str | None) -> dict[str, list[str]]:
@@ -256,9 +267,13 @@ class QueryHandler:
         answers = await asyncio.gather(*map(nodes_of, names), return_exceptions=True)
         return {name: nodes for name, nodes in zip(names, answers, strict=True) if isinstance(nodes, list) and nodes}
 
-    async def _nodes(self) -> Sequence[NodeLease]:
+    async def cluster_nodes(self) -> Sequence[NodeLease]:
+        """Return the cluster's nodes, or nothing on a single node or while the coordinator is unreachable."""
+        coordinator = self._context.coordinator
+        if not coordinator.is_multi_node or not coordinator.health().reachable:
+            return ()
         try:
-            return await self._context.coordinator.nodes()
+            return await coordinator.nodes()
         except Unreachable:  # it has just become unreachable, which the next status reports
             return ()
 
@@ -335,6 +350,16 @@ class QueryHandler:
         )
 
     # ------------------------------------------------------------------ list
+
+    async def list_checkpoints(self, message: ListRequest) -> ListReply:
+        """List checkpoints. This reads the durable tier and asks the other nodes, so it can take long."""
+        durable_errors: list[str] = []
+        unreachable: dict[str, None] = {}
+        names = await self._job_names(message.job, durable_errors)
+        rows = [row for name in names for row in await self._rows(name, durable_errors, unreachable)]
+        problem = durable_errors[0][:4000] if durable_errors else ""
+        absent = join_limited(list(unreachable))[:4000]
+        return ListReply(id=message.id, rows=rows, durable_problem=problem, absent=absent)
 
     async def _locate(
         self, name: str, durable_errors: list[str], unreachable: dict[str, None]

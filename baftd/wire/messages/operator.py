@@ -236,6 +236,8 @@ class StatusReply(Message, tag="status_reply"):
     """The daemon's settings as text, if `StatusRequest.look` was set."""
     ending: Text = ""
     """During shutdown, the steps that must become durable before the daemon exits."""
+    http_url: Text = ""
+    """The URL of the web page, or an empty string if `http_listen` is off."""
 
 
 class ShardLocations(Struct):
