@@ -1,0 +1,176 @@
+"""Wrap the training entry points of frameworks as they are imported, and record the outcome for `baftd run`.
+
+Every Python process of the command imports this module, possibly in an old interpreter or in an environment without
+baftd. It therefore uses only the standard library and Python 3.7 syntax, and imports an adapter only when training
+starts.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+
+TYPE_CHECKING = False  # importing typing would slow down every process
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from typing import Any
+
+# Not BAFTD_*: trainers reject such a variable unless it names a setting.
+JOB_VARIABLE = "BAFT_AUTO_ATTACH_JOB"
+DIRECTORY_VARIABLE = "BAFT_AUTO_ATTACH_DIR"
+RUN_VARIABLE = "BAFT_AUTO_ATTACH_RUN"
+"""Identifies one `baftd run`, including its restarts."""
+
+STARTED, IMPORTED, ATTACHED, REFUSED, NOTE = "started", "imported", "attached", "refused", "note"
+"""Kinds of record."""
+
+ENTRY_POINTS = {
+    "transformers.trainer": ("Trainer", ("train",), "baft_torch.integrations.transformers._auto"),
+    "lightning.pytorch.trainer.trainer": ("Trainer", ("fit",), "baft_torch.integrations.lightning._auto"),
+    "pytorch_lightning.trainer.trainer": ("Trainer", ("fit",), "baft_torch.integrations.lightning._auto"),
+    "mindspore.train.model": ("Model", ("train", "fit", "build"), "baft_mindspore._auto"),
+}
+"""By module: a class, its methods to wrap, and the adapter module that has a wrapper of the same name for each."""
+
+
+def record(kind: str, text: str = "") -> None:
+    """Leave a record for `baftd run`. Equal records from any number of processes share one file."""
+    data, name = text.encode("utf-8", "replace"), kind
+    if data:
+        import zlib
+
+        name = f"{kind}.{zlib.crc32(data):08x}"
+    try:
+        with open(os.path.join(os.environ[DIRECTORY_VARIABLE], name), "xb") as file:
+            file.write(data)
+    except FileExistsError:
+        pass
+    except OSError as error:  # for example, on another host
+        if kind not in (STARTED, IMPORTED):
+            print(f"baftd: the report of --auto-attach will be incomplete: {error}", file=sys.stderr, flush=True)
+
+
+def report_unprotected(entry_point: str, reason: str) -> None:
+    """Tell the user, now and in the final report, that a training has no checkpoints."""
+    message = f"{entry_point} is NOT checkpointed: {reason}"
+    print(f"baftd: warning: {message}", file=sys.stderr, flush=True)
+    record(REFUSED, message)
+
+
+def install() -> None:
+    """Start watching imports, if this process runs under `baftd run --auto-attach`."""
+    enabled = all(os.environ.get(name) for name in (JOB_VARIABLE, DIRECTORY_VARIABLE, RUN_VARIABLE))
+    if not enabled or any(isinstance(finder, _Finder) for finder in sys.meta_path):
+        return
+    record(STARTED)
+    sys.meta_path.insert(0, _Finder())
+    for name in _HOOKS.keys() & sys.modules.keys():  # imported by a .pth file
+        _HOOKS[name](sys.modules[name])
+
+
+class _Finder:
+    """Finds watched modules through the other finders, and runs their hook after they are executed."""
+
+    def __init__(self) -> None:
+        self._searching: set[str] = set()
+
+    def find_spec(self, name: str, path: Any = None, target: Any = None) -> Any:
+        if name not in _HOOKS or name in self._searching:
+            return None
+        from importlib.util import find_spec
+
+        self._searching.add(name)
+        try:
+            spec = None if name in sys.modules else find_spec(name)
+        finally:
+            self._searching.discard(name)
+        if spec is not None and spec.loader is not None:
+            loader: Any = _Loader(spec.loader)
+            spec.loader = loader
+        return spec
+
+
+class _Loader:
+    def __init__(self, loader: Any) -> None:
+        self._loader = loader
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._loader, name)
+
+    def exec_module(self, module: Any) -> None:
+        module.__loader__ = module.__spec__.loader = self._loader
+        self._loader.exec_module(module)
+        _HOOKS[module.__name__](module)
+
+
+def _wrap_entry_points(module: Any) -> None:
+    class_name, methods, adapter = ENTRY_POINTS[module.__name__]
+    package = module.__name__.partition(".")[0]
+    record(IMPORTED, f"{package} {class_name}.{methods[0]}()")
+    owner = getattr(module, class_name, None)
+    for name in methods:
+        entry_point = f"{package} {class_name}.{name}()"
+        if hasattr(owner, name):
+            setattr(owner, name, _route_to_adapter(getattr(owner, name), adapter, name, entry_point))
+        elif name == methods[0]:
+            report_unprotected(entry_point, f"this version of {package} does not define it in {module.__name__}.")
+
+
+def _route_to_adapter(original: Callable[..., Any], adapter: str, name: str, entry_point: str) -> Callable[..., Any]:
+    from functools import wraps
+    from importlib import import_module
+
+    @wraps(original)
+    def wrapper(self: Any, *args: Any, **kwargs: Any) -> Any:
+        call = original.__get__(self)
+        try:
+            hook = getattr(import_module(adapter), name)
+        except Exception as error:  # an unsupported framework version can fail in any way
+            reason = (
+                f"{sys.executable} cannot load baftd's integration ({type(error).__name__}: {error}). Install the "
+                "same baftd as that of `baftd run`, and a supported framework version, in that environment."
+            )
+            if name != "build":
+                report_unprotected(entry_point, reason)
+            if os.environ.get("BAFTD_STRICT", "").lower() in ("1", "true", "yes", "on"):
+                raise
+        else:
+            return hook(self, call, *args, **kwargs)
+        return call(*args, **kwargs)
+
+    return wrapper
+
+
+def _record_sessions(module: Any) -> None:
+    """Record every job that attaches, including those that the script attaches itself."""
+    from functools import wraps
+
+    original = module.Session.attach.__func__
+
+    @wraps(original)
+    def attach(*args: Any, **kwargs: Any) -> Any:
+        session = original(*args, **kwargs)
+        record(ATTACHED, session.job)
+        return session
+
+    module.Session.attach = classmethod(attach)
+
+
+def _load_mindspore_adapter(module: Any) -> None:
+    """Import the adapter before any graph is compiled, which its `launch_callback` setting requires."""
+    from importlib.util import find_spec
+
+    record(IMPORTED, module.__name__)
+    if sys.version_info >= (3, 10) and find_spec("baft_mindspore"):
+        try:
+            __import__("baft_mindspore")
+        except ImportError:
+            return  # Model.train() reports it
+
+
+_HOOKS: dict[str, Callable[[Any], None]] = {
+    **dict.fromkeys(ENTRY_POINTS, _wrap_entry_points),
+    "baft_client.session": _record_sessions,
+    "mindspore": _load_mindspore_adapter,
+    "torch": lambda module: record(IMPORTED, module.__name__),
+}

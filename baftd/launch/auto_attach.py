@@ -1,0 +1,107 @@
+"""Prepare a command's environment for `baftd run --auto-attach`, and report what attached."""
+
+from __future__ import annotations
+
+import os
+import secrets
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from baftd.bootstrap import _baftd_hooks as hooks
+from baftd.checkpoint.model.ids import check_job_name
+
+__all__ = ["AttachReport", "AutoAttach"]
+
+BOOTSTRAP_DIRECTORY = Path(hooks.__file__).resolve().parent
+
+
+@dataclass(frozen=True)
+class AttachReport:
+    """What the command's processes on this node have reported so far.
+
+    Attributes:
+        attached: Names of the jobs that attached, automatically or from the script, oldest first.
+        refused: One message for each training that is not checkpointed, with the reason.
+        notes: Other warnings, such as a training that could not be matched to an interrupted one.
+        imported: The frameworks and entry points that the command imported.
+        python_started: Whether any Python process loaded the hooks.
+    """
+
+    attached: list[str] = field(default_factory=list)
+    refused: list[str] = field(default_factory=list)
+    notes: list[str] = field(default_factory=list)
+    imported: list[str] = field(default_factory=list)
+    python_started: bool = False
+
+    def summary(self) -> str:
+        """Return the outcome as one or more lines. If nothing attached, include the likely reason."""
+        if self.attached:
+            first = f"checkpointed {'jobs' if len(self.attached) > 1 else 'job'} {', '.join(self.attached)}."
+        else:
+            first = f"nothing attached, so no checkpoints were saved. {self._likely_reason()}".rstrip()
+        return "\n".join([f"auto-attach: {first}", *(f"  {line}" for line in (*self.refused, *self.notes))])
+
+    def _likely_reason(self) -> str:
+        if self.refused:
+            return ""
+        if not self.python_started:
+            return (
+                "No Python process loaded the hooks. They are found through PYTHONPATH, so the command must keep that "
+                "variable, must not run Python with -I, -E or -S, and must not start it in a container or over SSH."
+            )
+        if entry_points := [name for name in self.imported if name.endswith("()")]:
+            return (
+                f"No training went through {' or '.join(entry_points)}. The script may have only evaluated, tuned, "
+                "failed before training, or used its own loop, which needs a call to attach()."
+            )
+        if self.imported:
+            return (
+                "The command imported PyTorch, but no Transformers or Lightning Trainer. A custom training loop needs "
+                "baft_torch.attach(). If a launcher starts the script, check that it passes PYTHONPATH on."
+            )
+        return (
+            "The command imported none of Transformers' Trainer, Lightning and MindSpore. If it starts the training "
+            "in another process, check that PYTHONPATH is passed on and that Python runs without -I, -E and -S."
+        )
+
+
+class AutoAttach:
+    """Makes the Python processes of a command attach their trainings to baftd.
+
+    Use one instance for all restarts of the command.
+
+    Args:
+        job: Job name of the first training. Further ones are named `<job>-train2`, `<job>-train3` and so on.
+        directory: A private directory for the processes' records. It is created if needed; the caller removes it.
+    """
+
+    def __init__(self, job: str, directory: Path) -> None:
+        self._job = check_job_name(job)
+        self._directory = directory.absolute()
+        self._run_id = secrets.token_hex(8)
+        self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+
+    def environment(self, base: Mapping[str, str]) -> dict[str, str]:
+        """Return a copy of `base` in which Python loads the hooks at startup."""
+        return {
+            **base,
+            "PYTHONPATH": os.pathsep.join(filter(None, [str(BOOTSTRAP_DIRECTORY), base.get("PYTHONPATH")])),
+            hooks.JOB_VARIABLE: self._job,
+            hooks.DIRECTORY_VARIABLE: str(self._directory),
+            hooks.RUN_VARIABLE: self._run_id,
+        }
+
+    def report(self) -> AttachReport:
+        """Read the records of all attempts so far. This may be called while the command runs."""
+        return AttachReport(
+            attached=self._read(hooks.ATTACHED),
+            refused=self._read(hooks.REFUSED),
+            notes=self._read(hooks.NOTE),
+            imported=self._read(hooks.IMPORTED),
+            python_started=(self._directory / hooks.STARTED).exists(),
+        )
+
+    def _read(self, kind: str) -> list[str]:
+        paths = sorted(self._directory.glob(f"{kind}.*"), key=lambda path: path.stat().st_mtime_ns)
+        return [text for path in paths if (text := path.read_text("utf-8", "replace"))]
