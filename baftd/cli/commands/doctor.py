@@ -51,11 +51,15 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run(arguments: argparse.Namespace) -> int:
     """Run the checks and print the findings."""
     from baftd.cli.doctor.host import Finding, check_durable_tier, check_machine, check_settings
+    from baftd.cli.doctor.shard_write import check_shard_write
 
     settings = resolve_settings(arguments)
     status = _query_daemon(settings)
     effective = settings if isinstance(status, Finding) else _with_daemon_tier(settings, status)
     findings = [check_settings(settings), *check_machine(effective)]
+    tier_failed = any(finding.state == "fail" and finding.name.startswith("durable tier") for finding in findings)
+    if not tier_failed and (shard_write := check_shard_write(effective)) is not None:
+        findings.append(shard_write)
     if settings.durable_place not in ("", effective.durable_place):
         findings.append(check_durable_tier(settings))
     if settings.redis:

@@ -332,7 +332,7 @@ def check_store(settings: Settings) -> Finding:
         first, second = store.create(probe, b"baftd doctor"), store.create(probe, b"baftd doctor")
         store.remove([probe])
     except BaftError as error:
-        return Finding(name, "fail", error.message, _store_advice(error, settings.durable_url))
+        return Finding(name, "fail", error.message, store_advice(error, settings.durable_url))
     seconds = (time.monotonic() - begin) / 4
     if (first, second) != (True, False):
         text = "the store does not enforce conditional writes, so two runs of a job could claim the same epoch"
@@ -347,7 +347,7 @@ def check_store(settings: Settings) -> Finding:
     return Finding(name, "ok", text)
 
 
-def _store_advice(error: BaftError, url: str) -> str:
+def store_advice(error: BaftError, url: str) -> str:
     """Return the error's hint if the cause is known. The generic hint would only refer the user back to the doctor."""
     from baftd.storage.objectstore.credentials import find_keys
     from baftd.storage.objectstore.errors import translate_store_error

@@ -7,7 +7,7 @@ import time
 import pytest
 from redis import exceptions
 
-from baftd.cli.doctor.host import _store_advice
+from baftd.cli.doctor.host import store_advice
 from baftd.cli.doctor.redis_server import _connection_advice
 from baftd.coordination.redis_link import Address, RedisLink
 from baftd.errors import Degraded, Unreachable
@@ -38,14 +38,14 @@ def test_redis_advice(cause: Exception, advice: str) -> None:
 def test_store_advice_does_not_suggest_the_doctor(text: str) -> None:
     error = translate_store_error(Exception(text), "listing", URL)
     error.__cause__ = Exception(text)
-    assert "`durable_endpoint`" in _store_advice(error, URL)
+    assert "`durable_endpoint`" in store_advice(error, URL)
 
 
 def test_store_advice_after_a_timeout() -> None:
-    assert "`durable_endpoint`" in _store_advice(Degraded("any text.", hint="any hint"), URL)
+    assert "`durable_endpoint`" in store_advice(Degraded("any text.", hint="any hint"), URL)
 
 
 def test_store_advice_keeps_a_specific_hint() -> None:
     error = translate_store_error(Exception("NoSuchBucket"), "listing", URL)
     error.__cause__ = Exception("NoSuchBucket")
-    assert _store_advice(error, URL) == error.hint != ""
+    assert store_advice(error, URL) == error.hint != ""
