@@ -50,6 +50,8 @@ class ErrorReply(Message, tag="error"):
     message: Text
     hint: Text = ""
     field: Text = ""
+    daemon_version: Text = ""
+    """The sender's release. Every protocol version must keep this field, so that a mismatch can name it."""
 
 
 class Welcome(Message, tag="welcome"):
@@ -71,6 +73,8 @@ class Welcome(Message, tag="welcome"):
     """Whether `interval` is configured, so that `overhead_budget` does not determine it."""
     overhead_budget: float = 0.0
     """The daemon's setting, or 0 if it is not reported."""
+    lock_file_id: Text = ""
+    """Device and inode of `lock_path`, with which the trainer checks that it shares the daemon's memory."""
 
 
 class ResumeProgress(Message, tag="resume_progress"):

@@ -112,6 +112,10 @@ class ClientStatus(Struct):
     step: Count = 0
     slots: list[Text] = []
     """One line per slot, with its state, step and holds."""
+    launch_id: Text = ""
+    """See `Hello.launch_id`."""
+    version: Text = ""
+    """The trainer's baftd release, if known."""
 
 
 class NodeLossStatus(Struct):
@@ -236,6 +240,10 @@ class StatusReply(Message, tag="status_reply"):
     """The daemon's settings as text, if `StatusRequest.look` was set."""
     ending: Text = ""
     """During shutdown, the steps that must become durable before the daemon exits."""
+    shm_dir_id: Text = ""
+    """Device and inode of `shm_dir`, which identify it in other containers."""
+    incompatible: list[Text] = []
+    """Descriptions of nodes and recent clients whose protocols this daemon does not support."""
     http_url: Text = ""
     """The URL of the web page, or an empty string if `http_listen` is off."""
 
