@@ -49,6 +49,7 @@ from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.coordinator_factory import format_policy, make_coordinator
 from baftd.daemon.runtime.peer_links import open_links
 from baftd.daemon.runtime.priority import use_batch_scheduling
+from baftd.daemon.runtime.systemd import SystemdNotifier
 from baftd.daemon.runtime.workers import STORAGE_TIMEOUT, WorkerPools
 from baftd.daemon.status.queries import QueryHandler
 from baftd.errors import BaftError, TryAgain, Unreachable, UsageError
@@ -123,8 +124,11 @@ class ServiceHooks:
 class Service:
     """The daemon. `serve` runs it until it is asked to stop."""
 
-    def __init__(self, settings: Settings, hooks: ServiceHooks | None = None) -> None:
+    def __init__(
+        self, settings: Settings, hooks: ServiceHooks | None = None, systemd: SystemdNotifier | None = None
+    ) -> None:
         self.settings = settings
+        self._systemd = systemd or SystemdNotifier()
         self.hooks = hooks or ServiceHooks()
         self.jobs: dict[str, LocalJob] = {}
         self.replicators: dict[str, Replicator] = {}
@@ -155,9 +159,16 @@ class Service:
         server.bind()
         try:
             await self._start_up(server)
+            self._systemd.ready(self._describe)
             await self._receive()
         finally:
+            self._systemd.stopping("Finishing durable writes")
             await self._shut_down(server)
+
+    def _describe(self) -> str:
+        """Return the status line that `systemctl status` shows."""
+        ranks = sum(client.alive for client in self.clients)
+        return f"Node {self.settings.node}; jobs: {len(self.jobs)}, connected ranks: {ranks}"
 
     # ------------------------------------------------------------------ startup and shutdown
 
@@ -351,6 +362,7 @@ class Service:
                 self._log.warning("threads_hang", why="a file system is not responding; exiting without these threads")
             self.context.root.remove_if_empty()
         await server.close()
+        self._systemd.close()
         self._log.info("stopped")
 
     async def _drain(self, durable: DurableWriter) -> None:
@@ -385,6 +397,7 @@ class Service:
             self._termination = self.context.tasks.start(self._terminate(), "termination")
 
     async def _terminate(self) -> None:
+        self._systemd.stopping("Waiting for trainers to save their last step")
         await self.terminations.wait_for_trainers(self.clients)
         try:
             await self.crash_flusher.flush_now(self.jobs.values())
@@ -639,10 +652,14 @@ async def serve(settings: Settings, hooks: ServiceHooks | None = None) -> None:
     await Service(settings, hooks).serve()
 
 
-def run_daemon(settings: Settings, hooks: ServiceHooks | None = None) -> None:
-    """Run a daemon until it is asked to stop. Blocks. Raises as `Service.serve`."""
+def run_daemon(settings: Settings, hooks: ServiceHooks | None = None, *, detached: bool = False) -> None:
+    """Run a daemon until it is asked to stop. Blocks. Raises as `Service.serve`.
+
+    A `detached` daemon does not notify systemd, because the unit in its environment is that of its parent.
+    """
+    systemd = SystemdNotifier.from_environment(os.environ)
     use_batch_scheduling()
-    service = Service(settings, hooks)
+    service = Service(settings, hooks, None if detached else systemd)
     asyncio.run(service.serve())
     if service.has_hung_threads:  # the interpreter would wait for them at exit
         os._exit(0)

@@ -83,7 +83,7 @@ def _serve(settings: Settings, *, detached: bool) -> int:
         signal.signal(signal.SIGHUP, signal.SIG_IGN)  # keep running after the user logs out
     from baftd.daemon.service import run_daemon
 
-    run_daemon(settings)
+    run_daemon(settings, detached=detached)
     return 0
 
 

@@ -22,6 +22,7 @@ from importlib import metadata
 from pathlib import Path
 from typing import Literal
 
+from baftd import acl
 from baftd.cli.doctor.child_process import run_in_child
 from baftd.cli.doctor.logind import LogoutPolicy
 from baftd.display import format_bytes
@@ -234,9 +235,9 @@ def check_run_dir(directory: Path) -> Finding:
         return Finding(name, "fail", "is not a directory", "Set run_dir to a directory that you own.")
     if found.st_uid != os.geteuid():
         return Finding(name, "fail", f"belongs to uid {found.st_uid}", "Set run_dir to a directory that you own.")
-    if found.st_mode & 0o077:
+    if not acl.is_private(directory, found.st_mode):
         return Finding(name, "fail", f"mode {stat.S_IMODE(found.st_mode):04o}", f"Run `chmod 700 {directory}`.")
-    return Finding(name, "ok", "owned by you, mode 0700")
+    return Finding(name, "ok", "owned by you, mode 0700" + (", open to `clients`" if found.st_mode & 0o077 else ""))
 
 
 def check_login(run_dir: Path, shm_dir: Path | None = None, policy: LogoutPolicy | None = None) -> Finding | None:
@@ -395,7 +396,7 @@ def check_durable(directory: Path | None) -> Finding:
 
 def check_keys(settings: Settings) -> Finding | None:
     """Check this node's key and the allowlist. Return None for a single node without keys."""
-    from baftd.wire.keys import load_keys, read_allowed
+    from baftd.wire.keys import ANY_NODE, load_keys, read_allowed
 
     name = f"keys ({settings.keys})"
     try:
@@ -408,12 +409,14 @@ def check_keys(settings: Settings) -> Finding | None:
     path = settings.keys / "allowed"
     nodes, problems = read_allowed(path)
     listed = nodes.get(keys.public)
-    if listed != settings.node:
+    if listed not in (settings.node, ANY_NODE):
         advice = f"Add the line that `baftd keygen` prints to {path} on every node."
         why = f"assigns it to {listed}" if listed else (problems or ["does not list it"])[0]
         return Finding(name, "fail", f"{settings.node} has a key, but {path.name}: {why}", advice)
     if problems:
         return Finding(name, "warn", f"{path.name}: {'; '.join(problems[:3])}", f"Fix {path}.")
+    if listed == ANY_NODE:
+        return Finding(name, "ok", "every node that has this shared key is allowed")
     return Finding(name, "ok", f"{len(set(nodes.values()))} nodes are allowed, including this one")
 
 
