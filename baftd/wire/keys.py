@@ -4,6 +4,8 @@ Both are text files in `keys_dir`. Keys are hexadecimal, so they need no quoting
 
     node.key    this node's secret key, mode 0600, created by `baftd keygen`
     allowed     one `node key` line per node; identical on all nodes and reloaded when it changes
+
+The line `* key` lists a key that all nodes share. Its holders may use any node name.
 """
 
 from __future__ import annotations
@@ -27,7 +29,19 @@ from baftd.errors import UsageError
 from baftd.telemetry import get_logger
 from baftd.text import decode_lossy, decode_text
 
-__all__ = ["AllowList", "Authenticator", "NodeKeys", "load_keys", "make_keys", "read_allowed"]
+__all__ = [
+    "ANY_NODE",
+    "AllowList",
+    "Authenticator",
+    "NodeKeys",
+    "allow_shared_key",
+    "load_keys",
+    "make_keys",
+    "read_allowed",
+]
+
+ANY_NODE = "*"
+"""The node name of a shared key in the allowlist."""
 
 _KEY = re.compile(r"[0-9a-f]{64}")
 
@@ -131,6 +145,28 @@ def read_allowed(path: Path) -> tuple[dict[str, str], list[str]]:
     return nodes, problems
 
 
+def allow_shared_key(path: Path, key: str) -> None:
+    """Add a public key to the allowlist for every node name, unless it is already there.
+
+    Raises:
+        UsageError: The list assigns the key to one node, or cannot be written.
+    """
+    listed = read_allowed(path)[0].get(key)
+    if listed == ANY_NODE:
+        return
+    if listed is not None:
+        raise UsageError(
+            f"{path} assigns this key to node {listed}.", hint="Make a new key with `baftd keygen --shared --force`."
+        )
+    try:
+        with open(os.open(path, os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600), "r+b") as file:
+            separator = "" if file.read()[-1:] in (b"", b"\n") else "\n"
+            file.write(f"{separator}{ANY_NODE} {key}\n".encode())
+    except OSError as error:
+        hint = "Set keys_dir to a directory that you own."
+        raise UsageError(f"{path} cannot be written: {error.strerror}.", hint=hint) from error
+
+
 class AllowList:
     """The public keys that may connect. Reloads its file when it changes. If the file is missing, no key is allowed."""
 
@@ -145,18 +181,23 @@ class AllowList:
         self._log = get_logger("links")
 
     def node_of(self, key: str) -> str | None:
-        """Return the node with this public key, or None if the key is not allowed."""
+        """Return the node with this public key, an empty string for a shared key, or None if it is not allowed."""
         self._reload_if_changed()
-        return self._nodes.get(key)
+        node = self._nodes.get(key)
+        return "" if node == ANY_NODE else node
+
+    def allows(self, node: str, key: str) -> bool:
+        """Return whether the node may use this public key."""
+        return self.node_of(key) in (node, "")
 
     def former_node_of(self, key: str) -> str:
         """Return the node that this key belonged to in an earlier version of the list, or an empty string."""
         return self._former.get(key, "")
 
     def has(self, node: str) -> bool:
-        """Return whether the node has a key on the list."""
+        """Return whether the node has a key on the list, or may use a shared one."""
         self._reload_if_changed()
-        return node in self._nodes.values()
+        return not {node, ANY_NODE}.isdisjoint(self._nodes.values())
 
     def _reload_if_changed(self) -> None:
         now = self._clock()
