@@ -22,7 +22,6 @@ from importlib import metadata
 from pathlib import Path
 from typing import Literal
 
-from baftd import acl
 from baftd.cli.doctor.child_process import run_in_child
 from baftd.cli.doctor.logind import LogoutPolicy
 from baftd.display import format_bytes
@@ -235,9 +234,9 @@ def check_run_dir(directory: Path) -> Finding:
         return Finding(name, "fail", "is not a directory", "Set run_dir to a directory that you own.")
     if found.st_uid != os.geteuid():
         return Finding(name, "fail", f"belongs to uid {found.st_uid}", "Set run_dir to a directory that you own.")
-    if not acl.is_private(directory, found.st_mode):
+    if found.st_mode & 0o077:
         return Finding(name, "fail", f"mode {stat.S_IMODE(found.st_mode):04o}", f"Run `chmod 700 {directory}`.")
-    return Finding(name, "ok", "owned by you, mode 0700" + (", open to `clients`" if found.st_mode & 0o077 else ""))
+    return Finding(name, "ok", "owned by you, mode 0700")
 
 
 def check_login(run_dir: Path, shm_dir: Path | None = None, policy: LogoutPolicy | None = None) -> Finding | None:
