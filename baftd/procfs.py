@@ -1,8 +1,27 @@
-"""Read process information from /proc."""
+"""Identify processes and files, also across containers."""
 
 from __future__ import annotations
 
-__all__ = ["start_time", "stat_fields"]
+import os
+
+__all__ = ["file_id", "pid_namespace", "start_time", "stat_fields"]
+
+
+def file_id(path: str | os.PathLike[str]) -> str:
+    """Return a file's device and inode, which are the same in every mount namespace, or "" if it does not exist."""
+    try:
+        found = os.stat(path)
+    except (FileNotFoundError, NotADirectoryError):
+        return ""
+    return f"{found.st_dev}:{found.st_ino}"
+
+
+def pid_namespace() -> int:
+    """Return the inode of this process's PID namespace, or 0 if /proc does not show it."""
+    try:
+        return os.stat("/proc/self/ns/pid").st_ino
+    except OSError:
+        return 0
 
 
 def start_time(pid: int) -> int | None:

@@ -3,6 +3,7 @@
     <shm_dir>/baftd-<uid>/                      0700; the file `incarnation` holds the node instance ID
     <shm_dir>/baftd-<uid>/<job>/                0700
         rank-00000.control  rank-00000.lock  rank-00000.slot-0 ...  journal
+        rank-00001.lock-<key>                           the lock of one trainer in another PID namespace
         rank-00003.copy-0  rank-00003.copy-0.facts ...  peer replicas of other nodes' shards, and their metadata
         parity-0  parity-0.facts ...                    parity of other nodes' shards, and its metadata
 
@@ -17,19 +18,20 @@ import errno
 import os
 import re
 import stat
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
 from enum import Enum
 
+from baftd import acl
 from baftd.checkpoint.model.ids import check_job_name
 from baftd.errors import JobNameError, UsageError
-from baftd.memory import acl, freeing
-from baftd.memory.processes import lock_holder
+from baftd.memory import freeing
+from baftd.memory.processes import is_process_key, is_running, lock_holder
 from baftd.memory.slot_file import SlotFile
 
 __all__ = ["ArenaRoot", "JobArena", "JobLiveness", "SlotRef", "SweptJob", "sweep"]
 
-_RANK_FILE = re.compile(r"rank-([0-9]{5,7})\.(control|lock|slot-([0-9]{1,9}))")
+_RANK_FILE = re.compile(r"rank-([0-9]{5,7})\.(control|lock(?:-[0-9a-f]{14})?|slot-([0-9]{1,9}))")
 _REPLICA_FILE = re.compile(r"rank-([0-9]{5,7})\.copy-([0-9])(\.facts(\.new)?)?")
 _PARITY_FILE = re.compile(r"parity-([0-9])(\.facts(\.new)?)?")
 _PARTIAL_FILE = re.compile(r"rank-([0-9]{5,7})\.partial")
@@ -154,9 +156,20 @@ class JobArena:
         """Return the path of a rank's control page."""
         return os.path.join(self.path, f"rank-{rank:05d}.control")
 
-    def lock_path(self, rank: int) -> str:
-        """Return the path of a rank's lock file. The trainer must open it only to take its record lock."""
-        return os.path.join(self.path, f"rank-{rank:05d}.lock")
+    def lock_path(self, rank: int, key: int = 0) -> str:
+        """Return the path of a rank's lock file, or with a `process_key`, of one process's own lock file.
+
+        The trainer must open it only to take its record lock.
+        """
+        return os.path.join(self.path, f"rank-{rank:05d}.lock" + (f"-{key:014x}" if key else ""))
+
+    def lock_paths(self, rank: int) -> list[str]:
+        """Return the paths of the existing lock files of a rank and its processes."""
+        return [path for owner, path in self._locks() if owner == rank]
+
+    def _locks(self) -> list[tuple[int, str]]:
+        matches = ((_RANK_FILE.fullmatch(entry.name), entry.path) for entry in _entries(self.path))
+        return [(int(match[1]), path) for match, path in matches if match and match[2].startswith("lock")]
 
     @property
     def journal_path(self) -> str:
@@ -178,9 +191,9 @@ class JobArena:
             raise
         return slot
 
-    def create_lock(self, rank: int) -> str:
-        """Create the rank's lock file if it does not exist, and return its path."""
-        path = self.lock_path(rank)
+    def create_lock(self, rank: int, key: int = 0) -> str:
+        """Create the lock file that `lock_path` names if it does not exist, and return its path."""
+        path = self.lock_path(rank, key)
         try:
             fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
         except FileExistsError:
@@ -231,8 +244,18 @@ class JobArena:
 
     def lock_holders(self) -> dict[int, int]:
         """Map each rank whose lock is held to the holder's PID, which is 0 in another PID namespace."""
-        held = {rank: lock_holder(self.lock_path(rank)) for rank in self.ranks()}
-        return {rank: pid for rank, pid in held.items() if pid is not None}
+        held = ((rank, lock_holder(path)) for rank, path in self._locks())
+        return {rank: pid for rank, pid in held if pid is not None}
+
+    def is_running(self, pid: int, start: int) -> bool:
+        """Return whether a trainer may be running. `start` is its start time or its `process_key`."""
+        try:
+            if not is_process_key(start):
+                return is_running(pid, start)
+            own = (path for rank, path in self._locks() if path == self.lock_path(rank, start))
+            return any(lock_holder(path) is not None for path in own)
+        except OSError:  # /proc hides the process, so it exists
+            return True
 
     # ------------------------------------------------------------------------------------ removing
 
@@ -247,6 +270,13 @@ class JobArena:
             if _PARTIAL_FILE.fullmatch(entry.name) and not entry.is_dir(follow_symlinks=False):
                 with contextlib.suppress(FileNotFoundError):
                     freeing.unlink(entry.path)
+
+    def remove_process_locks(self, rank: int, *, keep: Collection[str]) -> None:
+        """Unlink the lock files of a rank's exited processes. `keep` has the paths that may not be locked yet."""
+        for path in self.lock_paths(rank):
+            if path != self.lock_path(rank) and path not in keep and lock_holder(path) is None:
+                with contextlib.suppress(FileNotFoundError):
+                    os.unlink(path)
 
     def remove_rank(self, rank: int) -> None:
         """Remove all files of a local rank."""

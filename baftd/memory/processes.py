@@ -4,8 +4,9 @@
    process's start time.
 2. The POSIX record lock that the client holds on its lock file. This covers other PID namespaces, for which peer
    credentials report PID 0. A record lock ends with the process that took it, whereas flock and OFD locks
-   would survive in a killed trainer's forked data loader workers.
-3. Heartbeats, if locks are not visible either.
+   would survive in a killed trainer's forked data loader workers. Such a process gets a lock file of its own, so that
+   neither its predecessor nor its successor can be mistaken for it.
+3. Heartbeats, until the lock is first seen.
 """
 
 from __future__ import annotations
@@ -18,23 +19,45 @@ import struct
 from collections.abc import Callable
 from typing import Protocol
 
+import xxhash
+
 from baftd import syscalls
 from baftd.errors import UsageError
 from baftd.procfs import start_time, stat_fields
 
 __all__ = [
     "Heartbeat",
+    "HeldLock",
     "Liveness",
     "LockWatch",
     "ProcessHandle",
     "RecordLock",
+    "is_process_key",
     "is_running",
     "lock_holder",
+    "process_key",
     "watch",
 ]
 
 # struct flock of 64-bit Linux: short type, short whence, off_t start, off_t len, pid_t pid
 _FLOCK = struct.Struct("@hhqqi4x")
+
+_KEY_BIT = 1 << 52
+"""Set in every process key, and in no start time."""
+
+
+def process_key(namespace: int, pid: int, start: int, rank: int) -> int:
+    """Return the number that replaces the start time in the identity of a process in another PID namespace.
+
+    PID and start time are not unique there: containers that start together can agree in both. The rank distinguishes
+    trainers that do not report their namespace.
+    """
+    return _KEY_BIT | xxhash.xxh64_intdigest(f"{namespace} {pid} {start} {rank}".encode()) % _KEY_BIT
+
+
+def is_process_key(start: int) -> bool:
+    """Return whether `start` is a `process_key` and not a start time."""
+    return start >= _KEY_BIT
 
 
 def is_running(pid: int, start: int) -> bool:
@@ -51,6 +74,11 @@ class Liveness(Protocol):
 
     method: str
     """The detection method: "pidfd", "lock" or "heartbeat"."""
+
+    @property
+    def needs_heartbeats(self) -> bool:
+        """Whether `alive` currently depends on `beat`."""
+        ...
 
     def alive(self) -> bool:
         """Return False once the process is known to have exited. A zombie counts as exited."""
@@ -73,6 +101,7 @@ class ProcessHandle:
     """Tracks a process through a pidfd. Create it with `open`."""
 
     method = "pidfd"
+    needs_heartbeats = False
 
     def __init__(self, pid: int, start: int, fd: int) -> None:
         self.pid = pid
@@ -169,22 +198,58 @@ def lock_holder(path: str | os.PathLike[str]) -> int | None:
     A missing file counts as unlocked. Call this only for other processes' files: the caller's own lock is not reported,
     and this call would release it.
     """
-    try:
-        fd = os.open(path, os.O_RDWR | os.O_NOFOLLOW | os.O_CLOEXEC)
-    except FileNotFoundError:
+    lock = HeldLock.open(path)
+    if lock is None:
         return None
-    try:
-        query = _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0)
-        kind, _, _, _, pid = _FLOCK.unpack(fcntl.fcntl(fd, fcntl.F_GETLK, query))
-    finally:
-        os.close(fd)
-    return None if kind == fcntl.F_UNLCK else max(pid, 0)
+    lock.close()
+    return lock.pid
+
+
+def _query_lock(fd: int) -> int | None:
+    query = _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0)
+    kind, _, _, _, pid = _FLOCK.unpack(fcntl.fcntl(fd, fcntl.F_GETLK, query))
+    return None if kind == fcntl.F_UNLCK else max(int(pid), 0)
+
+
+class HeldLock:
+    """Another process's record lock. The file stays open, so that deleting it does not look like an exit."""
+
+    def __init__(self, fd: int, pid: int) -> None:
+        self.pid = pid
+        """The holder's PID, or 0 if it is not visible."""
+        self._fd = fd
+
+    @classmethod
+    def open(cls, path: str | os.PathLike[str]) -> HeldLock | None:
+        """Open the lock on `path`. Return None if the file is missing or not locked."""
+        try:
+            fd = os.open(path, os.O_RDWR | os.O_NOFOLLOW | os.O_CLOEXEC)
+        except FileNotFoundError:
+            return None
+        pid = None
+        try:
+            pid = _query_lock(fd)
+        finally:
+            if pid is None:
+                os.close(fd)
+        return None if pid is None else cls(fd, pid)
+
+    def is_held(self) -> bool:
+        """Return whether the file is still locked."""
+        return self._fd >= 0 and _query_lock(self._fd) is not None
+
+    def close(self) -> None:
+        """Close the file."""
+        if self._fd >= 0:
+            os.close(self._fd)
+            self._fd = -1
 
 
 class Heartbeat:
     """Considers a process alive while its heartbeats arrive within `timeout` seconds of the monotonic `clock`."""
 
     method = "heartbeat"
+    needs_heartbeats = True
 
     def __init__(self, clock: Callable[[], float], timeout: float) -> None:
         if timeout <= 0:
@@ -213,8 +278,8 @@ class LockWatch:
     """Tracks a process through its record lock.
 
     The client takes the lock only after the daemon has created the file, so heartbeats are used until the lock is first
-    seen. A restarted trainer takes the same lock, possibly between two polls. To tell the two apart, pass the PID and
-    start time as `process` if /proc shows them.
+    seen. If the processes of a rank share the file, a restarted trainer may take the lock between two polls. To tell
+    the two apart, pass the PID and start time as `process`.
     """
 
     method = "lock"
@@ -225,16 +290,25 @@ class LockWatch:
         self._process = process
         self._path = os.fspath(path)
         self._heartbeat = heartbeat
-        self._seen = False
+        self._lock: HeldLock | None = None
 
     def alive(self) -> bool:
         """Check that the process has not exited and that the lock is held."""
         if self._process is not None and not is_running(*self._process):
             return False
-        if lock_holder(self._path) is not None:
-            self._seen = True
-            return True
-        return False if self._seen else self._heartbeat.alive()
+        if self._lock is not None:
+            return self._lock.is_held()
+        try:
+            self._lock = HeldLock.open(self._path)
+        except OSError as error:
+            if error.errno not in (errno.EMFILE, errno.ENFILE):
+                raise
+        return self._lock is not None or self._heartbeat.alive()
+
+    @property
+    def needs_heartbeats(self) -> bool:
+        """Whether the lock has not been seen yet."""
+        return self._lock is None
 
     def beat(self) -> None:
         """Record a heartbeat from the process."""
@@ -245,7 +319,9 @@ class LockWatch:
         return -1
 
     def close(self) -> None:
-        """Do nothing: there are no resources to release."""
+        """Close the lock file."""
+        if self._lock is not None:
+            self._lock.close()
 
 
 def watch(

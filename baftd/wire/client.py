@@ -14,7 +14,7 @@ from zmq.utils.monitor import recv_monitor_message
 
 from baftd.errors import Unreachable
 from baftd.wire import codec
-from baftd.wire.credentials import check_socket_path, is_dying, is_stopped, listener_pid
+from baftd.wire.credentials import check_socket_access, check_socket_path, is_dying, is_stopped, listener_pid
 from baftd.wire.messages import ErrorReply, Message, Progress, Reply, ResumeProgress
 
 __all__ = ["Connection"]
@@ -49,8 +49,8 @@ class Connection:
         self._connect_timeout = connect_timeout
         self._next_id = 1
         self._connected = False
-        self._daemon_pid = 0
-        """PID of the listening process, or 0 if unknown."""
+        self.daemon_pid = 0
+        """PID of the listening process, or 0 if it is unknown or in a PID namespace that this one cannot see."""
         self.daemon_absent = False
         """Whether a request has established that no daemon is running."""
         self._context = zmq.Context()
@@ -104,7 +104,7 @@ class Connection:
             return reply
 
     def _send(self, data: bytes) -> None:
-        if not self.path.exists():
+        if not check_socket_access(self.path):
             self.daemon_absent = True
             raise self._absent_error("there is no such socket")
         if not self._connected:
@@ -150,7 +150,7 @@ class Connection:
             probe.setblocking(False)
             try:
                 probe.connect(os.fspath(self.path))
-                self._daemon_pid = listener_pid(probe)
+                self.daemon_pid = listener_pid(probe)
             except BlockingIOError:
                 return  # the listen queue is full, so a daemon exists
             except ConnectionRefusedError as error:
@@ -163,22 +163,22 @@ class Connection:
 
     def _unresponsive_error(self, what: str) -> Unreachable:
         """Build the error for a daemon that is listening but not replying, which `baftd start` would not fix."""
-        if is_stopped(self._daemon_pid):
+        if is_stopped(self.daemon_pid):
             return Unreachable(
-                f"the daemon (pid {self._daemon_pid}) at {self.path} is stopped by a signal or a debugger; training "
+                f"the daemon (pid {self.daemon_pid}) at {self.path} is stopped by a signal or a debugger; training "
                 "continues without snapshots.",
-                hint=f"Resume it with `kill -CONT {self._daemon_pid}`.",
+                hint=f"Resume it with `kill -CONT {self.daemon_pid}`.",
             )
-        if is_dying(self._daemon_pid):
+        if is_dying(self.daemon_pid):
             return Unreachable(
-                f"the daemon (pid {self._daemon_pid}) at {self.path} was killed, but cannot exit because it is blocked "
+                f"the daemon (pid {self.daemon_pid}) at {self.path} was killed, but cannot exit because it is blocked "
                 "on an unresponsive file system.",
                 hint="Repair or unmount that file system (`dmesg`, `umount -f`), then run `baftd start`; training "
                 "continues.",
             )
         pid, kill = (
-            (f" (pid {self._daemon_pid})", f"`kill -9 {self._daemon_pid}`")
-            if self._daemon_pid
+            (f" (pid {self.daemon_pid})", f"`kill -9 {self.daemon_pid}`")
+            if self.daemon_pid
             else ("", "kill its process")
         )
         return Unreachable(
@@ -190,7 +190,8 @@ class Connection:
     def _absent_error(self, why: str) -> Unreachable:
         return Unreachable(
             f"no daemon answers at {self.path}: {why}.",
-            hint="Start it with `baftd start`, or select its run directory with --run-dir or BAFTD_RUN_DIR.",
+            hint="Start it with `baftd start`, or select its run directory with --run-dir or BAFTD_RUN_DIR. A "
+            "container must mount that directory.",
         )
 
     def _wait(self, one: zmq.Socket[bytes], deadline: float, other: zmq.Socket[bytes] | None = None) -> bool:
@@ -205,7 +206,7 @@ class Connection:
             if poller.poll(int(max(0.0, min(left, _MAX_POLL)) * 1000)):
                 return True
             if left <= 0 or (
-                self._clock() > check_after and (is_stopped(self._daemon_pid) or is_dying(self._daemon_pid))
+                self._clock() > check_after and (is_stopped(self.daemon_pid) or is_dying(self.daemon_pid))
             ):
                 return False
 

@@ -10,11 +10,13 @@ import struct
 from dataclasses import dataclass
 from pathlib import Path
 
+from baftd import acl
 from baftd.errors import UsageError
 
 __all__ = [
     "MAX_SOCKET_PATH",
     "Credentials",
+    "check_socket_access",
     "check_socket_path",
     "is_dying",
     "is_stopped",
@@ -81,6 +83,22 @@ def check_socket_path(path: Path) -> Path:
     return path
 
 
+def check_socket_access(path: Path) -> bool:
+    """Return whether the daemon's socket exists. Raise `UsageError` if this user may not connect to it."""
+    try:
+        if not path.exists():
+            return False
+        if os.access(path, os.W_OK, effective_ids=True) or not path.exists():
+            return True
+    except PermissionError:
+        pass
+    raise UsageError(
+        f"this process (uid {os.geteuid()}) is not allowed to connect to the daemon at {path}.",
+        hint=f"Run it as the daemon's user, or add uid:{os.geteuid()} to the daemon's `clients` setting and restart "
+        "the daemon.",
+    )
+
+
 def prepare_run_dir(directory: Path) -> None:
     """Create the run directory, or check that an existing one is private to this user.
 
@@ -102,8 +120,8 @@ def prepare_run_dir(directory: Path) -> None:
             f"the run directory {directory} belongs to uid {found.st_uid}, this process is uid {os.geteuid()}.",
             hint="Set --run-dir or BAFTD_RUN_DIR to a directory that you own.",
         )
-    if found.st_mode & 0o077:
+    if not acl.is_private(directory, found.st_mode):
         raise UsageError(
             f"the run directory {directory} has mode {stat.S_IMODE(found.st_mode):04o}: other users can access it.",
-            hint=f"Run `chmod 700 {directory}`.",
+            hint=f"Run `chmod 700 {directory}`. If it is a container volume, set run_dir to a subdirectory of it.",
         )

@@ -18,6 +18,7 @@ from pathlib import Path
 import zmq
 import zmq.asyncio
 
+from baftd import acl
 from baftd.errors import BaftError, ProtocolError, Unreachable, UsageError
 from baftd.telemetry import get_logger
 from baftd.wire import codec, messages
@@ -112,6 +113,7 @@ class Server:
         """Initialize the server. `allow_uids` may connect in addition to the daemon's user and root."""
         self.path = check_socket_path(socket_path)
         self.counters = WireCounters()
+        self._clients = tuple(allow_uids)
         self._allowed = frozenset(allow_uids) | {os.geteuid(), 0}
         self._max_peers = max_peers
         self.on_ping: Callable[[Peer, messages.Ping], messages.Pong] = lambda peer, ping: messages.Pong(id=ping.id)
@@ -135,6 +137,7 @@ class Server:
         prepare_run_dir(self.path.parent)
         lock = DaemonLock(self.path.with_suffix(".lock"))
         try:
+            acl.grant(self.path.parent, self._clients, acl.EXECUTE, owner=acl.READ | acl.WRITE | acl.EXECUTE)
             self._bind_socket()
         except BaseException:
             lock.release()
@@ -158,7 +161,8 @@ class Server:
         before = os.umask(0o177)
         try:
             router.bind(f"ipc://{self.path}")
-        except zmq.ZMQError as error:
+            acl.grant(self.path, self._clients, acl.READ | acl.WRITE, owner=acl.READ | acl.WRITE)
+        except (zmq.ZMQError, OSError) as error:
             router.close(0)
             context.term()
             raise UsageError(
@@ -260,6 +264,10 @@ class Server:
             return False
         self.counters.sent += 1
         return True
+
+    def is_connected(self, peer: Peer) -> bool:
+        """Test whether the peer's connection is open by sending it a `Ping`."""
+        return peer.identity in self._peers and self._send(peer.identity, messages.Ping())
 
     def last_heard(self, peer: Peer) -> float:
         """Return the time of the peer's last message on the server's clock, or -inf for an unknown peer."""

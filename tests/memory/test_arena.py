@@ -14,8 +14,8 @@ from pathlib import Path
 
 import pytest
 
+from baftd import acl
 from baftd.errors import FormatError, JobNameError, NoRoom, UsageError
-from baftd.memory import acl
 from baftd.memory.arena import ArenaRoot, JobArena, JobLiveness, SlotRef, sweep
 from tests.support.tmpfs import as_user, shm_directory, small_tmpfs
 

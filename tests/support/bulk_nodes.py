@@ -102,7 +102,7 @@ class Node:
         )
         self.context.bulk = await open_bulk(settings, self.context.counters, keys=bulk_tls)
         await coordinator.start(NodeInfo(name, self.context.instance_id), lambda job, news: None)
-        self.clients = ClientTable(lambda client: None, clock=time.monotonic, last_heard=lambda peer: 0.0)
+        self.clients = ClientTable(lambda client: None, clock=time.monotonic, is_connected=lambda peer: False)
         self.job = await open_job(self.context, self.clients, JOB)
         await self.job.flush()
         links.nodes[name] = self

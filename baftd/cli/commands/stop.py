@@ -60,7 +60,7 @@ def run(arguments: argparse.Namespace) -> int:
                 raise
             print_line(f"baftd is not running in {settings.run_dir}.")
             return 0
-        process = _open_process(status.pid)
+        process = _open_process(connection.daemon_pid)  # `status.pid` may belong to another PID namespace
         if process is not None:
             stack.callback(process.close)
         progress = ProgressLine()
@@ -110,14 +110,26 @@ def _stop_and_wait(
             statuses.append(request_reply(connection, StatusRequest(), StatusReply, timeout=1.0))
         return statuses[-1].ending
 
-    while socket.exists() or (process is not None and process.alive()):
+    # A supervisor may start the next daemon at once, so its files must not be taken for this daemon's.
+    files = (socket, socket.with_suffix(".lock"))
+    socket_stamp, lock_stamp = map(_stamp, files)
+
+    def is_listening() -> bool:
+        return socket_stamp is not None and _stamp(socket) == socket_stamp
+
+    def is_running() -> bool:
+        if process is not None:
+            return process.alive()
+        return socket_stamp is not None and _stamp(files[1]) == lock_stamp  # the daemon empties this file last
+
+    while is_listening() or is_running():
         now = time.monotonic()
-        socket_removed_at = 0.0 if socket.exists() else socket_removed_at or now
+        socket_removed_at = 0.0 if is_listening() else socket_removed_at or now
         if socket_removed_at and now - socket_removed_at > _EXIT_TIMEOUT:
             return True
         if now > deadline:
-            raise _timeout_error(arguments, statuses[0].pid, ending())
-        if not acknowledged:
+            raise _timeout_error(arguments, statuses[0].pid, connection.daemon_pid, ending())
+        if not acknowledged and not socket_removed_at:
             # The daemon may exit before it sends the reply, which is just as good.
             with contextlib.suppress(Unreachable):
                 request_reply(connection, StopRequest(force=arguments.force), Ack, timeout=1.0)
@@ -131,11 +143,21 @@ def _stop_and_wait(
     return False
 
 
-def _timeout_error(arguments: argparse.Namespace, pid: int, ending: str) -> TryAgain:
+def _stamp(path: Path) -> tuple[int, int, int] | None:
+    """Return a value that changes when the file is replaced or modified, or None if it does not exist."""
+    try:
+        found = path.stat()
+    except FileNotFoundError:
+        return None
+    return found.st_ino, found.st_mtime_ns, found.st_size
+
+
+def _timeout_error(arguments: argparse.Namespace, pid: int, local_pid: int, ending: str) -> TryAgain:
     message = f"the daemon (pid {pid}) is still running {arguments.timeout:g} s after the stop request."
     if ending and not arguments.force:
         return TryAgain(message, hint=f"It exits when {ending} is durable. Wait, or run `baftd stop --force`.")
-    return TryAgain(message, hint=f"Wait, or run `kill -9 {pid}`. In-memory checkpoints are kept for the next daemon.")
+    kill = f"run `kill -9 {local_pid}`" if local_pid else "kill its container"
+    return TryAgain(message, hint=f"Wait, or {kill}. In-memory checkpoints are kept for the next daemon.")
 
 
 def _open_process(pid: int) -> ProcessHandle | None:

@@ -24,7 +24,8 @@ from baftd.daemon.runtime.context import DaemonContext, start_optional_task
 from baftd.daemon.runtime.wire_convert import read_token, wire_token
 from baftd.daemon.slots.verify import NO_INSTANCE_ID
 from baftd.errors import BaftError, Fenced, ProtocolError, RankError, TryAgain, Unreachable, UsageError
-from baftd.procfs import start_time
+from baftd.memory.processes import is_process_key, process_key
+from baftd.procfs import file_id, start_time
 from baftd.wire.codec import error_reply, reply_error
 from baftd.wire.messages import (
     Ack,
@@ -106,21 +107,7 @@ class JoinHandler:
             if job.closed:
                 raise TryAgain(f"job {job.name} was removed from node {self._context.node} meanwhile.")
         fenced = token is not None and token != job.token
-        pid = peer.pid
-        client = Client(
-            job=job.name,
-            attempt_id=message.incarnation,
-            rank=message.rank,
-            world=message.world,
-            pid=pid or message.pid,
-            # A process in another PID namespace reports its own PID; only its lock is trusted for liveness.
-            pid_start=(start_time(pid) or 0) if pid else message.pid_start,
-            pid_visible=pid > 0,
-            peer=peer,
-            framework=message.framework,
-            strict=message.strict,
-            lock_path=job.arena.create_lock(message.rank),
-        )
+        client = self._identify(job, peer, message, token)
         if token is None:
             others = [(one.rank, one.pid, one.world) for one in self._members(job, client.attempt_id) if one.alive]
             validate_new_rank(job.name, client.rank, client.pid, client.world, self._context.node, others)
@@ -139,6 +126,7 @@ class JoinHandler:
             highest_step=history.highest_step,
             fenced=fenced,
             lock_path=client.lock_path,
+            lock_file_id=file_id(client.lock_path),
             fixed_interval=self._context.settings.interval is not None,
             overhead_budget=self._context.settings.overhead_budget,
         )
@@ -148,6 +136,30 @@ class JoinHandler:
             self._reattach(job, client)
         elif token is None:
             self._update_attempt(job, client.attempt_id)
+
+    def _identify(self, job: LocalJob, peer: Peer, message: Hello, token: FencingToken | None) -> Client:
+        """Build the table entry for the sender of `message`, and create its lock file."""
+        key = process_key(message.pid_namespace, message.pid, message.pid_start, message.rank)
+        client = Client(
+            job=job.name,
+            attempt_id=message.incarnation,
+            rank=message.rank,
+            world=message.world,
+            pid=peer.pid or message.pid,
+            pid_start=(start_time(peer.pid) or 0) if peer.pid else key,
+            pid_visible=peer.pid > 0,
+            peer=peer,
+            framework=message.framework,
+            strict=message.strict,
+            former_writer=job.find_orphan(message.rank, token) if token is not None else None,
+            version=message.client_version,
+        )
+        known = self._clients.find(*client.key)
+        has_own_lock = not client.pid_visible or is_process_key((known or client).writer.start)
+        in_use = {one.lock_path for one in self._clients.of_job(job.name) if one.alive}
+        job.arena.remove_process_locks(client.rank, keep=in_use)
+        client.lock_path = job.arena.create_lock(client.rank, key if has_own_lock else 0)
+        return client
 
     async def _learn_epoch(self, job: LocalJob, token: FencingToken, world: int) -> None:
         """Accept a trainer's epoch that this node does not know, because its state and slots were lost."""
@@ -188,6 +200,7 @@ class JoinHandler:
 
     def resume(self, job: LocalJob, client: Client, message: Resume) -> None:
         """Handle a rank's request for the checkpoint to resume from."""
+        self._clients.check_alive(client)  # it holds its lock by now, so even an immediate exit is then noticed
         client.pending_requests["resume"] = message.id
         loaded = self._loaded.get(job.name)
         client.accepts_partial_shards = message.partial_shards

@@ -66,7 +66,6 @@ from baftd.errors import FormatError
 from baftd.memory.arena import JobArena
 from baftd.memory.journal import Journal
 from baftd.memory.manifest import NodeManifest
-from baftd.memory.processes import is_running, lock_holder
 from baftd.telemetry.counters import JOB_COUNTERS, Counters
 from baftd.telemetry.spans import Spans
 from baftd.wire.messages import Grant
@@ -212,7 +211,7 @@ class LocalJob:
 
     def writer_of(self, client: Client) -> WriterId:
         """Return the state machine's identity for a trainer."""
-        return WriterId(client.pid, client.pid_start)
+        return client.writer
 
     # ------------------------------------------------------------------ commands
 
@@ -383,11 +382,7 @@ class LocalJob:
         """
         watched = self.machine.writers() | {self.writer_of(c) for c in self.clients.of_job(self.name) if c.alive}
         for writer in self.machine.reservations() - watched:
-            try:
-                running = is_running(writer.pid, writer.start)
-            except OSError:  # /proc hides the process, so it exists
-                running = True
-            if not running:
+            if not self.arena.is_running(writer.pid, writer.start):
                 self.apply(self.machine.writer_dead(writer, {}))
 
     def has_device(self, rank: int) -> bool:
@@ -399,16 +394,13 @@ class LocalJob:
         pinned_by = self.layouts.get(rank, {}).get("pinned_by")
         if pinned_by is None:  # 0.1.0 did not record it
             return self.has_device(rank)
-        try:
-            return is_running(*pinned_by)
-        except OSError:  # /proc hides the process, so it exists
-            return True
+        return self.arena.is_running(*pinned_by)
 
     def _has_process(self, rank: int) -> bool:
         """Return True if a process of the rank is alive, or may be about to reconnect to a restarted daemon."""
         if self.orphans or any(client.alive and client.rank == rank for client in self.clients.of_job(self.name)):
             return True
-        return lock_holder(self.arena.lock_path(rank)) is not None
+        return rank in self.arena.lock_holders()
 
     def restored_slots(self) -> dict[tuple[int, int], int]:
         """Return the size of each (rank, slot) that holds the restored checkpoint and will be removed after a commit.
@@ -431,6 +423,14 @@ class LocalJob:
         """Return True if the rank has registered its layout in the current attempt."""
         record = self.layouts.get(rank)
         return record is not None and token_from_record(record["token"]) == self.token
+
+    def find_orphan(self, rank: int, token: FencingToken) -> WriterId | None:
+        """Return the identity under which the previous daemon granted a slot to this rank of this attempt.
+
+        It differs from the trainer's current identity if that daemon saw other PIDs or the journal was lost.
+        """
+        granted = (slot for slot in self.machine.tables.get(rank) or () if slot.token == token)
+        return next((slot.writer for slot in granted if slot.writer in self.orphans), None)
 
     def on_orphan_reconnect(self, writer: WriterId) -> None:
         """Stop watching a trainer as an orphan, because it has reconnected and the client table watches it now."""
@@ -470,7 +470,7 @@ class LocalJob:
         for rank in self.arena.ranks():
             if rank < head.world or rank in kept:
                 continue
-            if rank not in known and lock_holder(self.arena.lock_path(rank)) is not None:
+            if rank not in known and rank in self.arena.lock_holders():
                 continue  # the trainer survived a daemon restart and will reconnect
             self.layouts.pop(rank, None)
             self.arena.remove_rank(rank)

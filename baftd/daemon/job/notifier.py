@@ -80,7 +80,7 @@ class ClientNotifier:
         sessions = [
             client
             for client in self._clients.of_job(self._machine.job)
-            if (client.rank, client.pid, client.pid_start) == (command.rank, writer.pid, writer.start)
+            if (client.rank, client.writer) == (command.rank, writer)
         ]
         current = token.incarnation if token is not None else ""
         if isinstance(command, FenceWriter):

@@ -7,7 +7,6 @@ epochs.
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import os
 from collections.abc import Iterable
@@ -22,14 +21,13 @@ from baftd.checkpoint.node.machine import NodeStateMachine
 from baftd.checkpoint.node.slots import SlotHeaderInfo, rebuild_table
 from baftd.daemon.durable.inventory import read_durable
 from baftd.daemon.job.local_job import LocalJob, Persister
-from baftd.daemon.recovery.rank_failures import RankFailureNotifier
+from baftd.daemon.recovery.orphans import watch_orphan
 from baftd.daemon.runtime.clients import ClientTable
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.slots.files import SlotFiles
 from baftd.errors import BaftError, FormatError, Unreachable
 from baftd.memory.journal import Journal
 from baftd.memory.manifest import NodeManifest
-from baftd.memory.processes import ProcessHandle, lock_holder
 from baftd.wire.messages import DeviceInfo
 
 __all__ = ["open_job"]
@@ -90,7 +88,7 @@ async def open_job(
     except Unreachable:
         job.apply(machine.not_joined())  # the join is retried until it is answered
     for writer in machine.writers():
-        _watch_orphan(job, writer)
+        watch_orphan(job, writer)
     job.remove_stale_ranks()
     if headers or records:
         os.utime(arena.journal_path, (changed, changed))  # reopening must not restart the job's retention period
@@ -173,42 +171,3 @@ async def _extend_history_from_headers(
         # A header does not record its epoch's parent. If no other source does, no older checkpoint can be shown to be
         # an ancestor, so none is offered for a restore.
         history.merge([EpochMetadata(shard.token, shard.world, None, revision=-1)])
-
-
-def _watch_orphan(job: LocalJob, writer: WriterId) -> None:
-    """Watch a trainer that was filling a slot when the previous daemon stopped, until it reconnects or dies."""
-    loop = asyncio.get_running_loop()
-    handle = _open_process(writer)
-
-    def on_exit() -> None:
-        stop = job.orphans.pop(writer, None)
-        if stop is not None:
-            stop()
-        if not job.closed:
-            headers = job.files.headers(job.machine.granted_to(writer))
-            job.log.info("writer_dead", pid=writer.pid)
-            for rank, slot in headers:
-                if (token := job.machine.tables[rank].slots[slot].token) is not None:
-                    RankFailureNotifier(job.context).on_rank_death(job, token, rank)
-            job.apply(job.machine.writer_dead(writer, headers))
-
-    if handle is None:
-        ranks = {rank for rank, _ in job.machine.granted_to(writer)}
-        if any(lock_holder(job.arena.lock_path(rank)) is not None for rank in ranks):
-            return  # it is in another PID namespace; it holds its lock and will reconnect
-        on_exit()
-        return
-
-    def stop() -> None:
-        loop.remove_reader(handle.fileno())
-        handle.close()
-
-    job.orphans[writer] = stop
-    loop.add_reader(handle.fileno(), on_exit)
-
-
-def _open_process(writer: WriterId) -> ProcessHandle | None:
-    try:
-        return ProcessHandle.open(writer.pid, writer.start)
-    except OSError:
-        return None

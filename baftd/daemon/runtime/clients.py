@@ -2,7 +2,7 @@
 
 A trainer is identified by (job, attempt ID, rank). It may reconnect; the newest connection wins. Its exit is detected
 through a pidfd in the event loop. If its PID is not visible (another PID namespace), a timer polls the record lock that
-it holds or, failing that, its heartbeats.
+it holds or, until that is seen, its connection.
 """
 
 from __future__ import annotations
@@ -13,18 +13,21 @@ from dataclasses import dataclass, field
 
 from baftd.checkpoint.model.cadence import SnapshotCadence
 from baftd.checkpoint.model.ids import FencingToken
+from baftd.checkpoint.model.metadata import WriterId
 from baftd.errors import RankError
 from baftd.memory.processes import Liveness, watch
 from baftd.wire.messages.training import Stall
 from baftd.wire.server import Peer
 
-__all__ = ["HEARTBEAT_TIMEOUT", "Client", "ClientTable"]
+__all__ = ["DISCONNECT_TIMEOUT", "POLL_INTERVAL", "Client", "ClientTable"]
 
-POLL_INTERVAL = 1.0
+POLL_INTERVAL = 0.1
 """Seconds between liveness checks of processes that have no pidfd."""
 
-HEARTBEAT_TIMEOUT = 60.0
-"""Seconds without a message after which a trainer that cannot be watched otherwise is considered dead."""
+DISCONNECT_TIMEOUT = 4.0
+"""Seconds without a connection after which a trainer that never took its lock is considered dead. A live trainer
+reconnects within 2.5 s.
+"""
 
 
 @dataclass(eq=False)
@@ -36,8 +39,9 @@ class Client:
     rank: int
     world: int
     pid: int
-    """PID in the daemon's namespace; 0 if the process is not visible from there."""
+    """PID in the daemon's namespace or, if the process is not visible from there, in its own."""
     pid_start: int
+    """The start time or, if the process is not visible, its `process_key`."""
     peer: Peer
     framework: str = ""
     strict: bool = False
@@ -54,6 +58,10 @@ class Client:
     pid_visible: bool = True
     """Whether the daemon can see the PID. If not, liveness comes from the trainer's lock or heartbeats."""
     lock_path: str = ""
+    former_writer: WriterId | None = None
+    """The identity under which the previous daemon granted this process a slot."""
+    version: str = ""
+    """The trainer's baftd release."""
     process: Liveness | None = field(default=None, repr=False)
     pending_requests: dict[str, int] = field(default_factory=dict)
     """Message type -> ID of a request whose reply is deferred."""
@@ -90,6 +98,11 @@ class Client:
         return (self.job, self.attempt_id, self.rank)
 
     @property
+    def writer(self) -> WriterId:
+        """Return the state machine's identity for this trainer."""
+        return self.former_writer or WriterId(self.pid, self.pid_start)
+
+    @property
     def alive(self) -> bool:
         """Return True if the process was alive at the last check."""
         return self.process is not None
@@ -101,7 +114,7 @@ class Client:
 class ClientTable:
     """All trainers that have sent `Hello`.
 
-    `on_death` is called once for each trainer found dead. `last_heard` returns the time of a peer's last message.
+    `on_death` is called once for each trainer found dead. `is_connected` tests whether a connection is open.
     """
 
     def __init__(
@@ -109,11 +122,12 @@ class ClientTable:
         on_death: Callable[[Client], None],
         *,
         clock: Callable[[], float],
-        last_heard: Callable[[Peer], float],
+        is_connected: Callable[[Peer], bool] = lambda peer: True,
+        last_heard: object = None,
     ) -> None:
         self._on_death = on_death
         self._clock = clock
-        self._last_heard = last_heard
+        self._is_connected = is_connected
         self._by_key: dict[tuple[str, str, int], Client] = {}
         self._by_peer: dict[Peer, Client] = {}
         self._timer: asyncio.TimerHandle | None = None
@@ -144,6 +158,9 @@ class ClientTable:
             self._by_peer.pop(known.peer, None)
             known.peer = client.peer
             self._by_peer[client.peer] = known
+            if not known.pid_visible:  # it takes its lock again if the file was replaced
+                self._unwatch(known)
+                self._watch(known)
             return known
         if known is not None and known.alive and self.check_alive(known):
             raise RankError(
@@ -153,18 +170,9 @@ class ClientTable:
         if known is not None:
             self.mark_dead(known)
             self.remove(known)
-        client.process = watch(
-            client.pid if client.pid_visible else 0,
-            client.pid_start,
-            lock_path=client.lock_path or None,
-            clock=self._clock,
-            timeout=HEARTBEAT_TIMEOUT,
-        )
-        if client.process is None:
-            raise RankError(f"job {client.job}: {client} has already exited.")
+        self._watch(client)
         self._by_key[client.key] = client
         self._by_peer[client.peer] = client
-        self._watch(client)
         return client
 
     def remove(self, client: Client) -> None:
@@ -198,7 +206,15 @@ class ClientTable:
     # ------------------------------------------------------------------ watching
 
     def _watch(self, client: Client) -> None:
-        assert client.process is not None
+        client.process = watch(
+            client.pid if client.pid_visible else 0,
+            client.pid_start,
+            lock_path=client.lock_path or None,
+            clock=self._clock,
+            timeout=DISCONNECT_TIMEOUT,
+        )
+        if client.process is None:
+            raise RankError(f"job {client.job}: {client} has already exited.")
         descriptor = client.process.fileno()
         if descriptor >= 0:
             asyncio.get_running_loop().add_reader(descriptor, self._on_pidfd_readable, client)
@@ -221,16 +237,18 @@ class ClientTable:
     def _poll(self) -> None:
         self._timer = None
         polled = [c for c in self._by_key.values() if c.process is not None and c.process.fileno() < 0]
+        if polled:  # scheduled first, so that an error in `on_death` does not end the polling
+            self._timer = asyncio.get_running_loop().call_later(POLL_INTERVAL, self._poll)
         for client in polled:
             if not self.check_alive(client):
                 self.mark_dead(client)
-        if any(client.alive for client in polled):
-            self._timer = asyncio.get_running_loop().call_later(POLL_INTERVAL, self._poll)
 
     def check_alive(self, client: Client) -> bool:
         """Check now whether the process is alive."""
         if client.process is None:
             return False
-        if self._clock() - self._last_heard(client.peer) < HEARTBEAT_TIMEOUT:
-            client.process.beat()
+        alive = client.process.alive()
+        if not client.process.needs_heartbeats or not self._is_connected(client.peer):
+            return alive
+        client.process.beat()
         return client.process.alive()

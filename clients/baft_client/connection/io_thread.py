@@ -25,10 +25,10 @@ from pathlib import Path
 import zmq
 from zmq.utils.monitor import recv_monitor_message
 
-from baftd.errors import BaftError, ProtocolError, Unreachable
+from baftd.errors import BaftError, ProtocolError, Unreachable, UsageError
 from baftd.telemetry import get_logger
 from baftd.wire import codec
-from baftd.wire.credentials import check_socket_path
+from baftd.wire.credentials import check_socket_access, check_socket_path
 from baftd.wire.messages import (
     Declared,
     ErrorReply,
@@ -107,6 +107,10 @@ class ConnectionHandler(ABC):
     @abstractmethod
     def on_error(self, error: BaseException) -> None:
         """Handle an unexpected exception in the I/O thread, which keeps running."""
+
+    def localize(self, reply: Reply) -> Reply:
+        """Adapt a message to this process's file system. Raise `UsageError` to reject the daemon."""
+        return reply
 
     def make_ping(self) -> Ping:
         """Build the next heartbeat."""
@@ -277,7 +281,8 @@ class IoThread:
         why = "" if self.state is LinkState.UP else f" ({self.last_error})"
         return Unreachable(
             f"{what} from the daemon at {self.path}{why}.",
-            hint="Start it with `baftd start`, or set BAFTD_RUN_DIR to its run directory.",
+            hint="Start it with `baftd start`, or set BAFTD_RUN_DIR to its run directory. A container must mount that "
+            "directory.",
         )
 
     def wait_connected(self, timeout: float) -> bool:
@@ -428,7 +433,16 @@ class IoThread:
             self._unacked.remove(oldest)
 
     def _connect(self) -> None:
-        if not self.path.exists():
+        try:
+            exists = check_socket_access(self.path)
+        except UsageError as error:
+            # A daemon that is starting may not have granted access yet, so the first failure is not reported.
+            repeated = self.last_error == error.message
+            self._retry_later(error.message)
+            if repeated:
+                self._handler.on_rejected(error)
+            return
+        if not exists:
             self._retry_later(f"there is no socket {self.path}")
             return
         if self._context is None:
@@ -494,9 +508,9 @@ class IoThread:
                 return
             self._received_at = self._clock()
             try:
-                reply = codec.decode_reply(frames)
-            except ProtocolError as error:
-                self._disconnect(f"protocol mismatch: {error}", quietly=False)
+                reply = self._handler.localize(codec.decode_reply(frames))
+            except (ProtocolError, UsageError) as error:
+                self._disconnect(f"protocol mismatch: {error}" if isinstance(error, ProtocolError) else error.message)
                 self._handler.on_rejected(error)
                 return
             self._dispatch(reply)

@@ -10,14 +10,17 @@ import threading
 from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass
+from pathlib import Path
 
 from baft_client.connection.health import StallDetector
 from baft_client.connection.io_thread import ConnectionHandler, IoThread
 from baft_client.connection.outbox import Outbox
+from baft_client.connection.shared_memory import SharedMemoryMount
 from baftd import __version__
 from baftd.checkpoint.model import cadence as model
 from baftd.errors import BaftError, Fenced
 from baftd.memory.processes import RecordLock
+from baftd.procfs import pid_namespace
 from baftd.telemetry import get_logger
 from baftd.wire.codec import reply_error
 from baftd.wire.messages import (
@@ -78,6 +81,7 @@ class SessionState(ConnectionHandler):
         on_fenced: Callable[[], None],
         on_demand: Callable[[RankLost | SnapshotRequest], None],
         on_grant: Callable[[Grant], None] = lambda _: None,
+        shm_dir: Path | None = None,
     ) -> None:
         """Initialize the state. The callbacks run in the I/O thread.
 
@@ -86,6 +90,7 @@ class SessionState(ConnectionHandler):
             on_fenced: Called when this process must stop writing.
             on_demand: Called with each message that asks for a snapshot outside the schedule.
             on_grant: Called with each slot grant.
+            shm_dir: Where the daemon's shared memory may be mounted, if not at the daemon's own path.
         """
         self.identity = identity
         self.changed = threading.Condition()
@@ -140,6 +145,7 @@ class SessionState(ConnectionHandler):
         """The newest step that this rank has reported as skipped. It can no longer be saved."""
         self.late_cadences = 0
         """Number of times that a schedule arrived after this rank had passed a step that it includes."""
+        self._mount = SharedMemoryMount(shm_dir)
         self._lock: RecordLock | None = None
         self._locked = (0, 0)
         self._log = get_logger("client").bind(job=identity.job, rank=identity.rank)
@@ -311,7 +317,13 @@ class SessionState(ConnectionHandler):
             token=self.token,
             strict=identity.strict,
             accepts_snapshot_requests=True,
+            pid_namespace=pid_namespace(),
         )
+
+    def localize(self, reply: Reply) -> Reply:
+        if isinstance(reply, Welcome):
+            self._mount.locate(reply)
+        return self._mount.translate(reply)
 
     def make_ping(self) -> Ping:
         return Ping(stall=self.progress.stall)
@@ -324,7 +336,7 @@ class SessionState(ConnectionHandler):
             self.changed.notify_all()
 
     def on_connected(self, welcome: Welcome) -> None:
-        self._hold_lock(welcome.lock_path)
+        self._hold_lock(welcome.lock_path and self._mount.path(welcome.lock_path))
         with self.changed:
             again = self.connects > 0
             self.connects += 1
@@ -364,7 +376,7 @@ class SessionState(ConnectionHandler):
             self._lock = lock
             self._locked = (found.st_dev, found.st_ino)
         except (OSError, BaftError) as error:
-            # The daemon can still detect this process's death through its pidfd and heartbeats.
+            # The daemon can still detect this process's death through its pidfd or its connection.
             self._log.warning("no_record_lock", path=path, why=str(error))
 
     def on_rejected(self, error: BaftError) -> None:

@@ -59,7 +59,7 @@ class Deaths:
 
 
 def table(deaths: Deaths) -> ClientTable:
-    return ClientTable(deaths, clock=time.monotonic, last_heard=lambda peer: time.monotonic())
+    return ClientTable(deaths, clock=time.monotonic, is_connected=lambda peer: True)
 
 
 def test_a_death_is_seen_at_once_and_told_once() -> None:

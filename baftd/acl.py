@@ -1,4 +1,4 @@
-"""POSIX access control lists that let another user's trainer open its slots and nothing else.
+"""POSIX access control lists that let another user's trainer open the socket and the slots, and nothing else.
 
 The lists are written directly in the kernel's xattr format, which needs no library and no privileges beyond owning the
 file.
@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import errno
 import os
+import stat
 import struct
 from collections.abc import Iterable, Mapping
 
 from baftd.errors import UsageError
 
-__all__ = ["EXECUTE", "READ", "WRITE", "acl_bytes", "grant"]
+__all__ = ["EXECUTE", "READ", "WRITE", "acl_bytes", "grant", "is_private"]
 
 READ, WRITE, EXECUTE = 4, 2, 1
 
@@ -53,6 +54,22 @@ def grant(path: str | os.PathLike[str], uids: Iterable[int], permissions: int, *
             raise UsageError(
                 f"{os.fspath(path)}: the file system does not support access control lists, so the trainers of uids "
                 f"{sorted(users)} cannot be given access.",
-                hint="Run the daemon as the trainers' user, or put shm_dir on a tmpfs with POSIX ACL.",
+                hint="Run the daemon as the trainers' user, or put shm_dir and run_dir on a tmpfs with POSIX ACL.",
             ) from error
         raise
+
+
+def is_private(directory: str | os.PathLike[str], mode: int) -> bool:
+    """Return whether only the owner can access a directory with this mode, apart from named users who may traverse it.
+
+    With an ACL, the group bits of the mode are its mask and not the group's permissions.
+    """
+    if mode & 0o077 != stat.S_IXGRP:
+        return not mode & 0o077
+    try:
+        entries = os.getxattr(directory, _ATTRIBUTE, follow_symlinks=False)[4:]
+    except OSError as error:
+        if error.errno in (errno.ENODATA, errno.ENOTSUP, errno.ENOSYS):
+            return False
+        raise
+    return all(tag in (_USER_OBJ, _USER, _MASK) or not allowed for tag, allowed, _ in _ENTRY.iter_unpack(entries))
