@@ -217,7 +217,7 @@ class Service:
             tier=tier,
             journal_ops=hooks.journal_ops,
         )
-        self.clients = ClientTable(self._on_client_death, clock=hooks.clock, last_heard=server.last_heard)
+        self.clients = ClientTable(self._on_client_death, clock=hooks.clock, is_connected=server.is_connected)
         self.waiters = SaveWaiters(server)
         self.durable = DurableWriter(context, tier, self.waiters) if tier is not None else None
         self.restorer = Restorer(context)

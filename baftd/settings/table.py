@@ -420,7 +420,10 @@ class Settings:
         _path, default_state_dir, "directory for job history and manifests; must survive a reboot",
         kind="path", default_text="`~/.local/state/baftd`; root: `/var/lib/baftd`",
     )  # fmt: skip
-    shm_dir: Path = _setting(_path, "/dev/shm", "tmpfs for the slots (snapshot buffers)", kind="path")
+    shm_dir: Path = _setting(
+        _path, "/dev/shm", "tmpfs for the slots (snapshot buffers); in a trainer's container, where it is mounted",
+        kind="path", reader="both",
+    )  # fmt: skip
     node: str = _setting(_node, _default_node, "name of this node", kind="name", default_text="host name")
     redis: str = _setting(
         _redis, "",

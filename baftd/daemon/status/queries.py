@@ -30,7 +30,7 @@ from baftd.daemon.status.node_loss import incomplete_status, node_loss_status, p
 from baftd.daemon.status.verify_replicas import verify_replicas
 from baftd.display import join_limited
 from baftd.errors import BaftError, Degraded, Unreachable, UsageError
-from baftd.memory.processes import lock_holder
+from baftd.procfs import file_id
 from baftd.settings import SETTINGS
 from baftd.storage.base.interface import DurableCheckpoint, VerifyResult
 from baftd.storage.base.tags import PIN
@@ -224,6 +224,7 @@ class QueryHandler:
             uptime=context.clock() - self._started,
             coordinator=context.coordinator.name,
             shm_dir=str(settings.shm_dir),
+            shm_dir_id=file_id(settings.shm_dir),
             durable_dir=settings.durable_place,
             rss_bytes=private_rss_bytes(),
             counters=counters,
@@ -309,15 +310,13 @@ class QueryHandler:
             client = clients.get(rank)
             slots = job.machine.describe(rank)
             if client is None:  # the slots predate this daemon; a live trainer reconnects within seconds
-                pid = lock_holder(job.arena.lock_path(rank)) or 0
+                holder = job.arena.lock_holders().get(rank)
                 head = job.machine.history.head
                 removed = head is not None and rank >= head.world  # by resharding to fewer ranks
-                state = "joining" if pid else "left" if removed else "dead"
-                statuses.append(ClientStatus(rank=rank, pid=pid, state=state, slots=slots))
+                state = "joining" if holder is not None else "left" if removed else "dead"
+                statuses.append(ClientStatus(rank=rank, pid=holder or 0, state=state, slots=slots))
             else:
-                statuses.append(
-                    ClientStatus(rank=rank, pid=client.pid, state=client.state, step=client.step, slots=slots)
-                )
+                statuses.append(ClientStatus(rank, client.pid, client.state, client.step, slots, client.version))
         replicator = self._replicators.get(job.name)
         lost = {lease.info.name for lease in nodes if not lease.alive}
         holders = [node for node in replicator.holders if node not in lost] if replicator is not None else []

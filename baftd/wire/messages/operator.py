@@ -112,8 +112,6 @@ class ClientStatus(Struct):
     step: Count = 0
     slots: list[Text] = []
     """One line per slot, with its state, step and holds."""
-    launch_id: Text = ""
-    """See `Hello.launch_id`."""
     version: Text = ""
     """The trainer's baftd release, if known."""
 

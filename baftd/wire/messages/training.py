@@ -31,8 +31,6 @@ __all__ = [
     "TerminationRequest",
 ]
 
-LAUNCH_ID_VARIABLE = "BAFT_LAUNCH_ID"
-"""Set by a launcher to recognize its trainers in `ClientStatus`. Release 0.1.0 rejects unknown BAFTD_* variables."""
 
 # ---------------------------------------------------------------- startup
 
@@ -56,8 +54,6 @@ class Hello(Message, tag="hello"):
     """The trainer decodes `SnapshotRequest`. Release 0.1.0 disconnects on a message type that it does not know."""
     pid_namespace: Count = 0
     """Inode of the process's PID namespace, or 0 if unknown. It distinguishes containers that use the same PIDs."""
-    launch_id: Text = ""
-    """The value of `LAUNCH_ID_VARIABLE` in the trainer's environment."""
 
 
 class Resume(Message, tag="resume"):
