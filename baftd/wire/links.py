@@ -267,7 +267,7 @@ class Links:
             raise Unreachable(f"{prefix}: its key is not in {path}.", hint=hint)
 
     def _is_allowed(self, peer: NodeInfo) -> bool:
-        return self._allowed is None or self._allowed.node_of(peer.key) == peer.name
+        return self._allowed is None or self._allowed.allows(peer.name, peer.key)
 
     async def _drop_idle(self) -> None:
         while True:

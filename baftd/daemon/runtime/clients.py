@@ -122,8 +122,7 @@ class ClientTable:
         on_death: Callable[[Client], None],
         *,
         clock: Callable[[], float],
-        is_connected: Callable[[Peer], bool] = lambda peer: True,
-        last_heard: object = None,
+        is_connected: Callable[[Peer], bool],
     ) -> None:
         self._on_death = on_death
         self._clock = clock
