@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -40,9 +40,11 @@ from baftd.checkpoint.model.metadata import (
 )
 from baftd.checkpoint.recovery.planner import RestorePlan, plan_restore
 from baftd.coordination import redis_wire as wire
+from baftd.coordination.cancellation import cancel_and_wait
 from baftd.coordination.interface import Health, Listener
 from baftd.coordination.owner import Owner
 from baftd.coordination.redis_events import EventReader
+from baftd.coordination.redis_failover import FailoverMonitor
 from baftd.coordination.redis_jobs import CommandReply, RedisJobs
 from baftd.coordination.redis_link import Address, RedisLink, parsing_reply
 from baftd.coordination.redis_nodes import HEARTBEATS_PER_LEASE, NodeRegistry
@@ -79,7 +81,7 @@ class RedisCoordinator:
         """Create the coordinator without connecting.
 
         Args:
-            address: The Redis server.
+            address: The Redis server or Sentinel service.
             policy: The job-wide snapshot, replication and durability settings.
             lease: Seconds without a heartbeat after which a node is lost.
             random_bits: Returns 64 random bits.
@@ -90,7 +92,9 @@ class RedisCoordinator:
         self._address = address
         self._policy = policy
         self._clock = clock
-        self._link = RedisLink(address, clock=clock)
+        self._sentinel = address.sentinel_client()
+        self._link = RedisLink(address, clock=clock, sentinel=self._sentinel)
+        self._failover = FailoverMonitor(self._link, self._sentinel) if self._sentinel is not None else None
         self._jobs = RedisJobs(self._link, policy, random_bits=random_bits, time=time)
         self._nodes = NodeRegistry(self._link, lease=lease, time=time)
         self._node_info = NodeInfo("", "")
@@ -102,6 +106,9 @@ class RedisCoordinator:
         self._disagreement = ""
         self._events: EventReader | None = None
         self._heartbeat_task: asyncio.Task[None] | None = None
+        self._failover_task: asyncio.Task[None] | None = None
+        self._synced_server = ""
+        """Identity of the server that the joined jobs were last checked against."""
         self._log = get_logger("coordination")
 
     @property
@@ -123,25 +130,29 @@ class RedisCoordinator:
             await self._nodes.register(node)
             await self._warn_if_settings_differ()
         except Unreachable as error:
-            if self._link.unsupported:
+            if self._link.misconfigured:
                 raise UsageError(error.message, hint=error.hint) from None
-            if self._link.refused:
-                raise UsageError(str(error), hint="Check `redis` and `redis_password_file` in baftd.toml.") from None
             # Training and snapshots work without a coordinator. The heartbeat loop registers once it is reachable.
             self._log.warning("coordinator_away", why=str(error))
-        self._events = EventReader(self._address, self._dispatch, clock=self._clock)
-        self._heartbeat_task = asyncio.get_running_loop().create_task(self._heartbeat_loop(), name="lease of this node")
+        self._synced_server = self._link.server
+        self._events = EventReader(self._address, self._dispatch, clock=self._clock, sentinel=self._sentinel)
+        self._heartbeat_task = asyncio.create_task(self._heartbeat_loop(), name="lease of this node")
+        if self._failover is not None:
+            self._failover_task = asyncio.create_task(self._failover.run(self._events.restart), name="Sentinel monitor")
 
     async def close(self) -> None:
         """See `Coordinator.close`."""
+        if self._failover_task is not None:
+            await cancel_and_wait(self._failover_task)
         if self._heartbeat_task is not None:
-            self._heartbeat_task.cancel()
-            await asyncio.gather(self._heartbeat_task, return_exceptions=True)
+            await cancel_and_wait(self._heartbeat_task)
             with contextlib.suppress(BaftError, asyncio.TimeoutError):
                 await asyncio.wait_for(self._nodes.leave(), _LEAVE_TIMEOUT)
         if self._events is not None:
             await self._events.close()
         await self._link.close()
+        if self._sentinel is not None:
+            await self._sentinel.close()
 
     async def nodes(self, *, sure: bool = False) -> Sequence[NodeLease]:
         """See `Coordinator.nodes`."""
@@ -334,11 +345,13 @@ class RedisCoordinator:
             head = history.head
             if head is not None and head.token.incarnation == incarnation and head.world == world:
                 return ()
+            self._jobs.check_not_lost(job, expected, history)
             token = FencingToken(expected + 1, incarnation)
             seen = history.observe_step(plan.highest_step)
             return (*seen, *history.open_epoch(token, world=world, parent=plan.checkpoint, expected=expected))
 
-        await self._update_history(job, change)
+        async with self._on_confirmed_primary():
+            await self._update_history(job, change)
         await self._claim_ownership(job)
         return self._jobs.view(job)
 
@@ -346,7 +359,7 @@ class RedisCoordinator:
         """See `Coordinator.source_failed`."""
 
         def change(history: History) -> tuple[Record, ...]:
-            _check_token(job, history, token)
+            self._check_token(job, history, token)
             return history.quarantine_source(bad)
 
         event = ["quarantined", wire.format_checkpoint(bad.checkpoint), bad.reason, [[bad.rank, bad.node]]]
@@ -356,10 +369,12 @@ class RedisCoordinator:
         """See `Coordinator.reparent`."""
 
         def change(history: History) -> tuple[Record, ...]:
-            _check_token(job, history, token)
+            self._check_token(job, history, token)
             return history.reparent(token, plan.checkpoint)
 
-        if not await self._update_history(job, change, unbegun=True):
+        async with self._on_confirmed_primary():
+            changed = await self._update_history(job, change, unbegun=True)
+        if not changed:
             raise UsageError(
                 f"cannot change the restore plan: epoch {token.epoch} of job {job} has already started training."
             )
@@ -392,6 +407,8 @@ class RedisCoordinator:
         self._jobs.forget(job)
         if self._owner is not None:
             await asyncio.to_thread(self._owner.remove, job)
+        if self._failover is not None:
+            await self._failover.wait_for_replicas()
 
     # ------------------------------------------------------------------ script calls
 
@@ -412,12 +429,29 @@ class RedisCoordinator:
                 await self._events.wait_for_entry(job, decided.added)
         return decided
 
+    @contextlib.asynccontextmanager
+    async def _on_confirmed_primary(self) -> AsyncIterator[None]:
+        """Guard a lineage change: with Sentinel, raise `Unreachable` if it would go, or went, to a former primary."""
+        if self._failover is not None:
+            await self._failover.confirm_primary(wait_for_replicas=False)
+        yield
+        if self._failover is not None:
+            await self._failover.confirm_primary(wait_for_replicas=True)
+
     async def _with_token(self, job: str, command: str, token: FencingToken, **arguments: Any) -> Any:
         result = await self._call(job, command, epoch=token.epoch, start=token.incarnation, **arguments)
         if result == b"fenced":
-            epoch = (self._jobs.cached(job).history or History()).epoch
-            raise Fenced(f"epoch {token.epoch} of job {job} is fenced and cannot write: the current epoch is {epoch}.")
+            self._check_token(job, self._jobs.cached(job).history or History(), token)
+            raise Unreachable(f"job {job}: {self._address} has only just recovered epoch {token.epoch}; try again.")
         return result
+
+    def _check_token(self, job: str, history: History, token: FencingToken) -> None:
+        """Raise `Fenced` unless `token` is current, or `Unreachable` if the server has lost its epoch."""
+        if token != history.token:
+            self._jobs.check_not_lost(job, token.epoch, history)
+            raise Fenced(
+                f"epoch {token.epoch} of job {job} is fenced and cannot write: the current epoch is {history.epoch}."
+            )
 
     async def _claim_ownership(self, job: str) -> None:
         """Record this coordinator as the job's owner in the state directory, once the job has an epoch."""
@@ -457,6 +491,7 @@ class RedisCoordinator:
             result = await self._call(
                 job,
                 "write",
+                store=known.store,
                 lineage=max(known.lineage, 0),
                 records=wire.pack_records(records),
                 highest=history.highest_step,
@@ -542,17 +577,20 @@ class RedisCoordinator:
     async def _heartbeat(self) -> None:
         """Send one heartbeat and act on the reply."""
         beat = await self._nodes.heartbeat()
+        server = self._link.server
         for job in sorted(self._joined):
-            if beat.forgotten:  # The server may have lost its data. A view with a new store ID makes the node rejoin.
+            if beat.forgotten or server != self._synced_server:
+                # The server may have lost data. A view with a new store ID makes the node rejoin, even for an idle job.
                 await self._call(job, "view")
                 self._listener(job, PublishView(self._jobs.view(job)))
-            elif beat.late:
+            if beat.late:
                 self._listener(job, NodeNotJoined(self._node_info.name, self._node_info.incarnation))
             if beat.expired:
                 nodes = [
                     [node.name, node.incarnation, f"no heartbeat for {node.seconds:.0f} s"] for node in beat.expired
                 ]
                 await self._call(job, "lost", nodes=nodes)
+        self._synced_server = server
 
 
 def _answer(message: RankMessage, verdict: Verdict, view: JobView, detail: str) -> CoordinatorReply:
@@ -563,13 +601,6 @@ def _answer(message: RankMessage, verdict: Verdict, view: JobView, detail: str) 
         rank, token, tier = message.rank, message.token, None
         step = message.checkpoint.step if isinstance(message, RestoreReport) else message.step
     return CoordinatorReply(message.node, message.incarnation, rank, token, step, tier, verdict, view, detail)
-
-
-def _check_token(job: str, history: History, token: FencingToken) -> None:
-    if token != history.token:
-        raise Fenced(
-            f"epoch {token.epoch} of job {job} is fenced and cannot write: the current epoch is {history.epoch}."
-        )
 
 
 def _merge_inventory(history: History, inventory: ShardInventory) -> tuple[Record, ...]:

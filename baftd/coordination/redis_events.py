@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable
-from typing import Any
 
+from baftd.coordination.cancellation import cancel_and_wait
 from baftd.coordination.redis_link import TIMEOUT, Address, RedisLink
+from baftd.coordination.redis_sentinel import SentinelClient
 from baftd.errors import BaftError, FormatError
 from baftd.telemetry import get_logger
 
@@ -23,12 +24,19 @@ class EventReader:
     """Delivers the entries of subscribed job streams to a callback. Use it from a single event loop."""
 
     def __init__(
-        self, address: Address, deliver: Callable[[str, bytes], Awaitable[None]], *, clock: Callable[[], float]
+        self,
+        address: Address,
+        deliver: Callable[[str, bytes], Awaitable[None]],
+        *,
+        clock: Callable[[], float],
+        sentinel: SentinelClient | None = None,
     ) -> None:
         """Start reading. `deliver(job, entry)` is awaited for one entry at a time."""
-        self._link = RedisLink(address, clock=clock, timeout=_BLOCK + TIMEOUT)
+        self._link = RedisLink(address, clock=clock, timeout=_BLOCK + TIMEOUT, sentinel=sentinel)
         self._deliver = deliver
         self._positions: dict[str, tuple[int, int]] = {}
+        self._repositioned: set[str] = set()
+        """Jobs that were subscribed after the current read began. Its entries may be from a former server's stream."""
         self._changed = asyncio.Event()
         self._delivered = asyncio.Condition()
         self._log = get_logger("coordination")
@@ -37,6 +45,11 @@ class EventReader:
     def subscribe(self, job: str, since: str) -> None:
         """Deliver the job's entries after the entry ID `since`."""
         self._positions[job] = _parse_entry_id(since)
+        self._repositioned.add(job)
+        self._changed.set()
+
+    def restart(self) -> None:
+        """Abandon the current read, which may be blocked on a server that is no longer the primary."""
         self._changed.set()
 
     def is_subscribed(self, job: str) -> bool:
@@ -70,6 +83,7 @@ class EventReader:
     async def _run(self) -> None:
         while True:
             self._changed.clear()
+            self._repositioned.clear()
             if not self._positions:
                 await self._changed.wait()
                 continue
@@ -86,7 +100,7 @@ class EventReader:
                     self._delivered.notify_all()
                 await asyncio.sleep(_RETRY_DELAY)
             finally:
-                await _cancel_and_wait(changed, reading)
+                await cancel_and_wait(changed, reading)
 
     async def _next(self) -> list[tuple[bytes, list[tuple[bytes, list[bytes]]]]]:
         jobs = sorted(self._positions)
@@ -101,7 +115,7 @@ class EventReader:
         for stream, entries in streams:
             job = stream.decode()[len("baft:{") : -len("}:news")]
             for entry, fields in entries:
-                if job not in self._positions:
+                if job not in self._positions or job in self._repositioned:
                     break
                 try:
                     await self._deliver(job, fields[1])
@@ -111,26 +125,10 @@ class EventReader:
                     raise
                 except Exception:  # noqa: BLE001 - logged; one bad entry must not block the later ones
                     self._log.exception("news_failed", job=job, entry=entry.decode())
-                if job in self._positions:
+                if job in self._positions and job not in self._repositioned:
                     self._positions[job] = max(self._positions[job], _parse_entry_id(entry.decode()))
                 async with self._delivered:
                     self._delivered.notify_all()
-
-
-async def _cancel_and_wait(*tasks: asyncio.Future[Any]) -> None:
-    """Cancel tasks and wait for them.
-
-    Cancels repeatedly, because `asyncio.wait_for` in Python 3.11 and earlier can lose a cancellation that arrives just
-    as a send completes.
-    """
-    running = set(tasks)
-    while running:
-        for task in running:
-            task.cancel()
-        _, running = await asyncio.wait(running, timeout=0.05)
-    for task in tasks:
-        if not task.cancelled():
-            task.exception()  # Mark it as retrieved; the caller has already handled it.
 
 
 def _parse_entry_id(entry: str) -> tuple[int, int]:

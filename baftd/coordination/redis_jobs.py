@@ -9,6 +9,7 @@ from importlib.resources import files
 from typing import Any
 
 from baftd.checkpoint.commit.machine import CommitPolicy
+from baftd.checkpoint.model.history import History
 from baftd.checkpoint.model.ids import check_job_name
 from baftd.checkpoint.model.metadata import JobView
 from baftd.coordination import redis_wire as wire
@@ -51,6 +52,8 @@ class RedisJobs:
         self._random_bits = random_bits
         self._time = time
         self._cache: dict[str, CachedJob] = {}
+        self._newest_epochs: dict[str, int] = {}
+        """Each job's highest epoch in any reply, including replies from former servers."""
 
     def cached(self, job: str) -> CachedJob:
         """Return the cached state from the latest reply."""
@@ -64,6 +67,15 @@ class RedisJobs:
     def forget(self, job: str) -> None:
         """Drop a job's cache but keep its store ID. Nodes know that ID, so a new job's ID must sort after it."""
         self._cache[job] = CachedJob(self.cached(job).store)
+        self._newest_epochs.pop(job, None)
+
+    def check_not_lost(self, job: str, epoch: int, history: History) -> None:
+        """Raise `Unreachable` if `history` lacks an epoch that the server had before. The nodes will restore it."""
+        if history.epoch < epoch <= self._newest_epochs.get(job, 0):
+            raise Unreachable(
+                f"job {job}: {self._link.address} has lost epoch {epoch} in a failover or restart.",
+                hint="Try again in a few seconds, when the daemons have reported it.",
+            )
 
     async def execute(self, job: str, command: str, arguments: Mapping[str, Any]) -> CommandReply:
         """Run a command. Raise `Unreachable`, or `FormatError` if Redis holds data that no daemon wrote."""
@@ -95,6 +107,7 @@ class RedisJobs:
         history = previous.history if records is False else wire.unpack_history(records, highest)
         assert history is not None
         history.observe_step(highest)
+        self._newest_epochs[job] = max(self._newest_epochs.get(job, 0), history.epoch)
         view = previous.view if packed_view is False else wire.unpack_view(store, packed_view, history)
         assert view is not None
         current = self.cached(job)

@@ -9,17 +9,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hashlib
-import os
 import re
-import ssl
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 from typing import Any, TypeAlias
-from urllib.parse import urlsplit
 
-from redis.asyncio.connection import AbstractConnection, SSLConnection, parse_url
+from redis.asyncio.connection import AbstractConnection, Connection, SSLConnection, parse_url
 from redis.exceptions import (
     AuthenticationError,
     ClusterDownError,
@@ -34,7 +31,11 @@ from redis.exceptions import (
 from redis.exceptions import ConnectionError as RedisConnectionError
 
 from baftd.coordination.interface import Health
+from baftd.coordination.redis_errors import ServerUnusable, describe_error
+from baftd.coordination.redis_sentinel import SentinelClient
 from baftd.errors import BaftError, FormatError, Unreachable, UsageError
+from baftd.settings.addresses import join_address
+from baftd.settings.redis_url import parse_sentinel_url, redact_redis_url, redis_endpoints
 from baftd.text import decode_text, detect_encoding
 
 __all__ = ["MAX_BACKOFF", "Address", "RedisLink", "Script", "info_fields", "parsing_reply"]
@@ -50,15 +51,8 @@ no class for them.
 """
 _DEFAULT_HINT = "Check that it is running and that this node can reach it; `baftd doctor` gives details."
 _REPLICA = "it is a read-only replica"
-_UNSUPPORTED_MODES = {
-    "cluster": "it runs in Redis Cluster mode",
-    "sentinel": "it is a Redis Sentinel, which stores no data",
-}
 _ADVICE = {
-    _UNSUPPORTED_MODES["cluster"]: "Set `redis` to a standalone Redis or Valkey server (`cluster-enabled no`).",
-    _UNSUPPORTED_MODES["sentinel"]: "Set `redis` to the primary (`SENTINEL GET-MASTER-ADDR-BY-NAME <name>` prints its "
-    "address), or to a DNS name or proxy that follows failovers.",
-    _REPLICA: "Set `redis` to its primary, or to an address that follows failovers.",
+    _REPLICA: "Set `redis` to its primary, or to a redis+sentinel:// URL, which follows failovers.",
     "its memory is full": "Raise its `maxmemory`, or remove data that does not belong to baftd.",
     "it cannot write to its disk": "Free disk space on the server; its log has details.",
     "it has too few connected replicas": "Check the replicas' logs, or lower its `min-replicas-to-write`.",
@@ -68,50 +62,85 @@ _ADVICE = {
 Text: TypeAlias = str | bytes | int | float
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, repr=False)
 class Address:
-    """A server's address and credentials. `str()` omits the password."""
+    """The address and credentials of a server or a Sentinel service. `str()` omits the passwords."""
 
     url: str
-    """A redis://, rediss:// or unix:// URL, optionally with a user and password."""
+    """A value of the `redis` setting, optionally with a user and password."""
     password: str = ""
     """Overrides the password in the URL."""
     ca: str = ""
     """The CA certificate file for verifying the server. Empty means the system's CAs."""
+    sentinel_password: str = ""
 
     @classmethod
-    def read(cls, url: str, password_file: Path | None, ca: Path | None) -> Address:
-        """Build an address, reading the password from a file. Raise `UsageError` if a file is unreadable."""
-        try:
-            password = decode_text(password_file.read_bytes(), str(password_file)).strip() if password_file else ""
-        except OSError as error:
-            raise UsageError(f"redis_password_file {password_file} cannot be read: {error}.") from None
+    def read(
+        cls, url: str, password_file: Path | None, ca: Path | None, sentinel_password_file: Path | None = None
+    ) -> Address:
+        """Build an address, reading the passwords from files. Raise `UsageError` if a file is unreadable."""
+        password = _read_password("redis_password_file", password_file)
+        sentinel_password = _read_password("redis_sentinel_password_file", sentinel_password_file)
         try:  # Read it now, because the connection error would not name the file.
             encoding = detect_encoding(ca.read_bytes()) if ca else "UTF-8"
         except OSError:
             raise UsageError(f"redis_ca {ca} cannot be read.") from None
         if encoding != "UTF-8":  # OpenSSL reads the file itself
             raise UsageError(f"redis_ca {ca} is {encoding} text.", hint="Save the file with UTF-8 encoding.")
-        return cls(url, password, str(ca or ""))
+        return cls(url, password, str(ca or ""), sentinel_password)
 
     def __str__(self) -> str:
-        parts = urlsplit(self.url)
-        return f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}{parts.path}"
+        return redact_redis_url(self.url)
+
+    def __repr__(self) -> str:
+        return f"Address({str(self)!r})"
+
+    def server(self, host: str, port: int) -> Address:
+        """Return the address of one data server of this Sentinel service."""
+        url = parse_sentinel_url(self.url)
+        assert url is not None
+        return Address(url.server_url(host, port), self.password, self.ca)
 
     def connection(self, *, timeout: float) -> AbstractConnection:
-        """Return an unopened connection. Raise `UsageError` if the address is invalid."""
-        try:
-            options: dict[str, Any] = dict(parse_url(self.url))
-            kind = options.pop("connection_class", None)
-            if self.password:
-                options["password"] = self.password
-            if self.ca and kind is SSLConnection:
-                options["ssl_ca_certs"] = self.ca
-            if kind is None:
-                from redis.asyncio.connection import Connection as kind  # noqa: N813
+        """Return an unopened connection to a single server. Raise `UsageError` if the address is invalid."""
+        with self._validating():
+            options = self._options()
+            kind = options.pop("connection_class", Connection)
             return kind(**options, socket_timeout=timeout, socket_connect_timeout=TIMEOUT, protocol=2)  # type: ignore[no-any-return]
+
+    def sentinel_client(self) -> SentinelClient | None:
+        """Return an unconnected client for a Sentinel URL, or else None. Raise `UsageError` if the URL is invalid."""
+        with self._validating():
+            url = parse_sentinel_url(self.url)
+            if url is None:
+                return None
+            server_options = self.server(*url.sentinels[0])._options()
+            options = {name: value for name, value in server_options.items() if name.startswith("ssl_")}
+            options |= {"username": url.sentinel_username or None, "password": self.sentinel_password or None}
+            options |= {"ssl": url.tls, "socket_timeout": TIMEOUT, "socket_connect_timeout": TIMEOUT, "protocol": 2}
+            return SentinelClient(url, options)
+
+    def _options(self) -> dict[str, Any]:
+        options: dict[str, Any] = dict(parse_url(self.url))
+        if self.password:
+            options["password"] = self.password
+        if self.ca and options.get("connection_class") is SSLConnection:
+            options["ssl_ca_certs"] = self.ca
+        return options
+
+    @contextlib.contextmanager
+    def _validating(self) -> Iterator[None]:
+        try:
+            yield
         except (ValueError, TypeError) as error:
             raise UsageError(f"{self} is not a valid Redis address: {error}.") from None
+
+
+def _read_password(setting: str, path: Path | None) -> str:
+    try:
+        return decode_text(path.read_bytes(), str(path)).strip() if path else ""
+    except OSError as error:
+        raise UsageError(f"{setting} {path} cannot be read: {error}.") from None
 
 
 @dataclass(frozen=True)
@@ -133,13 +162,27 @@ class _StaleConnection(Exception):
 class RedisLink:
     """One lazily opened connection with serialized calls. Use it from a single event loop."""
 
-    def __init__(self, address: Address, *, clock: Callable[[], float], timeout: float = TIMEOUT) -> None:
-        """Create the link. `clock` returns monotonic seconds, and `timeout` is the seconds allowed for a reply."""
+    def __init__(
+        self,
+        address: Address,
+        *,
+        clock: Callable[[], float],
+        timeout: float = TIMEOUT,
+        sentinel: SentinelClient | None = None,
+    ) -> None:
+        """Create the link. `clock` returns monotonic seconds, and `timeout` is the seconds allowed for a reply.
+
+        A Sentinel URL needs `sentinel`, from `address.sentinel_client()`. Links may share it, and the caller closes it.
+        """
         self.address = address
         self.server = ""
         """Identity of the server's data. It changes on a restart or failover."""
         self.refused = False
         """Whether the server rejected the credentials on the last attempt."""
+        self.misconfigured = False
+        """Whether the last failure persists until an operator changes a setting."""
+        self._sentinel = sentinel
+        self._primary: tuple[str, int] | None = None
         self._clock = clock
         self._timeout = timeout
         self._connection: AbstractConnection | None = None
@@ -148,13 +191,14 @@ class RedisLink:
         self._lock = asyncio.Lock()
         self._unreachable_since: float | None = None
         self._why = ""
+        self._hint = ""
         self._backoff = _INITIAL_BACKOFF
         self._retry_at = 0.0
 
     @property
-    def unsupported(self) -> bool:
-        """Return True if the last connection attempt reached a Redis Cluster node or a Sentinel."""
-        return self._why in _UNSUPPORTED_MODES.values()
+    def run_id(self) -> str:
+        """Return the ID of the server process that the link last connected to."""
+        return self.server.partition(" ")[0]
 
     def health(self) -> Health:
         """Return the health as of the last call."""
@@ -169,18 +213,22 @@ class RedisLink:
         """
 
         async def run() -> Any:
-            await self._connected()
+            connection = await self._connected()
             arguments = (len(keys), *keys, *args(self.server))
             try:
-                return await self._execute("EVALSHA", script.digest, *arguments)
+                return await self._execute(connection, "EVALSHA", script.digest, *arguments)
             except NoScriptError:
-                return await self._execute("EVAL", script.text, *arguments)
+                return await self._execute(connection, "EVAL", script.text, *arguments)
 
         return await self._serialized(run)
 
     async def request(self, *command: Text) -> Any:
         """Run a command. Raises the same errors as `evaluate`."""
-        return await self._serialized(lambda: self._execute(*command))
+
+        async def run() -> Any:
+            return await self._execute(await self._connected(), *command)
+
+        return await self._serialized(run)
 
     async def close(self) -> None:
         """Close the connection."""
@@ -197,22 +245,21 @@ class RedisLink:
             except _StaleConnection:
                 return await call()
 
-    async def _execute(self, *command: Text) -> Any:
-        connection = await self._connected()
+    async def _execute(self, connection: AbstractConnection, *command: Text) -> Any:
         try:
             await connection.send_command(*command)
             answer = await connection.read_response()
         except NoScriptError:
             raise
         except ResponseError as error:
-            if isinstance(error, _TRANSIENT_ERRORS) or str(error).startswith(_TRANSIENT_CODES):
+            if isinstance(error, _TRANSIENT_ERRORS) or str(error).startswith(_TRANSIENT_CODES) or _is_read_only(error):
                 raise await self._failed(_describe_rejection(error)) from None
             raise BaftError(f"{self.address} rejected {command[0]!s}: {error}") from None
         except (RedisError, OSError, asyncio.TimeoutError) as error:
             if self._has_replied and isinstance(error, RedisConnectionError | ConnectionError):
                 await self._drop()
                 raise _StaleConnection from None
-            raise await self._failed(_describe_error(error)) from None
+            raise await self._failed(describe_error(error)) from None
         except BaseException:  # Canceled: an unread reply must not be mistaken for the next one.
             await self._drop()
             raise
@@ -221,17 +268,44 @@ class RedisLink:
         return answer
 
     async def _connected(self) -> AbstractConnection:
+        if self._sentinel is not None and self._sentinel.primary != self._primary:
+            await self._drop()  # A former primary accepts writes until a Sentinel demotes it.
+            self._primary, self._retry_at, self._backoff = self._sentinel.primary, 0.0, _INITIAL_BACKOFF
         if self._connection is None:
             if self._clock() < self._retry_at:
                 raise self._unreachable()
+            self.refused = False
             try:
-                self._connection = await self._open()
+                if self._sentinel is None:
+                    self._connection = await self._open(self.address)
+                else:
+                    self._connection = await self._open_primary(self._sentinel)
+            except ServerUnusable as error:
+                raise await self._failed(str(error), error.hint, misconfigured=error.misconfigured) from None
             except (RedisError, OSError, asyncio.TimeoutError) as error:
-                raise await self._failed(_describe_error(error)) from None
+                raise await self._failed(describe_error(error)) from None
         return self._connection
 
-    async def _open(self) -> AbstractConnection:
-        connection = self.address.connection(timeout=self._timeout)
+    async def _open_primary(self, sentinel: SentinelClient) -> AbstractConnection:
+        """Connect to the primary that the Sentinels name or, if none answers, to the process that they named last."""
+        no_sentinel: ServerUnusable | None = None
+        try:
+            primary = await sentinel.refresh()
+        except ServerUnusable as error:
+            if sentinel.primary is None:
+                raise
+            primary, no_sentinel = sentinel.primary, error
+        self._primary = primary
+        connection = await self._open(self.address.server(*primary))
+        if no_sentinel is None:
+            sentinel.run_id = self.run_id
+        elif self.run_id != sentinel.run_id:  # A former primary that was restarted still calls itself the primary.
+            await connection.disconnect(nowait=True)
+            raise no_sentinel
+        return connection
+
+    async def _open(self, address: Address) -> AbstractConnection:
+        connection = address.connection(timeout=self._timeout)
         try:
             await connection.connect()  # type: ignore[no-untyped-call]
             await connection.send_command("INFO", "server")
@@ -240,42 +314,79 @@ class RedisLink:
             info |= info_fields(await connection.read_response())
         except BaseException as error:
             await connection.disconnect(nowait=True)
-            self.refused = isinstance(error, AuthenticationError | NoPermissionError)
-            if self.refused:
-                raise ConnectionError(f"it rejected the user or password ({error})") from None
+            if isinstance(error, AuthenticationError | NoPermissionError):
+                self.refused = True
+                why = f"it rejected the user or password ({error})"
+                hint = "Check the user name in `redis` and the password in `redis_password_file`."
+                raise ServerUnusable(why, hint=hint, misconfigured=True) from None
             if mode := _mode_from_select_error(error):
-                raise ConnectionError(_UNSUPPORTED_MODES[mode]) from None
+                raise await _unsupported_mode(mode, address) from None
             raise
-        self.refused = False
         mode = info.get("redis_mode") or info.get("server_mode", "")  # Valkey 8 renamed the field
-        if mode in _UNSUPPORTED_MODES or info.get("role") != "master":
+        if mode in ("cluster", "sentinel"):
             await connection.disconnect(nowait=True)
-            raise ConnectionError(_UNSUPPORTED_MODES.get(mode, _REPLICA))
+            raise await _unsupported_mode(mode, address)
+        if info.get("role") != "master":
+            await connection.disconnect(nowait=True)
+            raise ConnectionError(_REPLICA)
         self.server = f"{info.get('run_id', '')} {info.get('master_replid', '')}"
         return connection
 
-    async def _failed(self, why: str) -> Unreachable:
+    async def _failed(self, why: str, hint: str = "", *, misconfigured: bool = False) -> Unreachable:
         await self._drop()
         now = self._clock()
         if self._unreachable_since is None:
             self._unreachable_since = now
-        self._why = why.rstrip(".")
+        self._why, self._hint, self.misconfigured = why.rstrip("."), hint or _ADVICE.get(why, ""), misconfigured
+        if self._sentinel is not None:
+            self._sentinel.report_failure()
+            if self._primary is not None and not hint:
+                self._why = f"primary {join_address(*self._primary)}: {self._why}"
+            if why == _REPLICA:
+                self._hint = "A failover is probably in progress. If this persists, see the Sentinels' logs."
         self._retry_at = now + self._backoff
         self._backoff = min(2 * self._backoff, MAX_BACKOFF)
         return self._unreachable()
 
     def _unreachable(self) -> Unreachable:
-        advice = _ADVICE.get(self._why)
-        state = "is unreachable" if advice is None else "is unavailable"
-        if self.unsupported:
-            state = "is not supported"
-        return Unreachable(f"the coordinator {self.address} {state}: {self._why}.", hint=advice or _DEFAULT_HINT)
+        state = "cannot be used" if self.misconfigured else "is unavailable" if self._hint else "is unreachable"
+        return Unreachable(f"the coordinator {self.address} {state}: {self._why}.", hint=self._hint or _DEFAULT_HINT)
 
     async def _drop(self) -> None:
         connection, self._connection = self._connection, None
         self._has_replied = False
         if connection is not None:
             await connection.disconnect(nowait=True)
+
+
+async def _unsupported_mode(mode: str, address: Address) -> ServerUnusable:
+    """Return the error for a Redis Cluster node, or for a Sentinel that was addressed as a data server."""
+    if mode == "cluster":
+        hint = "Set `redis` to a standalone Redis or Valkey server (`cluster-enabled no`)."
+        return ServerUnusable("it runs in Redis Cluster mode, which is not supported", hint=hint, misconfigured=True)
+    hint = f'Set `redis = "{await _suggest_sentinel_url(address)}"`, and add the other Sentinels after commas.'
+    return ServerUnusable("it is a Redis Sentinel, which stores no data", hint=hint, misconfigured=True)
+
+
+async def _suggest_sentinel_url(address: Address) -> str:
+    """Return the Sentinel URL for a plain URL that leads to a Sentinel, with the service name if it has only one."""
+    endpoints = redis_endpoints(address.url)
+    if not endpoints:
+        return "redis+sentinel://HOST:26379/SERVICE"
+    options, sentinel = address._options(), join_address(*endpoints[0])
+    prefix = f"{str(address).partition(':')[0]}+sentinel://{sentinel}"
+    client = Address(
+        f"{prefix}/SERVICE", ca=address.ca, sentinel_password=options.get("password", "")
+    ).sentinel_client()
+    assert client is not None
+    try:
+        services = await client.services(sentinel)
+    except (RedisError, OSError, asyncio.TimeoutError):  # The placeholder is still a useful hint.
+        services = []
+    finally:
+        await client.close()
+    database = f"/{options['db']}" if options.get("db") else ""
+    return f"{prefix}/{services[0] if len(services) == 1 else 'SERVICE'}{database}"
 
 
 def _mode_from_select_error(error: BaseException) -> str:
@@ -288,23 +399,19 @@ def _mode_from_select_error(error: BaseException) -> str:
     return "sentinel" if re.match(r"unknown command .SELECT\b", str(error)) else ""
 
 
+def _is_read_only(error: ResponseError) -> bool:
+    """Return True if a replica rejected a write. Redis 6 wraps that error if the write came from a script."""
+    return isinstance(error, ReadOnlyError) or "-READONLY " in str(error)
+
+
 def _describe_rejection(error: ResponseError) -> str:
     """Describe why a reachable server rejected a command, as a key of `_ADVICE` if the cause is known."""
     if isinstance(error, OutOfMemoryError):
         return "its memory is full"
-    if isinstance(error, ReadOnlyError):
+    if _is_read_only(error):
         return _REPLICA
     known = {"MISCONF": "it cannot write to its disk", "NOREPLICAS": "it has too few connected replicas"}
     return known.get(str(error).partition(" ")[0], str(error))
-
-
-def _describe_error(error: BaseException) -> str:
-    """Describe a connection error, preferring the OS message to the client library's wrapper."""
-    for cause in (error.__cause__ or error.__context__, error):
-        if isinstance(cause, OSError) and cause.errno and not isinstance(cause, ssl.SSLError):
-            # A negative errno is a name resolution error.
-            return os.strerror(cause.errno) if cause.errno > 0 else str(cause.strerror)
-    return str(error) or type(error).__name__
 
 
 @contextlib.contextmanager

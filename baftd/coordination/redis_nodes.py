@@ -18,7 +18,7 @@ from baftd.telemetry import get_logger
 
 __all__ = ["HEARTBEATS_PER_LEASE", "ExpiredNode", "HeartbeatReply", "NodeRegistry"]
 
-_KEYS = ("baft:nodes", "baft:nodes:seen", "baft:nodes:unsure")
+_KEYS = ("baft:nodes", "baft:nodes:seen", "baft:nodes:unsure", "baft:nodes:server")
 HEARTBEATS_PER_LEASE = 3
 """Heartbeats per lease period."""
 _POLL = 0.25
@@ -128,6 +128,6 @@ class NodeRegistry:
         packed = msgpack.packb(asdict(node))
         grace = self._grace_period if self._registered else 0.0
         arguments = (command, node.name, node.incarnation, packed, self.lease, now, grace)
-        reply = await self._link.evaluate(_script(), _KEYS, lambda server: arguments)
+        reply = await self._link.evaluate(_script(), _KEYS, lambda server: (*arguments, self._link.run_id))
         with parsing_reply("the node registry", self._link.address):
             return msgpack.unpackb(reply, raw=True)

@@ -262,12 +262,17 @@ class History:
         return tuple(records)
 
     def overwrite(self, lineage: Iterable[EpochMetadata]) -> tuple[Record, ...]:
-        """Apply the coordinator's lineage, even where it contradicts the known history."""
+        """Apply the coordinator's lineage, even where it contradicts the known history.
+
+        An earlier revision of a known epoch is ignored. It comes from a coordinator that has lost its newest writes.
+        """
         records: list[Record] = []
         for epoch in sorted(lineage, key=lambda e: e.token.epoch):
             known = self._epochs.get(epoch.token.epoch)
             if known != epoch and known is not None and known.token == epoch.token:
-                epoch = epoch.with_annotations(known)
+                epoch = (
+                    known.with_annotations(epoch) if known.revision > epoch.revision else epoch.with_annotations(known)
+                )
             if known != epoch:
                 records += self._add(epoch)
         return tuple(records)

@@ -19,11 +19,14 @@ from urllib.parse import urlsplit
 from redis.exceptions import OutOfMemoryError, ReadOnlyError
 
 from baftd.cli.doctor.host import Finding
+from baftd.cli.doctor.redis_sentinel import check_sentinels
+from baftd.coordination.redis_errors import ServerUnusable
 from baftd.coordination.redis_link import Address, RedisLink, info_fields
 from baftd.display import format_bytes
 from baftd.errors import BaftError, Unreachable, UsageError
 from baftd.settings import Settings
 from baftd.settings.addresses import is_loopback
+from baftd.settings.redis_url import parse_sentinel_url, redis_endpoints
 
 __all__ = ["COMMANDS", "Readings", "check_redis", "evaluate_readings", "take_readings"]
 
@@ -96,13 +99,21 @@ def check_redis(settings: Settings) -> list[Finding]:
 
 
 async def _check(address: Address) -> list[Finding]:
-    link = RedisLink(address, clock=time.monotonic)
     try:
-        return evaluate_readings(address, await take_readings(link))
-    except BaftError as error:
-        return [Finding("redis", "fail", error.message, _connection_advice(link, error))]
+        sentinel = address.sentinel_client()
+    except UsageError as error:
+        return [Finding("redis", "fail", error.message, "Correct the `redis` setting.")]
+    link = RedisLink(address, clock=time.monotonic, sentinel=sentinel)
+    try:
+        try:
+            findings = evaluate_readings(address, await take_readings(link))
+        except BaftError as error:
+            findings = [Finding("redis", "fail", error.message, _connection_advice(link, error))]
+        return findings + (await check_sentinels(sentinel) if sentinel is not None else [])
     finally:
         await link.close()
+        if sentinel is not None:
+            await sentinel.close()
 
 
 def _connection_advice(link: RedisLink, error: BaftError) -> str:
@@ -110,12 +121,14 @@ def _connection_advice(link: RedisLink, error: BaftError) -> str:
     if link.refused:
         return "Check the user name in `redis` and the password in `redis_password_file`."
     cause = error.__cause__ or error.__context__
-    # The link raises a plain ConnectionError for a server that it cannot use: a replica, a Sentinel or a cluster node.
-    is_unusable = type(cause) is ConnectionError
+    # OpenSSL's text, which redis-py wraps
+    is_tls_error = re.search("certificate|ssl", str(cause), re.IGNORECASE) is not None
+    # The link raises a plain ConnectionError for a replica.
+    is_unusable = type(cause) is ConnectionError or (isinstance(cause, ServerUnusable) and not is_tls_error)
     rejects_writes = isinstance(cause, OutOfMemoryError | ReadOnlyError) or str(cause).startswith(_WRITE_ERRORS)
     if not isinstance(error, Unreachable) or is_unusable or rejects_writes:
         return error.hint
-    if re.search("certificate|ssl", str(cause), re.IGNORECASE):  # OpenSSL's text, which redis-py wraps
+    if is_tls_error:
         return (
             "Set `redis_ca` to the CA certificate that signed the server's certificate. The host name in `redis` must "
             "match the server's certificate."
@@ -140,7 +153,7 @@ async def take_readings(link: RedisLink) -> Readings:
             config |= {name: reply[1].decode()} if reply else {}
     temporary_key = f"baft:{{doctor-{secrets.token_hex(8)}}}:state"
     refused: dict[str, str] = {}
-    for command in COMMANDS:
+    for command in _required_commands(link.address):
         try:
             rejection = await _try_command(link, *(temporary_key if word == "KEY" else word for word in command))
         except Unreachable as error:  # out of memory or unable to write; other findings give details
@@ -151,6 +164,10 @@ async def take_readings(link: RedisLink) -> Readings:
             if command[0] == "UNLINK":
                 break
     return Readings(info, pings, config, refused)
+
+
+def _required_commands(address: Address) -> Sequence[tuple[str, ...]]:
+    return (*COMMANDS, ("WAIT", "0", "1")) if parse_sentinel_url(address.url) else COMMANDS
 
 
 async def _try_command(link: RedisLink, *command: str) -> str:
@@ -231,7 +248,8 @@ def _check_memory(info: Mapping[str, str]) -> Finding:
 
 
 def _check_permissions(address: Address, refused: Mapping[str, str]) -> Finding:
-    user = urlsplit(address.url).username or "default"
+    sentinel = parse_sentinel_url(address.url)
+    user = (sentinel.credentials.partition(":")[0] if sentinel else urlsplit(address.url).username) or "default"
     if not refused:
         return Finding("redis rights", "ok", f"user {user} has all required permissions")
     names, why = ", ".join(refused), next(iter(refused.values()))
@@ -239,18 +257,18 @@ def _check_permissions(address: Address, refused: Mapping[str, str]) -> Finding:
         return Finding(
             "redis rights", "fail", f"{names} failed ({why})", "See the other findings, and the server's log."
         )
-    allow = " ".join(f"+{name.lower()}" for name in sorted({command[0] for command in COMMANDS}))
+    allow = " ".join(f"+{name.lower()}" for name in sorted({command[0] for command in _required_commands(address)}))
     advice = f"Run `ACL SETUSER {user} ~baft:* +info +ping {allow}`."
     return Finding("redis rights", "fail", f"user {user} may not use {names} ({why})", advice)
 
 
 def _check_encryption(address: Address) -> Finding:
-    parts = urlsplit(address.url)
-    if parts.scheme == "rediss":
+    if str(address).startswith("rediss"):
         return Finding("redis encryption", "ok", "TLS")
-    if parts.scheme == "unix" or parts.hostname == "localhost" or is_loopback(parts.hostname or ""):
+    if all(host == "localhost" or is_loopback(host) for host, _ in redis_endpoints(address.url)):
         return Finding("redis encryption", "ok", "none, and none is needed on this host")
-    advice = "Configure TLS on the server and use rediss://, unless the network is private."
+    scheme = "rediss+sentinel" if parse_sentinel_url(address.url) else "rediss"
+    advice = f"Configure TLS on the server and use {scheme}://, unless the network is private."
     return Finding(
         "redis encryption", "warn", "none: the password and coordinator state are sent in plain text", advice
     )

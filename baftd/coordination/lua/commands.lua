@@ -219,9 +219,10 @@ function command.teach()
   publish()
 end
 
--- Write history records that Python computed, by compare-and-set on the lineage version.
+-- Write history records that Python computed, by compare-and-set on the store ID and the lineage version. After a
+-- failover, the same version can stand for a different history.
 function command.write()
-  if args.lineage ~= number('lineage') then
+  if args.lineage ~= number('lineage') or (args.store ~= '' and args.store ~= state.store) then
     return 'conflict'
   elseif args.unbegun and (state.committed or call('EXISTS', key('ranks')) == 1) then
     return 'begun'

@@ -1,11 +1,11 @@
 -- The node registry.
 --
--- KEYS: node metadata (a hash), each node's last heartbeat (a sorted set), and the time until which liveness is
--- uncertain.
+-- KEYS: node metadata (a hash), each node's last heartbeat (a sorted set), the time until which liveness is
+-- uncertain, and the run ID of the server that last held the registry.
 --
--- ARGV: command, node name, instance ID, metadata, lease seconds, the time ("" for the server's), and the grace period.
--- The grace period is the seconds within which every live node sends a heartbeat after a server outage or data loss, or
--- 0 if this node has not registered before.
+-- ARGV: command, node name, instance ID, metadata, lease seconds, the time ("" for the server's), the grace period, and
+-- the server's run ID. The grace period is the seconds within which every live node sends a heartbeat after a server
+-- outage or data loss, or 0 if this node has not registered before.
 
 local command, name, incarnation, metadata, lease = ARGV[1], ARGV[2], ARGV[3], ARGV[4], tonumber(ARGV[5])
 local grace = tonumber(ARGV[7])
@@ -45,9 +45,17 @@ if command == 'leave' then
   return cmsgpack.pack({ 'left' })
 end
 
+-- A promoted replica may not know the nodes that registered last.
+local server = redis.call('GET', KEYS[4])
+local moved = server and server ~= ARGV[8]
+if grace > 0 and server ~= ARGV[8] then
+  redis.call('SET', KEYS[4], ARGV[8])
+end
+
 -- If the caller is alive but looks unknown or overdue here, the same may be true of all other nodes.
 local uncertain = math.min((tonumber(redis.call('GET', KEYS[3])) or 0) - now, grace)
-if uncertain <= 0 and grace > 0 and (not known or (known[2] == incarnation and known[4] >= lease * 2 / 3)) then
+local overdue = not known or (known[2] == incarnation and known[4] >= lease * 2 / 3)
+if grace > 0 and (moved or (uncertain <= 0 and overdue)) then
   uncertain = grace
   redis.call('SET', KEYS[3], string.format('%.6f', now + grace), 'EX', 3600)
 end

@@ -273,6 +273,7 @@ class Restorer(Surveyor):
             at_most = head.parent.step
             plan = await self.plan(job, survey, world=world, at_most=at_most, reshard=reshard, rank_nodes=rank_nodes)
             if plan.checkpoint != head.parent:  # the checkpoint chosen earlier is no longer available
+                await self._check_same_store(job.name, survey)
                 await self._reparent(job, head.token, plan, head.parent, partially_loaded)
             return head.token, plan
         rollback = plan is not None  # An operator chose it.
@@ -280,6 +281,7 @@ class Restorer(Surveyor):
             plan = await self.plan(job, survey, world=world, fresh=fresh, reshard=reshard, rank_nodes=rank_nodes)
         if fresh or rollback:
             plan = replace(plan, passed_over=(*plan.passed_over, *await self._preserve_newest(job, survey, plan)))
+        await self._check_same_store(job.name, survey)
         view = await coordinator.open_epoch(job.name, attempt_id, plan, world=world, expected=expected)
         token = view.token
         if token is None or token.incarnation != attempt_id:
@@ -322,6 +324,14 @@ class Restorer(Surveyor):
                 hint="Restart the job; it will resume from an older step.",
             )
         await self._context.coordinator.reparent(job.name, token, plan)
+
+    async def _check_same_store(self, name: str, survey: JobSurvey) -> None:
+        """Raise `Unreachable` if the coordinator may have lost the history from `survey`, which invalidates a plan."""
+        if survey.coordinator_store not in ("", (await self._context.coordinator.view(name)).store):
+            raise Unreachable(
+                f"job {name}: the coordinator restarted or failed over while the restore was being planned.",
+                hint="Nothing was changed. Try again.",
+            )
 
     async def _fence_durable(self, job: LocalJob, token: FencingToken, survey: JobSurvey, *, manual: bool) -> str:
         """Fence older tokens in the durable tier, record the lineage there, and remove the leftovers of killed writers.

@@ -48,6 +48,8 @@ class JobSurvey:
     """Live node that did not answer -> reason."""
     stores: tuple[str, ...] = ()
     """The nodes that reported a durable directory or object store, one for each."""
+    coordinator_store: str = ""
+    """The coordinator's store ID when it received the inventories' history."""
 
     @property
     def durable_problems(self) -> list[str]:
@@ -198,7 +200,8 @@ class Surveyor:
         for node, why in survey.unreachable.items():
             self._context.log.warning("node_does_not_answer", job=name, node=node, why=why)
         if survey.inventories:
-            await self._context.coordinator.join(name, self._merged_history(survey.inventories))
+            joined = await self._context.coordinator.join(name, self._merged_history(survey.inventories))
+            survey = replace(survey, coordinator_store=joined.view.store)
         return survey
 
     def _combine(self, results: Mapping[str, InventoryReply | BaseException], reporters: set[str]) -> JobSurvey:

@@ -6,12 +6,12 @@ import asyncio
 import socket
 import time
 from collections.abc import Awaitable, Callable, Sequence
-from urllib.parse import urlsplit
 
 from baftd.checkpoint.model.membership import NodeInfo, NodeLease
 from baftd.errors import Unreachable
 from baftd.settings import Settings
 from baftd.settings.addresses import is_loopback, join_address, parse_address
+from baftd.settings.redis_url import redis_endpoints
 from baftd.telemetry import get_logger
 from baftd.telemetry.counters import Counters
 from baftd.wire.keys import AllowList, load_keys
@@ -22,7 +22,6 @@ __all__ = ["CONTROL_PORT", "NodeRegistry", "open_links", "resolve_listen_address
 
 CONTROL_PORT = 7411
 
-_REDIS_PORT = 6379
 _LOCAL_HOSTS = ("localhost", "127.0.0.1", "::1")
 
 
@@ -68,7 +67,7 @@ async def open_links(
         Unreachable: The Redis host cannot be resolved, so the local address that routes to it is unknown.
     """
     keys = load_keys(settings.keys)
-    if keys is None and (urlsplit(settings.redis).hostname or "localhost") not in _LOCAL_HOSTS:
+    if keys is None and any(host not in _LOCAL_HOSTS for host, _ in redis_endpoints(settings.redis)):
         hint = "For multi-host jobs, run `baftd keygen` on each host."
         get_logger("links").warning("no_keys", why="only daemons on this host can connect", hint=hint)
     links = Links(
@@ -100,20 +99,28 @@ async def resolve_listen_address(setting: str, port: int, redis: str, *, keys: b
 
 
 async def _local_address_toward(redis: str) -> str:
-    """Return the local address that the kernel would use to reach Redis. No packet is sent."""
-    parts = urlsplit(redis)
-    if not parts.hostname:
-        return "127.0.0.1"  # a Unix socket, or no Redis: all daemons are on this host
-    try:
-        found = await asyncio.get_running_loop().getaddrinfo(
-            parts.hostname, parts.port or _REDIS_PORT, type=socket.SOCK_DGRAM
-        )
-        family, kind, protocol, _, address = found[0]
-        with socket.socket(family, kind, protocol) as probe:
-            probe.connect(address)
-            return str(probe.getsockname()[0])
-    except OSError as error:
+    """Return the local address that the kernel would use to reach Redis. No packet is sent.
+
+    With Sentinel, use the first Sentinel that has a route, preferring one that is not reached over loopback.
+    """
+    errors: list[str] = []
+    loopback = ""
+    for host, port in redis_endpoints(redis):
+        try:
+            found = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_DGRAM)
+            family, kind, protocol, _, address = found[0]
+            with socket.socket(family, kind, protocol) as probe:
+                probe.connect(address)
+                local = str(probe.getsockname()[0])
+        except OSError as error:
+            errors.append(f"({host}): {error.strerror}")
+            continue
+        if not is_loopback(local):
+            return local
+        loopback = loopback or local
+    if errors:
         raise Unreachable(
-            f"cannot determine the local address that routes to Redis ({parts.hostname}): {error.strerror}.",
+            f"cannot determine the local address that routes to Redis {', '.join(errors)}.",
             hint="Set `listen` and `bulk_listen` to addresses that other nodes can reach.",
-        ) from error
+        )
+    return loopback or "127.0.0.1"  # with a Unix socket or without Redis, all daemons are on this host

@@ -1,4 +1,4 @@
-"""Check that the daemon and `doctor` refuse real Redis Cluster and Sentinel servers."""
+"""Check that the daemon and `doctor` refuse a plain URL of a real Redis Cluster node or Sentinel."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from tests.support.cli import Cli
 
 pytestmark = pytest.mark.slow
 
-EXPECTED = {"cluster": ("Redis Cluster", "standalone"), "sentinel": ("Redis Sentinel", "primary")}
+EXPECTED = {"cluster": ("Redis Cluster", "standalone"), "sentinel": ("Redis Sentinel", "redis+sentinel://127.0.0.1:")}
 """Words of the cause and of the hint."""
 
 
 def make_server(mode: str) -> RedisServer:
     if mode == "sentinel":
-        return RedisServer(tcp=True, append_only=False, launcher=["sh", "-c", 'exec "$@" --sentinel', "sh"])
+        return RedisServer(tcp=True, sentinel=True)
     for _ in range(100):
         port = free_port()
         with socket.socket() as bus, contextlib.suppress(OSError):
