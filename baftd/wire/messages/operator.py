@@ -244,6 +244,10 @@ class StatusReply(Message, tag="status_reply"):
     """Descriptions of nodes and recent clients whose protocols this daemon does not support."""
     http_url: Text = ""
     """The URL of the web page, or an empty string if `http_listen` is off."""
+    ending_done: Count = 0
+    """Bytes done of this node's running durable writes, which a shutdown waits for."""
+    ending_total: Count = 0
+    """The size of those writes."""
 
 
 class ShardLocations(Struct):
@@ -337,6 +341,8 @@ class Progress(Message, tag="progress"):
     what: Text
     done: Count
     total: Count
+    unit: Text = ""
+    """What `done` and `total` count: "bytes", or an empty string if it is not specified."""
 
 
 class VerifyReply(Message, tag="verify_reply"):
