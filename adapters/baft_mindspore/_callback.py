@@ -26,7 +26,7 @@ from baftd.telemetry import get_logger
 if TYPE_CHECKING:
     from baftd.settings import Settings
 
-__all__ = ["BaftCallback"]
+__all__ = ["BaftCallback", "find_optimizers"]
 
 
 class BaftCallback(Callback):  # type: ignore[misc]
@@ -244,7 +244,7 @@ class BaftCallback(Callback):  # type: ignore[misc]
         if self.ckpt is not None:
             return
         network = params.train_network
-        optimizers = _optimizers(params.optimizer, network)
+        optimizers = find_optimizers(params.optimizer, network)
         extra = scalers_of(network) | self._extra
         ckpt = attach(network, optimizers, job=self.job, extra=extra, launches=False, **self._attach)
         try:
@@ -337,7 +337,7 @@ class BaftCallback(Callback):  # type: ignore[misc]
             self._log.warning("put_back", names=",".join(names), note=note)
 
 
-def _optimizers(given: Any, network: Any) -> list[Any]:
+def find_optimizers(given: Any, network: Any) -> list[Any]:
     """Return the optimizer passed to `Model`, or else the optimizers inside a custom train-step cell."""
     if given is not None:
         return [given]

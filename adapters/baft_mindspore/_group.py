@@ -8,7 +8,7 @@ import numpy as np
 
 from baft_client.process.group import GroupIdentity, agree_on_identity
 
-__all__ = ["identify"]
+__all__ = ["broadcast_bytes", "identify"]
 
 
 def identify(rank: int | None = None, world: int | None = None) -> GroupIdentity:
@@ -21,10 +21,11 @@ def identify(rank: int | None = None, world: int | None = None) -> GroupIdentity
 
     if not GlobalComm.INITED:
         return GroupIdentity(rank, world, None)
-    return agree_on_identity(int(get_rank()), int(get_group_size()), _broadcast_bytes, rank=rank, world=world)
+    return agree_on_identity(int(get_rank()), int(get_group_size()), broadcast_bytes, rank=rank, world=world)
 
 
-def _broadcast_bytes(own: bytes) -> bytes:
+def broadcast_bytes(own: bytes) -> bytes:
+    """Return the bytes of rank 0. All ranks must pass the same multiple of 4 bytes."""
     from mindspore import Tensor, ops
 
     # Use int32, which every backend supports.

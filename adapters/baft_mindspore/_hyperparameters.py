@@ -16,7 +16,7 @@ from baft_mindspore._optimizers import unwrap
 from baft_mindspore._parameters import NamedParameter
 from baftd.errors import UsageError
 
-__all__ = ["Hyperparameters", "parse_keep"]
+__all__ = ["Hyperparameters", "format_options", "parse_keep"]
 
 _OPTIONS = {"lr": "lr", "learning_rate": "lr", "momentum": "momentum"}
 
@@ -83,6 +83,11 @@ class Hyperparameters:
                         f"value, pass keep=({self._options[name]!r},) to resume() or BaftCallback"
                     ),
                 )
+
+
+def format_options(optimizer: Any) -> list[tuple[str, str]]:
+    """Return the current learning rates and momentum of an optimizer, as (option, value)."""
+    return [(option, _format(parameter)) for inner in unwrap(optimizer) for option, parameter in _find(inner)]
 
 
 def _find(optimizer: Any) -> Iterator[tuple[str, Any]]:

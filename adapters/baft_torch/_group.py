@@ -16,7 +16,7 @@ from baft_torch._devices import current_device
 from baftd.checkpoint.sharding.mesh import ParallelDescription
 from baftd.errors import RankError, UsageError
 
-__all__ = ["collective_device", "identify", "new_session", "resolve_parallel"]
+__all__ = ["broadcast_bytes", "collective_device", "identify", "new_session", "resolve_parallel"]
 
 
 def collective_device(group: Any, preferred: torch.device | None = None) -> torch.device:
@@ -59,7 +59,7 @@ def identify(
                     f"rank mismatch: the launcher set {variable}={value}, but the process group reports {expected}.",
                     hint="Pass the group whose ranks are the job's ranks as attach(group=).",
                 )
-    return agree_on_identity(group_rank, size, partial(_broadcast_bytes, dist, group, device), rank=rank, world=world)
+    return agree_on_identity(group_rank, size, partial(broadcast_bytes, dist, group, device), rank=rank, world=world)
 
 
 @contextmanager
@@ -84,7 +84,8 @@ def new_session(
         raise
 
 
-def _broadcast_bytes(dist: Any, group: Any, device: torch.device | None, own: bytes) -> bytes:
+def broadcast_bytes(dist: Any, group: Any, device: torch.device | None, own: bytes) -> bytes:
+    """Return the bytes of the group's rank 0. All ranks must pass the same number of bytes."""
     buffer = torch.tensor(list(own), dtype=torch.uint8, device=collective_device(group, device))
     dist.broadcast(buffer, src=0 if group is None else dist.get_global_rank(group, 0), group=group)
     return bytes(buffer.cpu().tolist())

@@ -20,6 +20,8 @@ JOB_VARIABLE = "BAFT_AUTO_ATTACH_JOB"
 DIRECTORY_VARIABLE = "BAFT_AUTO_ATTACH_DIR"
 RUN_VARIABLE = "BAFT_AUTO_ATTACH_RUN"
 """Identifies one `baftd run`, including its restarts."""
+ATTEMPT_VARIABLE = "BAFT_AUTO_ATTACH_ATTEMPT"
+"""Identifies one start of the command."""
 
 STARTED, IMPORTED, ATTACHED, REFUSED, NOTE = "started", "imported", "attached", "refused", "note"
 """Kinds of record."""
@@ -59,7 +61,7 @@ def report_unprotected(entry_point: str, reason: str) -> None:
 
 def install() -> None:
     """Start watching imports, if this process runs under `baftd run --auto-attach`."""
-    enabled = all(os.environ.get(name) for name in (JOB_VARIABLE, DIRECTORY_VARIABLE, RUN_VARIABLE))
+    enabled = all(os.environ.get(name) for name in (JOB_VARIABLE, DIRECTORY_VARIABLE, RUN_VARIABLE, ATTEMPT_VARIABLE))
     if not enabled or any(isinstance(finder, _Finder) for finder in sys.meta_path):
         return
     record(STARTED)

@@ -83,13 +83,14 @@ class AutoAttach:
         self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
 
     def environment(self, base: Mapping[str, str]) -> dict[str, str]:
-        """Return a copy of `base` in which Python loads the hooks at startup."""
+        """Return a copy of `base` in which Python loads the hooks at startup. Call it again for each restart."""
         return {
             **base,
             "PYTHONPATH": os.pathsep.join(filter(None, [str(BOOTSTRAP_DIRECTORY), base.get("PYTHONPATH")])),
             hooks.JOB_VARIABLE: self._job,
             hooks.DIRECTORY_VARIABLE: str(self._directory),
             hooks.RUN_VARIABLE: self._run_id,
+            hooks.ATTEMPT_VARIABLE: secrets.token_hex(8),
         }
 
     def report(self) -> AttachReport:

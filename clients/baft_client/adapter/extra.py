@@ -8,7 +8,10 @@ from typing import Any
 from baftd.checkpoint.serialization.state_tree import validate
 from baftd.errors import ModelMismatch, UsageError
 
-__all__ = ["ExtraState"]
+__all__ = ["TRAINING_RECORD", "ExtraState"]
+
+TRAINING_RECORD = "baftd.training"
+"""The value that auto-attach adds. It may be missing on either side, so a job can switch to or from auto-attach."""
 
 
 class ExtraState:
@@ -71,6 +74,9 @@ class ExtraState:
             ModelMismatch: The attached names differ from the saved ones.
         """
         attached = self.names
+        if (TRAINING_RECORD in saved) != (TRAINING_RECORD in attached):
+            saved = {name: state for name, state in saved.items() if name != TRAINING_RECORD}
+            attached.discard(TRAINING_RECORD)
         if set(saved) - attached or (attached - set(saved) and not allow_missing):
             missing = [f"{name} was saved and is not attached" for name in sorted(set(saved) - attached)]
             added = [f"{name} is attached and was not saved" for name in sorted(attached - set(saved))]

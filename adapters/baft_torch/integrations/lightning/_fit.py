@@ -53,6 +53,11 @@ class FitHooks:
         self._has_epoch_start_hooks = False
         self._sigterm: BaseException | None = None
 
+    def rename(self, job: str) -> None:
+        """Change the job name, before `install()`."""
+        self._job = job
+        self._log = self._log.bind(job=job)
+
     def install(self) -> None:
         """Attach to the daemon when the fit loop starts, which is after Lightning has loaded `ckpt_path`."""
         self._hooks.wrap(self._trainer.fit_loop, "run", self._run)

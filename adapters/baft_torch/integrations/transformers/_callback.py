@@ -12,7 +12,7 @@ from typing import Any
 from transformers import TrainerCallback
 
 from baft_torch import Checkpointer
-from baft_torch._patching import wrap_method
+from baft_torch._patching import MethodHooks
 from baft_torch.integrations.transformers._run import BatchSizeFoundError, Options, TrainingRun
 from baft_torch.integrations.transformers._support import check_configuration
 from baftd.errors import UsageError
@@ -32,8 +32,9 @@ class BaftCallback(TrainerCallback):  # type: ignore[misc]
         self._completed_calls = 0
         self._started_jobs: set[str] = set()
         self._unusable_request = ""
-        wrap_method(trainer, "train", self._train)
-        wrap_method(trainer, "_inner_training_loop", self._training_loop)
+        self._hooks = MethodHooks()
+        self._hooks.wrap(trainer, "train", self._train)
+        self._hooks.wrap(trainer, "_inner_training_loop", self._training_loop)
 
     @property
     def job(self) -> str:

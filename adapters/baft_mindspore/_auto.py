@@ -1,0 +1,117 @@
+"""Wrap `Model.train`, `Model.fit` and `Model.build` for `baftd run --auto-attach`."""
+
+from __future__ import annotations
+
+import inspect
+import os
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import mindspore as ms
+from mindspore.communication import GlobalComm, get_group_size, get_rank
+
+from baft_client.adapter.auto_attach.training import Training, is_attached_by_script, refuse
+from baft_mindspore._callback import BaftCallback, find_optimizers
+from baft_mindspore._framework import disable_dataset_warmup
+from baft_mindspore._group import broadcast_bytes
+from baft_mindspore._hyperparameters import format_options
+from baft_mindspore._versions import check_versions
+from baftd.errors import UsageError
+
+__all__ = ["build", "fit", "train"]
+
+_ENTRY_POINT = "MindSpore Model.train()"
+_WRAPPED_METHODS = ("_train_process", "_train_dataset_sink_process")
+"""The methods that `BaftCallback` replaces on the instance."""
+
+
+class _AutoCallback(BaftCallback):
+    def __init__(self, model: Any, training: Training) -> None:
+        super().__init__(training.job, model, extra=training.extra)
+        self._training = training
+
+    def on_train_step_end(self, run_context: Any) -> None:
+        self._training.on_step()
+        super().on_train_step_end(run_context)
+
+    def nothing_left(self) -> None:
+        self._log.warning("nothing_left", note="an earlier run completed this call, and its final state was restored")
+        self.finish()
+
+
+def train(model: Any, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    """Run one `train()` or `fit()` call as a job of its own."""
+    call = inspect.signature(original).bind(*args, **kwargs)
+    given = call.arguments.get("callbacks")
+    callbacks = [] if given is None else list(given) if isinstance(given, list | tuple) else [given]
+    is_scheduler = os.environ.get("MS_ROLE", "MS_WORKER") != "MS_WORKER"  # msrun runs the script there too
+    if is_scheduler or any(isinstance(each, BaftCallback) for each in callbacks):
+        return original(*args, **kwargs)
+    if is_attached_by_script(_ENTRY_POINT, callbacks):
+        return original(*args, **kwargs)
+    if error := _find_unsupported(model, callbacks):
+        refuse(_ENTRY_POINT, error)
+        return original(*args, **kwargs)
+
+    training = Training()
+    rank, world = (int(get_rank()), int(get_group_size())) if GlobalComm.INITED else (0, 1)
+    training.claim(partial(_describe, model, call.arguments), rank=rank, world=world, broadcast=broadcast_bytes)
+    overrides = {name: vars(model)[name] for name in _WRAPPED_METHODS if name in vars(model)}
+    call.arguments["callbacks"] = [*callbacks, _AutoCallback(model, training)]
+    try:
+        result = original(*call.args, **call.kwargs)
+    finally:  # a script may call train() once per epoch, and the wrappers would pile up
+        for name in _WRAPPED_METHODS:
+            delattr(model, name)
+        vars(model).update(overrides)
+    training.finish()
+    return result
+
+
+fit = train
+
+
+def build(model: Any, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    """Compile without sending data to the device, so that `train()` can still restore the data position."""
+    disable_dataset_warmup(model)
+    return original(*args, **kwargs)
+
+
+def _find_unsupported(model: Any, callbacks: list[Any]) -> UsageError | None:
+    try:
+        check_versions()
+        for name in (*_WRAPPED_METHODS, "_optimizer", "_train_network"):
+            if not hasattr(model, name):
+                raise UsageError(f"MindSpore {ms.__version__} is not supported: it has no Model.{name}.")
+        find_optimizers(model._optimizer, model._train_network)
+    except UsageError as error:
+        return error
+    if any(type(each).__module__.startswith("mindformers.") for each in callbacks):
+        hint = "Add `type: BaftCheckpoint` to the callbacks in its YAML file."
+        return UsageError("MindFormers needs its own integration.", hint=hint)
+    return None
+
+
+def _describe(model: Any, arguments: dict[str, Any]) -> dict[str, Any]:
+    network, dataset = model._train_network, arguments["train_dataset"]
+    optimizers = find_optimizers(model._optimizer, network)
+    trainable = network.trainable_params()
+    return {
+        "model": [
+            [type(cell).__qualname__ for _, cell in network.cells_and_names()],
+            [tuple(each.shape) for each in trainable],
+        ],
+        "hyperparameters": {
+            "optimizer": [
+                (type(each).__qualname__, format_options(each), getattr(each, "weight_decay", None))
+                for each in optimizers
+            ],
+            "seed": ms.get_seed(),
+            "batch_size": dataset.get_batch_size() if isinstance(dataset, ms.dataset.Dataset) else None,
+        },
+        "limit": arguments["epoch"],
+        "data": dataset,
+        # Reading a lazy parameter would initialize it before it is sharded.
+        "weights": [each.asnumpy() for each in trainable[:1] if not each.has_init],
+    }

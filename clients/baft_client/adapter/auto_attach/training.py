@@ -1,0 +1,218 @@
+"""Follow one automatically attached training from the choice of its job to its end."""
+
+from __future__ import annotations
+
+import itertools
+import multiprocessing
+import os
+import sys
+import threading
+from collections.abc import Callable, Iterable, Mapping
+from pathlib import Path
+from types import CodeType, FunctionType, ModuleType
+from typing import Any, Literal
+
+import msgspec
+from msgspec.structs import replace
+
+from baft_client.adapter.auto_attach.matching import TrainingRecord, can_resume, job_name, select_job
+from baft_client.adapter.auto_attach.registry import Registry
+from baft_client.adapter.auto_attach.signature import digest_arguments, make_signature
+from baft_client.adapter.extra import TRAINING_RECORD
+from baft_client.process.fork_hooks import active_sessions
+from baftd.bootstrap import _baftd_hooks as hooks
+from baftd.errors import ModelMismatch, UsageError
+from baftd.procfs import start_time, stat_fields
+from baftd.settings import load_settings
+
+__all__ = ["Training", "is_attached_by_script", "refuse"]
+
+BY_ORDER_VARIABLE = "BAFT_AUTO_ATTACH_BY_ORDER"
+"""If 1, the N-th training of a process resumes the N-th job, whatever its signature."""
+
+_ADAPTERS = ("baft_torch", "baft_mindspore", "baft_client")
+
+_positions = itertools.count()
+
+
+class Training:
+    """One call of a framework's training entry point.
+
+    Create it in the process that runs the script; it can be pickled for the ranks that this process spawns. Then call
+    `claim()` on all ranks, `on_step()` for every step, and `finish()` if the call returns.
+
+    Attributes:
+        job: The job name, which is final after `claim()`.
+        extra: State to attach. `claim()` adds the record that ties the job's checkpoints to this training.
+    """
+
+    def __init__(self) -> None:
+        self.job = self._base = os.environ[hooks.JOB_VARIABLE]
+        self.extra: dict[str, Any] = {}
+        self._position = next(_positions)
+        self._in_pool = bool(multiprocessing.parent_process()) or threading.current_thread() != threading.main_thread()
+        self._owner = (os.environ[hooks.ATTEMPT_VARIABLE], os.getpid(), start_time(os.getpid()) or 0)
+        self._arguments = digest_arguments(sys.argv)
+        self._by_order = os.environ.get(BY_ORDER_VARIABLE) == "1"
+        self._number = 0
+        self._record: TrainingRecord | None = None
+        """None on all ranks but rank 0."""
+        self._resumed: TrainingRecord | None = None
+        self._has_stepped = False
+
+    def claim(
+        self, describe: Callable[[], Mapping[str, Any]], *, rank: int, world: int, broadcast: Callable[[bytes], bytes]
+    ) -> None:
+        """Choose the job on rank 0 and share the choice.
+
+        Args:
+            describe: Returns the arguments of `make_signature`, except `arguments`.
+            rank: Rank of this process.
+            world: Number of ranks.
+            broadcast: Returns rank 0's bytes on every rank.
+        """
+        if rank == 0:
+            signature = make_signature(**describe(), arguments=self._arguments)
+            position = None if self._in_pool and world == 1 else self._position
+            self._record = TrainingRecord(signature, position, os.environ[hooks.RUN_VARIABLE], self._owner)
+            self.extra[TRAINING_RECORD] = self
+            try:
+                self._select(self._record, load_settings().state_dir)
+            except OSError:  # for example, a container without the daemon's state_dir
+                self._select(self._record, Path(os.environ[hooks.DIRECTORY_VARIABLE]))
+        if world > 1:
+            self._number = int.from_bytes(broadcast(self._number.to_bytes(16, "little")), "little")
+        self.job = job_name(self._base, self._number)
+        if rank == 0:
+            print(f"baftd: auto-attach: checkpointing this training as job {self.job}", file=sys.stderr, flush=True)
+
+    def on_step(self) -> None:
+        """Record that the job has progress."""
+        if not self._has_stepped:
+            self._has_stepped = True
+            self._set_state("started")
+
+    def finish(self) -> None:
+        """Record that the training is complete.
+
+        Raises:
+            ModelMismatch: The resumed checkpoint turned out to be the last step of another training.
+        """
+        if self._resumed is not None and not self._has_stepped:
+            self._check_resumed(replace(self._resumed, state="finished"))
+        self._set_state("finished")
+
+    def state_dict(self) -> dict[str, str]:
+        """Return the record that each checkpoint holds."""
+        return {"record": self._encoded}
+
+    def load_state_dict(self, state: Mapping[str, str]) -> None:
+        """Raise ModelMismatch if the checkpoint that is being loaded belongs to another training."""
+        if state["record"] != self._encoded:
+            self._resumed = replace(msgspec.json.decode(state["record"], type=TrainingRecord), state="started")
+            self._check_resumed(self._resumed)
+
+    def _select(self, record: TrainingRecord, root: Path) -> None:
+        self._encoded = msgspec.json.encode(record).decode()
+        self._registry = Registry(root / ".auto-attach" / self._base)
+        with self._registry.locked():
+            records = self._registry.read()
+            in_use = {number for number, saved in records.items() if _is_running(*saved.owner)}
+            self._number = self._position + 1 if self._by_order else select_job(record, records, in_use)
+            previous = records.get(self._number)
+            if previous is not None and previous.state != "new":
+                # Keep the signature until a step is trained: the resume may yet be refused.
+                self._registry.write(self._number, replace(previous, owner=record.owner))
+                if not self._by_order and "data" in record.signature.differences(previous.signature):
+                    _warn(
+                        f"job {job_name(self._base, self._number)} resumes with other data or inputs than it was "
+                        "trained on. If the script splits or generates its data randomly, set a seed first."
+                    )
+                return
+            self._registry.write(self._number, record)
+        self._explain_new_job(record, {number: saved for number, saved in records.items() if number not in in_use})
+
+    def _explain_new_job(self, record: TrainingRecord, unclaimed: Mapping[int, TrainingRecord]) -> None:
+        """Warn if the user may have expected this training to resume an earlier one."""
+        for number, saved in sorted(unclaimed.items(), reverse=True):
+            differences = record.signature.differences(saved.signature)
+            is_next_in_sweep = saved.state == "finished" and saved.run == record.run and differences != ["data"]
+            if saved.state != "new" and saved.position == record.position and not is_next_in_sweep:
+                _warn(
+                    f"job {job_name(self._base, self._number)} starts from the beginning, because this training "
+                    f"differs from job {job_name(self._base, number)} in: {', '.join(differences)}. If they are the "
+                    f"same training, run the command again with {BY_ORDER_VARIABLE}=1."
+                )
+                return
+
+    def _check_resumed(self, saved: TrainingRecord) -> None:
+        assert self._record is not None
+        if self._by_order or can_resume(self._record, saved):
+            return
+        self._write(replace(saved, owner=self._owner))  # the next attempt then chooses another job
+        differences = ", ".join(self._record.signature.differences(saved.signature))
+        error = ModelMismatch(
+            f"the checkpoint of job {self.job} was saved by another training, which differs in: {differences}.",
+            hint=f"Run the command again to give this training its own job, or set {BY_ORDER_VARIABLE}=1 to resume "
+            "that checkpoint.",
+        )
+        hooks.record(hooks.NOTE, str(error))
+        raise error
+
+    def _set_state(self, state: Literal["started", "finished"]) -> None:
+        if self._record is not None:
+            self._write(replace(self._record, state=state))
+
+    def _write(self, record: TrainingRecord) -> None:
+        try:
+            self._registry.write(self._number, record)
+        except OSError as error:
+            _warn(f"cannot record the state of job {self.job} in {self._registry.directory}: {error}.")
+
+
+def refuse(entry_point: str, error: UsageError) -> None:
+    """Report that a training cannot be checkpointed. Raise `error` if the `strict` setting is on."""
+    hooks.report_unprotected(entry_point, str(error))
+    if load_settings().strict:
+        raise error
+
+
+def is_attached_by_script(entry_point: str, owners: Iterable[object]) -> bool:
+    """Return True, and tell the user, if a job is attached or a method of one of `owners` uses an adapter.
+
+    The second case covers a callback that calls `attach()` only after training has started.
+    """
+    if active_sessions():
+        _warn(f"{entry_point} gets no job of its own, because it runs while another job is attached.")
+        return True
+    classes = {kind for owner in owners for kind in type(owner).__mro__ if not kind.__module__.startswith(_ADAPTERS)}
+    for kind in classes:
+        methods = [method for method in vars(kind).values() if isinstance(method, FunctionType)]
+        if any(_calls_attach(method.__code__, method.__globals__) for method in methods):
+            _warn(f"{entry_point} is left to the script, because {kind.__qualname__} calls baftd's attach().")
+            return True
+    return False
+
+
+def _is_running(attempt: str, pid: int, started: int) -> bool:
+    """Return True if a process of this attempt is alive. The daemon deals with survivors of earlier attempts."""
+    if attempt != os.environ[hooks.ATTEMPT_VARIABLE] or start_time(pid) != started:
+        return False
+    fields = stat_fields(pid)
+    return fields is not None and fields[0] != b"Z"
+
+
+def _calls_attach(code: CodeType, namespace: Mapping[str, Any]) -> bool:
+    for name in code.co_names:
+        value = namespace.get(name)
+        if isinstance(value, FunctionType) and value.__name__ == "attach" and value.__module__.startswith(_ADAPTERS):
+            return True
+        module = value.__name__ if isinstance(value, ModuleType) else name  # or imported inside the function
+        if module.startswith(_ADAPTERS) and "attach" in code.co_names:
+            return True
+    return False
+
+
+def _warn(message: str) -> None:
+    print(f"baftd: warning: {message}", file=sys.stderr, flush=True)
+    hooks.record(hooks.NOTE, message)

@@ -1,0 +1,310 @@
+"""Kill and restart unmodified scripts under auto-attach, and compare them with runs without baftd.
+
+Most tests fork the script from a zygote that has imported the frameworks. Those of `baftd run` start real interpreters.
+"""
+
+from __future__ import annotations
+
+import json
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from baftd.launch.auto_attach import AttachReport, AutoAttach
+from scripts.harness.daemon import Daemon, RunDirs
+from scripts.harness.redis_server import free_port
+from scripts.harness.zygote import Zygote
+from tests.support.framework_jobs import Jobs, Run
+from tests.support.programs.unmodified_job import SCRIPTS
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+full = pytest.mark.full
+
+PROGRAM = "tests.support.programs.unmodified_job"
+TORCH_MODULES = ("transformers.trainer_seq2seq", "transformers.models.gpt2.modeling_gpt2", "lightning.pytorch")
+ALL_STEPS = list(range(1, 13))
+
+
+class Script:
+    """Runs one script in one directory, as the restarts of one `baftd run --auto-attach --job gpt` would."""
+
+    def __init__(self, zygote: Zygote, dirs: RunDirs, name: str, scenario: dict[str, Any]) -> None:
+        self.dirs, self.scenario, self._name = dirs, scenario, name
+        self._jobs = Jobs(zygote, PROGRAM, dirs)
+        self.new_command()
+
+    def new_command(self) -> None:
+        """Continue as another `baftd run`."""
+        shutil.rmtree(self.dirs.base / "records", ignore_errors=True)
+        self._auto = AutoAttach("gpt", self.dirs.base / "records")
+
+    def run(self, kill_at: str = "", **env: str) -> Run:
+        return self._run("work", self._auto.environment({}) | {"KILL_AT": kill_at, **env})
+
+    def reference(self) -> list[str]:
+        self._run("reference", {}).check()
+        return results(self.dirs.base / "reference", "weights")
+
+    @property
+    def weights(self) -> list[str]:
+        return results(self.dirs.base / "work", "weights")
+
+    @property
+    def steps(self) -> list[list[int]]:
+        return results(self.dirs.base / "work", "steps")
+
+    @property
+    def report(self) -> AttachReport:
+        return self._auto.report()
+
+    def _run(self, directory: str, env: dict[str, str]) -> Run:
+        (self.dirs.base / directory).mkdir(exist_ok=True)
+        env = {**env, "SCENARIO": json.dumps(self.scenario)}
+        return self._jobs.run(env=env, timeout=300, script=self._name, directory=directory)
+
+
+def results(directory: Path, key: str) -> list[Any]:
+    return [json.loads(path.read_text())[key] for path in sorted(directory.glob("stage-*.json"))]
+
+
+def assert_resumed(steps: Sequence[int]) -> None:
+    assert steps[0] > 1
+    assert steps == ALL_STEPS[steps[0] - 1 :]
+
+
+@pytest.fixture(scope="module")
+def zygotes() -> Iterator[dict[str, Zygote]]:
+    with Zygote(PROGRAM, *TORCH_MODULES, "baft_torch") as torch, Zygote(PROGRAM, "mindspore") as mindspore:
+        yield {"transformers": torch, "lightning": torch, "mindspore": mindspore}
+
+
+@pytest.fixture
+def script(zygotes: dict[str, Zygote], run_dirs: RunDirs) -> Iterator[Any]:
+    with Daemon(run_dirs, durable_dir=str(run_dirs.durable)):
+        yield lambda name, **scenario: Script(zygotes[name], run_dirs, name, scenario)
+
+
+FRAMEWORKS = ["transformers", "lightning", "mindspore"]
+
+
+@pytest.mark.parametrize("name", FRAMEWORKS)
+def test_restart_that_skips_finished_folds(script: Any, name: str) -> None:
+    job = script(name, stages=3, folds=True, skip_done=True)
+    job.run(kill_at="1:9").check_killed()
+    job.run().check()
+    assert job.weights == job.reference()
+    assert_resumed(job.steps[1])
+    assert job.steps[2] == ALL_STEPS
+    assert job.report.attached == ["gpt", "gpt-train2", "gpt-train3"]
+    assert not job.report.refused
+
+
+@full
+@pytest.mark.parametrize(
+    ("name", "scenario"),
+    [
+        ("transformers", {"trainer": "subclass", "timestamp": True}),
+        ("transformers", {"model_init": True, "workers": 1}),
+        ("transformers", {"own_checkpoints": True}),
+        ("lightning", {"package": "pytorch_lightning", "workers": 1}),
+        ("lightning", {"own_checkpoints": True}),
+        ("mindspore", {"graph": True, "sink": True}),
+        ("mindspore", {"fit": True}),
+    ],
+    ids=str,
+)
+def test_kill_restart_and_rerun(script: Any, name: str, scenario: dict[str, Any]) -> None:
+    job = script(name, **scenario)
+    job.run(kill_at="0:9").check_killed()
+    job.run().check()
+    assert_resumed(job.steps[0])
+    assert job.weights == (expected := job.reference())
+    job.new_command()
+    job.run().check()
+    assert (job.steps, job.weights) == ([[]], expected)
+    assert job.report.summary() == "auto-attach: checkpointed job gpt."
+
+
+@full
+@pytest.mark.parametrize(
+    ("name", "scenario"),
+    [
+        ("transformers", {"chained": True}),
+        ("transformers", {"chained": True, "same_trainer": True}),
+        ("lightning", {}),
+        ("mindspore", {"same_trainer": True}),
+    ],
+    ids=str,
+)
+def test_stages_with_equal_configurations(script: Any, name: str, scenario: dict[str, Any]) -> None:
+    job = script(name, stages=3, **scenario)
+    job.run(kill_at="1:9").check_killed()
+    job.run().check()
+    assert job.weights == job.reference()
+    assert (job.steps[0], job.steps[2]) == ([], ALL_STEPS)
+    assert_resumed(job.steps[1])
+
+
+@full
+@pytest.mark.parametrize("name", FRAMEWORKS)
+def test_search_that_draws_other_values_after_a_restart(script: Any, name: str) -> None:
+    job = script(name, rates=[0.01])
+    job.run(kill_at="0:9").check_killed()
+    job.scenario["rates"] = [0.02]
+    job.run().check()
+    assert (job.steps, job.weights) == ([ALL_STEPS], job.reference())
+    assert "gpt-train2 starts from the beginning" in job.report.summary()
+    job.run(BAFT_AUTO_ATTACH_BY_ORDER="1").check()
+    assert_resumed(job.steps[0])
+
+
+@pytest.mark.parametrize("name", ["lightning", *(pytest.param(each, marks=full) for each in FRAMEWORKS[::2])])
+@pytest.mark.parametrize("kind", ["rates", pytest.param("folds", marks=full)])
+def test_checkpoint_of_another_training_is_refused_on_a_new_node(script: Any, name: str, kind: str) -> None:
+    job = script(name, stages=2, skip_done=True, **{kind: [0.01, 0.02]})
+    job.run(kill_at="1:9").check_killed()
+    shutil.rmtree(job.dirs.state / ".auto-attach")
+    refused = job.run()
+    assert refused.codes == [1]
+    assert "was saved by another training" in refused.output
+    (job.dirs.base / "work" / "stage-1.json").unlink(missing_ok=True)
+    job.run().check()
+    assert_resumed(job.steps[1])
+    assert job.weights == job.reference()
+
+
+@full
+def test_unseeded_split_resumes_with_a_warning(script: Any) -> None:
+    job = script("lightning", unseeded_split=True)
+    job.run(kill_at="0:9").check_killed()
+    job.run().check()
+    assert_resumed(job.steps[0])
+    assert "resumes with other data" in job.report.summary()
+
+
+@full
+def test_raised_limit_extends_a_finished_job(script: Any) -> None:
+    job = script("lightning", epochs=1)
+    job.run().check()
+    job.new_command()
+    job.scenario["epochs"] = 2
+    job.run().check()
+    assert (job.steps, job.weights) == ([ALL_STEPS[6:]], job.reference())
+
+
+@full
+def test_tuner_run_takes_no_job(script: Any) -> None:
+    job = script("lightning", tune=True)
+    job.run(kill_at="0:9").check_killed()
+    job.run().check()
+    assert job.weights == job.reference()
+    assert job.report.attached == ["gpt"]
+
+
+@pytest.mark.parametrize("name", ["lightning", *(pytest.param(each, marks=full) for each in FRAMEWORKS[::2])])
+def test_script_can_switch_to_the_integration(script: Any, name: str) -> None:
+    job = script(name)
+    expected = job.reference()
+    job.run(kill_at="0:9").check_killed()
+    job.new_command()
+    job.scenario["explicit"] = "gpt"
+    run = job.run().check()
+    assert "checkpointing this training" not in run.output
+    assert_resumed(job.steps[0])
+    assert (job.weights, job.report.attached) == (expected, ["gpt"])
+
+
+@full
+def test_callback_that_attaches_is_left_alone(script: Any) -> None:
+    job = script("lightning", own_attach=True)
+    job.run().check()
+    assert job.report.attached == ["own"]
+
+
+@pytest.mark.parametrize(
+    ("name", "scenario", "reason"),
+    [
+        ("lightning", {"swa": True}, "StochasticWeightAveraging"),
+        pytest.param("transformers", {"trainer": "custom_loop"}, "replaces Trainer's training loop", marks=full),
+    ],
+)
+def test_unsupported_configuration(script: Any, name: str, scenario: dict[str, Any], reason: str) -> None:
+    job = script(name, **scenario)
+    assert job.run(BAFTD_STRICT="true").codes == [1]
+    assert not job.weights
+    assert "is NOT checkpointed" in job.run().check().output
+    assert job.weights
+    assert not job.report.attached
+    assert reason in job.report.summary()
+
+
+@full
+@pytest.mark.parametrize(("name", "option"), [("transformers", "evaluate_only"), ("lightning", "fast_dev_run")])
+def test_run_without_training(script: Any, name: str, option: str) -> None:
+    job = script(name, **{option: True})
+    job.run().check()
+    assert "nothing attached" in job.report.summary()
+    assert "only evaluated" in job.report.summary()
+
+
+def launcher_command(launcher: str) -> list[str]:
+    port = str(free_port())
+    tools = Path(sys.executable).parent
+    return {
+        "python": [sys.executable],
+        "torchrun": [f"{tools}/torchrun", "--nproc-per-node=2", "--master-addr=127.0.0.1", f"--master-port={port}"],
+        "accelerate": [f"{tools}/accelerate", "launch", "--cpu"],
+        "msrun": [
+            f"{tools}/msrun", "--worker_num=2", "--local_worker_num=2", "--master_addr=127.0.0.1",
+            f"--master_port={port}", "--join=True", "--cluster_time_out=120",
+        ],
+    }[launcher]  # fmt: skip
+
+
+@full
+@pytest.mark.parametrize(
+    ("name", "launcher", "scenario"),
+    [
+        ("transformers", "torchrun", {"world": 2}),
+        ("transformers", "accelerate", {}),
+        ("lightning", "python", {"world": 2, "strategy": "ddp"}),
+        ("lightning", "python", {"world": 2, "strategy": "ddp_spawn", "package": "pytorch_lightning"}),
+        ("mindspore", "python", {}),
+        ("mindspore", "msrun", {"world": 2}),
+    ],
+    ids=str,
+)
+def test_baftd_run(run_dirs: RunDirs, name: str, launcher: str, scenario: dict[str, Any]) -> None:
+    env = run_dirs.environ(durable_dir=str(run_dirs.durable)) | {"GLOO_SOCKET_IFNAME": "lo"}
+    env["SCENARIO"] = json.dumps({"stages": 2, "folds": True, **scenario})
+
+    def run(directory: str, prefix: list[str], kill_at: str) -> str:
+        (run_dirs.base / directory).mkdir()
+        command = [*prefix, *launcher_command(launcher), str(SCRIPTS / f"{name}_script.py")]
+        log = run_dirs.base / f"{directory}.log"
+        with log.open("wb") as out:
+            code = subprocess.call(
+                command,
+                cwd=run_dirs.base / directory,
+                env=env | {"KILL_AT": kill_at},
+                stdout=out,
+                stderr=out,
+                timeout=800,
+            )
+        assert code == 0, log.read_text()[-8000:]
+        return log.read_text()
+
+    with Daemon(run_dirs, durable_dir=str(run_dirs.durable)):
+        baftd_run = [sys.executable, "-m", "baftd.cli.main", "run", "--auto-attach", "--job=gpt", "--max-restarts=1"]
+        output = run("work", [*baftd_run, "--"], "1:9")
+    run("reference", [], "")
+    assert results(run_dirs.base / "work", "weights") == results(run_dirs.base / "reference", "weights")
+    first, second = results(run_dirs.base / "work", "steps")
+    assert first == []
+    assert_resumed(second)
+    assert "checkpointed jobs gpt, gpt-train2" in output
