@@ -4,58 +4,56 @@ from __future__ import annotations
 
 import argparse
 import time
+from collections.abc import Callable
+from contextlib import closing
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from baftd.checkpoint.model.divergence import DIVERGED
 from baftd.checkpoint.model.ids import CheckpointId
+from baftd.cli.common.labels import resolve_label
 from baftd.cli.common.options import ProgressLine, connect, print_json, request_reply
 from baftd.cli.common.render import format_age, print_line
 from baftd.display import format_bytes
-from baftd.errors import NothingRestorable, Unreachable, UsageError, VerificationFailed
+from baftd.errors import BaftError, NothingRestorable, TryAgain, Unreachable, UsageError, VerificationFailed
 
 if TYPE_CHECKING:
+    from baftd.cli.common.source import CheckpointSource
     from baftd.convert.shard_files import ShardLocation
     from baftd.convert.to_safetensors import ExportResult
+    from baftd.inspection.reader import DurableReader
     from baftd.settings import Settings
-    from baftd.storage.base.interface import DurableCheckpoint, Tier
+    from baftd.storage.base.interface import Tier
     from baftd.wire.messages import RestoreReply, RestoreSource
 
 __all__ = ["run_export"]
 
 _MAX_LISTED_FILES = 20
 """Maximum number of files that the text output lists."""
+_ATTEMPTS = 3
+"""How many checkpoints are tried while a daemon's retention keeps deleting the selected one."""
 
 
-def run_export(arguments: argparse.Namespace, settings: Settings) -> int:
+def run_export(arguments: argparse.Namespace, source: CheckpointSource) -> int:
     """Select a checkpoint, export it and print the files that were written."""
     if not arguments.to:  # an empty path would mean the working directory
         raise UsageError("--to: the directory name is empty.", hint="Name a new directory: --to DIR.")
     if arguments.dry_run or arguments.force:
         raise UsageError("--dry-run and --force cannot be used with --to: an export does not modify the job.")
     begin = time.monotonic()
-    line = ProgressLine(silent=arguments.json)
-    plan = (
-        None if arguments.epoch is not None and _is_durable(arguments, settings) else _request_plan(arguments, settings)
-    )
+    resolve_label(arguments, source.list_checkpoints)
     try:
-        if plan is not None:
-            checkpoint, shards = CheckpointId(plan.epoch, plan.step), _planned_shards(plan, arguments.job, settings)
-        else:
-            checkpoint, shards = _find_durable_shards(arguments, settings)
-        from baftd.convert.shard_download import local_shards
-
-        def fetched(done: int, total: int) -> None:
-            line.show("fetching", done, total)
-
-        root = next((_tier_root(shard.path) for shard in shards if not shard.mutable), "")
-        download_dir = Path(arguments.to).absolute().parent
-        with local_shards(
-            shards, lambda: _open_tier(settings, root), arguments.job, checkpoint, download_dir, fetched
-        ) as files:
-            result = _write(files, checkpoint, arguments, line)
-    finally:
-        line.close()
+        checkpoint, result = source.query(
+            partial(_export_with_daemon, arguments, source), partial(_export_from_tier, arguments)
+        )
+    except Unreachable as error:
+        if arguments.epoch is None or arguments.label is not None:
+            raise
+        raise UsageError(
+            "the durable tier is off: there are no files to export.",
+            hint="Pass its directory with --durable-dir, or its URL with --durable-url.",
+        ) from error
     seconds = time.monotonic() - begin
     if arguments.json:
         print_json(
@@ -70,6 +68,7 @@ def run_export(arguments: argparse.Namespace, settings: Settings) -> int:
                 "bytes": result.nbytes,
                 "notes": list(result.notes),
                 "seconds": round(seconds, 3),
+                **source.json_fields(),
             },
         )
         return 0
@@ -86,11 +85,29 @@ def run_export(arguments: argparse.Namespace, settings: Settings) -> int:
     return 0
 
 
+def _export_shards(
+    shards: list[ShardLocation], checkpoint: CheckpointId, tier: Callable[[], Tier], arguments: argparse.Namespace
+) -> ExportResult:
+    """Fetch the shards that are not local files, then verify and convert all of them."""
+    from baftd.convert.shard_download import local_shards
+
+    download_dir = Path(arguments.to).absolute().parent
+    with closing(ProgressLine(silent=arguments.json)) as line:
+        fetched = partial(line.show, "fetching", unit="bytes")
+        with local_shards(shards, tier, arguments.job, checkpoint, download_dir, fetched) as files:
+            return _write(files, checkpoint, arguments, line)
+
+
 def _write(
     images: list[ShardLocation], checkpoint: CheckpointId, arguments: argparse.Namespace, line: ProgressLine
 ) -> ExportResult:
+    verified = sum(image.length for image in images)
+
     def progress(done: int, total: int) -> None:
-        line.show("verifying and writing", done, total)
+        if done <= verified:
+            line.show("verifying", done, verified, unit="bytes")
+        else:
+            line.show("writing", done - verified, total - verified, unit="bytes")
 
     if arguments.format == "mindspore":
         from baftd.convert.mindspore.exporter import export_mindspore
@@ -140,20 +157,23 @@ def _write(
 # ---------------------------------------------------------------- with a daemon
 
 
-def _request_plan(arguments: argparse.Namespace, settings: Settings) -> RestoreReply | None:
-    """Return the daemon's restore plan, or None if no daemon is running and the durable tier can be read directly."""
+def _export_with_daemon(arguments: argparse.Namespace, source: CheckpointSource) -> tuple[CheckpointId, ExportResult]:
+    """Export the checkpoint that the daemon would restore, which may be in memory."""
     from baftd.wire.messages import RestoreReply, RestoreRequest
 
+    if arguments.epoch is not None and _is_durable(arguments, source):
+        source.is_direct = True
+        return source.read_tier(partial(_export_from_tier, arguments))  # also reaches an abandoned epoch
     request = RestoreRequest(
         job=arguments.job, step=arguments.step, at_most=arguments.at_most, epoch=arguments.epoch, dry_run=True
     )
-    try:
-        with connect(settings) as connection:
-            return request_reply(connection, request, RestoreReply, timeout=120)
-    except Unreachable:
-        if not settings.durable_place and arguments.epoch is None:
-            raise
-        return None
+    with connect(source.settings) as connection:
+        plan = request_reply(connection, request, RestoreReply, timeout=120)
+    stored = next((one.where for one in plan.sources if one.tier == "durable" and "://" in one.where), None)
+    settings = source.settings if stored is None else source.settings_for(_tier_root(stored))
+    checkpoint, shards = CheckpointId(plan.epoch, plan.step), _planned_shards(plan, arguments.job, settings)
+    root = next((_tier_root(shard.path) for shard in shards if not shard.mutable), "")
+    return checkpoint, _export_shards(shards, checkpoint, lambda: _open_tier(settings, root), arguments)
 
 
 def _planned_shards(plan: RestoreReply, job: str, settings: Settings) -> list[ShardLocation]:
@@ -214,9 +234,6 @@ def _durable_shard(source: RestoreSource, plan: RestoreReply, job: str, settings
     )
 
 
-# ---------------------------------------------------------------- without a daemon
-
-
 def _tier_root(shard: str) -> str:
     """Return the durable tier's root, given a shard at <root>/<job>/<checkpoint>/<file>."""
     return shard.rsplit("/", 3)[0]
@@ -230,57 +247,44 @@ def _open_tier(settings: Settings, root: str) -> Tier:
     return tier
 
 
-def _is_durable(arguments: argparse.Namespace, settings: Settings) -> bool:
+def _is_durable(arguments: argparse.Namespace, source: CheckpointSource) -> bool:
     """Return True if the durable tier of this shell's settings has a checkpoint that matches the arguments."""
-    rows = _open_tier(settings, settings.durable_place).list(arguments.job) if settings.durable_place else ()
-    return any(_matches_arguments(row, arguments) for row in rows)
-
-
-def _find_durable_shards(arguments: argparse.Namespace, settings: Settings) -> tuple[CheckpointId, list[ShardLocation]]:
-    from baftd.convert.shard_files import durable_shards
-
-    if not settings.durable_place:
-        raise UsageError(
-            "the durable tier is off: there are no files to export.",
-            hint="Pass its directory with --durable-dir, or its URL with --durable-url.",
-        )
-    tier = _open_tier(settings, settings.durable_place)
-    chosen = _choose_checkpoint(tier, arguments, settings.durable_place)
-    return chosen, durable_shards(tier, arguments.job, chosen)
-
-
-def _choose_checkpoint(tier: Tier, arguments: argparse.Namespace, root: str) -> CheckpointId:
-    """Return the newest complete checkpoint of the newest matching epoch, preferring those that have not diverged."""
-    rows = tier.list(arguments.job)
-    wanted = [row for row in rows if _matches_arguments(row, arguments)]
-    if arguments.step is None and wanted:
-        diverged = {tag.checkpoint for tag in tier.tags(arguments.job) if tag.kind == DIVERGED}
-        wanted.sort(key=lambda row: row.checkpoint in diverged)
-    for row in wanted:
-        if row.state == "complete":
-            return row.checkpoint
-    if not rows:
-        raise NothingRestorable(
-            f"{root} has no checkpoints of job {arguments.job}.", hint=f"Jobs found: {_format_jobs(tier)}."
-        )
-    if not wanted:
-        newest = ", ".join(str(row.checkpoint) for row in rows[:5])
-        raise NothingRestorable(
-            f"{root} has no matching checkpoint of job {arguments.job}.", hint=f"The newest are: {newest}."
-        )
-    row = wanted[0]
-    raise NothingRestorable(f"{row.path} is {row.state}: {row.reason}.", hint="Select another step with --step.")
-
-
-def _matches_arguments(row: DurableCheckpoint, arguments: argparse.Namespace) -> bool:
-    step, epoch = row.checkpoint.step, row.checkpoint.epoch
-    return (
-        arguments.step in (None, step)
-        and arguments.epoch in (None, epoch)
-        and (arguments.at_most is None or step <= arguments.at_most)
+    try:
+        rows = source.read_tier(lambda reader: reader.tier.list(arguments.job)) if source.settings.durable_place else ()
+    except NothingRestorable:  # the directory does not exist yet
+        return False
+    return any(
+        row.checkpoint.epoch == arguments.epoch
+        and arguments.step in (None, row.checkpoint.step)
+        and (arguments.at_most is None or row.checkpoint.step <= arguments.at_most)
+        for row in rows
     )
 
 
-def _format_jobs(tier: Tier) -> str:
-    jobs = tier.jobs()
-    return ", ".join(jobs[:5]) + (" ..." if len(jobs) > 5 else "") if jobs else "none"
+# ---------------------------------------------------------------- without a daemon
+
+
+def _export_from_tier(arguments: argparse.Namespace, reader: DurableReader) -> tuple[CheckpointId, ExportResult]:
+    """Export a durable checkpoint. If retention deletes it meanwhile, select again."""
+    from baftd.convert.shard_files import durable_shards
+
+    job, attempts = arguments.job, _ATTEMPTS if arguments.step is None else 1
+    while True:
+        plan = reader.select(job, step=arguments.step, at_most=arguments.at_most, epoch=arguments.epoch)
+        checkpoint = plan.checkpoint
+        assert checkpoint is not None
+        try:
+            shards = durable_shards(reader.tier, job, checkpoint)
+            result = _export_shards(shards, checkpoint, lambda: reader.tier, arguments)
+        except BaftError as error:
+            if not reader.was_deleted(job, checkpoint):
+                raise
+            attempts -= 1
+            if not attempts:
+                raise TryAgain(
+                    f"step {checkpoint.step} of job {job} was deleted while it was being exported.",
+                    hint="Export a newer step, or protect one from retention with `baftd pin`.",
+                ) from error
+        else:
+            skipped = [f"Skipped {reason}" for reason in plan.passed_over]
+            return checkpoint, replace(result, notes=(*skipped, *result.notes))

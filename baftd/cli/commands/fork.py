@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import argparse
 
-from baftd.cli.common.labels import resolve_label
+from baftd.cli.common.labels import list_from_daemon, resolve_label
 from baftd.cli.common.management import add_common_arguments, send
 from baftd.cli.common.options import job_name, print_json, reply_fields, resolve_settings, step_number
 from baftd.cli.common.render import print_line
@@ -27,7 +27,7 @@ def run(arguments: argparse.Namespace) -> int:
     """Fork the job and print the result."""
     from baftd.wire.messages import ForkReply, ForkRequest
 
-    resolve_label(arguments, resolve_settings(arguments))
+    resolve_label(arguments, lambda: list_from_daemon(resolve_settings(arguments), arguments.job))
     reply = send(arguments, ForkRequest(arguments.job, arguments.step, arguments.new_job, arguments.epoch), ForkReply)
     if arguments.json:
         print_json("fork", reply_fields(reply))

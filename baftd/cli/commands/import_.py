@@ -117,7 +117,7 @@ def run(arguments: argparse.Namespace) -> int:
                 token=FencingToken(checkpoint.epoch, secrets.token_hex(16)),
                 parent=job_progress.parent,
                 updates=source.updates,
-                progress=lambda done: line.show("writing", min(done, total), total),
+                progress=lambda done: line.show("writing", min(done, total), total, unit="bytes"),
             )
     finally:
         line.close()

@@ -1,4 +1,8 @@
-"""List checkpoints, newest first, with the tiers that store them."""
+"""List checkpoints, newest first, with the tiers that store them.
+
+Without a daemon, the durable tier is read directly: pass --durable-dir or --durable-url, or set them.
+Exits with 5 if the list is degraded, for example because Redis is down.
+"""
 
 from __future__ import annotations
 
@@ -8,14 +12,12 @@ from typing import TYPE_CHECKING
 from baftd.cli.common.options import (
     add_json,
     add_settings,
-    connect,
     job_name,
     print_json,
     reply_fields,
-    request_reply,
-    resolve_settings,
 )
 from baftd.cli.common.render import print_line, print_stderr, print_table
+from baftd.cli.common.source import SOURCE_SETTINGS, CheckpointSource
 from baftd.display import format_bytes
 from baftd.errors import Degraded
 
@@ -27,24 +29,22 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `baftd list`."""
     parser.add_argument("--job", type=job_name, help="list only this job")
     add_json(parser)
-    add_settings(parser, ["run_dir"])
+    add_settings(parser, SOURCE_SETTINGS)
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Query the daemon and print the checkpoints."""
-    from baftd.wire.messages import ListReply, ListRequest
-
-    settings = resolve_settings(arguments)
-    with connect(settings) as connection:
-        reply = request_reply(connection, ListRequest(job=arguments.job), ListReply)
-    code = Degraded.exit_code if reply.durable_problem else 0
+    """Print the checkpoints."""
+    source = CheckpointSource(arguments)
+    reply = source.list_checkpoints()
+    code = Degraded.exit_code if reply.durable_problem else source.exit_code
     if arguments.json:
-        print_json("checkpoints", reply_fields(reply))
+        print_json("checkpoints", {**reply_fields(reply), **source.json_fields(reply.durable_problem)})
         return code
-    warn_durable_unreadable(reply)
+    warn_durable_unreadable(reply, source)
     warn_unreachable_nodes(reply.absent)
     if not reply.rows:
         where = " in memory" if reply.durable_problem else ""
+        where = f" in {source.settings.durable_place}" if source.is_direct else where
         print_line(f"No checkpoint{where}{f' of job {arguments.job}' if arguments.job else ''}.")
         return code
     rows = [
@@ -84,7 +84,8 @@ def warn_unreachable_nodes(nodes: str) -> None:
         )
 
 
-def warn_durable_unreadable(reply: ListReply) -> None:
-    """Warn if the durable tier could not be read, in which case the reply has no durable checkpoints."""
+def warn_durable_unreadable(reply: ListReply, source: CheckpointSource) -> None:
+    """Warn if the durable tier could not be read, in which case the reply lacks durable checkpoints."""
     if reply.durable_problem:
-        print_stderr(f"only in-memory checkpoints are listed: {reply.durable_problem}")
+        effect = "some jobs are not listed" if source.is_direct else "only in-memory checkpoints are listed"
+        print_stderr(f"{effect}: {reply.durable_problem}")

@@ -14,15 +14,18 @@
 
 A normal restart does not need this command: resume() finds the newest step. Use it to preview a
 restore, to select an older step, or to fetch and verify the shards before the trainers start.
+
+An export also works without a daemon, from --durable-dir or --durable-url. Selecting a step does not.
 """
 
 from __future__ import annotations
 
 import argparse
+from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from baftd.cli.common.labels import resolve_label
+from baftd.cli.common.labels import list_from_daemon, resolve_label
 from baftd.cli.common.options import (
     ProgressLine,
     add_json,
@@ -32,12 +35,12 @@ from baftd.cli.common.options import (
     print_json,
     reply_fields,
     request_reply,
-    resolve_settings,
     step_number,
 )
-from baftd.cli.common.render import format_age, print_line, print_table
+from baftd.cli.common.render import format_age, print_line, print_stderr, print_table
+from baftd.cli.common.source import SOURCE_SETTINGS, CheckpointSource
 from baftd.display import format_bytes
-from baftd.errors import UsageError
+from baftd.errors import Unreachable, UsageError
 
 if TYPE_CHECKING:
     from baftd.wire.messages import RestoreReply
@@ -104,14 +107,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         help="with --format mindspore: reshard to these strategy files (a directory or one file)",
     )
     add_json(parser)
-    add_settings(parser, ["run_dir", "durable_dir", "durable_url", "durable_endpoint"])
+    add_settings(parser, SOURCE_SETTINGS)
 
 
 def run(arguments: argparse.Namespace) -> int:
     """Request the restore, then print the plan and the next step."""
-    from baftd.wire.messages import RestoreReply, RestoreRequest
-
-    settings = resolve_settings(arguments)
+    source = CheckpointSource(arguments, export=arguments.to is not None)
     if arguments.epoch == 0:
         raise UsageError("--epoch must be at least 1.", hint="`baftd list` shows steps and their epochs.")
     export_format = None if arguments.to is None else arguments.format or "safetensors"
@@ -120,16 +121,34 @@ def run(arguments: argparse.Namespace) -> int:
             raise UsageError(f"--{option.replace('_', '-')} requires --to DIR --format {' or '.join(formats)}.")
     if export_format == "safetensors" and arguments.model_key is not None and not arguments.weights_only:
         raise UsageError("--model-key requires --weights-only with --format safetensors.")
-    resolve_label(arguments, settings, allow_offline=arguments.to is not None)
     if arguments.to is not None:
         from baftd.cli.commands._export import run_export
 
-        return run_export(arguments, settings)
+        return run_export(arguments, source)
     if arguments.format is not None:
         raise UsageError("--format requires --to.", hint="Pass a new directory for the exported files with --to DIR.")
+    try:
+        reply = _request_restore(arguments, source)
+    except Unreachable as error:
+        error.message += " Selecting or previewing the step to resume from needs the daemon and its coordinator."
+        error.hint += " `baftd list`, `show`, `verify` and `restore --to` can read the durable tier without them."
+        raise
+    if arguments.json:
+        print_json("restore_plan", {**reply_fields(reply), "estimate_seconds": _estimate_seconds(reply)})
+    else:
+        _print(reply)
+    return 0
+
+
+def _request_restore(arguments: argparse.Namespace, source: CheckpointSource) -> RestoreReply:
+    from baftd.wire.messages import RestoreReply, RestoreRequest
+
+    settings = source.settings
+    resolve_label(arguments, lambda: list_from_daemon(settings, arguments.job))
     if arguments.epoch is not None and arguments.step is None:
         raise UsageError("--epoch needs --step or --to.", hint="`baftd list` shows steps and their epochs.")
-    progress = ProgressLine(silent=arguments.json)
+    if other := source.names_other_tier():
+        print_stderr(f"{settings.durable_place} is ignored without --to: the daemon's durable tier is {other}.")
     request = RestoreRequest(
         job=arguments.job,
         step=arguments.step,
@@ -138,16 +157,8 @@ def run(arguments: argparse.Namespace) -> int:
         force=arguments.force,
         epoch=arguments.epoch,
     )
-    with connect(settings) as connection:
-        try:
-            reply = request_reply(connection, request, RestoreReply, timeout=120, progress=progress)
-        finally:
-            progress.close()
-    if arguments.json:
-        print_json("restore_plan", {**reply_fields(reply), "estimate_seconds": _estimate_seconds(reply)})
-    else:
-        _print(reply)
-    return 0
+    with connect(settings) as connection, closing(ProgressLine(silent=arguments.json)) as progress:
+        return request_reply(connection, request, RestoreReply, timeout=120, progress=progress)
 
 
 def _estimate_seconds(reply: RestoreReply) -> float:

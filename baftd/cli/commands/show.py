@@ -2,6 +2,8 @@
 
 With --tensors, also list its tensors. With --bubbles, show the predicted and measured pipeline
 bubbles of a running job instead, and the bytes copied in them.
+
+Without a daemon, the durable tier is read directly: pass --durable-dir or --durable-url, or set them.
 """
 
 from __future__ import annotations
@@ -15,19 +17,18 @@ from baftd.cli.commands.list_ import describe_state, warn_durable_unreadable
 from baftd.cli.common.options import (
     add_json,
     add_settings,
-    connect,
     job_name,
     print_json,
     reply_fields,
-    request_reply,
-    resolve_settings,
     step_number,
 )
 from baftd.cli.common.render import print_line, print_table
+from baftd.cli.common.source import SOURCE_SETTINGS, CheckpointSource
 from baftd.display import format_bytes
-from baftd.errors import BaftError, Degraded, FormatError, UsageError
+from baftd.errors import BaftError, Degraded, UsageError
 
 if TYPE_CHECKING:
+    from baftd.checkpoint.serialization.header import ShardHeader
     from baftd.wire.messages import CheckpointRow, ShardLocations
 
 
@@ -43,13 +44,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--bubbles", action="store_true", help="show the predicted and measured bubbles of a running job"
     )
     add_json(parser)
-    add_settings(parser, ["run_dir"])
+    add_settings(parser, SOURCE_SETTINGS)
 
 
 def run(arguments: argparse.Namespace) -> int:
-    """Query the daemon's checkpoint list and print the entries for the step."""
-    from baftd.wire.messages import ListReply, ListRequest
-
+    """List the checkpoints and print the entries for the step."""
     if arguments.bubbles:
         from baftd.cli.commands._bubbles import show_bubbles
 
@@ -58,12 +57,13 @@ def run(arguments: argparse.Namespace) -> int:
                 "--bubbles reports the job's latest steps and cannot be used with STEP, --epoch or --tensors.",
                 hint="Use `baftd trace --steps A:B -o t.json` to inspect individual steps.",
             )
+        if arguments.setting_durable_dir or arguments.setting_durable_url:
+            raise UsageError("--bubbles needs a running job and cannot be used with --durable-dir or --durable-url.")
         return show_bubbles(arguments)
     if arguments.step is None:
         raise UsageError("STEP is missing.", hint="Run `baftd list` to see the steps, or use --bubbles.")
-    settings = resolve_settings(arguments)
-    with connect(settings) as connection:
-        reply = request_reply(connection, ListRequest(job=arguments.job), ListReply)
+    source = CheckpointSource(arguments)
+    reply = source.list_checkpoints()
     rows = [
         row
         for row in reply.rows
@@ -74,24 +74,23 @@ def run(arguments: argparse.Namespace) -> int:
         problem = f"step {arguments.step} exists in several jobs: {', '.join(jobs)}."
         raise UsageError(problem, hint="Select one with --job.")
     if not rows and reply.durable_problem:
-        raise Degraded(
-            f"step {arguments.step} is not in memory, and the durable tier cannot be read: {reply.durable_problem}"
-        )
-    warn_durable_unreadable(reply)
+        where = "was not found" if source.is_direct else "is not in memory"
+        raise Degraded(f"step {arguments.step} {where}, and the durable tier cannot be read: {reply.durable_problem}")
+    if not rows and source.degraded:
+        raise Degraded(f"step {arguments.step} is not durable, and may be in memory: {source.degraded}")
+    warn_durable_unreadable(reply, source)
     if not rows:
         raise _no_checkpoint(arguments, reply.rows)
-    tensors = {row.epoch: _read_tensors(row) for row in rows} if arguments.tensors else {}
+    tensors = {row.epoch: _read_tensors(row, source) for row in rows} if arguments.tensors else {}
     if arguments.json:
-        print_json(
-            "checkpoint",
-            {"rows": [{**reply_fields(row), **({"tensors": tensors[row.epoch]} if tensors else {})} for row in rows]},
-        )
-        return 0
+        entries = [{**reply_fields(row), **({"tensors": tensors[row.epoch]} if tensors else {})} for row in rows]
+        print_json("checkpoint", {"rows": entries, **source.json_fields(reply.durable_problem)})
+        return source.exit_code
     for row in rows:
         _print(row)
         if tensors:
             _print_tensors(tensors[row.epoch])
-    return 0
+    return source.exit_code
 
 
 def _no_checkpoint(arguments: argparse.Namespace, rows: Sequence[CheckpointRow]) -> BaftError:
@@ -138,24 +137,28 @@ def _format_location(place: ShardLocations) -> str:
     return f"{format_ranks(place.ranks)}{slots}{copies}"
 
 
-def _read_tensors(row: CheckpointRow) -> list[dict[str, Any]]:
-    """Read the tensor entries from the headers of a checkpoint's durable shards."""
-    from baftd.checkpoint.serialization.header import parse_shard_header
-    from baftd.storage.filesystem.shard_data import stored_shards
-    from baftd.storage.io.file_ops import OsFiles
+def _read_headers(row: CheckpointRow, source: CheckpointSource) -> list[ShardHeader]:
+    from baftd.checkpoint.model.ids import CheckpointId
+    from baftd.inspection.headers import fetch_headers, read_headers
+    from baftd.storage.factory import open_tier
 
     if not row.path:
         raise UsageError(
             f"step {row.step} (epoch {row.epoch}) is not durable: its tensors can only be listed from files.",
             hint="Omit --tensors.",
         )
-    try:
-        shards = stored_shards(OsFiles(), row.path) if Path(row.path).is_dir() else ()
-        images = [parse_shard_header(shard.read_header()) for shard in shards]
-    except OSError as error:
-        raise FormatError(f"{error.filename or row.path} cannot be read: {error.strerror}.") from error
+    if "://" not in row.path:
+        return read_headers(row.path) if Path(row.path).is_dir() else []
+    tier = open_tier(source.settings_for(row.path.rsplit("/", 2)[0]))
+    assert tier is not None
+    found = tier.describe(row.job, CheckpointId(row.epoch, row.step))
+    return fetch_headers(tier, found) if found is not None and found.state != "incomplete" else []
+
+
+def _read_tensors(row: CheckpointRow, source: CheckpointSource) -> list[dict[str, Any]]:
+    """Read the tensor entries from the headers of a checkpoint's durable shards."""
     found: list[dict[str, Any]] = []
-    for image in images:
+    for image in _read_headers(row, source):
         found.extend(
             {
                 "rank": f"{image.rank:05d}",

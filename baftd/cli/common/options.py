@@ -8,14 +8,14 @@ import sys
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from baftd.cli.common.render import print_stderr, printable
+from baftd.cli.common.progress import ProgressLine
+from baftd.cli.common.render import print_stderr
 from baftd.errors import BaftError, ProtocolError, UsageError
 from baftd.limits import LARGEST
 
 if TYPE_CHECKING:
     from baftd.settings import Settings
     from baftd.wire.client import Connection
-    from baftd.wire.messages import Progress, ResumeProgress
 
 __all__ = [
     "JSON_VERSION",
@@ -149,44 +149,6 @@ def find_only_job(connection: Connection) -> str:
     if len(jobs) > 1:
         raise UsageError(f"there are several jobs on this node: {', '.join(jobs)}.", hint="Select one with --job.")
     return jobs[0]
-
-
-class ProgressLine:
-    """A progress indicator on stderr. It rewrites one line on a terminal, and otherwise prints one line per phase."""
-
-    def __init__(self, *, silent: bool = False) -> None:
-        self._silent = silent
-        self._live = sys.stderr.isatty()
-        self._last = ""
-        self._open = False
-
-    def __call__(self, part: Progress | ResumeProgress) -> None:
-        """Show a progress message from the daemon."""
-        from baftd.wire.messages import Progress
-
-        if isinstance(part, Progress):
-            self.show(part.what, part.done, part.total)
-
-    def show(self, what: str, done: int, total: int) -> None:
-        """Show the progress of phase `what`. A `total` of 0 means that it is unknown."""
-        if self._silent:
-            return
-        if self._live:
-            text = f"{printable(what)} {100 * done // total:3d} %" if total else printable(what)
-            if text != self._last:
-                sys.stderr.write(f"\r\x1b[K{text}")
-            self._last, self._open = text, True
-        elif what != self._last:
-            sys.stderr.write(f"{printable(what)}\n")
-            self._last = what
-        sys.stderr.flush()
-
-    def close(self) -> None:
-        """Erase the progress line."""
-        if self._open:
-            sys.stderr.write("\r\x1b[K")
-            sys.stderr.flush()
-            self._open = False
 
 
 # ---------------------------------------------------------------- output

@@ -15,11 +15,11 @@ import msgpack
 from baftd.checkpoint.commit.machine import WriteManifest
 from baftd.checkpoint.model.history import History
 from baftd.checkpoint.model.ids import CheckpointId
-from baftd.daemon.durable.inventory import divergence_tag
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.wire_convert import read_token, wire_token
 from baftd.errors import BaftError, Unreachable
 from baftd.storage.base.interface import ShardRecord, Tier
+from baftd.storage.base.recovery import divergence_tag
 from baftd.wire.messages.nodes import FinalizeRequest
 from baftd.wire.records import read_parts
 

@@ -14,7 +14,7 @@ import contextlib
 import re
 import threading
 from collections.abc import Awaitable, Callable, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 
 from baftd.checkpoint.commit.machine import ApplyRetention, CheckpointCommitted, TierAborted, WriteManifest
@@ -51,6 +51,7 @@ class _ActiveWrite:
     cancel: threading.Event
     work: ThrottledWork
     quarantined: frozenset[CheckpointId]
+    progress: Callable[[int], None] | None = None
 
     def stop(self) -> None:
         self.cancel.set()
@@ -194,9 +195,9 @@ class DurableWriter:
         shard = command.shard
         key = (job.name, shard.checkpoint, command.rank)
         try:
-            with write.work:
+            with write.work, self._context.workers.write_progress.track(job.name, shard.image_length) as progress:
                 async with job.divergence.scanning(command.slot, shard, urgent=write.work.is_expedited):
-                    record = await self._write_with_retry(job, command, write)
+                    record = await self._write_with_retry(job, command, replace(write, progress=progress))
             job.counters.add("late_work", write.work.late)
         except asyncio.CancelledError:
             write.stop()
@@ -280,7 +281,9 @@ class DurableWriter:
             parent=epoch.parent if epoch is not None else None,
             incremental=incremental,
         )
-        return self._tier.write_shard(request, by=command.token, limiter=write.work, cancel=write.cancel)
+        return self._tier.write_shard(
+            request, by=command.token, limiter=write.work, cancel=write.cancel, progress=write.progress
+        )
 
     def _warn_full_write(self, job: LocalJob, reason: str) -> None:
         """Log why an incremental write stored a whole shard, unless the reason is the same as the last time."""

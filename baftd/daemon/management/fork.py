@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import secrets
+from collections.abc import Callable
 
 import msgpack
 
@@ -74,14 +75,17 @@ async def _copy(
     nodes = sorted(set(node_of_rank.values()))
     records: list[ShardRecord] = []
 
-    async def copy_on(node: str) -> None:
+    async def copy_on(node: str, progress: Callable[[int], None]) -> None:
         entry = entries[node]
         for rank in (rank for rank in entry.ranks if node_of_rank[rank] == node):
             request = CopyShard(catalog.job, entry.checkpoint, rank, new_job, token, entry.saved_as, node=context.node)
             reply = await ask_node(context, node, request, ShardCopied, 2 * context.settings.durable_timeout)
             records.extend(map(ShardRecord.from_fields, read_parts(reply.parts)))
+            progress(sum(record.nbytes for record in records))
 
-    await gather_all(copy_on(node) for node in nodes)
+    # This node's own copies report their bytes as they go. Other nodes' shards count when they are finished.
+    with context.workers.write_progress.track(new_job, sum(entries[node].bytes for node in nodes)) as progress:
+        await gather_all(copy_on(node, progress) for node in nodes)
     records.sort(key=lambda record: record.rank)
     manifest = FinalizeRequest(
         node=context.node,

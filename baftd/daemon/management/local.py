@@ -185,17 +185,19 @@ class LocalOperations:
 
     def _copy_shard(self, request: CopyShard) -> ShardCopied:
         settings = self._context.settings
-        record = copy_shard(
-            self._tier,
-            request.job,
-            CheckpointId(*request.checkpoint),
-            request.rank,
-            new_job=request.new_job,
-            token=read_token(request.token),
-            scratch_dir=settings.state_dir if settings.durable_url else settings.durable_place,
-            saved_as=request.saved_as,
-            cancel=self._context.workers.cancel,
-        )
+        with self._context.workers.write_progress.track(request.new_job, 0) as progress:
+            record = copy_shard(
+                self._tier,
+                request.job,
+                CheckpointId(*request.checkpoint),
+                request.rank,
+                new_job=request.new_job,
+                token=read_token(request.token),
+                scratch_dir=settings.state_dir if settings.durable_url else settings.durable_place,
+                saved_as=request.saved_as,
+                cancel=self._context.workers.cancel,
+                progress=progress,
+            )
         return ShardCopied(msgpack.packb([record.to_fields()]))
 
     def _delete_durable(self, request: DeleteDurable) -> None:

@@ -39,6 +39,7 @@ from baftd.wire.server import Peer
 __all__ = ["CheckpointManager"]
 
 KEEPALIVE_INTERVAL = 2.0
+PROGRESS_INTERVAL = 0.25
 
 
 class CheckpointManager:
@@ -65,14 +66,25 @@ class CheckpointManager:
         """Answer a request from the command line, or from `trainer`."""
         check_job_name(request.job)
         task = start_optional_task(self._run(peer, request, trainer))
+        keepalive_at = self._context.clock() + KEEPALIVE_INTERVAL
         try:
-            while not (await asyncio.wait({task}, timeout=KEEPALIVE_INTERVAL))[0]:
-                if trainer is None:
-                    progress = Progress(id=request.id, what=f"working on job {request.job}", done=0, total=0)
+            while not (await asyncio.wait({task}, timeout=PROGRESS_INTERVAL))[0]:
+                progress = self._progress(request)
+                if trainer is None and (progress.total or self._context.clock() >= keepalive_at):
                     self._context.server.send(peer, progress)
+                    keepalive_at = self._context.clock() + KEEPALIVE_INTERVAL
         finally:
             task.cancel()
         self._context.server.send(peer, structs.replace(task.result(), id=request.id))
+
+    def _progress(self, request: ManagementRequest) -> Progress:
+        """Report the bytes that a fork has copied or that this node has written for a save, if there are any."""
+        if isinstance(request, ForkRequest | SaveRequest | PinRequest):
+            what, job = ("copying", request.new_job) if isinstance(request, ForkRequest) else ("writing", request.job)
+            done, total = self._context.workers.write_progress.totals(job)
+            if total:
+                return Progress(id=request.id, what=what, done=min(done, total), total=total, unit="bytes")
+        return Progress(id=request.id, what=f"working on job {request.job}", done=0, total=0)
 
     async def handle_node(self, message: ManagementStep | ForwardedPin) -> NodeReply:
         """Answer a request from a daemon."""

@@ -143,7 +143,8 @@ class ManualRestoreHandler:
 
         async def report() -> None:
             while True:
-                self._context.server.send(peer, Progress(id=id, what=what, done=min(done(), total), total=total))
+                progress = Progress(id=id, what=what, done=min(done(), total), total=total, unit="bytes")
+                self._context.server.send(peer, progress)
                 await asyncio.sleep(1.0)
 
         reporter = asyncio.ensure_future(report())

@@ -20,6 +20,7 @@ from typing import Any, TypeVar
 
 from baftd.daemon.runtime.priority import ThreadPriorities
 from baftd.daemon.runtime.throttle import ThrottledWork
+from baftd.daemon.runtime.write_progress import WriteProgress
 from baftd.errors import Degraded
 from baftd.memory.numa import run_on_node
 
@@ -65,6 +66,7 @@ class WorkerPools:
         """
         self.cancel = threading.Event()
         self.priorities = ThreadPriorities()
+        self.write_progress = WriteProgress()
         self._clock = clock
         self._limit = limit
         self._storage_timeout = storage_timeout

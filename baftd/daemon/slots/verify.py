@@ -24,6 +24,7 @@ from baftd.memory.header import NO_DIGEST, SlotHeader
 
 if TYPE_CHECKING:
     from baftd.memory.slot_file import SlotFile
+from baftd.storage.base.recovery import NO_INSTANCE_ID
 
 __all__ = [
     "NO_INSTANCE_ID",
@@ -35,9 +36,6 @@ __all__ = [
     "shard_metadata",
     "verify_slot",
 ]
-
-NO_INSTANCE_ID = "0" * 32
-"""The node instance ID of a source that is not in any node's memory."""
 
 BATCH_CHUNKS = 16
 """Chunks that a thread digests at a time if several share a slot."""

@@ -17,8 +17,8 @@ from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.replication.replicator import replication_request
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.slots.replica_store import LocalShard
-from baftd.daemon.status.locations import CheckpointLocations
 from baftd.errors import BaftError, Degraded, Unreachable
+from baftd.inspection.locations import CheckpointLocations
 from baftd.memory.copy_files import StoredReplica
 from baftd.wire.messages.nodes import ReplicateReply
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import tempfile
+from collections.abc import Callable
 from pathlib import Path
 
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
@@ -26,6 +27,7 @@ def copy_shard(
     scratch_dir: str | Path,
     saved_as: str = "",
     cancel: Cancel | None = None,
+    progress: Callable[[int], None] = lambda done: None,
 ) -> ShardRecord:
     """Write a shard as the same step of `new_job`, under `token`. The caller commits the new checkpoint.
 
@@ -34,6 +36,7 @@ def copy_shard(
     Args:
         scratch_dir: Holds an unnamed temporary file of the shard's size.
         saved_as: As in `Tier.fetch`.
+        progress: Called with the bytes copied so far. Reading and writing each count half.
     """
     with (
         translating_os_errors(f"staging the shard of rank {rank}", str(scratch_dir)),
@@ -41,7 +44,10 @@ def copy_shard(
     ):
         fd = file.fileno()
         # Leave one page in front: a longer job name can grow the page-aligned header by that much.
-        fetched = tier.fetch(job, checkpoint, rank, FileSink(fd, PAGE, MAX_BYTES), saved_as=saved_as, cancel=cancel)
+        sink = FileSink(fd, PAGE, MAX_BYTES)
+        fetched = tier.fetch(
+            job, checkpoint, rank, sink, saved_as=saved_as, cancel=cancel, progress=lambda read: progress(read // 2)
+        )
         old = parse_shard_header(os.pread(fd, header_length(os.pread(fd, 8, PAGE)), PAGE))
         new = plan_shard(
             old.entries, old.aux_length, job=new_job, rank=rank, world=old.world, plan=old.plan, held=old.held
@@ -67,4 +73,4 @@ def copy_shard(
             updates=old.updates,
             plan=old.plan,
         )
-        return tier.write_shard(shard, cancel=cancel)
+        return tier.write_shard(shard, cancel=cancel, progress=lambda written: progress((shard.length + written) // 2))

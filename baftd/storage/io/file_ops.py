@@ -10,10 +10,13 @@ import ctypes
 import errno
 import fcntl
 import os
-from collections.abc import Callable
-from typing import Protocol, cast
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import NoReturn, Protocol, cast
 
-__all__ = ["DIRECT", "FileOps", "OsFiles", "with_heartbeat"]
+from baftd.errors import Degraded
+
+__all__ = ["DIRECT", "FileOps", "OsFiles", "ReadOnlyFiles", "with_heartbeat"]
 
 DIRECT = getattr(os, "O_DIRECT", 0)
 
@@ -226,3 +229,56 @@ class OsFiles:
             code = ctypes.get_errno()
             if code not in (*_UNSUPPORTED, errno.ESPIPE, errno.EINTR):
                 raise OSError(code, os.strerror(code))
+
+
+class ReadOnlyFiles(OsFiles):
+    """`FileOps` that behave like a read-only mount, so that readers create no leases or damage markers.
+
+    A denied read raises `Degraded`: the tier would report an `OSError` as damage to the checkpoint.
+    """
+
+    def open(self, path: str, flags: int, mode: int = 0o666) -> int:
+        if flags & (os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC):
+            self._refuse(path)
+        with _reporting_denied_read(path):
+            return super().open(path, flags, mode)
+
+    def listdir(self, path: str) -> list[str]:
+        with _reporting_denied_read(path):
+            return super().listdir(path)
+
+    def stat(self, path: str) -> os.stat_result:
+        with _reporting_denied_read(path):
+            return super().stat(path)
+
+    def _refuse(self, path: str) -> NoReturn:
+        raise OSError(errno.EROFS, os.strerror(errno.EROFS), path)
+
+    def rename(self, source: str, target: str) -> None:
+        self._refuse(source)
+
+    def link(self, source: str, target: str) -> None:
+        self._refuse(target)
+
+    def unlink(self, path: str) -> None:
+        self._refuse(path)
+
+    def mkdir(self, path: str) -> None:
+        self._refuse(path)
+
+    def rmdir(self, path: str) -> None:
+        self._refuse(path)
+
+    def touch(self, path: str) -> None:
+        self._refuse(path)
+
+
+@contextmanager
+def _reporting_denied_read(path: str) -> Iterator[None]:
+    try:
+        yield
+    except PermissionError as error:
+        raise Degraded(
+            f"{path} cannot be read: {error.strerror}.",
+            hint="Run the command as the daemon's user, or ask that user for read access.",
+        ) from error

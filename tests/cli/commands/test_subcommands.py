@@ -164,7 +164,7 @@ def test_verify(cli: Cli, serve: Serve) -> None:
     code, out, err = cli("verify", "10", "--job", "gpt", "--epoch", "2")
     assert code == 0
     assert out.splitlines() == ["step 10 rank 0: 12 chunks, all as digested", "All verified."]
-    assert err == "reading step 10\n"
+    assert err == ""
     assert (server.received[0].step, server.received[0].epoch) == (10, 2)
 
 

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from baftd.daemon.durable.inventory import durable_inventory
 from baftd.daemon.slots.fetch import ShardTransfer
 from baftd.errors import VerificationFailed
 from baftd.peers.file_range import FileRange
+from baftd.storage.base.recovery import durable_inventory
 from baftd.storage.filesystem.tier import DirectoryTier
 from tests.support.bulk_nodes import JOB, two_nodes
 from tests.support.images import make_slot

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from baftd.checkpoint.model.ids import CheckpointId
-from baftd.daemon.durable.lineage import StoredLineage
 from baftd.errors import FormatError
+from baftd.storage.base.lineage import StoredLineage
 from baftd.storage.base.manifests import decode_tag, encode_tag
 from baftd.storage.base.tags import Tag
 from scripts.harness.daemon import wait_until

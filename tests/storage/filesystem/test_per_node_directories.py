@@ -15,11 +15,11 @@ from baftd.checkpoint.model.history import History
 from baftd.checkpoint.model.metadata import EpochMetadata
 from baftd.convert.shard_files import durable_shards
 from baftd.daemon.durable.finalize import CheckpointFinalizer, spans_directories
-from baftd.daemon.durable.inventory import durable_inventory
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.workers import WorkerPools
 from baftd.errors import Degraded, Unreachable, UsageError, VerificationFailed
 from baftd.storage.base.interface import BufferSink
+from baftd.storage.base.recovery import durable_inventory
 from baftd.storage.filesystem.store_id import STORE_ID_FILE, store_identity
 from baftd.storage.filesystem.tier import DirectoryTier
 from baftd.wire.messages import Ack

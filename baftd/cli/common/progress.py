@@ -1,0 +1,90 @@
+"""Show the progress of a long command on stderr."""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+from typing import TYPE_CHECKING
+
+from baftd.cli.common.render import printable
+from baftd.display import format_bytes
+
+if TYPE_CHECKING:
+    import rich.progress
+
+    from baftd.wire.messages import Progress, ResumeProgress
+
+__all__ = ["ProgressLine"]
+
+
+class ProgressLine:
+    """A progress bar on a terminal, which is erased when it is closed. Thread-safe.
+
+    If stderr is not a terminal, there is no bar: a phase with nothing to count, such as a wait, prints one plain line.
+    """
+
+    def __init__(self, *, silent: bool = False) -> None:
+        self._silent = silent
+        self._is_terminal = sys.stderr.isatty() and os.environ.get("TERM") not in ("dumb", "unknown")
+        self._lock = threading.Lock()
+        self._bar: rich.progress.Progress | None = None
+        self._phase: tuple[str, bool] | None = None
+
+    def __call__(self, part: Progress | ResumeProgress) -> None:
+        """Show a progress message from the daemon."""
+        from baftd.wire.messages import Progress
+
+        if isinstance(part, Progress):
+            self.show(part.what, part.done, part.total, unit=part.unit)
+
+    def show(self, what: str, done: int, total: int, *, unit: str = "") -> None:
+        """Show the progress of phase `what`. A `total` of 0 means that it is unknown. `unit` is "bytes" or ""."""
+        if self._silent:
+            return
+        with self._lock:
+            phase = (what, total > 0)
+            is_new, self._phase = phase != self._phase, phase
+            if not self._is_terminal:
+                if is_new and not total:
+                    print(printable(what), file=sys.stderr, flush=True)
+                return
+            amount = f"{format_bytes(done)} / {format_bytes(total)}" if unit == "bytes" else ""
+            if self._bar is None or is_new:
+                self._stop()
+                self._bar = _create_bar(is_counted=total > 0, in_bytes=unit == "bytes")
+                self._bar.add_task(printable(what), total=total or None, completed=done, amount=amount)
+                self._bar.start()
+                self._bar.console.show_cursor(True)  # a command that is killed must not leave it hidden
+            else:
+                task = self._bar.tasks[0]
+                done = max(done, int(task.completed)) if total == task.total else done  # threads report out of order
+                self._bar.update(task.id, total=total or None, completed=done, amount=amount)
+
+    def close(self) -> None:
+        """Erase the bar."""
+        with self._lock:
+            self._stop()
+
+    def _stop(self) -> None:
+        if self._bar is not None:
+            self._bar.stop()
+            self._bar = None
+
+
+def _create_bar(*, is_counted: bool, in_bytes: bool) -> rich.progress.Progress:
+    from rich import progress
+    from rich.console import Console
+    from rich.table import Column
+
+    columns: list[progress.ProgressColumn]
+    if is_counted:
+        columns = [progress.TextColumn("{task.description}", markup=False), progress.BarColumn(bar_width=30)]
+        columns.append(progress.TaskProgressColumn())
+        if in_bytes:
+            columns += [progress.TextColumn("{task.fields[amount]}"), progress.TransferSpeedColumn()]
+        columns.append(progress.TimeRemainingColumn(compact=True))
+    else:
+        text = progress.TextColumn("{task.description}", markup=False, table_column=Column())  # wraps
+        columns = [progress.SpinnerColumn("line"), text, progress.TimeElapsedColumn()]
+    return progress.Progress(*columns, console=Console(stderr=True), transient=True, redirect_stdout=False)

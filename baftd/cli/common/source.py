@@ -1,0 +1,186 @@
+"""Decide whether `list`, `show`, `verify` and an export ask the daemon or read the durable tier directly."""
+
+from __future__ import annotations
+
+import argparse
+import os
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from baftd.cli.common.labels import list_from_daemon
+from baftd.cli.common.options import connect, request_reply, resolve_settings
+from baftd.cli.common.render import print_stderr
+from baftd.errors import Degraded, NothingRestorable, Unreachable, UsageError
+
+if TYPE_CHECKING:
+    from baftd.inspection.reader import DurableReader
+    from baftd.settings import Settings
+    from baftd.wire.messages import ListReply, StatusReply
+
+__all__ = ["SOURCE_SETTINGS", "CheckpointSource"]
+
+SOURCE_SETTINGS = ("run_dir", "durable_dir", "durable_url", "durable_endpoint")
+"""The settings that a command with a `CheckpointSource` accepts as flags."""
+
+_STATUS_TIMEOUT = 10.0
+
+T = TypeVar("T")
+
+
+class _AccessDenied(Unreachable):
+    """This user may not connect to the daemon."""
+
+
+class CheckpointSource:
+    """Routes a command's queries to the daemon, or to the durable tier.
+
+    The tier is read directly if a flag names one that the daemon does not use, or if the daemon or its coordinator is
+    unreachable. The answer is degraded if it may then omit checkpoints in memory.
+
+    Attributes:
+        is_direct: Whether queries go to the durable tier.
+        degraded: Why the daemon could not answer although it should have, or "".
+    """
+
+    def __init__(self, arguments: argparse.Namespace, *, export: bool = False) -> None:
+        """Load the settings. With `export`, a tier that does not exist raises `NothingRestorable`."""
+        self.settings = _resolve_settings(arguments)
+        self.is_direct = False
+        self.degraded = ""
+        self._job: str | None = arguments.job
+        self._export = export
+        self._reader: DurableReader | None = None
+        self._daemon_error: Unreachable | None = None
+        self._is_explicit = bool(self.settings.durable_place) and any(
+            self.settings.origin(name).startswith("--") for name in ("durable_dir", "durable_url")
+        )
+
+    def names_other_tier(self) -> str:
+        """Return the running daemon's tier ("off" if it has none) if a flag names a different one, else ""."""
+        status = self._status() if self._is_explicit else None
+        if status is None or _same_location(status.durable_dir, self.settings.durable_place):
+            return ""
+        return status.durable_dir or "off"
+
+    def query(self, from_daemon: Callable[[], T], from_tier: Callable[[DurableReader], T]) -> T:
+        """Return the result of `from_daemon`, or that of `from_tier` if the tier has to be read directly."""
+        if not self.is_direct and self._is_explicit:
+            status = self._status()
+            self.is_direct = status is None or not _same_location(status.durable_dir, self.settings.durable_place)
+        if not self.is_direct:
+            try:
+                if self.settings.durable_place:
+                    self._check_access()
+                return from_daemon()
+            except Unreachable as error:
+                self._fall_back(error)
+        return self.read_tier(from_tier)
+
+    def read_tier(self, read: Callable[[DurableReader], T]) -> T:
+        """Call `read` with the durable tier, which `settings` must name."""
+        from baftd.inspection.reader import DurableReader, TierNotFound
+
+        try:
+            if self._reader is None:
+                self._reader = DurableReader(self.settings, print_stderr)
+            return read(self._reader)
+        except TierNotFound as error:
+            if self._export:
+                raise NothingRestorable(error.message, hint=error.hint) from error
+            if (cause := self._daemon_error) is not None:
+                message = f"{cause.message} There is no durable tier to read instead: {error.message}"
+                raise Unreachable(message, hint=cause.hint) from error
+            raise
+
+    def list_checkpoints(self) -> ListReply:
+        """List the checkpoints of the command's job, or of all jobs."""
+        return self.query(
+            lambda: list_from_daemon(self.settings, self._job), lambda reader: reader.list_checkpoints(self._job)
+        )
+
+    def settings_for(self, location: str) -> Settings:
+        """Return the settings for reading `location`, a tier that the daemon has named."""
+        if "://" not in location:
+            return replace(self.settings, durable_dir=Path(location), durable_url="")
+        endpoint = self.settings.durable_endpoint
+        if not endpoint and not self.is_direct and (status := self._status(with_settings=True)) is not None:
+            endpoint = status.settings.get("durable_endpoint", "auto")
+        endpoint = "" if endpoint == "auto" else endpoint
+        return replace(self.settings, durable_dir=None, durable_url=location, durable_endpoint=endpoint)
+
+    @property
+    def exit_code(self) -> int:
+        """The exit code of a query that has otherwise succeeded."""
+        return Degraded.exit_code if self.degraded else 0
+
+    def json_fields(self, durable_problem: str = "") -> dict[str, Any]:
+        """Return the keys that tell a script where the answer came from and whether it is complete."""
+        reason = self.degraded or durable_problem
+        source = "durable" if self.is_direct else "daemon"
+        return {"source": source, "degraded": bool(reason), "degraded_reason": reason}
+
+    def _fall_back(self, error: Unreachable) -> None:
+        """Switch to the durable tier and say so on stderr. Raise `error` if no tier is known."""
+        status = self._status()
+        if status is not None and status.durable_dir:  # the daemon is up, so its coordinator is down
+            self.settings, self._reader = self.settings_for(status.durable_dir), None
+        elif status is not None:
+            raise error
+        elif not self.settings.durable_place:
+            error.hint += " To read checkpoints without a daemon, pass --durable-dir or --durable-url."
+            raise error
+        self.is_direct, self._daemon_error = True, error
+        location = self.settings.durable_place
+        if isinstance(error, _AccessDenied) or os.path.exists(self.settings.socket) or self._has_slots():
+            self.degraded = error.message
+            print_stderr(f"degraded: reading only {location}, without the checkpoints in memory: {error}")
+        else:
+            print_stderr(f"no daemon is running; reading {location} directly.")
+
+    def _has_slots(self) -> bool:
+        """Return whether a stopped daemon has left snapshots of the job in this node's memory."""
+        from baftd.memory.arena import ArenaRoot
+
+        root = ArenaRoot(self.settings.shm_dir)
+        return any(root.job(name).slots() for name in root.jobs() if self._job in (None, name))
+
+    def _check_access(self) -> None:
+        """Raise `Unreachable` if the daemon belongs to another user, whose durable tier may still be readable."""
+        from baftd.wire.credentials import check_socket_access
+
+        try:
+            check_socket_access(self.settings.socket)
+        except UsageError as error:
+            raise _AccessDenied(error.message, hint=error.hint) from error
+
+    def _status(self, *, with_settings: bool = False) -> StatusReply | None:
+        """Return the daemon's status, or None if it does not answer."""
+        from baftd.wire.messages import StatusReply, StatusRequest
+
+        request = StatusRequest(job=self._job, look=with_settings)
+        try:
+            self._check_access()
+            with connect(self.settings) as connection:
+                return request_reply(connection, request, StatusReply, timeout=_STATUS_TIMEOUT)
+        except Unreachable:
+            return None
+
+
+def _resolve_settings(arguments: argparse.Namespace) -> Settings:
+    """Load the settings. `--durable-dir` may be relative, and either tier flag overrides a configured tier."""
+    flags = argparse.Namespace(**vars(arguments))
+    directory, url = flags.setting_durable_dir, flags.setting_durable_url
+    if directory and directory.strip().lower() not in ("", "off") and "://" not in directory:
+        flags.setting_durable_dir = os.path.abspath(os.path.expanduser(directory))
+        flags.setting_durable_url = url or "off"
+    elif url and url.strip().lower() != "off":
+        flags.setting_durable_dir = directory or "off"
+    return resolve_settings(flags)
+
+
+def _same_location(one: str, other: str) -> bool:
+    if not one or "://" in one + other:
+        return one == other
+    return os.path.realpath(one) == os.path.realpath(other)

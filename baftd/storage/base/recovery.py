@@ -1,0 +1,137 @@
+"""Convert a job's durable checkpoints, fence and tags into the inputs of the recovery planner."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field, replace
+
+from baftd.checkpoint.model.divergence import DIVERGED, Divergence
+from baftd.checkpoint.model.history import History
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken
+from baftd.checkpoint.model.metadata import EpochMetadata, ShardAddress, ShardInventory, ShardMetadata, StoredShard
+from baftd.errors import FormatError
+from baftd.storage.base.interface import DurableCheckpoint, Tier
+from baftd.storage.base.lineage import StoredLineage
+from baftd.storage.base.tags import Tag
+
+__all__ = ["NO_INSTANCE_ID", "StoredJob", "assume_epoch", "divergence_tag", "durable_inventory"]
+
+NO_INSTANCE_ID = "0" * 32
+"""The instance ID of an inventory that does not describe a node's memory."""
+
+
+@dataclass(frozen=True)
+class StoredJob:
+    """What the durable tier records about one job."""
+
+    checkpoints: Sequence[DurableCheckpoint]
+    fence: FencingToken | None
+    tags: Sequence[Tag]
+    damage: dict[str, str] = field(default_factory=dict)
+    """The damaged records that have been needed so far: "fence" or "lineage" -> error message."""
+
+    @classmethod
+    def read(cls, tier: Tier, job: str) -> StoredJob:
+        """Read the job's manifests, fence and tags. Raise `Degraded` if the tier is unreadable."""
+        checkpoints = list(tier.list(job))
+        damage = {}
+        try:
+            fence = tier.newest_token(job)
+        except FormatError as error:
+            fence, damage["fence"] = None, str(error)
+        return cls(checkpoints, fence, tier.tags(job) if checkpoints else (), damage)
+
+    def inventory(self, history: History, node: str, store: str = "") -> ShardInventory:
+        """Return the shards, with the epochs and divergence marks to merge into `history`. See `durable_inventory`."""
+        fence = self.fence if self.fence is not None and history.find(self.fence.epoch) is None else None
+        is_ancestor = self.ancestor_filter(fence.epoch) if fence is not None else None
+        inventory = durable_inventory(self.checkpoints, fence, node, store, is_ancestor)
+        unknown = [tag for tag in self.tags if tag.kind == DIVERGED and not history.divergence(tag.checkpoint)]
+        return replace(inventory, epochs=tuple(_with_marks(epoch, unknown) for epoch in inventory.epochs))
+
+    def ancestor_filter(self, head: int) -> Callable[[CheckpointId], bool] | None:
+        """Return a test for the checkpoints that the newest epoch, `head`, can descend from, or None if all qualify."""
+        try:
+            lineage = StoredLineage.from_tags(self.tags)
+        except FormatError as error:
+            # Any checkpoint may have been abandoned, so an operator must select one.
+            self.damage["lineage"] = str(error)
+            return lambda checkpoint: False
+        return lineage.includes if lineage is not None and lineage.epoch <= head else None
+
+
+def divergence_tag(checkpoint: CheckpointId, mark: Divergence, now: float) -> Tag:
+    """Return the tag that marks a durable checkpoint as diverged."""
+    return Tag(DIVERGED, str(checkpoint), checkpoint, now, f"{mark.rank} {mark.tensor}")
+
+
+def _with_marks(epoch: EpochMetadata, tags: list[Tag]) -> EpochMetadata:
+    """Add the marks that `tags` record for checkpoints of `epoch`."""
+    marks = []
+    for tag in tags:
+        if tag.checkpoint.epoch == epoch.token.epoch:
+            rank, _, tensor = tag.detail.partition(" ")
+            step = tag.checkpoint.step
+            marks.append(Divergence(step, step + 1, int(rank) if rank.isdecimal() else 0, tensor or "unknown"))
+    return epoch.with_annotations(replace(epoch, divergences=tuple(marks)))
+
+
+def assume_epoch(
+    token: FencingToken, checkpoints: Iterable[DurableCheckpoint], is_ancestor: Callable[[CheckpointId], bool] | None
+) -> EpochMetadata:
+    """Describe an epoch without a manifest, assuming that it started from the newest complete ancestor before it."""
+    complete = [c for c in checkpoints if c.state == "complete" and c.token is not None and c.token.epoch < token.epoch]
+    if is_ancestor is not None:
+        complete = [c for c in complete if is_ancestor(c.checkpoint)]
+    newest = max(complete, key=lambda c: c.checkpoint, default=None)
+    parent = newest.checkpoint if newest is not None else None
+    return EpochMetadata(token, newest.world if newest is not None else 1, parent, revision=-1)
+
+
+def durable_inventory(
+    checkpoints: Sequence[DurableCheckpoint],
+    fence: FencingToken | None,
+    node: str,
+    store: str = "",
+    is_ancestor: Callable[[CheckpointId], bool] | None = None,
+) -> ShardInventory:
+    """Build a recovery inventory from a list of durable checkpoints.
+
+    Args:
+        checkpoints: The checkpoints in the tier.
+        fence: The tier's newest token, if no other source knows its epoch because the state directory was lost. That
+            epoch is assumed to start from the newest complete checkpoint before it, and the next epoch is higher.
+        node: Name of this node.
+        store: ID of the directory if not every node can read it. Its shards are then attributed to `node`.
+        is_ancestor: Restricts the checkpoints that the epoch of `fence` is assumed to start from.
+    """
+    shards: list[StoredShard] = []
+    epochs: dict[int, EpochMetadata] = {}
+    bad: list[tuple[CheckpointId, int, str]] = []
+    highest = 0
+    for checkpoint in checkpoints:
+        highest = max(highest, checkpoint.checkpoint.step)
+        if checkpoint.token is not None and checkpoint.world:
+            epochs.setdefault(
+                checkpoint.token.epoch, EpochMetadata(checkpoint.token, checkpoint.world, checkpoint.parent)
+            )
+        if checkpoint.state != "complete" or checkpoint.token is None:
+            bad.append((checkpoint.checkpoint, 0, f"durable: {checkpoint.state}: {checkpoint.reason}"))
+            continue
+        for part in checkpoint.parts:
+            shard = ShardMetadata(
+                token=checkpoint.token,
+                rank=part.rank,
+                world=checkpoint.world,
+                step=checkpoint.checkpoint.step,
+                updates=checkpoint.updates,
+                tree_digest=part.tree_digest,
+                root_digest=part.root_digest,
+                image_length=part.nbytes,
+                plan=part.plan,
+            )
+            location = replace(part, store=store).to_fields()
+            shards.append(StoredShard(shard, ShardAddress("durable", node if store else "", location)))
+    if fence is not None and fence.epoch not in epochs:
+        epochs[fence.epoch] = assume_epoch(fence, checkpoints, is_ancestor)
+    return ShardInventory(node, NO_INSTANCE_ID, tuple(shards), tuple(epochs.values()), highest, tuple(bad))
