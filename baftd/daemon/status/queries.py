@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import os
 import statistics
-from collections.abc import Mapping, Sequence
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
 
 from baftd import __version__
 from baftd.checkpoint.model.history import BadSource, History
@@ -21,19 +22,20 @@ from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.recovery.restore import Restorer
 from baftd.daemon.replication.replicator import Replicator
 from baftd.daemon.runtime.clients import Client, ClientTable
-from baftd.daemon.runtime.context import DaemonContext
+from baftd.daemon.runtime.context import DaemonContext, start_optional_task
 from baftd.daemon.status.bubbles import bubble_report, pacing_status
 from baftd.daemon.status.health import job_problems
 from baftd.daemon.status.layouts import describe_layout
-from baftd.daemon.status.locations import CheckpointLocations
 from baftd.daemon.status.node_loss import incomplete_status, node_loss_status, probe_nodes, recoverable_state
 from baftd.daemon.status.verify_replicas import verify_replicas
 from baftd.display import join_limited
 from baftd.errors import BaftError, Degraded, Unreachable, UsageError
+from baftd.inspection.locations import CheckpointLocations
+from baftd.inspection.rows import checkpoint_row, pin_names
+from baftd.inspection.verify import bytes_to_verify, durable_lines, verify_durable
 from baftd.procfs import file_id
 from baftd.settings import SETTINGS
 from baftd.storage.base.interface import DurableCheckpoint, VerifyResult
-from baftd.storage.base.tags import PIN
 from baftd.wire.messages import (
     BubblesReply,
     BubblesRequest,
@@ -58,6 +60,8 @@ from baftd.wire.messages import (
 from baftd.wire.server import Peer
 
 __all__ = ["QueryHandler", "private_rss_bytes"]
+
+_PROGRESS_INTERVAL = 0.25
 
 
 def private_rss_bytes() -> int:
@@ -217,6 +221,7 @@ class QueryHandler:
         counters["bad_messages"] = sum(context.server.counters.refused.values())
         counters["foreign_peers"] = context.server.counters.refused.get("uid", 0)
         health = context.coordinator.health()
+        written, to_write = context.workers.write_progress.totals()
         return StatusReply(
             node=context.node,
             pid=os.getpid(),
@@ -247,6 +252,8 @@ class QueryHandler:
             waiting=health.waiting,
             disagreement=describe_settings_mismatch(context.node, nodes)[:4000],
             ending=self._durable.format_pending(self._jobs.values())[:4000] if self._durable is not None else "",
+            ending_done=written,
+            ending_total=to_write,
             http_url=self._http_url,
         )
 
@@ -403,65 +410,17 @@ class QueryHandler:
 
     async def _rows(self, name: str, durable_errors: list[str], unreachable: dict[str, None]) -> list[CheckpointRow]:
         found, history, view = await self._locate(name, durable_errors, unreachable)
-        rows = [self._row(name, checkpoint, locations, history, view) for checkpoint, locations in found.items()]
+        rows = [checkpoint_row(name, checkpoint, locations, history, view) for checkpoint, locations in found.items()]
         tier = self._context.tier
         if tier is not None and not durable_errors:
             try:
-                pins = [tag for tag in await self._context.workers.query_storage(tier.tags, name) if tag.kind == PIN]
+                tags = await self._context.workers.query_storage(tier.tags, name)
             except (BaftError, OSError) as error:
                 durable_errors.append(str(error))
             else:
                 for checkpoint, row in zip(found, rows, strict=True):
-                    own = [pin for pin in pins if pin.checkpoint == checkpoint]
-                    row.pins = [f"{pin.name} (unreadable)" if pin.error else pin.name for pin in own]
+                    row.pins = pin_names(tags, checkpoint)
         return sorted(rows, key=lambda row: (row.epoch, row.step), reverse=True)
-
-    def _row(
-        self, name: str, checkpoint: CheckpointId, locations: CheckpointLocations, history: History, view: JobView
-    ) -> CheckpointRow:
-        epoch = history.find(checkpoint.epoch)
-        durable = locations.durable
-        facts = next(iter(locations.shards.values()), None)
-        world = epoch.world if epoch else (facts.world if facts else durable.world if durable else 0)
-        bad = [source for source in history.bad_sources if source.checkpoint == checkpoint]
-        damaged = {source.tier for source in bad}
-        tiers = locations.tiers(world, history)
-        if durable is not None and durable.state == "complete" and "durable" not in damaged:
-            tiers.append("durable")
-        state, reason = "committed", ""
-        if durable is not None and durable.saved_as and not tiers:
-            state, reason = "relocated", durable.reason
-        elif checkpoint in history.quarantined:
-            state, reason = "quarantined", history.quarantined[checkpoint]
-        elif epoch is not None and history.is_abandoned(checkpoint):
-            state, reason = "abandoned", "training resumed from an earlier step"
-        elif bad:
-            state = "committed" if tiers else "quarantined"
-            reason = "; ".join(f"rank {source.rank} ({source.tier}): {source.reason}" for source in bad)
-        elif not tiers:
-            state = "incomplete"
-            reason = durable.reason if durable is not None else f"{len(locations.shards)} of {world} shards are known"
-            if checkpoint.epoch == history.epoch and checkpoint.step in view.aborted:
-                state, reason = "dead", "a rank has no snapshot of it"
-        elif divergence := history.divergence(checkpoint):
-            state, reason = "diverged", str(divergence)
-        # An unfinished directory must not make a checkpoint that is only in memory look durable.
-        is_unfinished = bool(tiers) and durable is not None and durable.state == "incomplete"
-        return CheckpointRow(
-            job=name,
-            epoch=checkpoint.epoch,
-            step=checkpoint.step,
-            updates=facts.updates if facts else durable.updates if durable else 0,
-            tiers=tiers,
-            parts=max(len(locations.shards), len(durable.parts) if durable else 0),
-            world=world,
-            bytes=sum(shard.image_length for shard in locations.shards.values()) or (durable.nbytes if durable else 0),
-            state=state,
-            pinned=checkpoint in (view.restored, view.durable),
-            path=durable.path if durable is not None and not is_unfinished else "",
-            reason=reason[:4000],
-            places=locations.grouped_locations(),
-        )
 
     # ------------------------------------------------------------------ verify
 
@@ -494,10 +453,26 @@ class QueryHandler:
             elsewhere.update(f"the memory of {node}" for node in nodes)
             if (kept := found[checkpoint].durable) is not None:
                 elsewhere.update(f"the durable directory of {node}" for _, node in kept.elsewhere)
+        done, total = 0, sum(bytes_to_verify(found[checkpoint].durable) for checkpoint in chosen)
         for number, checkpoint in enumerate(chosen):
-            progress = Progress(id=message.id, what=str(checkpoint), done=number, total=len(chosen))
-            self._context.server.send(peer, progress)
-            for ok, line in await self._verify_checkpoint(message.job, checkpoint, found[checkpoint], durable_errors):
+            read = deque([0], maxlen=1)
+            task = start_optional_task(
+                self._verify_checkpoint(message.job, checkpoint, found[checkpoint], durable_errors, read.append)
+            )
+            try:
+                reported = -1
+                while not task.done():
+                    if read[-1] != reported:  # stay silent if the storage hangs, so that the command times out
+                        reported = read[-1]
+                        at, of, unit = (done + reported, total, "bytes") if total else (number, len(chosen), "")
+                        self._context.server.send(
+                            peer, Progress(id=message.id, what="verifying", done=at, total=of, unit=unit)
+                        )
+                    await asyncio.wait({task}, timeout=_PROGRESS_INTERVAL)
+            finally:
+                task.cancel()
+            done += bytes_to_verify(found[checkpoint].durable)
+            for ok, line in task.result():
                 good = good and ok
                 lines.append(line)
         return VerifyReply(
@@ -506,7 +481,7 @@ class QueryHandler:
             lines=lines,
             elsewhere=sorted(elsewhere),
             durable_problem=durable_errors[0][:4000] if durable_errors else "",
-            none_whole=not any(self._row(message.job, one, found[one], history, view).tiers for one in chosen),
+            none_whole=not any(checkpoint_row(message.job, one, found[one], history, view).tiers for one in chosen),
             absent=join_limited(list(unreachable))[:4000],
         )
 
@@ -515,7 +490,12 @@ class QueryHandler:
         return job.machine.find_slot(rank, checkpoint) if job is not None else None
 
     async def _verify_checkpoint(
-        self, name: str, checkpoint: CheckpointId, locations: CheckpointLocations, durable_errors: list[str]
+        self,
+        name: str,
+        checkpoint: CheckpointId,
+        locations: CheckpointLocations,
+        durable_errors: list[str],
+        progress: Callable[[int], None],
     ) -> list[tuple[bool, str]]:
         """Return (is intact, report line) for each shard on this node. See `_locate` for `durable_errors`."""
         workers, job = self._context.workers, self._jobs.get(name)
@@ -545,21 +525,22 @@ class QueryHandler:
         if job is not None:
             lines += await verify_replicas(self._context, job, checkpoint, locations)
         durable: Sequence[VerifyResult] = ()
-        if not durable_errors:
+        tier, stored = self._context.tier, locations.durable
+        if tier is not None and stored is not None and not durable_errors:
             try:
-                durable = await self._verify_durable(name, checkpoint, locations.durable)
+                durable = await workers.urgent(
+                    lambda: verify_durable(tier, stored, cancel=workers.cancel, progress=progress)
+                )
             except Degraded as error:
                 if workers.cancel.is_set():
                     raise
                 durable_errors.append(str(error))  # still verify the checkpoints in memory
         source_node = self._context.node if durable and await private_store_id(self._context) else ""
         for line in durable:
-            lines.append((line.ok, f"{'ok   ' if line.ok else 'BAD  '} {checkpoint} durable {line.text}"))
             if not line.ok and line.rank is not None:
                 bad.append(BadSource(checkpoint, line.rank, "durable", source_node, line.text))
-        for rank, node in locations.durable.elsewhere if locations.durable is not None else ():
-            text = f"rank {rank}: not read: it is stored on node {node}; run `baftd verify` there"
-            lines.append((True, f"away  {checkpoint} durable {text}"))
+        if stored is not None:
+            lines += durable_lines(stored, durable)
         token = (await self._context.coordinator.view(name)).token
         for source in bad:
             if token is not None:
@@ -567,16 +548,3 @@ class QueryHandler:
             if job is not None and source.tier == "memory":
                 job.apply(job.machine.damaged(source.rank, checkpoint, source.reason))
         return lines
-
-    async def _verify_durable(
-        self, name: str, checkpoint: CheckpointId, known: DurableCheckpoint | None
-    ) -> Sequence[VerifyResult]:
-        """Verify a durable checkpoint. Return nothing if it is still being written or was removed meanwhile."""
-        tier, workers = self._context.tier, self._context.workers
-        if tier is None or known is None or known.state == "incomplete":
-            return ()
-        found = await workers.urgent(lambda: list(tier.verify(name, checkpoint, cancel=workers.cancel)))
-        if all(line.ok for line in found):
-            return found
-        now = await workers.query_storage(tier.describe, name, checkpoint)
-        return found if now is not None and now.state != "incomplete" else ()
