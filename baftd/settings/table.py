@@ -13,9 +13,10 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, fields
 from pathlib import Path
 from typing import Any, TypeVar
-from urllib.parse import urlsplit, urlunsplit
+from urllib.parse import urlsplit
 
 from baftd.settings.addresses import join_address, parse_address
+from baftd.settings.redis_url import redact_redis_url, validate_redis_url
 from baftd.settings.units import (
     Every,
     format_duration,
@@ -266,13 +267,7 @@ def _parallel(value: object) -> str:
 def _redis(value: object) -> str:
     if _keyword(value) in ("", "off"):
         return ""
-    parts = urlsplit(value) if isinstance(value, str) else None
-    if parts is None or parts.scheme not in ("redis", "rediss", "unix") or not (parts.hostname or parts.path):
-        raise ValueError(  # do not echo the value: it may contain a password
-            'invalid Redis URL; expected "redis://host:6379", "rediss://host:6379" (with TLS) or '
-            '"unix:///path/to/redis.sock"'
-        )
-    return str(value)
+    return validate_redis_url(value)
 
 
 def _object_store_url(value: object) -> str:
@@ -307,8 +302,7 @@ def _endpoint(value: object) -> str:
 
 def _show_redis(value: str) -> str:
     """Format a Redis URL without its user name and password."""
-    parts = urlsplit(value)
-    return urlunsplit(parts._replace(netloc=parts.netloc.rpartition("@")[2])) if value else "off"
+    return redact_redis_url(value, keep_options=True) if value else "off"
 
 
 def _label(value: object) -> str:
@@ -427,7 +421,8 @@ class Settings:
     node: str = _setting(_node, _default_node, "name of this node", kind="name", default_text="host name")
     redis: str = _setting(
         _redis, "",
-        "Redis server that coordinates several nodes (redis://, rediss:// or unix://); off: single node. "
+        "Redis server that coordinates several nodes (redis://, rediss://, unix:// or "
+        "redis[s]+sentinel://HOST:PORT,.../SERVICE); off: single node. "
         "Migrate existing single-node jobs with `baftd adopt`",
         kind="address or off", default_text="off", show=_show_redis,
     )  # fmt: skip
@@ -435,8 +430,12 @@ class Settings:
         _optional_path, "", "file with the password for `redis`, instead of a password in the URL",
         kind="path or off", default_text="off", show=_show_off,
     )  # fmt: skip
+    redis_sentinel_password_file: Path | None = _setting(
+        _optional_path, "", "file with the password of the Sentinels in `redis`; off: they require none",
+        kind="path or off", default_text="off", show=_show_off,
+    )  # fmt: skip
     redis_ca: Path | None = _setting(
-        _optional_path, "", "CA certificate for a rediss:// server; off: use the system's CAs",
+        _optional_path, "", "CA certificate for Redis servers and Sentinels with TLS; off: use the system's CAs",
         kind="path or off", default_text="off", show=_show_off,
     )  # fmt: skip
     node_lease: float = _setting(

@@ -43,6 +43,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
             "keys_dir",
             "redis",
             "redis_password_file",
+            "redis_sentinel_password_file",
             "redis_ca",
         ],
     )

@@ -118,6 +118,7 @@ def _query_daemon(
 def _report_already_running(settings: Settings, status: StatusReply, flags: list[str]) -> int:
     """Report that a daemon is already running, and warn about the settings `flags` that were not applied."""
     from baftd.settings import SETTINGS
+    from baftd.settings.redis_url import redact_redis_url
 
     if status.ending:
         raise TryAgain(
@@ -128,7 +129,7 @@ def _report_already_running(settings: Settings, status: StatusReply, flags: list
         "node": (settings.node, status.node),
         "shm_dir": (str(settings.shm_dir), status.shm_dir),
         "durable_url" if settings.durable_url else "durable_dir": (settings.durable_place, status.durable_dir),
-        "redis": (_without_password(settings.redis), status.coordinator if "://" in status.coordinator else ""),
+        "redis": (redact_redis_url(settings.redis), status.coordinator if "://" in status.coordinator else ""),
     }
     differences = [
         f"{name}={actual or 'off'} (requested: {requested or 'off'})"
@@ -256,12 +257,6 @@ def _warn_if_redis_unreachable(status: StatusReply) -> None:
             f"{status.coordinator} is unavailable ({status.coordinator_why}). Running jobs continue, but no job can "
             "start or resume until it is back. Run `baftd doctor` to diagnose it."
         )
-
-
-def _without_password(address: str | None) -> str:
-    from baftd.coordination.redis_link import Address
-
-    return str(Address(address)) if address else ""
 
 
 def _open_log(settings: Settings, log: Path) -> int:
