@@ -38,6 +38,7 @@ from baft_client.engine.base import EngineHooks
 from baft_client.on_demand import COPY_TIMEOUT, OnDemandSaver
 from baft_client.process import fork_hooks, sigterm
 from baft_client.process.launcher import find_attempt_id, find_rank
+from baft_client.process.run_reporter import RunReporter
 from baft_client.saving import SAVE_TIMEOUT, StepSaver
 from baft_client.snapshot.clock_windows import ClockWindows
 from baft_client.snapshot.controller import SnapshotController
@@ -54,6 +55,8 @@ from baft_client.windows.step_timings import StepTimings
 from baft_client.windows.tracker import Windows
 from baftd.checkpoint.model.ids import check_job_name
 from baftd.errors import BaftError, Degraded, Fenced, UsageError
+from baftd.launch.hang_detection import Phase
+from baftd.launch.rank_file import RankIdentity
 from baftd.procfs import start_time
 from baftd.settings import Settings, load_settings
 from baftd.telemetry import get_logger
@@ -137,6 +140,10 @@ class Session:
         self._reporter = ProblemReporter(self._log)
         self._step = self._resumed_step = 0
         self._pause_depth = 0
+        self.run_reporter = RunReporter(
+            RankIdentity(self.job, self.incarnation, self.rank, self.world, identity.pid, identity.pid_start)
+        )
+        """Reports this rank's progress to `baftd run`."""
 
     # ------------------------------------------------------------------------------------ set by adapters
 
@@ -315,6 +322,7 @@ class Session:
             raise UsageError("resume() was called twice; a session resumes once.")
         resumed = self._handshake.resume(fresh=fresh, takeover=takeover, reshard=reshard, timeout=timeout)
         self._step = self._resumed_step = resumed.step
+        self.run_reporter.resumed(resumed.step, resumed.epoch)
         with self._state.changed:
             self._state.progress.record_commit(resumed.step)
         self._phase = "restoring"
@@ -324,6 +332,7 @@ class Session:
 
     def _start_training(self) -> None:
         self._phase = "training"
+        self.run_reporter.set_phase(Phase.TRAINING)
         self._on_demand.start(self._resumed_step)
 
     def restored(self, ok: bool = True, reason: str = "") -> None:
@@ -484,7 +493,8 @@ class Session:
                 standby.budget.record_staging(timer.elapsed())
 
         forced = force or self.requested(step)
-        return self._advance(step, begin, stage, force=forced, gathered=gathered)
+        with self.run_reporter.waiting():  # registration and forced snapshots wait for the daemon
+            return self._advance(step, begin, stage, force=forced, gathered=gathered)
 
     def pass_by(self, step: int, *, standby: Standby | None = None, error: str = "") -> None:
         """Mark the end of a step that is not `due`, without collecting its state.
@@ -539,6 +549,7 @@ class Session:
         self._step = step
         self._counters.boundaries += 1
         self._layout.publish(step=step)
+        self.run_reporter.stepped(step)
         snapshots.open_period()
         outcome = Outcome(OutcomeKind.NOT_DUE, step)
         if self._state.enter_step(step, force=force):
@@ -585,7 +596,8 @@ class Session:
             timeout: Maximum wait in seconds. The `connect_timeout` setting always applies.
         """
         if self._phase == "training":
-            self._saver.reach(self._step, timeout)
+            with self.run_reporter.waiting():
+                self._saver.reach(self._step, timeout)
 
     def fence(self, updates: int | None = None) -> Outcome:
         """Run the staging barrier: finish copying the snapshot in progress, check it for mutations and seal it.
@@ -680,7 +692,8 @@ class Session:
         self._timings.atypical = True
         self._pause_depth += 1
         try:
-            yield
+            with self.run_reporter.waiting():
+                yield
         finally:
             self._pause_depth -= 1
             self._timings.atypical = True
@@ -703,7 +716,8 @@ class Session:
         Returns:
             False if the wait timed out.
         """
-        return self._saver.settle(timeout)
+        with self.run_reporter.waiting():
+            return self._saver.settle(timeout)
 
     def save(self, *, durable: bool = True, timeout: float | None = None, pin: str | None = None) -> Saved:
         """Save the last completed step now. Call this on all ranks at the same step.
@@ -727,7 +741,8 @@ class Session:
         self._check_usable()
         self.fence()
         self._timings.atypical = True
-        return self._saver.save(self._step, durable=durable, timeout=timeout, pin=pin)
+        with self.run_reporter.waiting():
+            return self._saver.save(self._step, durable=durable, timeout=timeout, pin=pin)
 
     def update_small(self, small: object) -> None:
         """Replace the auxiliary state in this step's snapshot, for values that were set between the step and `save`.
@@ -753,6 +768,7 @@ class Session:
         """
         if self._phase in ("over", "forked"):
             return None
+        self.run_reporter.set_phase(Phase.WAITING)
         try:
             self._withdraw_standby()
             self._skips.abort_retryable_step()
@@ -767,6 +783,7 @@ class Session:
             if self.strict:
                 raise
             return None
+        self.run_reporter.close(Phase.FINISHED)
         log_finished(self._log, saved, self._step)
         self._check_finished(saved)
         self._end()
@@ -822,6 +839,7 @@ class Session:
 
     def _end(self) -> None:
         self._phase, self._on_demand.training = "over", False
+        self.run_reporter.close(Phase.LEFT)
         self.windows.end()
         idle = self._snapshots.close()
         self._handshake.close()
@@ -897,6 +915,7 @@ class Session:
             _retained.append((self, writer.device, self._snapshots.snapshot, self.standby))
         self._snapshots.abandon_in_child()
         self._link.abandon_in_child()
+        self.run_reporter.abandon_in_child()
         self._state.abandon_in_child()
         self._handshake.abandon_in_child()
         self._layout.abandon_in_child()

@@ -1,0 +1,180 @@
+"""Run a training command, restart it when it fails, and make its last step durable before exiting.
+
+    baftd run --durable-dir /data/checkpoints -- torchrun --nproc-per-node 8 train.py
+
+A daemon is started if none is running, and keeps running afterward. Signals are forwarded, and the
+command is not restarted after SIGTERM, SIGINT, SIGHUP or SIGQUIT.
+
+The exit status is the command's, 128+N if signal N killed it, 124 after a hang, 126 or 127 if it
+cannot be executed, and 5 if it succeeded but its last step could not be made durable.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import os
+import sys
+import tempfile
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from baftd.cli.common.options import add_settings, duration_argument, job_name, resolve_settings
+from baftd.cli.common.render import printable
+from baftd.errors import UsageError
+
+if TYPE_CHECKING:
+    from baftd.settings import Settings
+    from baftd.wire.messages import StatusReply
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the arguments of `baftd run`."""
+    from baftd.settings import SETTINGS
+
+    parser.usage = "baftd run [OPTIONS] [SETTINGS] -- COMMAND [ARGUMENT ...]"
+    parser.add_argument("--job", type=job_name, help="name of the job [the name that the script attaches with]")
+    parser.add_argument("--max-restarts", type=_count, metavar="N", help="restart at most N times [no limit]")
+    parser.add_argument(
+        "--crash-loop-limit",
+        type=_positive_count,
+        default=3,
+        metavar="N",
+        help="stop after N failures in a row that committed no newer step [3]",
+    )
+    parser.add_argument(
+        "--restart-delay",
+        type=duration_argument,
+        default="1 s",
+        metavar="DURATION",
+        help="wait before a restart; doubles with each failure without progress, up to 1 min [1 s]",
+    )
+    parser.add_argument(
+        "--hang-timeout",
+        type=_hang_timeout,
+        metavar="DURATION",
+        help="restart a job that has not finished a step for this long [off]",
+    )
+    parser.add_argument(
+        "--auto-attach",
+        action="store_true",
+        help="checkpoint an unmodified Transformers, Lightning or MindSpore script; requires --job",
+    )
+    parser.add_argument(
+        "--no-start-daemon", action="store_true", help="never start a daemon; wait for the node's own instead"
+    )
+    add_settings(parser, SETTINGS)
+    parser.add_argument("command", nargs=argparse.REMAINDER, metavar="COMMAND", help="the command and its arguments")
+
+
+def run(arguments: argparse.Namespace) -> int:
+    """Supervise the command and return its exit status."""
+    from baftd.launch.daemon import DaemonExited
+    from baftd.launch.daemon_watch import DaemonWatch
+    from baftd.launch.signals import SignalInbox
+    from baftd.launch.supervisor import RunOptions, Supervisor, save_signal_of
+
+    command = arguments.command[1:] if arguments.command[:1] == ["--"] else arguments.command
+    _check_usage(arguments, command)
+    options = RunOptions(
+        command, arguments.job, arguments.max_restarts, arguments.crash_loop_limit, arguments.restart_delay,
+        arguments.hang_timeout, arguments.auto_attach,
+    )  # fmt: skip
+    settings = resolve_settings(arguments)
+    environment = _environment(arguments, settings)
+    daemon = DaemonWatch(settings, environment, may_start=not arguments.no_start_daemon, report=_report)
+    with SignalInbox(save_signal_of(settings)) as signals, contextlib.closing(daemon):
+        try:
+            found = daemon.start(cancelled=lambda: signals.termination is not None)
+        except DaemonExited as error:
+            _report(f"{error} Its log is {error.log}.")
+            return error.exit_code
+        if found is None or signals.termination is not None:
+            _report("terminated before the command was started.")
+            return 128 + (signals.termination or 0)
+        _describe_daemon(settings, *found)
+        with _private_directory(settings) as directory:
+            return Supervisor(options, settings, environment, Path(directory), signals, daemon, _report).run()
+
+
+def _check_usage(arguments: argparse.Namespace, command: list[str]) -> None:
+    if not command or not command[0]:
+        raise UsageError("no command was given.", hint="Put it after `--`, as in `baftd run -- python train.py`.")
+    if arguments.auto_attach and arguments.job is None:
+        raise UsageError(
+            "--auto-attach requires --job.", hint="Choose a name for the job. The same name resumes it later."
+        )
+    if Path("/proc/self").resolve().name != str(os.getpid()):
+        raise UsageError(
+            "/proc does not belong to this PID namespace, so the command's processes cannot be tracked.",
+            hint="Mount a new /proc in the namespace, for example with `unshare --mount-proc`.",
+        )
+
+
+def _environment(arguments: argparse.Namespace, settings: Settings) -> dict[str, str]:
+    """Return the environment for the daemon and the command, with the settings flags as variables."""
+    from baftd.settings import SETTINGS
+
+    flags = {
+        setting.variable: value
+        for name, setting in SETTINGS.items()
+        if (value := getattr(arguments, f"setting_{name}")) is not None
+    }
+    # The command may change its directory, and then reads another baftd.toml.
+    shared = {SETTINGS[name].variable: settings.shown(name) for name in ("run_dir", "save_signal")}
+    return {**os.environ, **flags, **shared}
+
+
+def _private_directory(settings: Settings) -> tempfile.TemporaryDirectory[str]:
+    """Create the directory in which trainers report. A container may have mounted the run directory read-only."""
+    errors = []
+    for parent in (settings.run_dir, None, settings.shm_dir):
+        try:
+            return tempfile.TemporaryDirectory(prefix="baftd-run-", dir=parent, ignore_cleanup_errors=True)
+        except OSError as error:
+            errors.append(str(error))
+    raise UsageError(f"cannot create a directory: {'; '.join(errors)}.", hint="Set TMPDIR to a writable directory.")
+
+
+def _describe_daemon(settings: Settings, status: StatusReply, started: bool) -> None:
+    from baftd.cli.doctor.startup import warn_about_new_daemon
+    from baftd.launch.daemon import log_path
+
+    if started:
+        _report(f"started a daemon on {status.node} (pid {status.pid}); log {log_path(settings)}.")
+        warn_about_new_daemon(settings, status)
+    else:
+        _report(f"using the daemon on {status.node} (pid {status.pid}).")
+    if status.http_url:
+        _report(f"web page at {status.http_url}, metrics at {status.http_url}metrics.")
+    if not status.durable_dir:
+        _report(
+            "warning: there is no durable tier, so checkpoints are lost on reboot and freed when the job finishes. To "
+            "keep them, run `baftd stop` and pass --durable-dir or --durable-url."
+        )
+
+
+def _report(message: str) -> None:
+    """Print a message in one write, so that it does not mix with the command's output."""
+    with contextlib.suppress(OSError):  # a closed terminal or pipe must not prevent the final save
+        os.write(2, f"baftd: {printable(message)}\n".encode(sys.getfilesystemencoding(), "backslashreplace"))
+
+
+def _count(text: str) -> int:
+    if not text.isdecimal():
+        raise argparse.ArgumentTypeError(f"{text!r} is not a non-negative integer")
+    return int(text)
+
+
+def _positive_count(text: str) -> int:
+    if not text.isdecimal() or int(text) < 1:
+        raise argparse.ArgumentTypeError(f"{text!r} is not a positive integer")
+    return int(text)
+
+
+def _hang_timeout(text: str) -> float | None:
+    if text.strip().lower() == "off":
+        return None
+    if (seconds := duration_argument(text)) < 1:
+        raise argparse.ArgumentTypeError(f"{text!r} is too short: expected at least 1 s, or off")
+    return seconds

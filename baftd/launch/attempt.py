@@ -1,0 +1,169 @@
+"""One execution of the command, with all processes that it starts. See `baftd.launch.shim`."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import json
+import os
+import select
+import signal
+import socket
+import sys
+import time
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import baftd
+from baftd import syscalls
+from baftd.errors import BaftError
+from baftd.launch import shim
+from baftd.launch.processes import Process, descendants, find_process
+
+__all__ = ["Attempt", "CannotExecute"]
+
+_SHIM_PROGRAM = (
+    "import sys; sys.path = [*filter(None, sys.path), sys.argv[1]]; "  # the working directory must not shadow imports
+    "from baftd.launch.shim import main; main(sys.argv[2:])"
+)
+_START_TIMEOUT = 120.0
+_REPLY_TIMEOUT = 2.0
+
+
+class CannotExecute(Exception):
+    """The command cannot be executed. `exit_code` is 127 if it was not found and 126 otherwise, as in a shell."""
+
+    def __init__(self, program: str, code: int) -> None:
+        self.exit_code = 127 if code == errno.ENOENT else 126
+        hint = ""
+        if program.endswith(".py"):
+            hint = f" To run a script, use `baftd run -- python {program}`."
+        elif code == errno.ENOENT:
+            hint = " Check its name and PATH, and for a script also the interpreter on its first line."
+        super().__init__(f"cannot execute {program}: {os.strerror(code)}.{hint}")
+
+
+class Attempt:
+    """A running command. It shares the terminal, standard streams and process group of this process.
+
+    Attributes:
+        pid: PID of the command.
+        exits: Return codes by PID, negative for a signal, of the command and of the orphans that it left.
+        shim_died: Whether the session shim was killed, after which exits are no longer reported.
+    """
+
+    def __init__(
+        self,
+        command: Sequence[str],
+        environment: Mapping[str, str],
+        *,
+        directory: Path,
+        grace: float,
+        ignored_signals: Iterable[int] = (),
+    ) -> None:
+        """Start the command.
+
+        Args:
+            command: The program and its arguments.
+            environment: Its environment.
+            directory: A directory to remove if this process dies.
+            grace: Seconds between SIGTERM and SIGKILL if this process dies.
+            ignored_signals: Signals that the command ignores until it installs a handler.
+
+        Raises:
+            CannotExecute: The program is missing or not executable.
+            BaftError: The shim did not start.
+        """
+        self.exits: dict[int, int] = {}
+        self.shim_died = False
+        self._empty = False
+        self._known: list[Process] = []
+        specification = {
+            "command": list(command),
+            "environment": dict(environment),
+            "directory": str(directory),
+            "grace": grace,
+            "ignored_signals": list(ignored_signals),
+        }
+        self._group, self._session = _spawn_shims(specification)
+        ready = select.select([self._session], [], [], _START_TIMEOUT)[0]
+        report = shim.receive(self._session) if ready else None
+        if report is None or report[0] != "started":
+            self.close()
+            if report is not None:
+                raise CannotExecute(command[0], report[1])
+            raise BaftError(f"the helper process that runs the command did not start with {sys.executable}.")
+        self._shim_pid: int = report[1]
+        self.pid: int = report[2]
+
+    def poll(self) -> None:
+        """Update `exits` without blocking."""
+        while self._read(0.0) is not None:
+            pass
+
+    def processes(self) -> list[Process]:
+        """Return the running processes of the attempt, parents first."""
+        if self._empty:
+            return []
+        found = [] if self.shim_died else descendants([self._shim_pid])
+        self.poll()
+        if self.shim_died:  # its children went to init, so follow the processes that were seen before
+            alive = [now for one in self._known if (now := find_process(one.pid)) is not None and now == one]
+            found = list(dict.fromkeys([*alive, *descendants(process.pid for process in alive)]))
+        self._known = found
+        return found
+
+    @property
+    def is_over(self) -> bool:
+        """Whether all processes had exited, and their exits were reported, at the last `poll`."""
+        return self._empty or (self.shim_died and not self.processes())
+
+    def take_recipients(self, number: int, processes: Collection[Process]) -> list[Process]:
+        """Return which of `processes` the sender of a signal has reached itself, since the previous call."""
+        shim.send(self._group, "query", number)
+        shim.send(self._session, "query", number)
+        reply = shim.receive(self._group) if select.select([self._group], [], [], _REPLY_TIMEOUT)[0] else None
+        reached_group = reply is not None and reply[1]
+        deadline = time.monotonic() + _REPLY_TIMEOUT
+        while (reply := self._read(max(0.0, deadline - time.monotonic()))) is not None and reply[0] != "signal":
+            pass
+        if reply is not None and reply[1]:
+            return list(processes)
+        return [process for process in processes if reached_group and process.group == os.getpgrp()]
+
+    def close(self) -> None:
+        """Release the shims. If processes are still running, the session shim terminates them."""
+        self._group.close()
+        self._session.close()
+
+    def _read(self, timeout: float) -> list[Any] | None:
+        if self.shim_died or not select.select([self._session], [], [], timeout)[0]:
+            return None
+        message = shim.receive(self._session)
+        if message is None:
+            self.shim_died = True
+        elif message[0] == "exited":
+            self.exits.setdefault(message[1], message[2])
+        elif message[0] == "empty":
+            self._empty = True
+        return message
+
+
+def _spawn_shims(specification: Mapping[str, object]) -> tuple[socket.socket, socket.socket]:
+    """Start the shims and return the sockets to the group shim and to the session shim."""
+    group, group_end = socket.socketpair(type=socket.SOCK_SEQPACKET)
+    session, session_end = socket.socketpair(type=socket.SOCK_SEQPACKET)
+    with contextlib.ExitStack() as stack, group_end, session_end, open(syscalls.memfd_create("command"), "w+") as file:
+        stack.enter_context(group)
+        stack.enter_context(session)
+        json.dump(specification, file)
+        file.seek(0)
+        descriptors = [group_end.fileno(), session_end.fileno(), file.fileno()]
+        for descriptor in descriptors:
+            os.set_inheritable(descriptor, True)
+        root = str(Path(baftd.__file__).parent.parent)
+        arguments = [sys.executable, "-S", "-c", _SHIM_PROGRAM, root, *map(str, descriptors)]
+        os.posix_spawn(sys.executable, arguments, os.environ, setsigmask=signal.valid_signals())
+        stack.pop_all()
+    return group, session

@@ -1,0 +1,176 @@
+"""Detect that a job's steps have stopped, and name the rank that stalled. This module has no I/O."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+
+from baftd.checkpoint.recovery.planner import format_ranks
+
+__all__ = ["MAX_TICK", "HangDetector", "Phase", "Probe", "RankState", "diagnose"]
+
+MAX_TICK = 5.0
+"""The most seconds that count between two observations. After a longer gap, the observer itself was suspended."""
+
+
+class Phase(enum.IntEnum):
+    """What a rank is doing. Steps are expected only while all ranks are `TRAINING`."""
+
+    STARTING = 0
+    TRAINING = 1
+    WAITING = 2
+    """In `paused()`, or in a call that waits for the daemon and has its own timeout."""
+    FINISHED = 3
+    LEFT = 4
+    """The session was closed without `finish()`, usually by an exception."""
+
+
+@dataclass(frozen=True)
+class RankState:
+    """One rank of a job on this node.
+
+    Attributes:
+        job: Name of the job.
+        attempt_id: Shared by the ranks that train together. A launcher's own restart has a new one.
+        rank: The rank.
+        world: Number of ranks on all nodes.
+        pid: PID of the process.
+        phase: What it is doing.
+        step: Its newest finished step.
+        resumed_step: The step from which it resumed.
+        epoch: Its fencing epoch, or None if it has not resumed.
+        process_state: The state letter in /proc, or "" if the process has exited.
+    """
+
+    job: str
+    attempt_id: str
+    rank: int
+    world: int
+    pid: int
+    phase: Phase = Phase.TRAINING
+    step: int = 0
+    resumed_step: int = 0
+    epoch: int | None = None
+    process_state: str = "S"
+
+    @property
+    def is_attached(self) -> bool:
+        """Whether the process is running and its session has not ended."""
+        return bool(self.process_state) and self.phase not in (Phase.FINISHED, Phase.LEFT)
+
+    @property
+    def is_stopped(self) -> bool:
+        """Whether a signal or a debugger has stopped the process."""
+        return self.process_state in ("T", "t")
+
+
+@dataclass(frozen=True)
+class Probe:
+    """A rank's answer to the question where it is.
+
+    Attributes:
+        stack: The Python frames of its training thread, innermost first.
+        collectives: For each process group, the number of collectives that the rank has entered.
+    """
+
+    stack: Sequence[str] = ()
+    collectives: Mapping[str, int] = field(default_factory=dict)
+
+
+class HangDetector:
+    """Measures for how long each trainer process has been expected to finish a step, and has not.
+
+    That time starts after a job's first step, which may include compilation. It does not advance while any rank of the
+    job is starting or waiting, because the others then wait for it. A stopped process has no such excuse.
+    """
+
+    def __init__(self, timeout: float) -> None:
+        self._timeout = timeout
+        self._observed_at: float | None = None
+        self._steps: dict[tuple[int, str, str], int] = {}
+        self._idle: dict[int, float] = {}
+        """Seconds by PID. A process with several jobs is alive as long as one of them advances."""
+
+    def observe(self, now: float, ranks: Sequence[RankState]) -> list[RankState]:
+        """Record the state of all ranks. Return the local ranks of a job that hangs, or an empty list."""
+        elapsed = 0.0 if self._observed_at is None else min(now - self._observed_at, MAX_TICK)
+        steps = {(rank.pid, rank.job, rank.attempt_id): rank.step for rank in ranks}
+        advanced = {key[0] for key, step in steps.items() if self._steps.get(key) != step}
+        self._observed_at, self._steps = now, steps
+        jobs: dict[tuple[str, str], list[RankState]] = {}
+        for rank in ranks:
+            jobs.setdefault((rank.job, rank.attempt_id), []).append(rank)
+        busy = {rank.pid for rank in ranks if rank.is_attached and rank.phase is not Phase.TRAINING}
+        overdue: dict[int, list[RankState]] = {}
+        for members in jobs.values():
+            expects_steps = any(rank.step > rank.resumed_step for rank in members) and not any(
+                rank.pid in busy or rank.phase is Phase.FINISHED for rank in members
+            )
+            overdue.update({r.pid: members for r in members if r.is_attached and (expects_steps or r.is_stopped)})
+        self._idle = {
+            pid: 0.0 if pid in advanced else self._idle.get(pid, 0.0) + (elapsed if pid in overdue else 0.0)
+            for pid in {rank.pid for rank in ranks if rank.is_attached}
+        }
+        return next((members for pid, members in overdue.items() if self._idle[pid] >= self._timeout), [])
+
+
+def diagnose(ranks: Sequence[RankState], probes: Mapping[int, Probe]) -> list[str]:
+    """Explain a hang.
+
+    Args:
+        ranks: The local ranks of the job.
+        probes: The answers by rank. A rank that did not answer is missing.
+
+    Returns:
+        A conclusion from the strongest evidence, followed by one line for each set of ranks in the same place.
+    """
+    conclusion = next(_findings(ranks, probes), None)
+    if conclusion is None:
+        conclusion = "cannot tell which rank stalled: nothing singles one out."
+    if (remote := ranks[0].world - len(ranks)) > 0:
+        conclusion += f" This node cannot see {remote} of the {ranks[0].world} ranks; check the other nodes' output."
+    places: dict[str, list[int]] = {}
+    for rank in sorted(ranks, key=lambda rank: rank.rank):
+        probe = probes.get(rank.rank)
+        place = "no stack" if probe is None or not probe.stack else "in " + " < ".join(probe.stack)
+        places.setdefault(f"after step {rank.step}, {place}", []).append(rank.rank)
+    return [conclusion, *(f"  {format_ranks(group)}: {place}" for place, group in places.items())]
+
+
+def _findings(ranks: Sequence[RankState], probes: Mapping[int, Probe]) -> Iterator[str]:
+    """Yield conclusions, from the strongest evidence to the weakest."""
+
+    def some(condition: Callable[[RankState], bool], *, or_all: bool = False) -> str:
+        """Name the ranks that meet the condition. If all do, it distinguishes none."""
+        chosen = [rank for rank in ranks if condition(rank)]
+        if not chosen or (len(chosen) == len(ranks) and not or_all):
+            return ""
+        return format_ranks(rank.rank for rank in chosen) + (f" (pid {chosen[0].pid})" if len(chosen) == 1 else "")
+
+    if who := some(lambda rank: rank.is_stopped, or_all=True):
+        yield f"{who} stalled: stopped by a signal or a debugger."
+    if who := some(lambda rank: not rank.is_attached):
+        yield f"{who} stalled: exited or left the training loop while the other ranks kept waiting."
+    if ranks[0].world == 1:
+        yield f"{some(lambda rank: True, or_all=True)} stalled: it is the only rank."
+    entered: dict[str, int] = {}
+    for probe in probes.values():
+        entered.update({group: max(count, entered.get(group, 0)) for group, count in probe.collectives.items()})
+    behind = {rank for rank, probe in probes.items() if any(n < entered[g] for g, n in probe.collectives.items())}
+    # A rank that is behind in one group may itself be waiting in another, for a rank that is behind there.
+    lagging = {group for probe in probes.values() for group, n in probe.collectives.items() if n < entered[group]}
+    waiting = {rank for rank, probe in probes.items() if any(probe.collectives.get(g) == entered[g] for g in lagging)}
+    if who := some(lambda rank: rank.rank in behind - waiting):
+        yield f"{who} stalled: did not enter a collective that other ranks have entered."
+    if who := some(lambda rank: rank.process_state == "D"):
+        yield f"{who} probably stalled: blocked in the kernel, usually on a file system or a device."
+    if who := some(lambda rank: rank.rank not in probes):
+        yield f"{who} probably stalled: no Python thread responds there, unlike on the other ranks."
+    newest, oldest = max(rank.step for rank in ranks), min(rank.step for rank in ranks)
+    if who := some(lambda rank: rank.step == oldest):
+        yield f"{who} probably stalled: still at step {oldest}, while another rank has finished step {newest}."
+    stacks = {rank: tuple(probe.stack) for rank, probe in probes.items()}
+    if len(stacks) > 2 and len(set(stacks.values())) == 2:
+        if who := some(lambda rank: list(stacks.values()).count(stacks.get(rank.rank, ())) == 1):
+            yield f"{who} probably stalled: all other ranks on this node are at one line of code, and it is at another."

@@ -1,0 +1,91 @@
+"""Ask the daemon about the jobs of a run, and make their last steps durable."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+
+from baftd.errors import BaftError, NothingRestorable, TryAgain, Unreachable, UsageError
+from baftd.settings import Settings
+from baftd.wire.client import Connection
+from baftd.wire.messages import JobStatus, SaveReply, SaveRequest, StatusReply, StatusRequest
+
+__all__ = ["committed_step", "query_job", "save_last_step"]
+
+SNAPSHOT_TIMEOUT = 3.0
+"""Seconds that one save request waits for ranks on other nodes, which cannot commit a step without this node's."""
+RETRY_INTERVAL = 0.2
+
+
+def query_job(settings: Settings, job: str) -> JobStatus | None:
+    """Return the status of a job, or None if it is not on this node. Raises `Unreachable` if no daemon responds."""
+    with Connection(settings.socket) as connection:
+        reply = connection.request(StatusRequest(job=job), 10.0)
+    return reply.jobs[0] if isinstance(reply, StatusReply) and reply.jobs else None
+
+
+def committed_step(status: JobStatus | None) -> int:
+    """Return the newest step that a job has committed in any tier, or 0."""
+    return 0 if status is None else max([status.restored or 0, *status.committed.values()])
+
+
+def save_last_step(
+    settings: Settings, job: str, epoch: int | None, *, report: Callable[[str], None], check: Callable[[], None]
+) -> bool:
+    """Make the newest checkpoint of a job durable after its local ranks have exited, and report the result.
+
+    A daemon outage, and ranks that are still exiting on other nodes, are waited for up to `connect_timeout`.
+
+    Args:
+        settings: Selects the daemon.
+        job: The job.
+        epoch: The epoch in which this run last trained it, or None if none of its trainers was seen.
+        report: Prints a message.
+        check: Called regularly. It may raise to cancel the wait.
+
+    Returns:
+        False if the job may have a newer step than the durable tier, although that tier is configured.
+    """
+    deadline = time.monotonic() + settings.connect_timeout
+    while True:
+        try:
+            status = query_job(settings, job)
+            if status is not None and _belongs_to_another_run(status, epoch):
+                report(f"job {job} now belongs to another run, and was left alone.")
+                return True
+            report(_describe(_save(settings, job, report, check)))
+            return True
+        except (NothingRestorable, UsageError):  # UsageError: the daemon does not know the job
+            report(f"job {job} has no checkpoint to save.")
+            return True
+        except BaftError as error:
+            if isinstance(error, TryAgain | Unreachable) and time.monotonic() < deadline:
+                check()
+                time.sleep(RETRY_INTERVAL)
+                continue
+            report(f"the last step of job {job} may not be durable: {error} To retry, run `baftd save --job {job}`.")
+            return False
+
+
+def _belongs_to_another_run(status: JobStatus, epoch: int | None) -> bool:
+    if epoch:
+        return status.epoch > epoch
+    return any(client.state == "training" for client in status.clients)
+
+
+def _save(settings: Settings, job: str, report: Callable[[str], None], check: Callable[[], None]) -> SaveReply:
+    with Connection(settings.socket) as connection:
+        reply = connection.request(
+            SaveRequest(job, SNAPSHOT_TIMEOUT),
+            on_progress=lambda _: check(),
+            on_silence=lambda: report(f"saving the last step of job {job}."),
+        )
+    assert isinstance(reply, SaveReply)
+    return reply
+
+
+def _describe(reply: SaveReply) -> str:
+    subject = f"step {reply.step} of job {reply.job}"
+    if reply.tier != "durable":
+        return f"{subject} is only in memory: {reply.note}."
+    return f"{subject} is durable in {reply.path}." if reply.path else f"{subject} is durable."

@@ -1,0 +1,229 @@
+"""Watch one attempt until none of its processes is left: forward signals, detect hangs and clean up."""
+
+from __future__ import annotations
+
+import signal
+import time
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass
+
+from baftd.display import join_limited
+from baftd.errors import BaftError
+from baftd.launch.attempt import Attempt
+from baftd.launch.hang_detection import HangDetector, Probe, RankState, diagnose
+from baftd.launch.processes import Process, Terminator, top_level
+from baftd.launch.rank_file import RankDirectory
+from baftd.launch.signals import SignalInbox, signal_name
+from baftd.settings import format_duration
+
+__all__ = ["HANG_STATUS", "AttemptMonitor", "Outcome"]
+
+HANG_STATUS = 124
+"""The status of an attempt that hung, as for timeout(1)."""
+
+POLL_INTERVAL = 0.05
+OBSERVE_INTERVAL = 0.25
+SCAN_INTERVAL = 10.0
+"""Seconds between scans of /proc for the attempt's processes. The list is needed if the shim is killed."""
+PROBE_TIMEOUT = 3.0
+NOTICE_DELAY = 1.0
+"""Seconds before processes that outlive the command are mentioned. Most are helpers that exit by themselves."""
+KILL_TIMEOUT = 120.0
+"""Seconds to wait for processes that were sent SIGKILL. Releasing pinned and device memory can be slow."""
+
+
+@dataclass(frozen=True)
+class Outcome:
+    """The exit status of an attempt as a shell reports it, and a description of its end."""
+
+    status: int
+    description: str
+
+    @classmethod
+    def of_exit(cls, subject: str, returncode: int) -> Outcome:
+        """Describe the exit of a process. A negative `returncode` is a signal."""
+        if returncode < 0:
+            return cls(128 - returncode, f"{subject} was killed by {signal_name(-returncode)}")
+        return cls(returncode, f"{subject} exited with status {returncode}")
+
+
+class AttemptMonitor:
+    """Supervises one attempt.
+
+    Args:
+        attempt: The running command.
+        ranks: The directory in which its trainers report.
+        signals: The signals to forward.
+        save_signal: The signal that goes to the trainers instead of the command, if any.
+        hang_timeout: Seconds without a step after which the attempt is terminated, or None.
+        grace: Seconds between SIGTERM and SIGKILL.
+        report: Prints a message.
+        on_ranks: Called regularly with the state of all ranks, and once after the last process has exited.
+    """
+
+    def __init__(
+        self,
+        attempt: Attempt,
+        ranks: RankDirectory,
+        signals: SignalInbox,
+        *,
+        save_signal: int | None,
+        hang_timeout: float | None,
+        grace: float,
+        report: Callable[[str], None],
+        on_ranks: Callable[[Sequence[RankState]], None],
+    ) -> None:
+        self._attempt = attempt
+        self._ranks = ranks
+        self._signals = signals
+        self._save_signal = save_signal
+        self._hang_timeout = hang_timeout or 0.0
+        self._detector = HangDetector(hang_timeout) if hang_timeout else None
+        self._grace = grace
+        self._report = report
+        self._on_ranks = on_ranks
+        self._observe_at = self._scan_at = 0.0
+        self._states: Sequence[RankState] = ()
+        self._hang: Outcome | None = None
+        self._asked_to_exit: set[Process] = set()
+
+    def run(self) -> Outcome:
+        """Wait for the attempt to end, and terminate what is left of it.
+
+        Raises:
+            BaftError: A process survived SIGKILL.
+        """
+        attempt = self._attempt
+        for number in self._signals.pending:  # these arrived before the command existed, so it cannot have them
+            attempt.take_recipients(number, ())
+        while attempt.pid not in attempt.exits and not attempt.shim_died and self._hang is None:
+            self._tick()
+        outcome = self._hang or Outcome.of_exit("the command", attempt.exits.get(attempt.pid, -signal.SIGKILL))
+        if outcome.status == 0:
+            outcome = self._wait_for_workers() or outcome
+        self._terminate()
+        self._on_ranks(self._ranks.read())
+        return outcome
+
+    def _tick(self, *, detect_hangs: bool = True) -> None:
+        time.sleep(POLL_INTERVAL)
+        self._attempt.poll()
+        for number in self._signals.take():
+            self._forward(number)
+        now = time.monotonic()
+        if now < self._observe_at:
+            return
+        self._observe_at = now + OBSERVE_INTERVAL
+        known, self._states = len(self._states), self._ranks.read()
+        self._on_ranks(self._states)
+        if now >= self._scan_at or len(self._states) != known:
+            self._scan_at = now + SCAN_INTERVAL
+            self._attempt.processes()
+        watches = self._detector is not None and detect_hangs and self._signals.termination is None
+        if watches and self._detector is not None and (hung := self._detector.observe(now, self._states)):
+            self._hang = self._explain_hang(hung)
+
+    def _forward(self, number: int) -> None:
+        """Send a signal to the processes that need it, unless its sender has reached them too."""
+        processes = self._attempt.processes()
+        reached = set(self._attempt.take_recipients(number, processes))
+        if number == self._save_signal:
+            trainers = {rank.pid for rank in self._ranks.read() if rank.is_attached}
+            targets = [process for process in processes if process.pid in trainers]
+            action = "the trainers are saving their newest step" if targets else "no trainer is attached to save"
+            self._report(f"received {signal_name(number)}: {action}.")
+        else:
+            targets = [process for process in processes if process.pid == self._attempt.pid] or top_level(processes)
+        for process in targets:
+            if process not in reached:
+                process.send(number)
+        if self._signals.is_termination(number):
+            # Shells start background workers with SIGINT and SIGQUIT ignored, so those still need SIGTERM later.
+            if number == signal.SIGTERM:
+                self._asked_to_exit.update(reached, targets)
+            for process in processes:
+                if process.state == "T":
+                    process.send(signal.SIGCONT)
+
+    def _explain_hang(self, hung: Sequence[RankState]) -> Outcome:
+        job, timeout = hung[0].job, format_duration(self._hang_timeout)
+        wanted = {(rank.job, rank.attempt_id, rank.rank) for rank in hung if rank.is_attached and not rank.is_stopped}
+        files = [f for f in self._ranks.files() if (f.identity.job, f.identity.attempt_id, f.identity.rank) in wanted]
+        for file in files:
+            file.request_probe()
+        probes: dict[int, Probe] = {}
+        deadline = time.monotonic() + PROBE_TIMEOUT
+        while len(probes) < len(files) and time.monotonic() < deadline:
+            time.sleep(POLL_INTERVAL)
+            probes = {file.identity.rank: probe for file in files if (probe := file.read_probe()) is not None}
+        conclusion, *places = diagnose(hung, probes)
+        self._report(f"job {job} has not finished a step for {timeout}; {conclusion}")
+        for line in places:
+            self._report(line)
+        return Outcome(HANG_STATUS, f"job {job} hung and was terminated")
+
+    def _wait_for_workers(self) -> Outcome | None:
+        """Wait for the workers of a launcher that has returned successfully without them, as msrun does by default.
+
+        Until a trainer attaches, any process that was left behind may be a worker. From then on, only those that run
+        a trainer count.
+
+        Returns:
+            The first failure, or None if there was none.
+        """
+        attempt = self._attempt
+        processes = attempt.processes()
+        left = {process.pid for process in top_level(processes)}
+        workers: set[int] = set()
+        notice_at = time.monotonic() + NOTICE_DELAY
+        while left and not attempt.shim_died:
+            self._states = self._ranks.read()
+            if trainers := {rank.pid for rank in self._states if rank.process_state} - workers:
+                workers |= trainers
+                processes = attempt.processes()
+            awaited = _ancestors(workers, processes) if self._states else left
+            for pid in sorted(awaited):
+                if attempt.exits.get(pid):
+                    return Outcome.of_exit(f"worker process {pid}", attempt.exits[pid])
+            if attempt.is_over or awaited <= attempt.exits.keys() or self._signals.termination is not None:
+                break
+            if time.monotonic() >= notice_at:
+                notice_at = float("inf")
+                self._report(f"the command has returned; waiting for the processes that it left ({_pids(awaited)}).")
+            self._tick()
+            if self._hang is not None:
+                return self._hang
+        return None
+
+    def _terminate(self) -> None:
+        attempt = self._attempt
+        attempt.poll()
+        while self._signals.pending and not attempt.is_over:  # they may have reached some processes already
+            self._tick(detect_hangs=False)
+        terminator = Terminator(time.monotonic() + self._grace, self._asked_to_exit)
+        killing = False
+        while not attempt.is_over:
+            processes, now = attempt.processes(), time.monotonic()
+            pids = _pids([process.pid for process in processes])
+            if processes and now >= terminator.deadline + KILL_TIMEOUT:
+                raise BaftError(
+                    f"processes of the command did not exit {KILL_TIMEOUT:g} s after SIGKILL ({pids}).",
+                    hint="They belong to another user, or are blocked on a device or file system; see `dmesg`.",
+                )
+            if processes and now >= terminator.deadline and not killing:
+                killing = True
+                self._report(f"killing the processes that did not exit within {self._grace:g} s ({pids}).")
+            terminator.advance(processes, now)
+            self._tick(detect_hangs=False)
+
+
+def _ancestors(pids: Collection[int], processes: Sequence[Process]) -> set[int]:
+    """Return the top-level processes from which `pids` descend. `processes` lists parents first."""
+    roots: dict[int, int] = {}
+    for process in processes:
+        roots[process.pid] = roots.get(process.parent, process.pid)
+    return {roots[pid] for pid in pids if pid in roots}
+
+
+def _pids(pids: Collection[int]) -> str:
+    return f"pid {join_limited([str(pid) for pid in sorted(pids)])}"

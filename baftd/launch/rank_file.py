@@ -1,0 +1,158 @@
+"""The files through which trainers report to the `baftd run` that started them.
+
+Each session maps one small file in the directory that `DIRECTORY_VARIABLE` names, and writes its step and phase there.
+This works without a daemon and in any container that holds both processes, and costs no system call per step.
+
+    NAME.rank    the words below, followed by the rank's identity as JSON
+    NAME.probe   the rank's answer to a probe, as JSON
+    probes       exists if `baftd run` may ask for probes
+"""
+
+from __future__ import annotations
+
+import json
+import mmap
+import os
+import secrets
+from dataclasses import asdict, dataclass
+from pathlib import Path
+
+from baftd.launch.hang_detection import Phase, Probe, RankState
+from baftd.launch.processes import Process, find_process
+
+__all__ = ["DIRECTORY_VARIABLE", "PROBES_MARKER", "RankDirectory", "RankFile", "RankIdentity"]
+
+DIRECTORY_VARIABLE = "BAFT_RUN_DIR"
+PROBES_MARKER = "probes"
+
+_STEP, _PHASE, _RESUMED_STEP, _EPOCH, _PROBE_REQUESTED = range(5)
+_HEADER_BYTES = 64
+_WORD_MASK = (1 << 64) - 1
+
+
+@dataclass(frozen=True)
+class RankIdentity:
+    """The part of a rank file that never changes."""
+
+    job: str
+    attempt_id: str
+    rank: int
+    world: int
+    pid: int
+    pid_start: int
+
+
+class RankFile:
+    """A mapped rank file. The trainer writes it, and `baftd run` reads it."""
+
+    def __init__(self, path: Path) -> None:
+        """Map an existing file."""
+        self._path = path
+        with path.open("r+b") as file:
+            self.identity = RankIdentity(**json.loads(file.read()[_HEADER_BYTES:]))
+            self._map = mmap.mmap(file.fileno(), _HEADER_BYTES)
+        self._words = memoryview(self._map).cast("Q")
+
+    @classmethod
+    def create(cls, directory: Path, identity: RankIdentity) -> RankFile:
+        """Create and map a file."""
+        path = directory / f"{secrets.token_hex(8)}.rank"
+        _write_atomically(path, bytes(_HEADER_BYTES) + json.dumps(asdict(identity)).encode())
+        return cls(path)
+
+    def set_resumed(self, step: int, epoch: int) -> None:
+        """Record that the rank resumes from `step`. `epoch` is 0 if it started without a daemon."""
+        self._words[_RESUMED_STEP] = self._words[_STEP] = step
+        self._words[_EPOCH] = epoch + 1
+
+    def set_step(self, step: int) -> None:
+        """Record that the rank has finished `step`."""
+        self._words[_STEP] = step & _WORD_MASK
+
+    def set_phase(self, phase: Phase) -> None:
+        """Record what the rank is doing."""
+        self._words[_PHASE] = phase
+
+    @property
+    def process(self) -> Process | None:
+        """The rank's process, or None if it has exited."""
+        process = find_process(self.identity.pid)
+        return process if process is not None and process.start == self.identity.pid_start else None
+
+    def read(self) -> RankState:
+        """Return the rank's current state."""
+        who, words, process = self.identity, self._words, self.process
+        epoch = words[_EPOCH] - 1 if words[_EPOCH] else None
+        return RankState(
+            who.job, who.attempt_id, who.rank, who.world, who.pid, Phase(words[_PHASE]), words[_STEP],
+            words[_RESUMED_STEP], epoch, process.state if process is not None else "",
+        )  # fmt: skip
+
+    @property
+    def probe_requested(self) -> bool:
+        """Whether a probe is waiting for its answer."""
+        return bool(self._words[_PROBE_REQUESTED])
+
+    def request_probe(self) -> None:
+        """Ask the rank where it is."""
+        self._words[_PROBE_REQUESTED] = 1
+
+    def answer_probe(self, probe: Probe) -> None:
+        """Answer the pending probe."""
+        self._words[_PROBE_REQUESTED] = 0
+        _write_atomically(self._path.with_suffix(".probe"), json.dumps(asdict(probe)).encode())
+
+    def read_probe(self) -> Probe | None:
+        """Return the rank's answer, or None if there is none yet."""
+        try:
+            return Probe(**json.loads(self._path.with_suffix(".probe").read_bytes()))
+        except FileNotFoundError:
+            return None
+
+    def close(self) -> None:
+        """Unmap the file."""
+        self._words.release()
+        self._map.close()
+
+
+class RankDirectory:
+    """The rank files of one attempt."""
+
+    def __init__(self, path: Path, *, probes: bool) -> None:
+        """Create the directory. With `probes`, trainers start the thread that answers them."""
+        self.path = path
+        self._files: dict[Path, RankFile] = {}
+        self._ended: list[RankState] = []
+        path.mkdir(mode=0o700, parents=True)
+        if probes:
+            (path / PROBES_MARKER).touch()
+
+    def files(self) -> list[RankFile]:
+        """Return the files of the ranks that were running at the last `read`."""
+        return list(self._files.values())
+
+    def read(self) -> list[RankState]:
+        """Return the state of every rank that has attached so far."""
+        for path in self.path.glob("*.rank"):
+            if path not in self._files:
+                self._files[path] = RankFile(path)
+        running = []
+        for path, file in list(self._files.items()):
+            if (state := file.read()).process_state:
+                running.append(state)
+            else:  # a launcher that restarts its workers must not use up this process's descriptors
+                self._ended.append(file.read())
+                self._files.pop(path).close()
+                path.unlink(missing_ok=True)
+        return [*self._ended, *running]
+
+    def close(self) -> None:
+        """Unmap all files."""
+        while self._files:
+            self._files.popitem()[1].close()
+
+
+def _write_atomically(path: Path, data: bytes) -> None:
+    temporary = path.with_suffix(".tmp")
+    temporary.write_bytes(data)
+    os.replace(temporary, path)

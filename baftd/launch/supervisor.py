@@ -1,0 +1,224 @@
+"""Run a command until it succeeds or the restart policy stops it, then make its last step durable."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import signal
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from baftd.errors import BaftError, Degraded
+from baftd.launch.attempt import Attempt, CannotExecute
+from baftd.launch.auto_attach import AutoAttach
+from baftd.launch.daemon_watch import DaemonWatch
+from baftd.launch.hang_detection import RankState
+from baftd.launch.jobs import committed_step, query_job, save_last_step
+from baftd.launch.monitor import AttemptMonitor, Outcome
+from baftd.launch.rank_file import DIRECTORY_VARIABLE, RankDirectory
+from baftd.launch.restart_policy import AttemptResult, RestartPolicy, Stop
+from baftd.launch.signals import SignalInbox, signal_name
+from baftd.settings import Settings, format_duration
+
+__all__ = ["RESTART_VARIABLE", "RunOptions", "Supervisor", "save_signal_of"]
+
+RESTART_VARIABLE = "BAFT_RESTART_COUNT"
+_INCARNATION_VARIABLE = "BAFTD_INCARNATION"
+
+EXIT_MARGIN = 10.0
+"""Seconds that a process gets after SIGTERM in addition to `exit_wait`."""
+ATTACH_NOTICE_DELAY = 60.0
+"""Seconds after which a command that has not attached is mentioned."""
+
+
+@dataclass(frozen=True)
+class RunOptions:
+    """The command and the options of `baftd run`. `auto_attach` requires `job`."""
+
+    command: Sequence[str]
+    job: str | None
+    max_restarts: int | None
+    crash_loop_limit: int
+    restart_delay: float
+    hang_timeout: float | None
+    auto_attach: bool
+
+
+def save_signal_of(settings: Settings) -> int | None:
+    """Return the number of the `save_signal` setting, or None if it is off."""
+    return signal.Signals[settings.save_signal] if settings.save_signal else None
+
+
+class Supervisor:
+    """Runs the attempts of one `baftd run`.
+
+    Args:
+        options: What to run.
+        settings: The settings of this process.
+        environment: The command's environment, from which trainers load the same settings.
+        directory: An empty private directory. The caller removes it.
+        signals: The signals that this process receives.
+        daemon: The started watch over the daemon.
+        report: Prints a message.
+    """
+
+    def __init__(
+        self,
+        options: RunOptions,
+        settings: Settings,
+        environment: Mapping[str, str],
+        directory: Path,
+        signals: SignalInbox,
+        daemon: DaemonWatch,
+        report: Callable[[str], None],
+    ) -> None:
+        self._options = options
+        self._settings = settings
+        self._environment = environment
+        self._directory = directory
+        self._signals = signals
+        self._daemon = daemon
+        self._report = report
+        self._auto_attach = None
+        if options.auto_attach and options.job is not None:
+            self._auto_attach = AutoAttach(options.job, directory / "auto-attach")
+            self._environment = self._auto_attach.environment(environment)
+        self._attached: set[str] = set()
+        self._epochs: dict[str, int] = {}
+        """The jobs that the command has resumed, with their newest epochs. A job that was refused is not included."""
+        self._resumed: dict[str, int] = {}
+        """The step from which each job first resumed in the current attempt."""
+        self._reported: set[str] = set()
+        self._notice_at = time.monotonic() + ATTACH_NOTICE_DELAY
+
+    def run(self) -> int:
+        """Run the command, save its jobs and return the exit status for `baftd run`."""
+        try:
+            status = self._run_attempts()
+        except CannotExecute as error:
+            self._report(str(error))
+            if not self._epochs:
+                return error.exit_code
+            status = error.exit_code
+        except BaftError as error:
+            self._report(str(error))
+            status = error.exit_code
+        if self._auto_attach is not None:
+            for line in self._auto_attach.report().summary().splitlines():
+                self._report(line)
+        elif not self._attached:
+            self._report("no process of the command attached to baftd on this node.")
+        return status if self._save_jobs() else status or Degraded.exit_code
+
+    def _run_attempts(self) -> int:
+        options = self._options
+        policy = RestartPolicy(options.max_restarts, options.crash_loop_limit, options.restart_delay)
+        initial = self._committed_steps()
+        restarts = 0
+        while True:
+            outcome = self._run_attempt(restarts)
+            terminated = self._signals.termination is not None
+            committed = self._committed_steps() if outcome.status and not terminated else {}
+            if not self._attached:  # the trainers of --job may run where they cannot report, as in a container
+                self._resumed = {job: initial.get(job, 0) for job, step in committed.items() if step}
+            decision = policy.decide(AttemptResult(outcome.status, terminated, self._resumed, committed))
+            if isinstance(decision, Stop):
+                if decision.reason:
+                    self._report(f"{outcome.description}. Not restarting: {decision.reason}.")
+                return outcome.status
+            restarts = decision.number
+            limit = "" if options.max_restarts is None else f" of {options.max_restarts}"
+            self._report(f"{outcome.description}. Restart {restarts}{limit} in {format_duration(decision.delay)}.")
+            restart_at = time.monotonic() + decision.delay
+            while self._signals.termination is None and time.monotonic() < restart_at:
+                time.sleep(0.05)
+            if self._signals.termination is not None:
+                self._report(f"received {signal_name(self._signals.termination)}. Not restarting.")
+                return outcome.status
+
+    def _run_attempt(self, restarts: int) -> Outcome:
+        options, save_signal = self._options, save_signal_of(self._settings)
+        grace = self._settings.exit_wait + EXIT_MARGIN
+        self._resumed = {}
+        ranks = RankDirectory(self._directory / f"attempt-{restarts}", probes=options.hang_timeout is not None)
+        environment = {**self._environment, DIRECTORY_VARIABLE: str(ranks.path), RESTART_VARIABLE: str(restarts)}
+        if restarts and (first_id := environment.get(_INCARNATION_VARIABLE)):
+            # Each attempt needs a new ID, and all nodes must derive the same one.
+            environment[_INCARNATION_VARIABLE] = hashlib.sha256(f"{first_id}:{restarts}".encode()).hexdigest()[:32]
+        self._signals.discard()
+        ignored = [] if save_signal is None else [save_signal]  # it would kill launchers and spawned data loaders
+        attempt = Attempt(options.command, environment, directory=self._directory, grace=grace, ignored_signals=ignored)
+        with contextlib.closing(attempt), contextlib.closing(ranks):
+            return AttemptMonitor(
+                attempt, ranks, self._signals, save_signal=save_signal, hang_timeout=options.hang_timeout, grace=grace,
+                report=self._report, on_ranks=self._on_ranks,
+            ).run()  # fmt: skip
+
+    def _on_ranks(self, ranks: Sequence[RankState]) -> None:
+        expected = self._options.job
+        is_first = not self._attached
+        self._attached.update(rank.job for rank in ranks)
+        if is_first and self._attached and expected is not None and expected not in self._attached:
+            self._report(
+                f"--job is {expected}, but the command attached as {', '.join(sorted(self._attached))}. The script's "
+                f"name applies, and job {expected} is left alone."
+            )
+        for rank in ranks:
+            if rank.epoch is not None:
+                self._epochs[rank.job] = max(rank.epoch, self._epochs.get(rank.job, 0))
+                self._resumed.setdefault(rank.job, rank.resumed_step)
+        refused = []
+        if self._auto_attach is not None:
+            report = self._auto_attach.report()
+            refused = report.refused
+            for line in [*(f"checkpointing job {job}." for job in report.attached), *refused, *report.notes]:
+                self._report_once(f"auto-attach: {line}")
+        if not self._attached and not refused and time.monotonic() >= self._notice_at:
+            self._report_once(
+                f"nothing has attached to baftd after {ATTACH_NOTICE_DELAY:g} s. Until a trainer does, no checkpoints "
+                "are saved and no hang is detected."
+            )
+
+    def _report_once(self, message: str) -> None:
+        if message not in self._reported:
+            self._reported.add(message)
+            self._report(message)
+
+    def _jobs(self) -> dict[str, int | None]:
+        """Return the jobs of this run with their epochs. --job counts only if no trainer has reported."""
+        if self._attached or self._options.job is None or self._auto_attach is not None:
+            return dict(self._epochs)
+        return {self._options.job: None}
+
+    def _committed_steps(self) -> dict[str, int]:
+        """Return the newest committed step of each job, waiting for a daemon that is being replaced."""
+        deadline = time.monotonic() + self._settings.connect_timeout
+        while True:
+            try:
+                return {job: committed_step(query_job(self._settings, job)) for job in self._jobs()}
+            except BaftError as error:
+                if time.monotonic() >= deadline or self._signals.termination is not None:
+                    self._report(f"cannot tell whether the attempt made progress: {error}")
+                    return {}
+            time.sleep(0.2)
+
+    def _save_jobs(self) -> bool:
+        """Make the last step of every job durable, and return whether that succeeded. Another Ctrl-C stops waiting."""
+        interrupts = self._signals.interrupts
+
+        def check() -> None:
+            if self._signals.interrupts > interrupts:
+                raise KeyboardInterrupt
+
+        self._daemon.expedite()
+        try:
+            results = [
+                save_last_step(self._settings, job, epoch, report=self._report, check=check)
+                for job, epoch in sorted(self._jobs().items())
+            ]
+        except KeyboardInterrupt:
+            self._report("interrupted before the last step was durable. `baftd list` shows what the daemon has saved.")
+            return False
+        return all(results)

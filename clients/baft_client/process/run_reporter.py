@@ -1,0 +1,114 @@
+"""Reports a session's progress to the `baftd run` that started this process, if any. See `baftd.launch.rank_file`."""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+import threading
+import traceback
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+
+from baftd.launch.hang_detection import Phase, Probe
+from baftd.launch.rank_file import DIRECTORY_VARIABLE, PROBES_MARKER, RankFile, RankIdentity
+from baftd.telemetry import get_logger
+
+__all__ = ["RunReporter"]
+
+PROBE_INTERVAL = 0.5
+"""Seconds between checks for a probe."""
+INNER_FRAMES, OUTER_FRAMES = 4, 2
+"""Frames to report from each end of a long stack. The outer ones are usually the training script."""
+
+
+class RunReporter:
+    """Writes one session's rank file. Outside `baftd run`, it does nothing.
+
+    Attributes:
+        collective_counts: Returns the number of collectives entered in each process group. Any thread may call it.
+    """
+
+    def __init__(self, identity: RankIdentity) -> None:
+        self.collective_counts: Callable[[], Mapping[str, int]] = dict
+        self._file: RankFile | None = None
+        self._phase = Phase.STARTING
+        self._training_thread = threading.get_ident()
+        self._closed = threading.Event()
+        self._thread: threading.Thread | None = None
+        self._log = get_logger("client").bind(job=identity.job, rank=identity.rank)
+        if not (directory := os.environ.get(DIRECTORY_VARIABLE)):
+            return
+        try:
+            self._file = RankFile.create(Path(directory), identity)
+        except OSError as error:  # for example on another host, to which a launcher copied the environment
+            self._log.warning("run_unreachable", why=str(error), note="`baftd run` cannot watch this rank")
+            return
+        if Path(directory, PROBES_MARKER).exists():
+            self._thread = threading.Thread(target=self._serve, args=(self._file,), name="baft-probe", daemon=True)
+            self._thread.start()
+
+    def resumed(self, step: int, epoch: int) -> None:
+        """Report the checkpoint that the rank is about to load."""
+        self._training_thread = threading.get_ident()
+        if self._file is not None:
+            self._file.set_resumed(step, epoch)
+
+    def stepped(self, step: int) -> None:
+        """Report a finished step."""
+        if self._file is not None:
+            self._file.set_step(step)
+
+    def set_phase(self, phase: Phase) -> None:
+        """Report what the rank is doing."""
+        self._phase = phase
+        if self._file is not None:
+            self._file.set_phase(phase)
+
+    @contextmanager
+    def waiting(self) -> Iterator[None]:
+        """Report that no steps are to be expected during the block."""
+        if self._phase is not Phase.TRAINING:
+            yield
+            return
+        self.set_phase(Phase.WAITING)
+        try:
+            yield
+        finally:
+            self.set_phase(Phase.TRAINING)
+
+    def close(self, phase: Phase) -> None:
+        """Report how the session ended. Later calls have no effect."""
+        self.set_phase(phase)
+        file, self._file = self._file, None
+        self._closed.set()
+        if self._thread is not None:
+            self._thread.join(2 * PROBE_INTERVAL)
+        if file is not None and not (self._thread is not None and self._thread.is_alive()):
+            file.close()
+
+    def abandon_in_child(self) -> None:
+        """Stop reporting in a forked child."""
+        file, self._file, self._thread = self._file, None, None
+        if file is not None:
+            file.close()
+
+    def _serve(self, file: RankFile) -> None:
+        signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+        while not self._closed.wait(PROBE_INTERVAL):
+            if file.probe_requested:
+                try:
+                    file.answer_probe(Probe(self._stack(), dict(self.collective_counts())))
+                except OSError as error:
+                    self._log.warning("run_unreachable", why=str(error), note="a hang probe was not answered")
+
+    def _stack(self) -> list[str]:
+        innermost = sys._current_frames().get(self._training_thread)
+        frames = [
+            f"{frame.f_code.co_name} ({os.path.basename(frame.f_code.co_filename)}:{line})"
+            for frame, line in (traceback.walk_stack(innermost) if innermost is not None else ())
+        ]
+        if len(frames) > INNER_FRAMES + OUTER_FRAMES + 1:
+            frames[INNER_FRAMES:-OUTER_FRAMES] = ["..."]
+        return frames
