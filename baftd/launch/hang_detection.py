@@ -171,6 +171,6 @@ def _findings(ranks: Sequence[RankState], probes: Mapping[int, Probe]) -> Iterat
     if who := some(lambda rank: rank.step == oldest):
         yield f"{who} probably stalled: still at step {oldest}, while another rank has finished step {newest}."
     stacks = {rank: tuple(probe.stack) for rank, probe in probes.items()}
-    if len(stacks) > 2 and len(set(stacks.values())) == 2:
-        if who := some(lambda rank: list(stacks.values()).count(stacks.get(rank.rank, ())) == 1):
-            yield f"{who} probably stalled: all other ranks on this node are at one line of code, and it is at another."
+    who = some(lambda rank: list(stacks.values()).count(stacks.get(rank.rank, ())) == 1)
+    if who and len(set(stacks.values())) == 2:
+        yield f"{who} probably stalled: all other ranks on this node are at one line of code, and it is at another."

@@ -46,21 +46,29 @@ def save_last_step(
     Returns:
         False if the job may have a newer step than the durable tier, although that tier is configured.
     """
-    deadline = time.monotonic() + settings.connect_timeout
+    deadline, announced = time.monotonic() + settings.connect_timeout, False
+
+    def on_wait() -> None:
+        nonlocal announced
+        if not announced:
+            announced = True
+            report(f"saving the last step of job {job}.")
+        check()
+
     while True:
         try:
             status = query_job(settings, job)
             if status is not None and _belongs_to_another_run(status, epoch):
                 report(f"job {job} now belongs to another run, and was left alone.")
                 return True
-            report(_describe(_save(settings, job, report, check)))
+            report(_describe(_save(settings, job, on_wait)))
             return True
         except (NothingRestorable, UsageError):  # UsageError: the daemon does not know the job
             report(f"job {job} has no checkpoint to save.")
             return True
         except BaftError as error:
             if isinstance(error, TryAgain | Unreachable) and time.monotonic() < deadline:
-                check()
+                on_wait()
                 time.sleep(RETRY_INTERVAL)
                 continue
             report(f"the last step of job {job} may not be durable: {error} To retry, run `baftd save --job {job}`.")
@@ -73,13 +81,9 @@ def _belongs_to_another_run(status: JobStatus, epoch: int | None) -> bool:
     return any(client.state == "training" for client in status.clients)
 
 
-def _save(settings: Settings, job: str, report: Callable[[str], None], check: Callable[[], None]) -> SaveReply:
+def _save(settings: Settings, job: str, on_wait: Callable[[], None]) -> SaveReply:
     with Connection(settings.socket) as connection:
-        reply = connection.request(
-            SaveRequest(job, SNAPSHOT_TIMEOUT),
-            on_progress=lambda _: check(),
-            on_silence=lambda: report(f"saving the last step of job {job}."),
-        )
+        reply = connection.request(SaveRequest(job, SNAPSHOT_TIMEOUT), on_progress=lambda _: on_wait())
     assert isinstance(reply, SaveReply)
     return reply
 
