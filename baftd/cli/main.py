@@ -24,6 +24,7 @@ from baftd.errors import BaftError, UsageError
 __all__ = ["build_parser", "main"]
 
 VERBS = {
+    "run": "run a training command, restart it on failure and save its last step",
     "start": "start the daemon on this node",
     "stop": "stop the daemon; training continues",
     "status": "show the state of the jobs and the daemon",
