@@ -22,7 +22,7 @@ from scripts.harness.daemon import Daemon, RunDirs
 from scripts.harness.redis_server import RedisServer
 from scripts.harness.zygote import Zygote
 from tests.support.leaks import Holdings, leaked
-from tests.support.object_server import KEYS, ObjectServer
+from tests.support.object_server import SERVERS, ObjectServer
 
 SHM_NAMES = pytest.StashKey[set[Path]]()
 
@@ -30,6 +30,7 @@ SHM_NAMES = pytest.StashKey[set[Path]]()
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--slow", action="store_true", help="run only the slow group (marker: slow)")
     parser.addoption("--full", action="store_true", help="run both groups, the larger matrices and random examples")
+    parser.addoption("--object-server", choices=SERVERS, default="moto", help="server for the object store tests")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -153,17 +154,21 @@ def redis_server(redis_process: RedisServer) -> Iterator[RedisServer]:
 
 
 @pytest.fixture(scope="session")
-def object_process() -> Iterator[ObjectServer]:
-    """The S3 server that tests share; use it through `object_server`."""
-    with ObjectServer() as server:
+def object_process(request: pytest.FixtureRequest) -> Iterator[ObjectServer]:
+    """The object store that tests share; use it through `object_server`."""
+    with SERVERS[request.config.getoption("--object-server")]() as server:
         yield server
 
 
 @pytest.fixture
-def object_server(object_process: ObjectServer, monkeypatch: pytest.MonkeyPatch) -> ObjectServer:
+def object_server(
+    object_process: ObjectServer, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
+) -> ObjectServer:
     """The shared server, with its keys in this process's environment. A test takes a prefix of its own."""
-    for name, value in KEYS.items():
+    for name, value in object_process.keys.items():
         monkeypatch.setenv(name, value)
+    if object_process.keeps_connections:
+        request.node.add_marker(pytest.mark.leaks("obstore pools idle connections"))
     return object_process
 
 

@@ -25,7 +25,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture
 def wire(object_server: ObjectServer) -> Iterator[BadWire]:
-    with BadWire(object_server.port) as running:
+    with object_server.proxy() as running:
         yield running
 
 

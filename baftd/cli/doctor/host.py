@@ -329,12 +329,13 @@ def check_store(settings: Settings) -> Finding:
         store = ObjectStoreClient(settings.durable_url, endpoint=settings.durable_endpoint, clock=time.monotonic)
         store = store.for_operation("probing the store")
         store.children("")
-        first, second = store.create(probe, b"baftd doctor"), store.create(probe, b"baftd doctor")
+        store.create(probe, b"baftd doctor")
+        created_twice = store.create(probe, b"baftd doctor")
         store.remove([probe])
     except BaftError as error:
         return Finding(name, "fail", error.message, store_advice(error, settings.durable_url))
     seconds = (time.monotonic() - begin) / 4
-    if (first, second) != (True, False):
+    if created_twice:
         text = "the store does not enforce conditional writes, so two runs of a job could claim the same epoch"
         return Finding(name, "fail", text, "Use a store that supports `If-None-Match: *`.")
     text = f"responds in {1000 * seconds:.0f} ms; list, create and delete are allowed"

@@ -269,14 +269,19 @@ class ObjectStoreClient:
         created it.
         """
         import obstore
-        from obstore.exceptions import AlreadyExistsError, PreconditionError
+        from obstore.exceptions import AlreadyExistsError, GenericError, PreconditionError
 
         async def work() -> bool:
-            try:
-                await obstore.put_async(self._store, name, data, mode="create")
-            except (AlreadyExistsError, PreconditionError):
-                return False
-            return True
+            while True:  # until the request's timeout; obstore does not repeat a conditional write that timed out
+                try:
+                    await obstore.put_async(self._store, name, data, mode="create")
+                except (AlreadyExistsError, PreconditionError):
+                    return False
+                except GenericError as error:
+                    if not is_timeout(error):
+                        raise
+                else:
+                    return True
 
         return self.request(work, name)
 

@@ -15,7 +15,6 @@ from scripts.harness.numpy_trainer import TrainerProcess
 from scripts.harness.redis_server import free_port
 from scripts.harness.zygote import Zygote
 from tests.support.cli import Cli
-from tests.support.fakes.faulty_proxy import BadWire
 from tests.support.images import make_slot, save
 from tests.support.object_server import KEYS, ObjectServer
 
@@ -72,9 +71,10 @@ def test_the_doctor_tries_the_store(
     assert found.advice == ""
     with monkeypatch.context() as role:
         role.setattr(multipart_gc, "find_keys", lambda: None)
-        assert "AbortIncompleteMultipartUpload" in host.check_durable_tier(settings).advice
+        advice = host.check_durable_tier(settings).advice
+    assert ("AbortIncompleteMultipartUpload" in advice) == (object_server.scheme == "s3")
     assert object_server.names(url) == []
-    found = host.check_durable_tier(cli.dirs.settings(durable_url="s3://no-such-bucket/x"))
+    found = host.check_durable_tier(cli.dirs.settings(durable_url=f"{object_server.scheme}://no-such-bucket/x"))
     assert (found.state, "the bucket does not exist" in found.text) == ("fail", True)
 
 
@@ -123,7 +123,9 @@ def test_a_command_that_asked_the_store_ends_as_it_should(url: str) -> None:
 def test_a_store_that_refuses_hides_nothing_in_memory(
     cli: Cli, object_server: ObjectServer, node_zygote: Zygote
 ) -> None:
-    cli.dirs.more.update(durable_url="s3://no-such-bucket/ckpt", durable_endpoint=object_server.endpoint)
+    cli.dirs.more.update(
+        durable_url=f"{object_server.scheme}://no-such-bucket/ckpt", durable_endpoint=object_server.endpoint
+    )
     with Daemon(cli.dirs, zygote=node_zygote) as daemon:
         with TrainerProcess(daemon.dirs, job="numpy-job", steps=3, fresh=True) as trainer:
             assert trainer.wait() == 0, trainer.events
@@ -161,7 +163,7 @@ def test_a_store_that_is_away_is_no_reason_to_begin_again(
 @pytest.mark.slow
 def test_a_store_that_hangs_holds_up_no_start(cli: Cli, url: str, object_server: ObjectServer) -> None:
     """The daemon answers before anybody knows; then it is said, and what lies in memory is verified all the same."""
-    with BadWire(object_server.port) as wire:
+    with object_server.proxy() as wire:
         wire.hangs = True
         cli.dirs.more.update(durable_endpoint=wire.endpoint, durable_timeout="1 s")
         environ = cli.dirs.environ()

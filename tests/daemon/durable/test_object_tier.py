@@ -8,7 +8,6 @@ from baftd.errors import Degraded
 from scripts.harness.daemon import Daemon, RunDirs, look_for, wait_until
 from scripts.harness.numpy_trainer import TrainerProcess, state_digest
 from scripts.harness.zygote import Zygote
-from tests.support.fakes.faulty_proxy import BadWire
 from tests.support.object_server import ObjectServer
 
 
@@ -45,7 +44,7 @@ def test_memory_lost_the_step_comes_from_the_store(
 def test_a_store_that_hangs_stops_nothing(run_dirs: RunDirs, object_server: ObjectServer, node_zygote: Zygote) -> None:
     """Neither a step, nor `save`, nor a start, nor `finish`; and it is used again when it answers."""
     url = object_server.fresh_url()
-    with BadWire(object_server.port) as wire:
+    with object_server.proxy() as wire:
         run_dirs.more.update(
             durable_url=url, durable_endpoint=wire.endpoint, durable_every="1000 steps", durable_timeout="1 s"
         )
@@ -79,7 +78,7 @@ def test_a_daemon_killed_in_an_upload_leaves_nothing_to_restore_from(
     run_dirs: RunDirs, object_server: ObjectServer, node_zygote: Zygote
 ) -> None:
     url = object_server.fresh_url()
-    with BadWire(object_server.port) as wire:
+    with object_server.proxy() as wire:
         run_dirs.more.update(durable_url=url, durable_endpoint=wire.endpoint, durable_every="2 steps")
         with (
             Daemon(run_dirs, zygote=node_zygote) as daemon,

@@ -2,13 +2,12 @@
 
 from scripts.harness.cluster import Cluster
 from scripts.harness.daemon import wait_until
-from tests.support.fakes.faulty_proxy import BadWire
 from tests.support.fakes.wire_rank import start_of, train
 
 
 def test_restarted_daemon_finishes_a_pending_write(node_zygote, object_server):
     with (
-        BadWire(object_server.port) as proxy,
+        object_server.proxy() as proxy,
         Cluster(
             1,
             zygote=node_zygote,

@@ -22,6 +22,8 @@ def interrupt(server: ObjectServer, url: str, name: str) -> None:
 
 
 def test_interrupted_uploads_of_an_overtaken_epoch_are_ended(object_server: ObjectServer, shm: Path) -> None:
+    if object_server.scheme != "s3":
+        pytest.skip("only S3 has multipart uploads")
     url = object_server.fresh_url()
     tier = ObjectTier(url, node="n0", endpoint=object_server.endpoint)
     saved = save(tier, [make_slot(shm)])

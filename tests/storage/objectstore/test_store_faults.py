@@ -36,7 +36,7 @@ def small_parts(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def wire(object_server: ObjectServer) -> Iterator[BadWire]:
-    with BadWire(object_server.port) as running:
+    with object_server.proxy() as running:
         yield running
 
 
@@ -70,7 +70,7 @@ def test_a_store_that_hangs_is_given_up(
         wire.hangs = True
 
     begun = time.monotonic()
-    with pytest.raises(Degraded, match=r"rank 0: s3://.*(deadline|given up)"):
+    with pytest.raises(Degraded, match=r"rank 0: \w+://.*(deadline|given up)"):
         slot.write(tier, "gpt", progress=swallow)
     with pytest.raises(Degraded, match=r"is not responding|has not responded"):
         slot.write(tier, "gpt")
@@ -79,6 +79,23 @@ def test_a_store_that_hangs_is_given_up(
     assert time.monotonic() - begun < 8
     wire.hangs = False
     save(tier, [slot])  # the next one is tried, and works
+
+
+@pytest.mark.slow
+def test_a_conditional_write_is_repeated_after_one_attempt_times_out(
+    wire: BadWire, object_server: ObjectServer
+) -> None:
+    url = object_server.fresh_url()
+    store = client.ObjectStoreClient(url, endpoint=wire.endpoint, clock=time.monotonic, timeout=6.0)
+    assert store.children("") == ([], [])
+    wire.hangs = True
+    recovery = threading.Timer(1.0, setattr, (wire, "hangs", False))
+    recovery.start()
+    try:
+        store.create("fence", b"mine")
+    finally:
+        recovery.join()
+    assert store.read("fence", 100) == b"mine"
 
 
 def test_a_store_that_is_too_slow_is_given_up(
@@ -226,7 +243,7 @@ def test_refusals_are_one_sentence_without_keys(
         said.append(str(caught.value))
         return said[-1]
 
-    assert "the bucket does not exist" in refused("s3://no-such-bucket/x", object_server.endpoint)
+    assert "the bucket does not exist" in refused(f"{object_server.scheme}://no-such-bucket/x", object_server.endpoint)
     with socket.socket() as closed:  # Bound but not listening, so connections are refused.
         closed.bind(("127.0.0.1", 0))
         assert "cannot be reached" in refused("s3://checkpoints/x", f"http://127.0.0.1:{closed.getsockname()[1]}")

@@ -16,8 +16,9 @@ _REFUSAL = b"HTTP/1.1 403 Forbidden\r\ncontent-length: 0\r\nconnection: close\r\
 class BadWire:
     """Stands in front of a server at 127.0.0.1:`target`. What it does may be changed at any time."""
 
-    def __init__(self, target: int) -> None:
+    def __init__(self, target: int, *, path: str = "") -> None:
         self._target = target
+        self._path = path
         self.hangs = False
         """Bytes of clients are taken, and go nowhere; nothing comes back."""
         self.refuses = False
@@ -37,7 +38,7 @@ class BadWire:
     @property
     def endpoint(self) -> str:
         """For clients."""
-        return f"http://127.0.0.1:{self.port}"
+        return f"http://127.0.0.1:{self.port}{self._path}"
 
     def __enter__(self) -> BadWire:
         self._thread.start()
