@@ -71,16 +71,13 @@ def query_daemon(
 
 def check_placement(settings: Settings, status: StatusReply, names: Sequence[str] = PLACEMENT_SETTINGS) -> None:
     """Raise `Degraded` if the running daemon has another value for one of `names`, which are placement settings."""
-    redis = settings.redis
-    if redis:
-        from baftd.coordination.redis_link import Address
+    from baftd.settings.redis_url import redact_redis_url
 
-        redis = str(Address(redis))  # without the password
     compared = {
         "node": (settings.node, status.node),
         "shm_dir": (str(settings.shm_dir), status.shm_dir),
         "durable_url" if settings.durable_url else "durable_dir": (settings.durable_place, status.durable_dir),
-        "redis": (redis, status.coordinator if "://" in status.coordinator else ""),
+        "redis": (redact_redis_url(settings.redis), status.coordinator if "://" in status.coordinator else ""),
     }
     differences = [
         f"{name}={actual or 'off'} (requested: {requested or 'off'})"

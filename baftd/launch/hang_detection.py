@@ -72,10 +72,12 @@ class Probe:
     Attributes:
         stack: The Python frames of its training thread, innermost first.
         collectives: For each process group, the number of collectives that the rank has entered.
+        collectives_at_boundary: The same numbers at the end of its last step.
     """
 
     stack: Sequence[str] = ()
     collectives: Mapping[str, int] = field(default_factory=dict)
+    collectives_at_boundary: Mapping[str, int] = field(default_factory=dict)
 
 
 class HangDetector:
@@ -154,14 +156,8 @@ def _findings(ranks: Sequence[RankState], probes: Mapping[int, Probe]) -> Iterat
         yield f"{who} stalled: exited or left the training loop while the other ranks kept waiting."
     if ranks[0].world == 1:
         yield f"{some(lambda rank: True, or_all=True)} stalled: it is the only rank."
-    entered: dict[str, int] = {}
-    for probe in probes.values():
-        entered.update({group: max(count, entered.get(group, 0)) for group, count in probe.collectives.items()})
-    behind = {rank for rank, probe in probes.items() if any(n < entered[g] for g, n in probe.collectives.items())}
-    # A rank that is behind in one group may itself be waiting in another, for a rank that is behind there.
-    lagging = {group for probe in probes.values() for group, n in probe.collectives.items() if n < entered[group]}
-    waiting = {rank for rank, probe in probes.items() if any(probe.collectives.get(g) == entered[g] for g in lagging)}
-    if who := some(lambda rank: rank.rank in behind - waiting):
+    absent = _absent_from_collectives(probes)
+    if who := some(lambda rank: rank.rank in absent):
         yield f"{who} stalled: did not enter a collective that other ranks have entered."
     if who := some(lambda rank: rank.process_state == "D"):
         yield f"{who} probably stalled: blocked in the kernel, usually on a file system or a device."
@@ -174,3 +170,18 @@ def _findings(ranks: Sequence[RankState], probes: Mapping[int, Probe]) -> Iterat
     who = some(lambda rank: list(stacks.values()).count(stacks.get(rank.rank, ())) == 1)
     if who and len(set(stacks.values())) == 2:
         yield f"{who} probably stalled: all other ranks on this node are at one line of code, and it is at another."
+
+
+def _absent_from_collectives(probes: Mapping[int, Probe]) -> set[int]:
+    """Return the ranks that others wait for in a collective, and that do not wait in another one themselves."""
+    behind: set[int] = set()
+    waiting: set[int] = set()
+    for group in {group for probe in probes.values() for group in probe.collectives}:
+        counts = {rank: probe.collectives[group] for rank, probe in probes.items() if group in probe.collectives}
+        # Gloo also counts sends and receives, so the ranks of a pipeline never agree.
+        before = {probes[rank].collectives_at_boundary.get(group) for rank in counts}
+        if len(before) == 1 and None not in before and len(set(counts.values())) > 1:
+            newest = max(counts.values())
+            behind.update(rank for rank, count in counts.items() if count < newest)
+            waiting.update(rank for rank, count in counts.items() if count == newest)
+    return behind - waiting

@@ -84,7 +84,6 @@ class Supervisor:
         self._auto_attach = None
         if options.auto_attach and options.job is not None:
             self._auto_attach = AutoAttach(options.job, directory / "auto-attach")
-            self._environment = self._auto_attach.environment(environment)
         self._attached: set[str] = set()
         self._epochs: dict[str, int] = {}
         """The jobs that the command has resumed, with their newest epochs. A job that was refused is not included."""
@@ -144,6 +143,8 @@ class Supervisor:
         self._resumed = {}
         ranks = RankDirectory(self._directory / f"attempt-{restarts}", probes=options.hang_timeout is not None)
         environment = {**self._environment, DIRECTORY_VARIABLE: str(ranks.path), RESTART_VARIABLE: str(restarts)}
+        if self._auto_attach is not None:
+            environment = self._auto_attach.environment(environment)
         if restarts and (first_id := environment.get(_INCARNATION_VARIABLE)):
             # Each attempt needs a new ID, and all nodes must derive the same one.
             environment[_INCARNATION_VARIABLE] = hashlib.sha256(f"{first_id}:{restarts}".encode()).hexdigest()[:32]

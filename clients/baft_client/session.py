@@ -112,6 +112,7 @@ class Session:
             on_fenced=self._layout.cancel,
             on_demand=lambda message: self._on_demand.on_message(message),
             on_grant=self._layout.prefault,
+            shm_dir=settings.shm_dir,
         )
         signals = sigterm.listen(fork_hooks.active_sessions, settings.save_signal)
         self._link = IoThread(

@@ -32,6 +32,7 @@ class RunReporter:
 
     def __init__(self, identity: RankIdentity) -> None:
         self.collective_counts: Callable[[], Mapping[str, int]] = dict
+        self._counts_at_boundary: Mapping[str, int] = {}
         self._file: RankFile | None = None
         self._phase = Phase.STARTING
         self._training_thread = threading.get_ident()
@@ -59,6 +60,8 @@ class RunReporter:
         """Report a finished step."""
         if self._file is not None:
             self._file.set_step(step)
+            if self._thread is not None:
+                self._counts_at_boundary = self.collective_counts()
 
     def set_phase(self, phase: Phase) -> None:
         """Report what the rank is doing."""
@@ -99,7 +102,7 @@ class RunReporter:
         while not self._closed.wait(PROBE_INTERVAL):
             if file.probe_requested:
                 try:
-                    file.answer_probe(Probe(self._stack(), dict(self.collective_counts())))
+                    file.answer_probe(Probe(self._stack(), self.collective_counts(), self._counts_at_boundary))
                 except OSError as error:
                     self._log.warning("run_unreachable", why=str(error), note="a hang probe was not answered")
 
