@@ -52,7 +52,8 @@ class SentinelClient:
         self.run_id = ""
         """ID of the server process that was last found at an address that the Sentinels had just named."""
         self._config_epoch = -1
-        manager = Sentinel(url.sentinels, sentinel_kwargs={**options, "retry": Retry(NoBackoff(), 0)})
+        options = {**options, "decode_responses": True, "retry": Retry(NoBackoff(), 0)}
+        manager = Sentinel(url.sentinels, sentinel_kwargs=options)
         self._clients: dict[str, Redis] = {
             join_address(*address): client for address, client in zip(url.sentinels, manager.sentinels, strict=True)
         }

@@ -47,7 +47,9 @@ async def migrate_jobs(
     """
     files = JournalFiles(ops)
     in_process, redis = (Owner(settings.state_dir, files, kind) for kind in ("in-process", "redis"))
-    address = Address.read(settings.redis, settings.redis_password_file, settings.redis_ca)
+    address = Address.read(
+        settings.redis, settings.redis_password_file, settings.redis_ca, settings.redis_sentinel_password_file
+    )
     coordinator = RedisCoordinator(
         address,
         policy=policy_from_settings(settings, durable=bool(settings.durable_place)),

@@ -6,7 +6,6 @@ import contextlib
 import select
 import socket
 import threading
-from collections.abc import Mapping
 from contextlib import ExitStack
 from types import TracebackType
 
@@ -80,9 +79,8 @@ class SentinelService:
         *,
         sentinels: int = 3,
         replicas: int = 1,
-        down_after: float = 1.0,
+        down_after: float = 30.0,
         proxy: bool = False,
-        sentinel_options: Mapping[str, str] | None = None,
     ) -> None:
         """Configure the service.
 
@@ -90,8 +88,7 @@ class SentinelService:
             sentinels: Number of Sentinels. Their quorum is a majority.
             replicas: Number of replicas.
             down_after: Seconds of silence after which the Sentinels fail over.
-            proxy: Replicate through `self.proxy`. The Sentinels bypass it after a while, so stall it soon.
-            sentinel_options: Additional lines of sentinel.conf.
+            proxy: Replicate through `self.proxy`. The Sentinels bypass it after three minutes.
         """
         self._stack = ExitStack()
         options = {"repl-diskless-sync-delay": "0"}
@@ -109,7 +106,6 @@ class SentinelService:
             # A failed election is repeated after twice this time. A replica that replicates from an unknown address
             # for this long is reconfigured.
             "sentinel failover-timeout": f"{SERVICE} {180_000 if proxy else 3000}",
-            **(sentinel_options or {}),
         }
         self.sentinels = [RedisServer(tcp=True, port=port, sentinel=True, options=monitor) for port in sorted(ports)]
         for server in (*self.servers, *self.sentinels):

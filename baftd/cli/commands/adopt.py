@@ -19,7 +19,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `baftd adopt`."""
     parser.add_argument("--job", type=job_name, help="migrate only this job")
     add_json(parser)
-    add_settings(parser, ["redis", "redis_password_file", "redis_ca", "run_dir", "state_dir", "node"])
+    add_settings(
+        parser,
+        ["redis", "redis_password_file", "redis_sentinel_password_file", "redis_ca", "run_dir", "state_dir", "node"],
+    )
 
 
 def run(arguments: argparse.Namespace) -> int:

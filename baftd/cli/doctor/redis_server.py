@@ -92,7 +92,9 @@ class Readings:
 def check_redis(settings: Settings) -> list[Finding]:
     """Run all Redis checks. The `redis` setting must be set."""
     try:
-        address = Address.read(settings.redis, settings.redis_password_file, settings.redis_ca)
+        address = Address.read(
+            settings.redis, settings.redis_password_file, settings.redis_ca, settings.redis_sentinel_password_file
+        )
     except UsageError as error:
         return [Finding("redis", "fail", error.message, error.hint or "Use a file that this user can read.")]
     return asyncio.run(_check(address))

@@ -37,7 +37,9 @@ def make_coordinator(
     from baftd.coordination.redis_link import Address
 
     return RedisCoordinator(
-        Address.read(settings.redis, settings.redis_password_file, settings.redis_ca),
+        Address.read(
+            settings.redis, settings.redis_password_file, settings.redis_ca, settings.redis_sentinel_password_file
+        ),
         policy=policy,
         lease=settings.node_lease,
         random_bits=random_bits,
