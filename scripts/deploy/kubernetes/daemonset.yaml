@@ -1,0 +1,124 @@
+apiVersion: apps/v1
+kind: DaemonSet
+metadata:
+  name: baftd
+spec:
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: baftd
+  # Time for replication to catch up before the next daemon restarts
+  minReadySeconds: 30
+  updateStrategy:
+    type: RollingUpdate
+    rollingUpdate:
+      maxUnavailable: 1
+      maxSurge: 0  # a node can run only one daemon
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/name: baftd
+      annotations:
+        prometheus.io/scrape: "true"
+        prometheus.io/port: "7413"
+    spec:
+      nodeSelector:
+        baftd: enabled
+      tolerations:
+        - {key: nvidia.com/gpu, operator: Exists, effect: NoSchedule}
+      # When a node shuts down, the kubelet stops critical pods after the trainers.
+      priorityClassName: system-node-critical
+      # exit_wait (20 s) for the trainers, and up to 10 minutes for running durable writes
+      terminationGracePeriodSeconds: 660
+      automountServiceAccountToken: false
+      # A Service named baftd-something would add BAFTD_* variables, which baftd rejects as unknown settings.
+      enableServiceLinks: false
+      securityContext:
+        runAsUser: 741
+        runAsGroup: 741
+        seccompProfile: {type: RuntimeDefault}
+      initContainers:
+        # The kubelet creates directories and secret files for root, and baftd refuses a key that others can read.
+        - name: prepare
+          image: baftd
+          command:
+            - sh
+            - -ec
+            - |
+              install -d -o 741 -g 741 -m 755 /run/baftd /baftd/shm
+              install -d -o 741 -g 741 -m 700 /var/lib/baftd /secrets/keys
+              install -o 741 -g 741 -m 600 /secret/node.key /secret/allowed /secret/redis-password /secrets/keys
+              chown 741:741 /checkpoints || echo "UID 741 must be able to write to the checkpoints volume" >&2
+          securityContext:
+            runAsUser: 0
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities:
+              drop: [ALL]
+              add: [CHOWN, DAC_OVERRIDE, FOWNER]
+          resources:
+            requests: {cpu: 10m, memory: 16Mi}
+          volumeMounts:
+            - {name: run, mountPath: /run/baftd}
+            - {name: slots, mountPath: /baftd/shm}
+            - {name: state, mountPath: /var/lib/baftd}
+            - {name: checkpoints, mountPath: /checkpoints}
+            - {name: secret, mountPath: /secret, readOnly: true}
+            - {name: secrets, mountPath: /secrets}
+      containers:
+        - name: baftd
+          image: baftd
+          args: [start, --foreground]
+          env:
+            - name: BAFTD_NODE
+              valueFrom:
+                fieldRef: {fieldPath: spec.nodeName}
+          ports:
+            - {name: control, containerPort: 7411}
+            - {name: bulk, containerPort: 7412}
+            - {name: http, containerPort: 7413}
+          livenessProbe:
+            httpGet: {path: /healthz, port: http}
+            periodSeconds: 10
+            timeoutSeconds: 5
+            failureThreshold: 6
+            terminationGracePeriodSeconds: 10  # a hung daemon cannot finish its writes
+          readinessProbe:
+            httpGet: {path: /readyz, port: http}
+            periodSeconds: 5
+            timeoutSeconds: 5
+          securityContext:
+            runAsNonRoot: true
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities:
+              drop: [ALL]
+          resources:
+            # The slots are charged to this container, not to the trainers: memory_limit, plus 1 GiB for the daemon.
+            requests: {cpu: 500m, memory: 17Gi}
+            limits: {memory: 17Gi}
+          volumeMounts:
+            - {name: run, mountPath: /run/baftd}
+            - {name: slots, mountPath: /baftd/shm}
+            - {name: state, mountPath: /var/lib/baftd}
+            - {name: checkpoints, mountPath: /checkpoints}
+            - {name: settings, mountPath: /etc/baftd, readOnly: true}
+            - {name: secrets, mountPath: /secrets, readOnly: true}
+            - {name: tmp, mountPath: /tmp}
+      volumes:
+        # These three are on the host, so that they outlive the pod. Trainers mount the first two.
+        - name: run
+          hostPath: {path: /run/baftd, type: DirectoryOrCreate}
+        - name: slots
+          hostPath: {path: /dev/shm/baftd, type: DirectoryOrCreate}
+        - name: state
+          hostPath: {path: /var/lib/baftd, type: DirectoryOrCreate}
+        - name: checkpoints
+          persistentVolumeClaim: {claimName: checkpoints}
+        - name: settings
+          configMap: {name: baftd}
+        - name: secret
+          secret: {secretName: baftd, defaultMode: 0400}
+        - name: secrets
+          emptyDir: {medium: Memory}
+        - name: tmp
+          emptyDir: {}

@@ -1,0 +1,98 @@
+# An example job on two nodes. Its namespace must allow hostPath volumes.
+apiVersion: v1
+kind: Service
+metadata:
+  name: train
+spec:
+  # Gives the first pod the name train-0.train, for the rendezvous.
+  clusterIP: None
+  publishNotReadyAddresses: true
+  selector:
+    batch.kubernetes.io/job-name: train
+---
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: train
+spec:
+  completionMode: Indexed
+  completions: 2
+  parallelism: 2
+  backoffLimit: 6
+  # A new pod starts only after the old one has saved its last step and exited.
+  podReplacementPolicy: Failed
+  podFailurePolicy:
+    rules:
+      # Preemption and node drains do not count against backoffLimit.
+      - action: Ignore
+        onPodConditions:
+          - {type: DisruptionTarget, status: "True"}
+  template:
+    spec:
+      subdomain: train
+      restartPolicy: Never
+      nodeSelector:
+        baftd: enabled
+      tolerations:
+        - {key: nvidia.com/gpu, operator: Exists, effect: NoSchedule}
+      affinity:
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchLabels:
+                  batch.kubernetes.io/job-name: train
+      # exit_wait (20 s), plus the time to write one checkpoint to the durable tier
+      terminationGracePeriodSeconds: 120
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      securityContext:
+        runAsUser: 741  # the daemon's user, or one of its `clients`
+        runAsGroup: 741
+        runAsNonRoot: true
+        seccompProfile: {type: RuntimeDefault}
+      containers:
+        - name: trainer
+          image: registry.example.com/baftd-torch:1
+          # Without --no-start-daemon, a pod that finds no daemon would start one that dies with the pod.
+          command:
+            - baftd
+            - run
+            - --no-start-daemon
+            - --job=torch-ddp
+            - --hang-timeout=10m
+            - --
+            - torchrun
+            - --nnodes=2
+            - --nproc-per-node=1
+            - --max-restarts=3
+            - --rdzv-backend=c10d
+            - --rdzv-id=train
+            - --rdzv-endpoint=train-0.train:29400
+            - /opt/baftd/examples/distributed_torch.py
+            - --steps=20000
+          env:
+            - {name: BAFTD_RUN_DIR, value: /run/baftd/run}
+            - {name: BAFTD_SHM_DIR, value: /baftd/shm}
+            # Without this, ranks that torchrun restarts look up the addresses of the dead ones.
+            - {name: TORCH_DISABLE_SHARE_RDZV_TCP_STORE, value: "1"}
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities:
+              drop: [ALL]
+          resources:
+            requests: {cpu: "1", memory: 2Gi}
+            limits: {memory: 2Gi}
+          volumeMounts:
+            - {name: run, mountPath: /run/baftd}
+            - {name: slots, mountPath: /baftd/shm}
+            - {name: shm, mountPath: /dev/shm}
+      volumes:
+        # With type Directory, the pod waits until the DaemonSet has created them.
+        - name: run
+          hostPath: {path: /run/baftd, type: Directory}
+        - name: slots
+          hostPath: {path: /dev/shm/baftd, type: Directory}
+        # For NCCL and data loader workers
+        - name: shm
+          emptyDir: {medium: Memory}

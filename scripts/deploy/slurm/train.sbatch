@@ -1,0 +1,102 @@
+#!/bin/bash
+# Train with torchrun under baftd, and continue in a new allocation after the time limit or a preemption.
+#
+#   sbatch [SBATCH-OPTIONS] train.sbatch DIRECTORY SCRIPT [ARGUMENTS...]
+#
+# DIRECTORY must be on a file system that all nodes share. The checkpoints go to DIRECTORY/checkpoints.
+# baftd, torchrun and redis-server must be on PATH. NPROC_PER_NODE [gpu] sets the number of ranks per node.
+#
+#SBATCH --job-name=train
+#SBATCH --nodes=2
+#SBATCH --ntasks-per-node=1
+#SBATCH --exclusive
+#SBATCH --mem=0
+#SBATCH --time=04:00:00
+#SBATCH --signal=TERM@300
+#SBATCH --requeue
+#SBATCH --open-mode=append
+
+# shellcheck disable=SC2317,SC2329  # srun and a trap call the functions
+set -euo pipefail
+
+TERMINATED=143
+
+die() {
+    echo "train.sbatch: $*" >&2
+    exit 2
+}
+
+# Run the job on one node, with a daemon of its own. Exit with $TERMINATED if Slurm sent SIGTERM.
+run_node() {
+    local status=0 terminated=""
+    trap 'terminated=yes' TERM # Slurm signals every process, so there is nothing to forward
+    node_dir=$(mktemp -d /dev/shm/baftd-slurm.XXXXXX) || exit
+    trap 'rm -rf "$node_dir"' EXIT
+    export BAFTD_NODE=$SLURMD_NODENAME BAFTD_SHM_DIR=$node_dir
+    export BAFTD_RUN_DIR=$node_dir/run BAFTD_STATE_DIR=$node_dir/state
+    baftd run --hang-timeout 30m -- \
+        torchrun --nnodes "$SLURM_JOB_NUM_NODES" --nproc-per-node "${NPROC_PER_NODE:-gpu}" --max-restarts 3 \
+        --rdzv-backend c10d --rdzv-id "$SLURM_JOB_ID" --rdzv-endpoint "$RDZV_ENDPOINT" \
+        --rdzv-conf "is_host=$((SLURM_NODEID == 0))" "$@" || status=$?
+    baftd stop >/dev/null
+    cp "$BAFTD_RUN_DIR/baftd.log" "$LOG_DIR/$SLURM_JOB_ID.${SLURM_RESTART_COUNT:-0}.$BAFTD_NODE.log"
+    [ -z "$terminated" ] || status=$TERMINATED
+    exit "$status"
+}
+
+free_port() {
+    python3 -c 'import socket; s = socket.socket(); s.bind(("", 0)); print(s.getsockname()[1])'
+}
+
+clean_up() {
+    [ -z "${redis_pid:-}" ] || kill -KILL "$redis_pid" 2>/dev/null || true
+    rm -rf "$secrets"
+}
+
+[ $# -ge 2 ] || die "usage: sbatch train.sbatch DIRECTORY SCRIPT [ARGUMENTS...]"
+[ -n "${SLURM_JOB_ID:-}" ] || die "submit this script with sbatch"
+for program in baftd torchrun redis-server python3; do
+    command -v "$program" >/dev/null || die "$program is not on PATH"
+done
+mkdir -p -- "$1/checkpoints" "$1/logs"
+directory=$(realpath -- "$1")
+shift
+
+# When Slurm ends the job, keep this script and Redis running until the trainers have saved their last step.
+trap : TERM
+
+# One key and one Redis password for this allocation.
+secrets=$(mktemp -d "$directory/.secrets.XXXXXX")
+trap clean_up EXIT
+baftd keygen --shared --keys-dir "$secrets" >/dev/null 2>"$secrets/keygen.log" || die "$(cat "$secrets/keygen.log")"
+(umask 077 && python3 -c 'import secrets; print(secrets.token_hex(32))' >"$secrets/redis-password")
+
+# Redis needs no persistence: the next allocation resumes from the checkpoints directory.
+redis_port=$(free_port)
+env --block-signal=TERM redis-server - >"$directory/logs/$SLURM_JOB_ID.${SLURM_RESTART_COUNT:-0}.redis.log" <<EOF &
+port $redis_port
+save ""
+maxmemory-policy noeviction
+requirepass $(cat "$secrets/redis-password")
+EOF
+redis_pid=$!
+disown
+
+head_node=$(hostname)
+export BAFTD_REDIS=redis://$head_node:$redis_port BAFTD_REDIS_PASSWORD_FILE=$secrets/redis-password
+export BAFTD_KEYS_DIR=$secrets BAFTD_DURABLE_DIR=$directory/checkpoints
+export BAFTD_LISTEN=0.0.0.0:0 BAFTD_BULK_LISTEN=0.0.0.0:0 # any free port, since jobs may share a node
+export TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1               # ranks that torchrun restarts need a new store
+RDZV_ENDPOINT=$head_node:$(free_port)
+export RDZV_ENDPOINT TERMINATED LOG_DIR=$directory/logs
+
+status=0
+srun --ntasks-per-node=1 --kill-on-bad-exit=0 --wait=0 --export=ALL \
+    bash -c "$(declare -f run_node); run_node \"\$@\"" run_node "$@" || status=$?
+
+# A job that was canceled, or that Slurm is already requeueing, is no longer RUNNING.
+if [ "$status" = "$TERMINATED" ] && [ "$(squeue --noheader --format=%T --jobs="$SLURM_JOB_ID")" = RUNNING ]; then
+    echo "train.sbatch: requeueing job $SLURM_JOB_ID"
+    scontrol requeue "$SLURM_JOB_ID"
+fi
+exit "$status"

@@ -1,0 +1,176 @@
+"""Check that the files in scripts/deploy agree with each other and with the daemon's settings and commands."""
+
+from __future__ import annotations
+
+import configparser
+import os
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+from argparse import Namespace
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+
+from baftd.cli.main import build_parser
+from baftd.daemon.runtime.peer_links import CONTROL_PORT
+from baftd.daemon.service import DRAIN_TIMEOUT
+from baftd.settings import SETTINGS, Settings, load_settings
+from baftd.settings.addresses import parse_address
+from scripts.harness.daemon import ROOT
+
+DEPLOY = ROOT / "scripts" / "deploy"
+KUBERNETES = DEPLOY / "kubernetes"
+UNIT = DEPLOY / "systemd" / "baftd.service"
+SBATCH = DEPLOY / "slurm" / "train.sbatch"
+DOCKERFILE = (DEPLOY / "Dockerfile").read_text()
+
+
+def parse_command(arguments: list[str]) -> Namespace:
+    return build_parser(arguments[0]).parse_args(arguments)
+
+
+def find_tool(name: str) -> str:
+    return shutil.which(name) or pytest.skip(f"{name} is not installed")
+
+
+def load_pod(file: str, kind: str) -> dict[str, Any]:
+    [found] = [one for one in yaml.safe_load_all((KUBERNETES / file).read_text()) if one["kind"] == kind]
+    return found["spec"]["template"]["spec"]
+
+
+def pod_settings(pod: dict[str, Any], *files: Path) -> Settings:
+    environ = dict(re.findall(r"(BAFTD_\w+)=(\S+)", DOCKERFILE))
+    environ |= {one["name"]: one.get("value", "node-a") for one in pod["containers"][0]["env"]}
+    return load_settings(environ=environ, files=files)
+
+
+def locate(pod: dict[str, Any], path: Path) -> tuple[dict[str, Any], Path]:
+    """Return the volume that holds `path` in the pod's container, and the path within that volume."""
+    [mount] = [one for one in pod["containers"][0]["volumeMounts"] if path.is_relative_to(one["mountPath"])]
+    [volume] = [one for one in pod["volumes"] if one["name"] == mount["name"]]
+    return volume, path.relative_to(mount["mountPath"])
+
+
+def host_path(pod: dict[str, Any], path: Path) -> Path:
+    volume, relative = locate(pod, path)
+    return volume["hostPath"]["path"] / relative
+
+
+def test_the_unit_agrees_with_its_settings() -> None:
+    unit = configparser.ConfigParser(interpolation=None)
+    unit.read(UNIT)
+    service = unit["Service"]
+    settings = load_settings(environ={}, files=[UNIT.with_name("baftd.toml")])
+    assert parse_command(shlex.split(service["ExecStart"])[1:]).foreground
+    assert settings.run_dir == Path("/run", service["RuntimeDirectory"])
+    assert settings.state_dir == Path("/var/lib", service["StateDirectory"])
+    assert int(service["TimeoutStopSec"].removesuffix("min")) * 60 > settings.exit_wait + DRAIN_TIMEOUT
+
+
+def test_systemd_accepts_the_unit(tmp_path: Path) -> None:
+    unit = tmp_path / UNIT.name
+    unit.write_text(UNIT.read_text().replace("/opt/baftd/bin/baftd", sys.executable))
+    command = [find_tool("systemd-analyze"), "verify", "--man=no", str(unit)]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    assert [line for line in done.stderr.splitlines() if UNIT.name in line] == []
+
+
+@pytest.mark.parametrize("directory", ["systemd", "kubernetes"])
+def test_commented_settings_are_valid(directory: str, tmp_path: Path) -> None:
+    text, count = re.subn(r"(?m)^# (\w+ = )", r"\1", (DEPLOY / directory / "baftd.toml").read_text())
+    (tmp_path / "baftd.toml").write_text(text)
+    assert count > 0
+    assert load_settings(environ={}, files=[tmp_path / "baftd.toml"]).clients == (1000,)
+
+
+def test_the_build_context_has_what_the_image_needs() -> None:
+    included = re.findall(r"(?m)^!(.+)", (DEPLOY / "Dockerfile.dockerignore").read_text())
+    assert [name for name in included if not (ROOT / name).exists()] == []
+    instructions = re.sub(r"(?m)^#.*", "", DOCKERFILE)
+    assert set(re.findall(r"scripts/\S+", instructions)) <= set(included)
+
+
+def test_the_daemon_pod_keeps_its_data_outside_the_pod() -> None:
+    pod = load_pod("daemonset.yaml", "DaemonSet")
+    settings = pod_settings(pod, KUBERNETES / "baftd.toml")
+    [container] = pod["containers"]
+    assert parse_command(container["args"]).foreground
+    assert host_path(pod, settings.shm_dir).is_relative_to("/dev/shm")
+    assert host_path(pod, settings.state_dir).is_relative_to("/var")
+    assert "persistentVolumeClaim" in locate(pod, settings.durable_dir)[0]
+    for secret in (settings.keys, settings.redis_password_file):
+        assert locate(pod, secret)[0]["emptyDir"] == {"medium": "Memory"}
+    ports = {port["name"]: port["containerPort"] for port in container["ports"]}
+    assert (ports["control"], ports["http"]) == (CONTROL_PORT, parse_address(settings.http_listen)[1])
+    assert pod["terminationGracePeriodSeconds"] > settings.exit_wait + DRAIN_TIMEOUT
+    assert SETTINGS["memory_limit"].parse(container["resources"]["limits"]["memory"]) > settings.memory_limit
+    assert f"USER {pod['securityContext']['runAsUser']}:" in DOCKERFILE
+
+
+def test_the_example_job_reaches_the_daemon_of_its_node() -> None:
+    daemon, job = load_pod("daemonset.yaml", "DaemonSet"), load_pod("job.yaml", "Job")
+    theirs, ours = pod_settings(daemon, KUBERNETES / "baftd.toml"), pod_settings(job)
+    assert host_path(job, ours.socket) == host_path(daemon, theirs.socket)
+    assert host_path(job, ours.shm_dir) == host_path(daemon, theirs.shm_dir)
+    assert job["securityContext"]["runAsUser"] == daemon["securityContext"]["runAsUser"]
+    assert job["nodeSelector"] == daemon["nodeSelector"]
+    assert job["terminationGracePeriodSeconds"] > ours.exit_wait
+    assert parse_command(job["containers"][0]["command"][1:]).no_start_daemon
+
+
+@pytest.mark.full
+def test_kustomize_builds_the_manifests() -> None:
+    command = [find_tool("kubectl"), "kustomize", str(KUBERNETES)]
+    built = subprocess.run(command, capture_output=True, text=True, timeout=60, check=True).stdout
+    assert {"DaemonSet", "StatefulSet", "ConfigMap"} <= {one["kind"] for one in yaml.safe_load_all(built)}
+
+
+def test_shellcheck_accepts_the_batch_script() -> None:
+    subprocess.run([find_tool("shellcheck"), "--severity=warning", str(SBATCH)], timeout=60, check=True)
+
+
+def test_the_batch_script_uses_existing_settings_and_flags() -> None:
+    script = SBATCH.read_text()
+    assert set(re.findall(r"BAFTD_\w+", script)) <= {setting.variable for setting in SETTINGS.values()}
+    [flags] = re.findall(r"(?m)^ +baftd (run .* --) \\$", script)
+    assert parse_command([*flags.split(), "true"]).hang_timeout
+
+
+@pytest.mark.parametrize(
+    ("launcher", "state", "status", "requeued"),
+    [
+        ("exit 0", "RUNNING", 0, False),
+        ("exit 7", "RUNNING", 7, False),
+        ("kill -TERM $PPID; exit 1", "RUNNING", 143, True),
+        ("kill -TERM $PPID; exit 0", "RUNNING", 143, True),
+        ("kill -TERM $PPID; exit 1", "COMPLETING", 143, False),
+    ],
+)
+def test_only_a_terminated_job_that_was_not_canceled_is_requeued(
+    launcher: str, state: str, status: int, requeued: bool, tmp_path: Path
+) -> None:
+    """Run the batch script with stand-ins for Slurm's commands, baftd and Redis."""
+    programs = {
+        "srun": 'while [ "$1" != bash ]; do shift; done; SLURMD_NODENAME=a SLURM_NODEID=0 exec "$@"',
+        "squeue": f"echo {state}",
+        "scontrol": 'echo "scontrol $*"',
+        "baftd": f'[ "$1" = run ] || exit 0; printf "<%s>" "$@"; {launcher}',
+        "torchrun": "",
+        "redis-server": "",
+        "python3": "echo 1",
+    }
+    for name, body in programs.items():
+        (tmp_path / name).write_text(f"#!/bin/sh\n{body}\n")
+        (tmp_path / name).chmod(0o755)
+    environ = {"PATH": f"{tmp_path}:{os.defpath}", "SLURM_JOB_ID": "12", "SLURM_JOB_NUM_NODES": "1"}
+    directory = tmp_path / "my run"
+    command = ["bash", str(SBATCH), str(directory), "train.py", "a $b; 'c'"]
+    done = subprocess.run(command, env=environ, capture_output=True, text=True, timeout=60, check=False)
+    assert (done.returncode, "scontrol requeue 12" in done.stdout) == (status, requeued), done.stderr
+    assert "<train.py><a $b; 'c'>" in done.stdout
+    assert sorted(path.name for path in directory.iterdir()) == ["checkpoints", "logs"]
