@@ -250,6 +250,8 @@ class Leave(Message, tag="leave"):
     token: WireToken | None
     rank: Rank
     reason: Text = ""
+    orderly: bool = False
+    """The script closed the session or was interrupted, as opposed to failing."""
 
 
 class Stall(Struct, frozen=True):
@@ -274,6 +276,8 @@ class Ping(Message, tag="ping"):
     """Heartbeat, in either direction. Reply: `Pong`."""
 
     stall: Stall | None = None
+    paused: bool = False
+    """The trainer is inside `paused()`."""
 
 
 class Pong(Message, tag="pong"):
