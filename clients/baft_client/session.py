@@ -21,6 +21,7 @@ from __future__ import annotations
 import contextlib
 import os
 import secrets
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -140,11 +141,14 @@ class Session:
         )
         self._reporter = ProblemReporter(self._log)
         self._step = self._resumed_step = 0
+<<<<<<< Updated upstream
         self._pause_depth = 0
         self.run_reporter = RunReporter(
             RankIdentity(self.job, self.incarnation, self.rank, self.world, identity.pid, identity.pid_start)
         )
         """Reports this rank's progress to `baftd run`."""
+=======
+>>>>>>> Stashed changes
 
     # ------------------------------------------------------------------------------------ set by adapters
 
@@ -362,7 +366,7 @@ class Session:
 
     @property
     def _is_active(self) -> bool:
-        return self._phase == "training" and not self._pause_depth and not self.fenced
+        return self._phase == "training" and not self._state.pause_depth and not self.fenced
 
     def due(self, step: int) -> bool:
         """Return whether the snapshot schedule includes `step`. See also `needs_state`."""
@@ -478,7 +482,7 @@ class Session:
         def begin(began: float) -> Outcome:
             if self.fenced:
                 return self._skips.skip(step, "fenced", self._state.fenced, Fenced)
-            if self._pause_depth:
+            if self._state.pause_depth:
                 return self._skips.skip(step, "paused", "training is paused", expected=True)
             outcome = self._snapshots.begin(step, updates, sources, small, recheck, began=began, force=forced)
             if outcome.code == "no_slot" and not forced:
@@ -555,7 +559,7 @@ class Session:
         outcome = Outcome(OutcomeKind.NOT_DUE, step)
         if self._state.enter_step(step, force=force):
             outcome = snapshots.guard(step, lambda: begin(began))
-            if not (expected_skip or self._pause_depth):
+            if not (expected_skip or self._state.pause_depth):
                 with self._state.changed:
                     self._state.progress.record_due(step, began)
             self._counters.held_seconds += self._clock() - began
@@ -564,7 +568,7 @@ class Session:
             self._counters.held_seconds += self._clock() - began
         elif keep is not None:
             snapshots.standby.reinstate(keep)
-        if self._pause_depth:
+        if self._state.pause_depth:
             self._timings.atypical = True
         connected = self._link.state is LinkState.UP and not self.fenced
         token = self._state.token if connected else None
@@ -691,12 +695,12 @@ class Session:
         self.fence()
         self.wait_for_copies()
         self._timings.atypical = True
-        self._pause_depth += 1
+        self._state.pause_depth += 1
         try:
             with self.run_reporter.waiting():
                 yield
         finally:
-            self._pause_depth -= 1
+            self._state.pause_depth -= 1
             self._timings.atypical = True
 
     def _check_usable(self) -> None:
@@ -803,7 +807,7 @@ class Session:
                 Degraded(f"job {self.job}: final step {saved.step} is only in memory: {saved.note}")
             )
 
-    def leave(self, reason: str = "") -> None:
+    def leave(self, reason: str = "", *, orderly: bool = False) -> None:
         """End the session without finishing the job. In-memory checkpoints are kept.
 
         Saves the last step within `exit_wait`, unless an update has begun since, then waits at most two seconds for the
@@ -811,9 +815,12 @@ class Session:
 
         Args:
             reason: Explanation to send to the daemon.
+            orderly: The job is meant to stop, so monitoring should not report a failure. Implied by Ctrl-C and by
+                `sys.exit(0)` in a `with` block.
         """
         if self._phase in ("over", "forked"):
             return
+        orderly = orderly or _is_interrupted()
         try:
             with contextlib.suppress(BaftError):
                 if self.clock_windows.update_skipped():
@@ -828,14 +835,14 @@ class Session:
                 finally:  # a signal handler may have raised
                     # Leave would let the daemon reuse slots that a stuck device copy may still write to.
                     if self._snapshots.close() and self._link.state is LinkState.UP:
-                        message = Leave(token=self._state.token, rank=self.rank, reason=reason[:4096])
+                        message = Leave(token=self._state.token, rank=self.rank, reason=reason[:4096], orderly=orderly)
                         self._link.request(message, LEAVE_TIMEOUT)
         finally:
             self._end()
 
     def close(self) -> None:
         """Call `leave` unless the session has already ended. Safe to call twice."""
-        self.leave("closed")
+        self.leave("closed", orderly=sys.exc_info()[1] is None)
         fork_hooks.unregister(self)  # if another thread ended the session, the signal handlers are still installed
 
     def _end(self) -> None:
@@ -920,3 +927,9 @@ class Session:
         self._state.abandon_in_child()
         self._handshake.abandon_in_child()
         self._layout.abandon_in_child()
+
+
+def _is_interrupted() -> bool:
+    """Return True if the exception that is being handled, or that ended the script, is a request to stop."""
+    error = sys.exc_info()[1] or getattr(sys, "last_value", None)
+    return isinstance(error, KeyboardInterrupt) or (isinstance(error, SystemExit) and not error.code)

@@ -57,11 +57,23 @@ from baftd.errors import FormatError, UsageError
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-__all__ = ["FORMAT", "MAX_HEADER", "ShardHeader", "ShardLayout", "header_length", "parse_shard_header", "plan_shard"]
+__all__ = [
+    "FORMAT",
+    "MAX_HEADER",
+    "PREFIX_BYTES",
+    "ShardHeader",
+    "ShardLayout",
+    "header_length",
+    "parse_shard_header",
+    "plan_shard",
+    "read_saved_at",
+]
 
 FORMAT = "1"
 MAX_HEADER = 100_000_000
 """Bytes of JSON that safetensors accepts."""
+PREFIX_BYTES = 1024
+"""Bytes at the start of a shard that contain all fields that change with the step."""
 
 _NUMBER_WIDTH = 22  # The width of a quoted 64-bit number.
 _SIZE_WIDTH = 16  # The width of a size up to MAX_BYTES.
@@ -309,6 +321,12 @@ def header_length(first8: bytes) -> int:
     if (length + 8) % PAGE:
         _fail("length", f"tensors would begin at byte {length + 8}, which is not a multiple of {PAGE}")
     return length + 8
+
+
+def read_saved_at(prefix: bytes) -> int | None:
+    """Return the snapshot time from a shard's first `PREFIX_BYTES` without parsing its header, or None if absent."""
+    found = re.search(rb'"baft\.time":"([0-9]{1,20})"', prefix)
+    return int(found[1]) if found else None
 
 
 def parse_shard_header(data: BytesLike) -> ShardHeader:

@@ -80,6 +80,7 @@ class CoordinatorHandler:
             self._on_committed(job, event)
         elif isinstance(event, StepAborted):
             job.counters.add("dead")
+            job.recorder.on_commit_failure("memory")
             job.incomplete.on_aborted(event.checkpoint, f"rank {event.rank}: {event.reason}", self._context.clock())
             job.log.info("dead", rank=event.rank, step=event.checkpoint.step, why=event.reason)
             self._waiters.on_step_aborted(job, event.checkpoint, f"rank {event.rank}: {event.reason}")
@@ -97,9 +98,11 @@ class CoordinatorHandler:
             self._durable.write_manifest(job, event)
         elif isinstance(event, TierAborted) and event.tier == "peer":
             job.counters.add("not_copied")
+            job.recorder.on_commit_failure("peer")
             job.copy_watch.record_failure(event.reason)
             job.log.debug("not_copied", step=event.checkpoint.step, rank=event.rank, why=event.reason)
         elif isinstance(event, TierAborted) and self._durable is not None:
+            job.recorder.on_commit_failure("durable")
             self._durable.on_aborted(job, event)
         elif isinstance(event, ApplyRetention) and self._durable is not None:
             self._durable.retain(job, event)
@@ -107,6 +110,7 @@ class CoordinatorHandler:
             self._on_finished(job, event)
 
     def _on_committed(self, job: LocalJob, event: CheckpointCommitted) -> None:
+        job.recorder.on_commit(event.tier, event.checkpoint)
         if event.tier != "durable":
             job.withdrawn_in = None  # a commit needs every rank, so the node is back
         if event.tier == "memory":
@@ -130,6 +134,7 @@ class CoordinatorHandler:
         return self._durable.path(job, view.durable)
 
     def _on_finished(self, job: LocalJob, event: JobFinished) -> None:
+        job.recorder.on_finish()
         step = event.checkpoint.step if event.checkpoint is not None else 0
         if event.tier == "durable":
             path = self._durable.path(job, event.checkpoint) if self._durable and event.checkpoint else ""

@@ -542,6 +542,10 @@ class JoinHandler:
         job.remove_stale_ranks()  # an earlier attempt with more ranks may have left locks and control pages
         loaded = self._loaded.get(job.name)
         job.log.info("restored", epoch=token.epoch, step=loaded.plan.step if loaded else None)
+        members = [client for client in self._members(job, attempt.attempt_id) if client.resume_requested_at]
+        if loaded is not None and members:  # otherwise the attempt resumed under the previous daemon
+            seconds = self._context.clock() - min(client.resume_requested_at for client in members)
+            job.recorder.on_resume(loaded.plan.step, [loaded.tier(client.rank) for client in members], seconds)
 
     async def _on_load_failure(self, job: LocalJob, client: Client, token: FencingToken, reason: str) -> None:
         """Abort the attempt because one rank failed to load. Reverify its shards, and quarantine only corrupt ones."""

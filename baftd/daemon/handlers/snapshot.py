@@ -345,6 +345,7 @@ class SnapshotHandler:
         self._record_step(job, client, message.step)
         client.mutation_check_passed &= not message.torn
         job.counters.add("torn" if message.torn else "skipped")
+        job.recorder.on_skip(message.reason)
         no_slot = message.reason.startswith("no_slot:")
         if no_slot:
             job.counters.add("no_slot")
@@ -368,6 +369,7 @@ class SnapshotHandler:
         except FormatError:
             job.counters.add("timings_refused")
             raise
+        job.recorder.on_timings(client, message)
         self._dedup.maybe_rebalance(job)
 
     def _check_cadence(self, job: LocalJob, client: Client, token: FencingToken, known: tuple[int, int, int]) -> None:
@@ -392,6 +394,7 @@ class SnapshotHandler:
     def _record_step(self, job: LocalJob, client: Client, step: int) -> None:
         client.step = max(client.step, step)
         client.state = "training"
+        job.recorder.on_step(client, step)
         if client.token is not None and client.token == job.token:
             job.progress.record_boundary(step, self._context.clock())
 
@@ -436,6 +439,8 @@ class SnapshotHandler:
 
     def leave(self, job: LocalJob, client: Client, message: Leave) -> None:
         """Record that the rank exits without finishing. Its slots are kept."""
+        if client.state not in ("left", "finished"):
+            job.record_exit(client, orderly=message.orderly)
         client.state = "left"
         job.on_client_death(client)  # release the slots that it was filling, as for a dead trainer
         job.log.info("left", rank=client.rank, pid=client.pid, why=message.reason)

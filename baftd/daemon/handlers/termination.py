@@ -100,6 +100,7 @@ class TerminationHandler:
         context = self._context
         token = self._snapshots.authorize(job, client, message.token, message.rank)
         step = self.request_snapshot(job, client, message.step)  # the notice may have been lost
+        job.recorder.on_termination_request(client, step)
         must_wait = context.tier is not None or (client.accepts_snapshot_requests and step > committed_step(job))
         preempted = must_wait and not await self._has_dead_rank(job, client)
         durable = preempted and context.tier is not None

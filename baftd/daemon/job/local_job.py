@@ -49,6 +49,7 @@ from baftd.daemon.job.divergence import DivergenceMonitor
 from baftd.daemon.job.journal import JobJournal
 from baftd.daemon.job.notifier import ClientCommand, ClientNotifier, grant_message
 from baftd.daemon.job.outbox import CoordinatorCommand, CoordinatorOutbox
+from baftd.daemon.job.recorder import ActivityRecorder
 from baftd.daemon.job.rendezvous import Rendezvous
 from baftd.daemon.job.salvage import SnapshotSalvager
 from baftd.daemon.job.verifier import SlotVerifier
@@ -136,6 +137,7 @@ class LocalJob:
         self.spans = Spans()
         self.stats = StepStats()
         self.progress = StepProgress()
+        self.recorder = ActivityRecorder(context, machine, clients, self.files)
         self.rendezvous = Rendezvous(
             name,
             node=context.node,
@@ -330,6 +332,7 @@ class LocalJob:
 
     def _start_persist(self, command: StartPersist) -> None:
         if self._persister is not None:
+            self.recorder.on_persist(command.shard.checkpoint)
             self._persister.start_persist(self, command)
         else:
             self.apply(
@@ -445,6 +448,17 @@ class LocalJob:
             self._trees = trees
             self._generation += 1
         return self._generation
+
+    def record_exit(self, client: Client, *, orderly: bool = False) -> bool:
+        """Record that a trainer has ended without finishing. Return False if that is a failure.
+
+        It is not if the trainer reports an `orderly` exit, or if it was terminated and has saved what it could.
+        """
+        in_attempt = client.token is not None
+        rank_lost = in_attempt and self.rank_lost_in == client.token
+        orderly = orderly or self.recorder.was_terminated(client, rank_lost=rank_lost)
+        self.recorder.on_exit(client, orderly=orderly, node_lost=in_attempt and self.withdrawn_in == client.token)
+        return orderly
 
     def on_client_death(self, client: Client) -> None:
         """Handle a trainer's death: accept a slot that it sealed, and salvage or drop one that it was filling."""

@@ -9,6 +9,7 @@ from typing import Any, Protocol, TypeVar
 
 from baftd.checkpoint.node.pool import MIN_SLOTS
 from baftd.coordination.interface import Coordinator
+from baftd.daemon.runtime.activity import ActivityLog
 from baftd.daemon.runtime.throttle import TransferThrottle
 from baftd.daemon.runtime.workers import WorkerPools
 from baftd.errors import BaftError, Unreachable
@@ -111,6 +112,7 @@ class DaemonContext:
     journal_ops: FileOps = field(default_factory=FileOps)
     log: Logger = field(default_factory=lambda: get_logger("daemon"))
     counters: Counters = field(default_factory=lambda: Counters(DAEMON_COUNTERS))
+    activity: ActivityLog = field(default_factory=ActivityLog)
     tasks: BackgroundTasks = field(init=False)
     memory: MemoryBudget = field(init=False)
     """Admits every allocation of shared memory."""

@@ -108,6 +108,8 @@ class SessionState(ConnectionHandler):
         self.plan: CopyPlan | None = None
         """The newest copy plan for the registered layout. It applies from the next step and survives outages."""
         self.committed: dict[str, int] = {}
+        self.pause_depth = 0
+        """The number of open `paused()` blocks."""
         self.progress = StallDetector()
         """Guarded by `changed`."""
         self.aborted: tuple[int, str] | None = None
@@ -326,7 +328,7 @@ class SessionState(ConnectionHandler):
         return self._mount.translate(reply)
 
     def make_ping(self) -> Ping:
-        return Ping(stall=self.progress.stall)
+        return Ping(stall=self.progress.stall, paused=self.pause_depth > 0)
 
     def on_pong(self, pong: Pong) -> None:
         with self.changed:

@@ -1,0 +1,243 @@
+"""The daemon's Prometheus metrics. They are computed from memory, so a scrape never waits for Redis, peers or storage.
+
+Every label except `training_job` has a fixed set of values, and `MAX_JOBS` limits that one.
+"""
+
+from __future__ import annotations
+
+import itertools
+import time
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from typing import Literal
+
+from prometheus_client import CollectorRegistry, Metric
+from prometheus_client.exposition import choose_encoder
+from prometheus_client.registry import Collector
+from prometheus_client.utils import floatToGoString
+
+from baftd import __version__
+from baftd.checkpoint.model.membership import describe_settings_mismatch
+from baftd.checkpoint.model.metadata import TierName
+from baftd.daemon.http.readiness import ReadinessProbe
+from baftd.daemon.http.status import StatusSource
+from baftd.daemon.runtime.activity import JOB_STATES, SKIP_REASONS, STALL_BUCKETS, TIERS, JobActivity
+from baftd.daemon.status.node_loss import available_memory
+from baftd.daemon.status.queries import private_rss_bytes
+from baftd.daemon.status.tracker import PROBLEM_KINDS, ActivityTracker
+
+__all__ = ["METRICS", "MetricSpec", "MetricsExporter"]
+
+JOB_LABEL = "training_job"
+"""Prometheus reserves `job` for the name of the scrape configuration."""
+MAX_AGE = 0.5
+"""Seconds for which a response is reused, which bounds the CPU time that scrapers can take from commits."""
+
+
+@dataclass(frozen=True)
+class MetricSpec:
+    """The definition of a metric. `labels` leaves out `JOB_LABEL`, which all names that begin with baftd_job_ have."""
+
+    name: str
+    kind: Literal["gauge", "counter", "histogram"]
+    help: str
+    labels: tuple[str, ...] = ()
+
+
+METRICS = (
+    MetricSpec("baftd_build_info", "gauge", "Always 1", ("node_name", "version")),
+    MetricSpec("baftd_ready", "gauge", "1 if /readyz succeeds"),
+    MetricSpec("baftd_start_time_seconds", "gauge", "Unix time at which the daemon started"),
+    MetricSpec("baftd_cpu_seconds_total", "counter", "CPU time of the daemon"),
+    MetricSpec("baftd_resident_memory_bytes", "gauge", "Resident memory of the daemon, without shared memory"),
+    MetricSpec("baftd_shared_memory_used_bytes", "gauge", "Slots, replicas and parity of all jobs"),
+    MetricSpec("baftd_shared_memory_available_bytes", "gauge", "Shared memory that can still be allocated"),
+    MetricSpec("baftd_overhead_budget_ratio", "gauge", "The overhead_budget setting; absent if interval is set"),
+    MetricSpec("baftd_internal_errors_total", "counter", "Unexpected exceptions in the daemon"),
+    MetricSpec("baftd_omitted_jobs", "gauge", "Jobs that have no series because of the limit on jobs"),
+    MetricSpec("baftd_coordinator_up", "gauge", "1 if Redis is reachable, and always on a single node"),
+    MetricSpec("baftd_coordinator_pending_reports", "gauge", "Reports that wait for Redis"),
+    MetricSpec("baftd_cluster_nodes", "gauge", "Nodes that are alive, stopped or lost", ("state",)),
+    MetricSpec("baftd_cluster_settings_mismatch", "gauge", "1 if a live node differs in settings that must match"),
+    MetricSpec("baftd_peer_transfer_bytes_total", "counter", "Shard bytes exchanged with peers", ("direction",)),
+    MetricSpec("baftd_job_state", "gauge", "1 for the job's state on this node, 0 for the others", ("state",)),
+    MetricSpec("baftd_job_problem", "gauge", "1 while the job has a problem of this kind", ("kind",)),
+    MetricSpec("baftd_job_step", "gauge", "Newest step that the last attempt has trained or resumed from"),
+    MetricSpec("baftd_job_step_duration_seconds", "gauge", "Mean duration of recent steps"),
+    MetricSpec("baftd_job_step_wait_seconds", "gauge", "Training time since the last step"),
+    MetricSpec("baftd_job_commit_wait_seconds", "gauge", "Time without a commit, except while paused or stopped"),
+    MetricSpec("baftd_job_checkpoint_step", "gauge", "Newest step in the tier", ("tier",)),
+    MetricSpec("baftd_job_checkpoint_age_seconds", "gauge", "Time since the snapshot of that step", ("tier",)),
+    MetricSpec("baftd_job_work_at_risk_steps", "gauge", "Steps in neither this tier nor a more durable one", ("tier",)),
+    MetricSpec("baftd_job_work_at_risk_seconds", "gauge", "Time that it takes to repeat those steps", ("tier",)),
+    MetricSpec("baftd_job_interval_steps", "gauge", "Steps between snapshots"),
+    MetricSpec("baftd_job_interval_seconds", "gauge", "Expected time between commits to the tier", ("tier",)),
+    MetricSpec("baftd_job_overhead_ratio", "gauge", "Estimated share of the run time that snapshots cost"),
+    MetricSpec("baftd_job_stall_seconds", "histogram", "Time for which baftd blocked one rank in one step"),
+    MetricSpec("baftd_job_commits_total", "counter", "Steps committed to the tier", ("tier",)),
+    MetricSpec("baftd_job_commit_failures_total", "counter", "Steps aborted in the tier", ("tier",)),
+    MetricSpec("baftd_job_skips_total", "counter", "Skipped snapshots that this node's ranks reported", ("reason",)),
+    MetricSpec("baftd_job_shared_memory_bytes", "gauge", "Slots, replicas and parity of the job"),
+    MetricSpec("baftd_job_resumes_total", "counter", "Attempts by the tier that they resumed from", ("tier",)),
+    MetricSpec("baftd_job_restore_duration_seconds", "gauge", "Duration of the last resume, with the rendezvous"),
+    MetricSpec("baftd_job_rank_deaths_total", "counter", "Ranks that crashed, were killed or exited with an error"),
+)  # fmt: skip
+
+
+class _Samples:
+    """Builds the metric families of one scrape."""
+
+    def __init__(self) -> None:
+        self._specs = {spec.name: spec for spec in METRICS}
+        self._families = {
+            spec.name: Metric(spec.name.removesuffix("_total"), f"{spec.help}.", spec.kind) for spec in METRICS
+        }
+        self.job = ""
+        """The job that further samples belong to, if any."""
+
+    def add(self, name: str, value: float | None, *labels: str) -> None:
+        """Add a sample with the values of the metric's labels. A value of None is unknown, and is left out."""
+        if value is not None:
+            self._add(name, "", dict(zip(self._specs[name].labels, labels, strict=True)), value)
+
+    def add_histogram(self, name: str, bounds: Iterable[float], counts: list[int], total: float) -> None:
+        """Add a histogram. `counts` has one more entry than `bounds`, and is not cumulative."""
+        for bound, count in zip((*bounds, float("inf")), itertools.accumulate(counts), strict=True):
+            self._add(name, "_bucket", {"le": floatToGoString(bound)}, count)  # type: ignore[no-untyped-call]
+        self._add(name, "_count", {}, sum(counts))
+        self._add(name, "_sum", {}, total)
+
+    def _add(self, name: str, suffix: str, labels: dict[str, str], value: float) -> None:
+        if self.job:
+            labels[JOB_LABEL] = self.job
+        self._families[name].add_sample(name + suffix, labels, float(value))
+
+    def __iter__(self) -> Iterator[Metric]:
+        return (family for family in self._families.values() if family.samples)
+
+
+class MetricsExporter(Collector):
+    """Collects and encodes the metrics of a daemon. Use only on the event loop."""
+
+    def __init__(self, source: StatusSource, activity: ActivityTracker, readiness: ReadinessProbe) -> None:
+        self._source = source
+        self._context = source.context
+        self._activity = activity
+        self._readiness = readiness
+        self._started_at = time.time()
+        self._registry = CollectorRegistry()
+        self._registry.register(self)
+        self._responses: dict[str, bytes] = {}
+        """Content type -> response, until `_expires`."""
+        self._expires = 0.0
+
+    def render(self, accept: str) -> tuple[bytes, str]:
+        """Return the metrics and their content type, in the format that the HTTP Accept header asks for."""
+        try:
+            encode, content_type = choose_encoder(accept)
+        except (TypeError, ValueError):  # a malformed version parameter
+            encode, content_type = choose_encoder("")
+        if self._context.clock() >= self._expires:
+            self._responses.clear()
+            self._expires = self._context.clock() + MAX_AGE
+        if content_type not in self._responses:
+            self._responses[content_type] = encode(self._registry)
+        return self._responses[content_type], content_type
+
+    def collect(self) -> Iterable[Metric]:
+        """Return the current metric families."""
+        samples, records = _Samples(), self._activity.refresh()
+        self._collect_daemon(samples)
+        self._collect_cluster(samples)
+        for record in records:
+            samples.job = record.name
+            self._collect_state(samples, record)
+            if record.state != "inactive":
+                self._collect_progress(samples, record)
+                self._collect_counts(samples, record)
+        return list(samples)
+
+    def _collect_daemon(self, samples: _Samples) -> None:
+        context, settings = self._context, self._context.settings
+        samples.add("baftd_build_info", 1, context.node, __version__)
+        samples.add("baftd_ready", not self._readiness.reasons())
+        samples.add("baftd_start_time_seconds", self._started_at)
+        samples.add("baftd_cpu_seconds_total", time.process_time())
+        samples.add("baftd_resident_memory_bytes", private_rss_bytes())
+        samples.add("baftd_shared_memory_used_bytes", context.root.usage())
+        samples.add("baftd_shared_memory_available_bytes", available_memory(context))
+        samples.add("baftd_overhead_budget_ratio", settings.overhead_budget if settings.interval is None else None)
+        samples.add("baftd_internal_errors_total", context.counters["internal_errors"])
+        samples.add("baftd_omitted_jobs", self._activity.omitted)
+
+    def _collect_cluster(self, samples: _Samples) -> None:
+        context, nodes = self._context, self._activity.nodes
+        health = context.coordinator.health()
+        samples.add("baftd_coordinator_up", health.reachable)
+        if not context.coordinator.is_multi_node:
+            return
+        samples.add("baftd_coordinator_pending_reports", health.waiting)
+        samples.add("baftd_peer_transfer_bytes_total", context.counters["bulk_sent"], "sent")
+        samples.add("baftd_peer_transfer_bytes_total", context.counters["bulk_fetched"], "received")
+        if nodes and health.reachable:
+            states = ["stopped" if node.stopped else "alive" if node.alive else "lost" for node in nodes]
+            for state in ("alive", "stopped", "lost"):
+                samples.add("baftd_cluster_nodes", states.count(state), state)
+            samples.add("baftd_cluster_settings_mismatch", bool(describe_settings_mismatch(context.node, nodes)))
+
+    def _collect_state(self, samples: _Samples, record: JobActivity) -> None:
+        for state in JOB_STATES:
+            samples.add("baftd_job_state", state == record.state, state)
+        job = self._source.jobs.get(record.name)
+        samples.add("baftd_job_shared_memory_bytes", job.arena.usage() if job is not None else 0)
+
+    def _collect_progress(self, samples: _Samples, record: JobActivity) -> None:
+        settings = self._context.settings
+        for kind in PROBLEM_KINDS:
+            samples.add("baftd_job_problem", kind in record.problems, kind)
+        samples.add("baftd_job_step", record.step)
+        samples.add("baftd_job_step_duration_seconds", record.step_seconds)
+        samples.add("baftd_job_step_wait_seconds", record.step_wait)
+        samples.add("baftd_job_commit_wait_seconds", record.commit_wait)
+        samples.add("baftd_job_overhead_ratio", record.overhead)
+        samples.add("baftd_job_restore_duration_seconds", record.resumes[-1].seconds if record.resumes else None)
+
+        samples.add("baftd_job_interval_steps", record.interval_steps or None)
+        # An interval in seconds is converted to steps only after a warm-up.
+        configured = settings.interval.seconds if settings.interval is not None else 0.0
+        interval = max(record.interval_steps * record.step_seconds, configured)
+        samples.add("baftd_job_interval_seconds", interval, "memory")
+        if self._context.tier is not None:
+            every = settings.durable_every
+            durable = every.seconds or every.steps * record.step_seconds
+            samples.add("baftd_job_interval_seconds", max(interval, durable), "durable")
+
+        safe_step = 0
+        for tier in reversed(self._tiers):
+            if (newest := record.checkpoints.get(tier)) is not None:
+                safe_step = max(safe_step, newest.step)
+                age = None if newest.saved_at is None else max(0.0, record.updated_at - newest.saved_at)
+                samples.add("baftd_job_checkpoint_step", newest.step, tier)
+                samples.add("baftd_job_checkpoint_age_seconds", age, tier)
+            at_risk = max(0, record.step - safe_step)
+            samples.add("baftd_job_work_at_risk_steps", at_risk, tier)
+            samples.add("baftd_job_work_at_risk_seconds", at_risk * record.step_seconds, tier)
+
+    def _collect_counts(self, samples: _Samples, record: JobActivity) -> None:
+        """Add the counters, including those at 0: Prometheus cannot see the increase that creates a series."""
+        counts = self._context.activity.counts(record)
+        for tier in self._tiers:
+            samples.add("baftd_job_commits_total", counts.commits[tier], tier)
+            samples.add("baftd_job_commit_failures_total", counts.commit_failures[tier], tier)
+        for reason in SKIP_REASONS:
+            samples.add("baftd_job_skips_total", counts.skips[reason], reason)
+        for source in ("none", *TIERS):
+            samples.add("baftd_job_resumes_total", counts.resumes[source], source)
+        samples.add("baftd_job_rank_deaths_total", counts.rank_deaths)
+        samples.add_histogram("baftd_job_stall_seconds", STALL_BUCKETS, counts.stalls, counts.stall_seconds)
+
+    @property
+    def _tiers(self) -> list[TierName]:
+        """Return the tiers that this daemon is configured to use."""
+        used = {"memory": True, "peer": self._context.replicates, "durable": self._context.tier is not None}
+        return [tier for tier in TIERS if used[tier]]

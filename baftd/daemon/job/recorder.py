@@ -1,0 +1,202 @@
+"""Recording of a job's events in its `JobActivity`."""
+
+from __future__ import annotations
+
+import time
+import weakref
+from collections.abc import Collection
+from typing import NamedTuple
+
+from baftd.checkpoint.model.ids import CheckpointId
+from baftd.checkpoint.model.metadata import TierName
+from baftd.checkpoint.node.machine import NodeStateMachine
+from baftd.checkpoint.serialization.header import PREFIX_BYTES, read_saved_at
+from baftd.daemon.runtime.activity import (
+    MAX_EVENTS,
+    SKIP_REASONS,
+    TIERS,
+    JobActivity,
+    JobCounts,
+    RankDeath,
+    ResumeEvent,
+    SavedCheckpoint,
+)
+from baftd.daemon.runtime.clients import Client, ClientTable
+from baftd.daemon.runtime.context import DaemonContext
+from baftd.daemon.slots.files import SlotFiles
+from baftd.errors import FormatError
+from baftd.wire.messages import Timings
+
+__all__ = ["ActivityRecorder"]
+
+TERMINATION_TIMEOUT = 300.0
+"""Seconds after its SIGTERM save within which a rank's exit is attributed to the signal. A script's own handler can let
+training continue.
+"""
+
+
+class _Termination(NamedTuple):
+    step: int
+    requested_at: float
+
+
+class ActivityRecorder:
+    """Records the events of one open job. Events of trainers from earlier attempts are ignored."""
+
+    def __init__(
+        self, context: DaemonContext, machine: NodeStateMachine, clients: ClientTable, files: SlotFiles
+    ) -> None:
+        self._context = context
+        self._machine = machine
+        self._clients = clients
+        self._files = files
+        self._terminations: weakref.WeakKeyDictionary[Client, _Termination] = weakref.WeakKeyDictionary()
+
+    @property
+    def record(self) -> JobActivity:
+        """Return the job's record."""
+        return self._context.activity.get(self._machine.job, time.time())
+
+    @property
+    def _counts(self) -> JobCounts:
+        return self._context.activity.counts(self.record)
+
+    def _record_of(self, client: Client) -> JobActivity | None:
+        """Return the record if the trainer belongs to the current attempt."""
+        if client.token is None or client.token != self._machine.token:
+            return None
+        record = self.record
+        record.enter_epoch(client.token.epoch)
+        return record
+
+    # ------------------------------------------------------------------ training
+
+    def on_resume(self, step: int, tiers: Collection[TierName | None], seconds: float) -> None:
+        """Record that the current attempt begins to train. Its ranks have loaded `step` from `tiers`."""
+        record = self.record
+        record.enter_epoch(self._machine.history.epoch)
+        record.outcome, record.step, record.step_wait = None, step, 0.0
+        farthest = next((tier for tier in reversed(TIERS) if tier in tiers), None)
+        event = ResumeEvent(time.time(), step, farthest or "none", seconds)
+        record.resumes = [*record.resumes, event][-MAX_EVENTS:]
+        self._counts.resumes[event.tier] += 1
+
+    def on_step(self, client: Client, step: int) -> None:
+        """Record that a rank has finished `step`."""
+        record = self._record_of(client)
+        if record is not None and step > record.step:
+            record.step, record.step_wait = step, 0.0
+
+    def on_timings(self, client: Client, message: Timings) -> None:
+        """Record a rank's step time and stall."""
+        self.on_step(client, message.step + 1)
+        counts = self._counts
+        counts.record_stall(message.held_ns * 1e-9)
+        if not message.apart:
+            counts.periods.append(message.period * 1e-9)
+
+    def on_heartbeat(self, client: Client, *, paused: bool) -> None:
+        """Record whether a rank is inside `paused()`."""
+        record = self._record_of(client)
+        if record is not None and paused:
+            record.paused_ranks.add(client.rank)
+        elif record is not None:
+            record.paused_ranks.discard(client.rank)
+
+    def on_skip(self, reason: str) -> None:
+        """Count a skipped snapshot under the kind with which `reason` begins."""
+        kind = reason.partition(":")[0]
+        self._counts.skips[kind if kind in SKIP_REASONS else "other"] += 1
+
+    # ------------------------------------------------------------------ checkpoints
+
+    def on_persist(self, checkpoint: CheckpointId) -> None:
+        """Remember the snapshot time of a checkpoint that is being persisted, whose slot is reused soon after."""
+        if (saved_at := self._read_snapshot_time(checkpoint)) is not None:
+            self.record.record_snapshot_time(checkpoint, saved_at)
+
+    def on_commit(self, tier: TierName, checkpoint: CheckpointId) -> None:
+        """Record a commit."""
+        record = self.record
+        self._counts.commits[tier] += 1
+        if tier == "memory":
+            record.commit_wait = 0.0
+        if checkpoint.epoch == record.epoch:
+            record.step = max(record.step, checkpoint.step)
+        saved_at = self.describe(checkpoint).saved_at
+        if saved_at is None and checkpoint.epoch == record.epoch:  # trainers of 0.1.0 do not record the time
+            saved_at = time.time()
+        record.checkpoints[tier] = SavedCheckpoint(checkpoint.epoch, checkpoint.step, saved_at)
+
+    def on_commit_failure(self, tier: TierName) -> None:
+        """Count a step that was aborted in a tier."""
+        self._counts.commit_failures[tier] += 1
+
+    def describe(self, checkpoint: CheckpointId) -> SavedCheckpoint:
+        """Return a checkpoint with its snapshot time, from the record or from a slot."""
+        saved_at = self.record.snapshot_time(checkpoint) or self._read_snapshot_time(checkpoint)
+        return SavedCheckpoint(checkpoint.epoch, checkpoint.step, saved_at)
+
+    def _read_snapshot_time(self, checkpoint: CheckpointId) -> float | None:
+        for rank in self._machine.tables:
+            slot = self._machine.find_slot(rank, checkpoint)
+            if slot is not None and slot.shard is not None:
+                try:
+                    file = self._files.get(rank, slot.index)
+                    return read_saved_at(file.pread(0, min(PREFIX_BYTES, slot.shard.image_length)))
+                except (FormatError, OSError):  # whoever needs the slot's data reports the damage
+                    continue
+        return None
+
+    # ------------------------------------------------------------------ the end of an attempt
+
+    def on_termination_request(self, client: Client, step: int) -> None:
+        """Record that a rank has received SIGTERM and waits until `step` is safe."""
+        self._terminations[client] = _Termination(step, self._context.clock())
+
+    def was_terminated(self, client: Client, *, rank_lost: bool) -> bool:
+        """Return True if a rank that exits now does so because of SIGTERM, with nothing left to save.
+
+        Args:
+            client: The rank.
+            rank_lost: Whether another rank of its attempt is gone, so that no further step can be committed.
+        """
+        termination, view = self._terminations.get(client), self._machine.last_view
+        if termination is None or view is None:
+            return False
+        if self._context.clock() - termination.requested_at > self._context.settings.exit_wait + TERMINATION_TIMEOUT:
+            return False
+        saved = view.committed or view.restored
+        return rank_lost or termination.step <= (saved.step if saved is not None else 0)
+
+    def on_exit(self, client: Client, *, orderly: bool, node_lost: bool) -> None:
+        """Record that a rank has exited without finishing.
+
+        Args:
+            client: The rank.
+            orderly: Whether it exited on request, as opposed to crashing or failing.
+            node_lost: Whether the attempt has lost another node, which cannot report its own failure.
+        """
+        if client.token is None:
+            if any(one.alive and one.state == "training" for one in self._clients.of_job(client.job)):
+                return  # a second start of a running job, which was refused
+            if orderly and not client.resume_requested_at:
+                return  # it only attached
+            record = self.record
+            record.enter_epoch(self._machine.history.epoch)
+        elif (current := self._record_of(client)) is not None:
+            record = current
+        else:
+            return
+        record.paused_ranks.discard(client.rank)
+        if not orderly:
+            self._counts.rank_deaths += 1
+            death = RankDeath(time.time(), client.rank, client.step)
+            record.deaths = [*record.deaths, death][-MAX_EVENTS:]
+        record.outcome = "failed" if node_lost or not orderly else record.outcome or "stopped"
+
+    def on_finish(self) -> None:
+        """Record that all ranks have finished."""
+        record = self.record
+        if record.epoch == self._machine.history.epoch:
+            record.outcome = "finished"

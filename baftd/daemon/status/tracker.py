@@ -1,0 +1,207 @@
+"""Tracking of each job's state for the metrics and the web page, including jobs that have ended.
+
+The records are saved in the state directory, so that a restarted daemon still knows how old a durable checkpoint is and
+whether a job without trainers crashed or ended in order. Losing the file affects only monitoring.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import time
+from collections.abc import Mapping, Sequence
+
+import msgspec
+
+from baftd.checkpoint.model.membership import NodeLease
+from baftd.checkpoint.model.metadata import TierName
+from baftd.daemon.durable.writer import DurableWriter
+from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.runtime.activity import JobActivity, JobState, SavedCheckpoint
+from baftd.daemon.runtime.context import DaemonContext
+from baftd.daemon.status.bubbles import pacing_status
+from baftd.daemon.status.health import job_problems
+from baftd.daemon.status.node_loss import node_loss_status
+from baftd.errors import BaftError
+
+__all__ = ["MAX_JOBS", "PROBLEM_KINDS", "ActivityTracker", "unconnected_ranks"]
+
+MAX_JOBS = 32
+"""Jobs that are reported. Running jobs come first, then failed ones, then those that ended most recently."""
+RETENTION = 86400.0
+"""Seconds for which a job is reported after it has ended, if its memory was freed before."""
+POLL_INTERVAL = 2.0
+FILE_NAME = ".activity.json"
+"""No job name begins with a dot."""
+PROBLEM_KINDS = ("no_commit", "durable", "replication", "memory", "diverged", "unrestorable")
+
+
+def unconnected_ranks(job: LocalJob) -> list[int]:
+    """Return the ranks whose processes outlived the previous daemon and have not connected to this one yet."""
+    known = {client.rank for client in job.clients.of_job(job.name)}
+    return sorted(job.arena.lock_holders().keys() - known)
+
+
+class ActivityTracker:
+    """Keeps the records of `DaemonContext.activity` up to date and saves them. Use only on the event loop."""
+
+    def __init__(self, context: DaemonContext, jobs: Mapping[str, LocalJob], durable: DurableWriter | None) -> None:
+        self._context = context
+        self._jobs = jobs
+        self._durable = durable
+        self._path = context.settings.state_dir / FILE_NAME
+        self._open: set[str] = set()
+        """The jobs that were open at the last refresh."""
+        self._saved = b"[]"
+        self._save_failed = False
+        self._closing = asyncio.Event()
+        self.nodes: Sequence[NodeLease] = ()
+        """The cluster's nodes as last polled. Empty on a single node and while the coordinator is unreachable."""
+        self.omitted = 0
+        """The number of jobs beyond `MAX_JOBS`."""
+        self._load()
+        self._saving = context.tasks.start(self._save_periodically(), "job activity")
+        context.tasks.start(self._poll_coordinator(), "job activity in the cluster")
+
+    async def close(self) -> None:
+        """Save the records. Call this before the jobs are closed."""
+        self._closing.set()
+        await asyncio.wait({self._saving}, timeout=POLL_INTERVAL)
+
+    def refresh(self) -> list[JobActivity]:
+        """Update the records without waiting for anything, and return those to report, sorted by name."""
+        now, jobs, log = time.time(), self._jobs, self._context.activity
+        for job in jobs.values():
+            self._update_open(job, now)
+        for record in [record for record in log.records.values() if record.name not in jobs]:
+            self._update_closed(record, now)
+            if record.ended_at is not None and now - record.ended_at > RETENTION:
+                log.remove(record.name)
+        self._open = set(jobs)
+        records = sorted(
+            log.records.values(),
+            key=lambda one: (one.ended_at is not None, one.state != "failed", -(one.ended_at or 0.0), one.name),
+        )
+        self.omitted = max(0, len(records) - MAX_JOBS)
+        return sorted(records[:MAX_JOBS], key=lambda one: one.name)
+
+    def _update_open(self, job: LocalJob, now: float) -> None:
+        record, view = job.recorder.record, job.view
+        record.advance(_state_of(job, record), now)
+        record.problems = sorted({problem.kind for problem in job_problems(job, self._durable)})
+        if (loss := node_loss_status(self._context, job, self.nodes)) is not None and loss.late:
+            record.problems.append("replication")
+        pacing = pacing_status(job)
+        record.overhead = pacing.expected if pacing is not None else None
+        record.step_seconds = self._context.activity.counts(record).mean_period or record.step_seconds
+        if view is None:  # the coordinator has been unreachable since the daemon started
+            return
+        record.interval_steps = max(view.cadence.every, view.cadence.at(record.step).every)
+        newest: dict[TierName, SavedCheckpoint] = {}
+        if view.committed is not None:
+            newest["memory"] = job.recorder.describe(view.committed)
+        if view.peer is not None and view.is_replicated_by_current_attempt:
+            newest["peer"] = job.recorder.describe(view.peer)
+        if view.durable is not None:
+            newest["durable"] = job.recorder.describe(view.durable)
+        record.checkpoints = newest
+
+    def _update_closed(self, record: JobActivity, now: float) -> None:
+        """Update a job that has no memory on this node: it finished, was removed, or the node has rebooted."""
+        if record.name in self._open and record.outcome != "finished":
+            record.epoch = None
+        record.advance("inactive" if record.epoch is None else record.outcome or "failed", now)
+        record.problems, record.overhead = [], None
+        record.checkpoints = {tier: one for tier, one in record.checkpoints.items() if tier == "durable"}
+
+    # ------------------------------------------------------------------ the coordinator
+
+    async def _poll_coordinator(self) -> None:
+        coordinator = self._context.coordinator
+        while True:
+            try:
+                has_cluster = coordinator.is_multi_node and coordinator.health().reachable
+                self.nodes = await coordinator.nodes() if has_cluster else ()
+                await self._resolve_lost_jobs()
+            except BaftError as error:  # an outage is reported by `Coordinator.health`
+                self.nodes = ()
+                self._context.log.debug("activity_poll_failed", why=str(error))
+            await asyncio.sleep(POLL_INTERVAL)
+
+    async def _resolve_lost_jobs(self) -> None:
+        """Stop reporting the failure of a job that is not open here, once it has run elsewhere or was removed."""
+        coordinator, jobs = self._context.coordinator, self._jobs
+        for record in list(self._context.activity.records.values()):
+            if record.state == "failed" and record.name not in jobs and coordinator.health().reachable:
+                view = await coordinator.view(record.name)
+                if record.name not in jobs and (view.token is None or view.token.epoch != record.epoch):
+                    record.epoch = None
+                elif record.name not in jobs and view.finished and record.outcome is None:
+                    record.outcome = "finished"
+
+    # ------------------------------------------------------------------ the file
+
+    def _load(self) -> None:
+        try:
+            records = msgspec.json.decode(self._path.read_bytes(), type=list[JobActivity])
+        except FileNotFoundError:
+            return
+        except (OSError, ValueError, msgspec.MsgspecError) as error:
+            self._context.log.warning("activity_unreadable", path=str(self._path), why=str(error))
+            return
+        log = self._context.activity
+        for record in records:
+            # Reopening a job can commit a step, which creates a record before this file is read.
+            if (early := log.records.get(record.name)) is not None:
+                for checkpoint in (*early.checkpoints.values(), *early.snapshots):
+                    if checkpoint.saved_at is not None:
+                        record.record_snapshot_time(checkpoint.id, checkpoint.saved_at)
+            log.records[record.name] = record
+
+    async def _save_periodically(self) -> None:
+        closing = asyncio.ensure_future(self._closing.wait())
+        try:
+            while not closing.done():
+                await asyncio.wait({closing}, timeout=POLL_INTERVAL)
+                await self._save()
+        finally:
+            closing.cancel()
+
+    async def _save(self) -> None:
+        records = self.refresh()
+        # Compare without the time of the refresh, so that an idle daemon does not write.
+        content = msgspec.json.encode([msgspec.structs.replace(record, updated_at=0.0) for record in records])
+        if content == self._saved:
+            return
+        try:
+            await asyncio.to_thread(self._write, msgspec.json.encode(records))
+        except OSError as error:
+            if not self._save_failed:
+                self._context.log.warning("activity_not_saved", path=str(self._path), why=str(error))
+            self._save_failed = True
+        else:
+            self._saved, self._save_failed = content, False
+
+    def _write(self, data: bytes) -> None:
+        temporary = self._path.with_suffix(".new")
+        temporary.write_bytes(data)
+        os.replace(temporary, self._path)
+
+
+def _state_of(job: LocalJob, record: JobActivity) -> JobState:
+    """Derive the state of an open job from its trainers and from how its last attempt on this node ended."""
+    live = [client for client in job.clients.of_job(job.name) if client.alive and client.state != "left"]
+    training = [one for one in live if one.state in ("training", "finished") and one.token == job.token]
+    if training:
+        record.enter_epoch(job.machine.history.epoch)
+    is_current = record.epoch == job.machine.history.epoch
+    running: JobState = "paused" if record.paused_ranks else "training"
+    if training and record.outcome in (None, "stopped"):
+        return running
+    if any(client.state in ("joining", "restoring") and client.resume_requested_at for client in live):
+        return "starting"
+    if not is_current:
+        return "inactive"
+    if record.outcome is not None:
+        return record.outcome
+    return running if unconnected_ranks(job) else "failed"
