@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from baftd.settings import Settings
     from baftd.wire.messages import ListReply, StatusReply
 
-__all__ = ["SOURCE_SETTINGS", "CheckpointSource"]
+__all__ = ["SOURCE_SETTINGS", "CheckpointSource", "resolve_source_settings"]
 
 SOURCE_SETTINGS = ("run_dir", "durable_dir", "durable_url", "durable_endpoint")
 """The settings that a command with a `CheckpointSource` accepts as flags."""
@@ -46,7 +46,7 @@ class CheckpointSource:
 
     def __init__(self, arguments: argparse.Namespace, *, export: bool = False) -> None:
         """Load the settings. With `export`, a tier that does not exist raises `NothingRestorable`."""
-        self.settings = _resolve_settings(arguments)
+        self.settings = resolve_source_settings(arguments)
         self.is_direct = False
         self.degraded = ""
         self._job: str | None = arguments.job
@@ -168,10 +168,10 @@ class CheckpointSource:
             return None
 
 
-def _resolve_settings(arguments: argparse.Namespace) -> Settings:
+def resolve_source_settings(arguments: argparse.Namespace) -> Settings:
     """Load the settings. `--durable-dir` may be relative, and either tier flag overrides a configured tier."""
     flags = argparse.Namespace(**vars(arguments))
-    directory, url = flags.setting_durable_dir, flags.setting_durable_url
+    directory, url = getattr(flags, "setting_durable_dir", None), getattr(flags, "setting_durable_url", None)
     if directory and directory.strip().lower() not in ("", "off") and "://" not in directory:
         flags.setting_durable_dir = os.path.abspath(os.path.expanduser(directory))
         flags.setting_durable_url = url or "off"
