@@ -614,8 +614,11 @@ class Service:
         if job is None:
             self.clients.remove(client)
             return
-        job.counters.add("lost_ranks")
-        job.log.warning("rank_died", rank=client.rank, pid=client.pid, step=client.step)
+        if job.record_exit(client):
+            job.log.info("rank_terminated", rank=client.rank, pid=client.pid, step=client.step)
+        else:
+            job.counters.add("lost_ranks")
+            job.log.warning("rank_died", rank=client.rank, pid=client.pid, step=client.step)
         job.planner.on_rank_death(client)
         self.rank_failures.on_local_death(job, client)
         try:

@@ -29,7 +29,7 @@ JOB_COUNTERS: Mapping[str, str] = {
     "restores": "restore plans used by resume()",
     "passed_over": "newer steps skipped by restore plans",
     "fenced": "processes of an older attempt that were fenced off from writing",
-    "lost_ranks": "trainers that exited without finish() or leave()",
+    "lost_ranks": "trainers that exited without finish(), leave() or a save after SIGTERM",
     "rescued": "snapshots completed from replicas after their rank died during the copy",
     "timings": "steps for which ranks of this node reported timings",
     "timings_refused": "invalid timing reports that were rejected",

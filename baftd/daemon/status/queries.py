@@ -118,6 +118,7 @@ class QueryHandler:
         if client is None or job is None or client.token is None or client.token != job.token:
             return pong
         client.stall = ping.stall
+        job.recorder.on_heartbeat(client, paused=ping.paused)
         aborted = job.stats.aborted
         if aborted is not None and aborted[0].epoch == client.token.epoch:
             pong.aborted = (aborted[0].step, aborted[1][:4000])
