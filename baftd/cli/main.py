@@ -46,6 +46,7 @@ VERBS = {
     "doctor": "check this machine, the settings and the daemon",
     "selftest": "verify checkpointing on this machine's framework and device",
     "config": "show the settings and where each value comes from",
+    "completion": "print the script that enables tab completion in a shell",
     "version": "print versions",
 }
 """Subcommands and their summaries. Each has a module in `baftd.cli.commands`."""
@@ -97,6 +98,10 @@ def main(argv: Sequence[str] | None = None) -> int:
     """
     if argv is not None:
         return _run(list(argv))
+    if "_ARGCOMPLETE" in os.environ:
+        from baftd.cli.common.completion import complete
+
+        complete(build_parser)
     code = _run(sys.argv[1:])
     if "obstore" in sys.modules:
         _exit_without_finalizing(code)
