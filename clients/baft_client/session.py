@@ -141,14 +141,10 @@ class Session:
         )
         self._reporter = ProblemReporter(self._log)
         self._step = self._resumed_step = 0
-<<<<<<< Updated upstream
-        self._pause_depth = 0
         self.run_reporter = RunReporter(
             RankIdentity(self.job, self.incarnation, self.rank, self.world, identity.pid, identity.pid_start)
         )
         """Reports this rank's progress to `baftd run`."""
-=======
->>>>>>> Stashed changes
 
     # ------------------------------------------------------------------------------------ set by adapters
 
