@@ -12,6 +12,7 @@ from typing import TypeVar, get_args
 
 import msgspec
 
+from baftd import __version__
 from baftd.errors import BaftError, ProtocolError, error_class
 from baftd.limits import LARGEST
 from baftd.wire.messages import PROTOCOL, ErrorReply, Message, Reply, Request
@@ -64,11 +65,13 @@ _NODE_TAGS = _tags(NodeRequest, NodeReply)
 
 
 class _Head(msgspec.Struct):
-    """The common fields of a message, which are enough to reply to one that fails to decode."""
+    """The fields that every protocol version keeps, which are enough to reply to a message that fails to decode."""
 
     type: str = ""
     protocol: int = PROTOCOL
     id: int = 0
+    client_version: str = ""
+    daemon_version: str = ""
 
 
 _heads = msgspec.msgpack.Decoder(_Head)
@@ -93,26 +96,30 @@ def encode(message: Message) -> bytes:
 
 def decode_request(frames: Sequence[bytes]) -> Request:
     """Decode a client's request. Raises `ProtocolError` unless it is one valid message of this protocol version."""
-    return _decode(_requests, frames)
+    return _decode(_requests, frames, _TAGS, "a client", "the daemon")
 
 
 def decode_reply(frames: Sequence[bytes]) -> Reply:
     """Decode a daemon's message to a client. Raises `ProtocolError` if it is invalid."""
-    return _decode(_replies, frames)
+    return _decode(_replies, frames, _TAGS, "the daemon", "this process")
 
 
 def decode_node_request(frames: Sequence[bytes]) -> NodeRequest:
     """Decode a request from another daemon. Raises `ProtocolError` if it is invalid."""
-    return _decode(_node_requests, frames, _NODE_TAGS)
+    return _decode(_node_requests, frames, _NODE_TAGS, "the requesting daemon", "the answering one")
 
 
 def decode_node_reply(frames: Sequence[bytes]) -> NodeReply:
     """Decode a reply from another daemon. Raises `ProtocolError` if it is invalid."""
-    return _decode(_node_replies, frames, _NODE_TAGS)
+    return _decode(_node_replies, frames, _NODE_TAGS, "the answering daemon", "the requesting one")
 
 
 def _decode(
-    decoder: msgspec.msgpack.Decoder[_MessageT], frames: Sequence[bytes], tags: frozenset[str] = _TAGS
+    decoder: msgspec.msgpack.Decoder[_MessageT],
+    frames: Sequence[bytes],
+    tags: frozenset[str],
+    sender: str,
+    receiver: str,
 ) -> _MessageT:
     if len(frames) != MAX_FRAMES:
         raise ProtocolError(
@@ -126,12 +133,7 @@ def _decode(
     _check_depth(data)
     head = _read_head(data)
     if head is not None and head.protocol != PROTOCOL:
-        raise ProtocolError(
-            f"protocol version mismatch: the {head.type or 'message'} uses protocol {head.protocol}, this side uses "
-            f"{PROTOCOL}.",
-            field="protocol",
-            hint="Install the same version of baftd for the daemon, the trainers and the CLI, then restart the daemon.",
-        )
+        raise _mismatch_error(head, sender, receiver)
     try:
         return decoder.decode(data)
     except msgspec.ValidationError as error:
@@ -139,6 +141,19 @@ def _decode(
         raise ProtocolError(text, field=field) from error
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError, OverflowError, ValueError) as error:
         raise ProtocolError(f"not a MessagePack message: {error}.", field="message", hint=_FOREIGN_HINT) from error
+
+
+def _mismatch_error(head: _Head, sender: str, receiver: str) -> ProtocolError:
+    """Build the error for a message of another protocol version. Requests other than `Hello` name no release."""
+    release = (head.client_version or head.daemon_version)[:64]
+    theirs = f"baftd {release}" if release else "another version of baftd"
+    older = sender if head.protocol < PROTOCOL else receiver
+    return ProtocolError(
+        f"protocol version mismatch: {sender} runs {theirs} (protocol {head.protocol}), but {receiver} runs baftd "
+        f"{__version__} (protocol {PROTOCOL}).",
+        field="protocol",
+        hint=f"Install the newer version for {'that client' if older == 'a client' else older}, and restart it.",
+    )
 
 
 _FOREIGN_HINT = "A program other than baftd may be using this socket."
@@ -246,7 +261,14 @@ def _explain(text: str, kind: str, tags: frozenset[str]) -> tuple[str, str]:
 def error_reply(error: BaftError, *, id: int = 0) -> ErrorReply:
     """Convert an exception to an `ErrorReply`."""
     field = error.field if isinstance(error, ProtocolError) else ""
-    return ErrorReply(id=id, code=error.code, message=error.message[:4096], hint=error.hint[:4096], field=field[:4096])
+    return ErrorReply(
+        id=id,
+        code=error.code,
+        message=error.message[:4096],
+        hint=error.hint[:4096],
+        field=field[:4096],
+        daemon_version=__version__,
+    )
 
 
 def reply_error(reply: ErrorReply) -> BaftError:

@@ -19,7 +19,8 @@ import msgspec
 import zmq
 import zmq.asyncio
 
-from baftd.checkpoint.model.membership import NodeInfo
+from baftd import __version__
+from baftd.checkpoint.model.membership import PROTOCOL_HINT, NodeInfo, describe_protocol_mismatch
 from baftd.errors import BaftError, Fenced, FormatError, JobNameError, ProtocolError, TryAgain, Unreachable, UsageError
 from baftd.settings.addresses import is_loopback, join_address, parse_address
 from baftd.telemetry import get_logger
@@ -189,9 +190,17 @@ class Links:
             BaftError: The peer replied with an error, which is raised as its original class.
         """
         reply = await (self._ask_self if node == self.node else self._ask)(node, message, timeout)
-        if isinstance(reply, ErrorReply):
-            raise codec.reply_error(reply)
-        return reply
+        if not isinstance(reply, ErrorReply):
+            return reply
+        link = self._links.get(node)
+        if reply.field == "type" and link is not None and link.peer.version not in ("", __version__):
+            raise ProtocolError(
+                f"its daemon runs baftd {link.peer.version}, which does not support the {type(message).__name__} of "
+                f"baftd {__version__} on node {self.node}.",
+                field="type",
+                hint=f"Upgrade the daemon of node {node}, then try again.",
+            )
+        raise codec.reply_error(reply)
 
     async def _ask_self(self, node: str, message: NodeRequest, timeout: float) -> NodeReply:
         work = self._spawn(self._reply(node, message))
@@ -249,6 +258,9 @@ class Links:
     def _check_peer(self, peer: NodeInfo) -> None:
         """Raise `Unreachable` if this node must not connect to the peer."""
         prefix = f"cannot contact node {peer.name} at {peer.control or 'no address'}"
+        if mismatch := describe_protocol_mismatch(self.node, peer):
+            self._refusals.record("protocol", f"node {peer.name}", f"is not contacted: {mismatch} {PROTOCOL_HINT}")
+            raise Unreachable(f"{prefix}: {mismatch}", hint=PROTOCOL_HINT)
         try:
             local = is_loopback(_host(peer.control))
         except ValueError as error:

@@ -25,6 +25,7 @@ from baftd.wire import codec, messages
 from baftd.wire.credentials import check_socket_path, parse_peer_address, prepare_run_dir
 from baftd.wire.lock import DaemonLock
 from baftd.wire.messages import Reply, Request
+from baftd.wire.mismatches import MismatchLog
 
 __all__ = ["Incoming", "Peer", "Server", "WireCounters"]
 
@@ -113,6 +114,7 @@ class Server:
         """Initialize the server. `allow_uids` may connect in addition to the daemon's user and root."""
         self.path = check_socket_path(socket_path)
         self.counters = WireCounters()
+        self.mismatches = MismatchLog(clock)
         self._clients = tuple(allow_uids)
         self._allowed = frozenset(allow_uids) | {os.geteuid(), 0}
         self._max_peers = max_peers
@@ -202,6 +204,8 @@ class Server:
         try:
             message = codec.decode_request(parts)
         except ProtocolError as error:
+            if error.field == "protocol":
+                self.mismatches.record(str(error))
             self._refuse(identity, error.field, error.message, codec.message_id(parts), error.hint)
             return None
         known = self._track_peer(identity, credentials.uid, credentials.gid, credentials.pid)
@@ -237,7 +241,7 @@ class Server:
             self.counters.refused[name] -= 1  # leftover messages from a dead process are not an error
             return
         if times in (1, 10, 100) or times % 1000 == 0:
-            self._log.warning("refused", field=name, why=text, times=times)
+            self._log.warning("refused", field=name, why=f"{text} {hint}".rstrip(), times=times)
 
     def send(self, peer: Peer, message: Reply) -> bool:
         """Queue a reply without blocking. If the peer is gone or not reading, count the drop and return False."""

@@ -1,4 +1,4 @@
-"""Linux network and time namespaces for simulated hosts (root only).
+"""Linux namespaces for simulated hosts and containers (root only).
 
 The namespaces are anonymous and held by file descriptors. They disappear with their last process and descriptor, so a
 killed test leaves nothing behind.
@@ -8,13 +8,22 @@ from __future__ import annotations
 
 import ctypes
 import os
+import signal
+import socket
+import subprocess
 import threading
 import time
-from collections.abc import Callable
+import unittest
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from functools import cache
 
 _NETWORK = 0x40000000  # CLONE_NEWNET
 _CLOCKS = 0x00000080  # CLONE_NEWTIME
+_CONTAINER = 0x20000000 | 0x00020000 | 0x08000000 | 0x04000000  # CLONE_NEWPID, NEWNS, NEWIPC and NEWUTS
+_BIND = 0x1000  # MS_BIND
+_ALL_PRIVATE = 0x4000 | 0x40000  # MS_REC and MS_PRIVATE
+_SET_DEATH_SIGNAL = 1  # PR_SET_PDEATHSIG
 
 _libc = ctypes.CDLL(None, use_errno=True)
 
@@ -27,6 +36,12 @@ class HostNamespaces:
     clocks: str = ""
     wall: float = 0.0
     """Offset of `time.time()` in seconds. The kernel has one wall clock, so Python is patched; C code is unaffected."""
+    container: bool = False
+    """Run as PID 1 of new PID, mount, IPC and UTS namespaces. SIGTERM and SIGKILL are passed on to it."""
+    mounts: Sequence[Sequence[str]] = ()
+    """(source, target) pairs to bind in the container, in order. An empty source mounts a new tmpfs."""
+    uid: int = 0
+    """The container's user and group."""
 
     def launcher(self) -> list[str]:
         """Return a command prefix that enters the network namespace and executes the rest of the command."""
@@ -43,6 +58,56 @@ class HostNamespaces:
             ahead, now, now_ns = self.wall, time.time, time.time_ns
             time.time = lambda: now() + ahead
             time.time_ns = lambda: now_ns() + int(ahead * 1e9)
+        if self.container:
+            _enter_container(self.mounts, self.uid)
+
+
+def _enter_container(mounts: Sequence[Sequence[str]], uid: int) -> None:
+    """Fork into new namespaces. Only the child returns; the parent exits with its status."""
+    hostname = f"pod-{os.getpid()}"
+    _check(_libc.unshare(_CONTAINER))
+    _mount("none", "/", "", _ALL_PRIVATE)
+    parent_alive, held_by_parent = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+    child = os.fork()
+    if child:
+        signal.signal(signal.SIGTERM, lambda *_: os.kill(child, signal.SIGTERM))
+        code = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+        os._exit(code if code >= 0 else 128 - code)
+    os.close(held_by_parent)
+    socket.sethostname(hostname)
+    _mount("proc", "/proc", "proc", 0)
+    for source, target in mounts:
+        _mount(source or "tmpfs", target, "tmpfs", _BIND if source else 0)
+    if uid:
+        os.setgroups([])
+        os.setgid(uid)
+        os.setuid(uid)
+    _check(_libc.prctl(_SET_DEATH_SIGNAL, signal.SIGKILL))  # a change of user would reset it
+    try:
+        os.read(parent_alive, 1)
+    except BlockingIOError:
+        os.close(parent_alive)
+    else:
+        os._exit(1)
+
+
+def _mount(source: str, target: str, kind: str, flags: int) -> None:
+    _check(_libc.mount(source.encode(), target.encode(), kind.encode(), ctypes.c_ulong(flags), None))
+
+
+@cache
+def _can_create_containers() -> bool:
+    command = ["unshare", "--pid", "--fork", "--mount-proc", "--ipc", "--uts", "true"]
+    try:
+        return subprocess.run(command, capture_output=True, timeout=60, check=False).returncode == 0
+    except FileNotFoundError:
+        return False
+
+
+def needs_containers() -> None:
+    """Skip the test if `HostNamespaces.container` is not permitted."""
+    if os.geteuid() != 0 or not _can_create_containers():
+        raise unittest.SkipTest("needs root, `unshare` and the permission to create PID and mount namespaces")
 
 
 @dataclass

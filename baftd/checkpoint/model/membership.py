@@ -5,7 +5,26 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-__all__ = ["NodeInfo", "NodeLease", "describe_settings_mismatch"]
+from baftd import __version__
+
+__all__ = [
+    "CLUSTER_PROTOCOL",
+    "FIRST_RELEASE",
+    "PROTOCOL_HINT",
+    "NodeInfo",
+    "NodeLease",
+    "describe_protocol_mismatch",
+    "describe_settings_mismatch",
+    "running_nodes",
+]
+
+CLUSTER_PROTOCOL = "1"
+"""The version of everything that daemons share: control messages, bulk transfers and the state in Redis. Optional
+fields and new requests do not change it.
+"""
+FIRST_RELEASE = "0.1.0"
+"""The release without pins, snapshots on demand and incremental checkpoints."""
+PROTOCOL_HINT = "Stop all daemons of the cluster, then start them with one version; training continues meanwhile."
 
 
 @dataclass(frozen=True)
@@ -29,6 +48,8 @@ class NodeInfo:
     """The baftd version."""
     policy: str = ""
     """The settings that all nodes must share, as text: "interval every step, durable_every 10 min"."""
+    protocol: str = "1"
+    """Its `CLUSTER_PROTOCOL`. Release 0.1.0 does not register one."""
 
 
 @dataclass(frozen=True)
@@ -45,6 +66,21 @@ class NodeLease:
     alive: bool
     silent: float
     stopped: bool = False
+
+
+def running_nodes(nodes: Iterable[NodeLease]) -> list[NodeInfo]:
+    """Return the nodes whose daemons are neither lost nor stopped."""
+    return [lease.info for lease in nodes if lease.alive and not lease.stopped]
+
+
+def describe_protocol_mismatch(node: str, peer: NodeInfo) -> str:
+    """Describe why this daemon, named `node`, cannot work with `peer`. Return an empty string if it can."""
+    if peer.protocol == CLUSTER_PROTOCOL:
+        return ""
+    return (
+        f"protocol version mismatch: node {peer.name} runs baftd {peer.version[:64]} (cluster protocol "
+        f"{peer.protocol[:16]}), but node {node} runs baftd {__version__} (cluster protocol {CLUSTER_PROTOCOL})."
+    )
 
 
 def describe_settings_mismatch(node: str, nodes: Iterable[NodeLease]) -> str:

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Mapping
 
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
+from baftd.checkpoint.model.membership import FIRST_RELEASE, running_nodes
 from baftd.checkpoint.model.metadata import JobView
 from baftd.checkpoint.recovery.planner import format_ranks
 from baftd.daemon.job.snapshot_requests import SnapshotRequester
@@ -89,6 +90,9 @@ class JobSaver:
         view = await context.coordinator.view(name)
         step = max(step, view.restored.step if view.restored is not None else 1)
         outdated = [rank.rank for rank in _ranks(replies) if not rank.accepts_requests]
+        if any(node.version == FIRST_RELEASE for node in running_nodes(await context.coordinator.nodes())):
+            answered = {rank.rank for rank in _ranks(replies)}  # such a daemon does not pass the request on
+            outdated = sorted({*outdated, *(set(range(view.lineage[0].world)) - answered)})
         if not outdated:
             view, replies = await self._wait_for_commit(request, token, step, replies)
         if view.token != token:
@@ -102,7 +106,8 @@ class JobSaver:
         if outdated:
             error = Degraded(
                 f"job {name} cannot take a snapshot on demand, because of baftd 0.1.0 in {format_ranks(outdated)}.",
-                hint="Restart the job with this version of baftd, or call ckpt.save() in the training script.",
+                hint="Upgrade the daemons of these ranks and restart the job with this version of baftd, or call "
+                "ckpt.save() in the training script.",
             )
         else:
             error = _timeout_error(request, step, view.lineage[0].world, replies)

@@ -25,7 +25,7 @@ from baftd.daemon.recovery.orphans import watch_orphan
 from baftd.daemon.runtime.clients import ClientTable
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.slots.files import SlotFiles
-from baftd.errors import BaftError, FormatError, Unreachable
+from baftd.errors import BaftError, FormatError, ProtocolError, Unreachable
 from baftd.memory.journal import Journal
 from baftd.memory.manifest import NodeManifest
 from baftd.wire.messages import DeviceInfo
@@ -40,6 +40,7 @@ async def open_job(
 
     `persister` is set before the job joins the coordinator, whose reply may request a durable write that was pending.
     """
+    shared_epochs = await _read_shared_epochs(context, name)
     arena = context.root.job(name)
     arena.create(context.settings.clients)
     if not context.root.instance_id():
@@ -60,8 +61,7 @@ async def open_job(
     headers, unbacked = files.headers(), files.unbacked()
     files.close()
     history = _merge_history(records, manifest)
-    with contextlib.suppress(Unreachable):  # the node's own manifest is enough to continue
-        history.merge((await context.coordinator.history(name)).epochs())
+    history.merge(shared_epochs)
     await _extend_history_from_headers(context, name, history, headers.values())
     machine, ready = NodeStateMachine.rebuild(
         name, context.node, context.instance_id, history=history, records=records, headers=headers, unbacked=unbacked
@@ -95,6 +95,18 @@ async def open_job(
         verified = sum(1 for table in machine.tables.values() for _ in table.verified_slots())
         log.info("taken_up", slots=len(headers), verified=verified, epoch=history.epoch, highest=history.highest_step)
     return job
+
+
+async def _read_shared_epochs(context: DaemonContext, name: str) -> list[EpochMetadata]:
+    """Return the job's epochs from the coordinator. Raise `ProtocolError` if an incompatible version stored them."""
+    try:
+        return list((await context.coordinator.history(name)).epochs())
+    except Unreachable:  # the node's own manifest is enough to continue
+        return []
+    except ProtocolError as error:
+        context.log.warning("job_incompatible", job=name, why=str(error))
+        context.server.mismatches.record(str(error))
+        raise
 
 
 def _repair_slot(job: LocalJob, rank: int, slot: int) -> None:
