@@ -46,6 +46,11 @@ class Script:
     def run(self, kill_at: str = "", **env: str) -> Run:
         return self._run("work", self._auto.environment({}) | {"KILL_AT": kill_at, **env})
 
+    def run_twice_in_one_attempt(self) -> None:
+        environment = self._auto.environment({})
+        for _ in range(2):
+            self._run("work", environment).check()
+
     def reference(self) -> list[str]:
         self._run("reference", {}).check()
         return results(self.dirs.base / "reference", "weights")
@@ -185,6 +190,15 @@ def test_unseeded_split_resumes_with_a_warning(script: Any) -> None:
     job.run().check()
     assert_resumed(job.steps[0])
     assert "resumes with other data" in job.report.summary()
+
+
+@full
+def test_equal_processes_of_one_command_get_their_own_jobs(script: Any) -> None:
+    job = script("lightning")
+    job.run_twice_in_one_attempt()
+    assert job.steps == [ALL_STEPS]
+    job.run_twice_in_one_attempt()
+    assert (job.steps, job.report.attached, job.report.notes) == ([[]], ["gpt", "gpt-train2"], [])
 
 
 @full

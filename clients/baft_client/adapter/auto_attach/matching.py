@@ -67,13 +67,14 @@ def select_job(training: TrainingRecord, records: Mapping[int, TrainingRecord], 
     Args:
         training: The training that is about to start.
         records: The earlier trainings, by job number.
-        in_use: The jobs of processes that are alive, including the earlier trainings of this process.
+        in_use: The jobs that other trainings of this attempt have claimed.
     """
 
-    def distance(number: int) -> tuple[int, bool, bool, int]:
+    def distance(number: int) -> tuple[int, bool, bool, bool, int]:
         saved = records[number]
         return (
             len(training.signature.differences(saved.signature)),
+            training.signature.command != saved.signature.command,
             training.signature.weights != saved.signature.weights,
             training.position != saved.position,
             number,

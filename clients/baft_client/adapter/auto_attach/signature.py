@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+import argparse
+import dataclasses
 import enum
 import hashlib
 import os
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import islice
+from types import SimpleNamespace
 from typing import Any
 
 import msgspec
+
+from baftd.telemetry import get_logger
 
 __all__ = ["Signature", "digest_arguments", "digest_contents", "digest_values", "make_signature", "public_scalars"]
 
@@ -23,6 +28,8 @@ _OPERATIONAL_NAME = re.compile(
 """Options that an operator or a wrapper script changes between the runs of one training."""
 
 _LIMIT_NAME = re.compile(r"((max|num|n|total)_)?(train(ing)?_)?(steps|epochs?|iters|time)")
+
+_SWITCH = re.compile(r"--(do|no|overwrite|verbose|debug)([-_]|$)")
 
 _GENERATED_TEXT = re.compile(
     r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}"  # UUID
@@ -46,6 +53,7 @@ class Signature(msgspec.Struct, frozen=True):
         limit: The number of steps or epochs to train.
         data: A sample of the data and other inputs. It changes at each start if the script splits without a seed.
         weights: A sample of the initial weights. It only breaks ties, because many scripts do not seed them.
+        command: The whole command line. It only breaks ties.
     """
 
     config: dict[str, str]
@@ -53,24 +61,38 @@ class Signature(msgspec.Struct, frozen=True):
     limit: str
     data: str
     weights: str
+    command: str
 
     def config_differences(self, other: Signature) -> list[str]:
         """Return the names in `config` that differ. Names that only one side has come from a framework upgrade."""
         return [name for name, value in self.config.items() if other.config.get(name, value) != value]
 
     def differences(self, other: Signature) -> list[str]:
-        """Return the names of everything that differs, except the weights."""
+        """Return the names of everything that differs, except for the tie-breakers."""
         fields = [name for name in ("arguments", "limit", "data") if getattr(self, name) != getattr(other, name)]
         return self.config_differences(other) + fields
 
 
 def make_signature(
-    *, model: object, hyperparameters: Mapping[str, Any], limit: object, data: object, weights: object, arguments: str
+    *,
+    model: object,
+    hyperparameters: Mapping[str, Any],
+    limit: object,
+    data: object,
+    weights: object,
+    argv: Sequence[str],
 ) -> Signature:
     """Build a signature. Operational options and limits among the `hyperparameters` are left out."""
     config = {str(name): digest_values(value) for name, value in hyperparameters.items() if _is_relevant(str(name))}
     config["model"] = digest_values(model)
-    return Signature(config, arguments, digest_values(limit), digest_contents(data), digest_contents(weights))
+    return Signature(
+        config=config,
+        arguments=digest_arguments(argv),
+        limit=digest_values(limit),
+        data=digest_contents(data),
+        weights=digest_contents(weights),
+        command=digest_values(list(argv)),
+    )
 
 
 def digest_arguments(argv: Sequence[str]) -> str:
@@ -81,7 +103,7 @@ def digest_arguments(argv: Sequence[str]) -> str:
             is_relevant = _is_relevant(option[1] or option[3])
         if is_relevant:
             kept.append(argument)
-        if option and "=" in argument:
+        if option and ("=" in argument or _SWITCH.match(argument)):
             is_relevant = True  # what follows is not its value
     return digest_values(kept)
 
@@ -111,7 +133,14 @@ def _is_relevant(name: str) -> bool:
 
 
 def _digest(parts: Iterable[str]) -> str:
-    return hashlib.sha256("\0".join(parts).encode("utf-8", "replace")).hexdigest()[:12]
+    total = hashlib.sha256()
+    try:
+        for part in parts:
+            total.update(part.encode("utf-8", "replace") + b"\0")
+    except Exception as error:  # noqa: BLE001  the script's objects, such as a config with an unresolved value
+        note = f"auto-attach compares only part of this training's configuration or data: {error!r}"
+        get_logger("client").warning("signature_incomplete", note=note)
+    return total.hexdigest()[:12]
 
 
 def _format_values(value: Any, depth: int) -> Iterator[str]:
@@ -126,6 +155,8 @@ def _format_values(value: Any, depth: int) -> Iterator[str]:
         for name in sorted((name for name in value if _is_relevant(str(name))), key=str):
             yield str(name)
             yield from _format_values(value[name], depth - 1)
+    elif depth and (isinstance(value, argparse.Namespace | SimpleNamespace) or dataclasses.is_dataclass(type(value))):
+        yield from _format_values(getattr(value, "__dict__", {}), depth - 1)
     elif depth and isinstance(value, list | tuple):
         for item in value:
             yield from _format_values(item, depth - 1)

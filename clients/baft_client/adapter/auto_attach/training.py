@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from baft_client.adapter.auto_attach.matching import TrainingRecord, can_resume, job_name, select_job
 from baft_client.adapter.auto_attach.registry import Registry
-from baft_client.adapter.auto_attach.signature import digest_arguments, make_signature
+from baft_client.adapter.auto_attach.signature import make_signature
 from baft_client.adapter.extra import TRAINING_RECORD
 from baft_client.process.fork_hooks import active_sessions
 from baftd.bootstrap import _baftd_hooks as hooks
@@ -51,8 +51,8 @@ class Training:
         self.extra: dict[str, Any] = {}
         self._position = next(_positions)
         self._in_pool = bool(multiprocessing.parent_process()) or threading.current_thread() != threading.main_thread()
-        self._owner = (os.environ[hooks.ATTEMPT_VARIABLE], os.getpid(), start_time(os.getpid()) or 0)
-        self._arguments = digest_arguments(sys.argv)
+        self._owner = (_attempt_id(), os.getpid(), start_time(os.getpid()) or 0)
+        self._argv = list(sys.argv)
         self._by_order = os.environ.get(BY_ORDER_VARIABLE) == "1"
         self._number = 0
         self._record: TrainingRecord | None = None
@@ -66,13 +66,13 @@ class Training:
         """Choose the job on rank 0 and share the choice.
 
         Args:
-            describe: Returns the arguments of `make_signature`, except `arguments`.
+            describe: Returns the arguments of `make_signature`, except `argv`.
             rank: Rank of this process.
             world: Number of ranks.
             broadcast: Returns rank 0's bytes on every rank.
         """
         if rank == 0:
-            signature = make_signature(**describe(), arguments=self._arguments)
+            signature = make_signature(**describe(), argv=self._argv)
             position = None if self._in_pool and world == 1 else self._position
             self._record = TrainingRecord(signature, position, os.environ[hooks.RUN_VARIABLE], self._owner)
             self.extra[TRAINING_RECORD] = self
@@ -117,7 +117,7 @@ class Training:
         self._registry = Registry(root / ".auto-attach" / self._base)
         with self._registry.locked():
             records = self._registry.read()
-            in_use = {number for number, saved in records.items() if _is_running(*saved.owner)}
+            in_use = {number for number, saved in records.items() if _is_in_use(saved)}
             self._number = self._position + 1 if self._by_order else select_job(record, records, in_use)
             previous = records.get(self._number)
             if previous is not None and previous.state != "new":
@@ -136,8 +136,7 @@ class Training:
         """Warn if the user may have expected this training to resume an earlier one."""
         for number, saved in sorted(unclaimed.items(), reverse=True):
             differences = record.signature.differences(saved.signature)
-            is_next_in_sweep = saved.state == "finished" and saved.run == record.run and differences != ["data"]
-            if saved.state != "new" and saved.position == record.position and not is_next_in_sweep:
+            if saved.state != "new" and saved.position == record.position:
                 _warn(
                     f"job {job_name(self._base, self._number)} starts from the beginning, because this training "
                     f"differs from job {job_name(self._base, number)} in: {', '.join(differences)}. If they are the "
@@ -149,7 +148,7 @@ class Training:
         assert self._record is not None
         if self._by_order or can_resume(self._record, saved):
             return
-        self._write(replace(saved, owner=self._owner))  # the next attempt then chooses another job
+        self._write(saved)  # the next attempt then chooses another job
         differences = ", ".join(self._record.signature.differences(saved.signature))
         error = ModelMismatch(
             f"the checkpoint of job {self.job} was saved by another training, which differs in: {differences}.",
@@ -194,12 +193,20 @@ def is_attached_by_script(entry_point: str, owners: Iterable[object]) -> bool:
     return False
 
 
-def _is_running(attempt: str, pid: int, started: int) -> bool:
-    """Return True if a process of this attempt is alive. The daemon deals with survivors of earlier attempts."""
-    if attempt != os.environ[hooks.ATTEMPT_VARIABLE] or start_time(pid) != started:
+def _attempt_id() -> str:
+    return f"{os.environ[hooks.ATTEMPT_VARIABLE]}.{os.environ.get('TORCHELASTIC_RESTART_COUNT', '0')}"
+
+
+def _is_in_use(record: TrainingRecord) -> bool:
+    """Return True if this attempt has finished the job, or the process that claimed it is alive.
+
+    The daemon deals with the survivors of earlier attempts.
+    """
+    attempt, pid, started = record.owner
+    if attempt != _attempt_id():
         return False
     fields = stat_fields(pid)
-    return fields is not None and fields[0] != b"Z"
+    return record.state == "finished" or (fields is not None and fields[0] != b"Z" and start_time(pid) == started)
 
 
 def _calls_attach(code: CodeType, namespace: Mapping[str, Any]) -> bool:

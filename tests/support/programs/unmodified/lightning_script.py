@@ -74,7 +74,7 @@ def main():
         if options.get("own_attach"):
             callbacks.append(OwnAttach())
         if options.get("own_checkpoints"):
-            callbacks.append(pl.callbacks.ModelCheckpoint("output", every_n_train_steps=2, save_last=True))
+            callbacks.append(pl.callbacks.ModelCheckpoint("output", every_n_train_steps=5, save_last=True))
         trainer = pl.Trainer(
             accelerator="cpu",
             devices=world,
