@@ -56,6 +56,10 @@ class CachedQuery(Generic[T]):
             self.value, self.error = await self._query(), ""
         except (BaftError, OSError) as error:
             self.error = str(error)
+            self._context.log.debug("query_failed", query=self._name, why=self.error)
+        except Exception:
+            self.error = "an internal error occurred; see the daemon's log."
+            raise
         finally:
             self._running = None
             self._expires = self._context.clock() + self._max_age

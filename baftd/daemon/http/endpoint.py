@@ -4,8 +4,12 @@ from __future__ import annotations
 
 import socket
 
+from baftd.daemon.http.metrics import MetricsExporter
+from baftd.daemon.http.page import PageApi, static_routes
+from baftd.daemon.http.readiness import ReadinessProbe
 from baftd.daemon.http.server import HttpServer, Request, Response, Route, text_response
 from baftd.daemon.http.status import StatusSource
+from baftd.daemon.status.tracker import ActivityTracker
 from baftd.settings import Settings
 from baftd.settings.addresses import join_address, parse_address
 
@@ -26,7 +30,10 @@ class HttpEndpoint:
             "/healthz": Route(_healthy, any_host=True),
             "/readyz": Route(_starting, any_host=True),
             "/metrics": Route(_starting, any_host=True),
+            **dict.fromkeys(PageApi.PATHS, Route(_starting)),
+            **static_routes(),
         }
+        self._activity: ActivityTracker | None = None
         host, hostname = parse_address(settings.http_listen)[0], socket.gethostname()
         allowed_hosts = {host, hostname, settings.node, *settings.http_allowed_hosts}
         self._server = HttpServer(settings.http_listen, self._routes, allowed_hosts)
@@ -34,10 +41,26 @@ class HttpEndpoint:
 
     def attach(self, source: StatusSource) -> None:
         """Begin to serve the state of a daemon that has finished starting."""
+        self._activity = activity = ActivityTracker(source.context, source.jobs, source.durable)
+        readiness = ReadinessProbe(source)
+        exporter = MetricsExporter(source, activity, readiness)
+
+        async def ready(request: Request) -> Response:
+            reasons = readiness.reasons()
+            return text_response("\n".join(reasons), 503) if reasons else text_response("ok")
+
+        async def metrics(request: Request) -> Response:
+            return Response(*exporter.render(request.accept))
+
+        self._routes["/readyz"] = Route(ready, any_host=True)
+        self._routes["/metrics"] = Route(metrics, any_host=True)
+        self._routes.update(PageApi(source, activity).routes())
 
     async def close(self) -> None:
         """Stop serving."""
         await self._server.close()
+        if self._activity is not None:
+            await self._activity.close()
 
 
 async def _healthy(request: Request) -> Response:

@@ -29,7 +29,7 @@ MAX_CONNECTIONS = 64
 """Open connections. A further one replaces the oldest, so that idle clients cannot lock out a probe."""
 CONNECTION_TIMEOUT = 10.0
 """Seconds that a client has to send its request and read the response."""
-ACCEPT_INTERVAL = 0.01
+ACCEPT_INTERVAL = 0.005
 """Seconds between accepted connections. Waiting clients stay in the kernel's backlog, where they cost nothing."""
 MAX_REQUEST_BYTES = 32 << 10
 """Size limit of a request. It leaves room for the cookies of an authenticating proxy."""
@@ -204,7 +204,7 @@ def _bind(address: str) -> socket.socket:
     try:
         # A name such as localhost often has both kinds of address; IPv6 is disabled in many containers.
         family, _, _, _, resolved = min(socket.getaddrinfo(host, port, type=socket.SOCK_STREAM), key=lambda one: one[0])
-        listener = socket.create_server(resolved, family=family, backlog=1024, dualstack_ipv6=host == "::")
+        listener = socket.create_server(resolved, family=family, backlog=512, dualstack_ipv6=host == "::")
     except (OSError, ValueError) as error:
         code = getattr(error, "errno", None)
         if code == errno.EADDRINUSE:

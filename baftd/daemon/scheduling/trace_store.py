@@ -7,7 +7,7 @@ Steps are stored as received (`events` stays packed), with per-rank limits on st
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 from baftd.telemetry.spans import Spans
 from baftd.wire.messages import DaemonSpan, RankStep, TraceReply, TraceRequest
@@ -65,6 +65,10 @@ class TraceStore:
         """Return the first and last stored step, or (0, 0) if there is none."""
         rings = [ring.steps for ring in self._ranks.values() if ring.steps]
         return (min(steps[0].step for steps in rings), max(steps[-1].step for steps in rings)) if rings else (0, 0)
+
+    def steps_by_rank(self) -> dict[int, Sequence[RankStep]]:
+        """Return each rank's stored steps, oldest first. The sequences change when a step is added."""
+        return {rank: ring.steps for rank, ring in self._ranks.items()}
 
     def reply(self, message: TraceRequest, node: str, epoch: int, spans: Spans) -> TraceReply:
         """Build a reply with the newest requested steps that fit in a message, and the daemon's spans during them."""

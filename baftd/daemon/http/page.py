@@ -1,0 +1,211 @@
+"""The routes of the web page: its static files and the JSON documents that it polls."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import time
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+from functools import partial
+from importlib import resources
+
+import msgspec
+
+from baftd.daemon.http.cache import CachedQuery
+from baftd.daemon.http.history import SAMPLE_INTERVAL, OverheadHistory, OverheadSample
+from baftd.daemon.http.redaction import Redactor, known_secrets
+from baftd.daemon.http.server import Request, Response, Route, text_response
+from baftd.daemon.http.status import StatusSource
+from baftd.daemon.http.timeline import Timeline, select_timeline
+from baftd.daemon.http.views import Json, checkpoints_view, daemon_view, jobs_view, nodes_view
+from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.status.bubbles import pacing_status
+from baftd.daemon.status.tracker import ActivityTracker
+from baftd.wire.messages import ListRequest
+
+__all__ = ["PageApi", "static_routes"]
+
+MAX_AGE = 0.9
+"""Seconds for which a document is reused. The page polls once per second."""
+TIMEOUT = 1.0
+"""Seconds after which a request gets the previous document."""
+LIST_MAX_AGE = 5.0
+REMOTE_LIST_MAX_AGE = 20.0
+"""Seconds for which a checkpoint list is reused if it takes requests to other nodes or to an object store."""
+LIST_TIMEOUT = 0.3
+SLOW_LIST = 5.0
+"""Seconds after which the page says that a listing is still running."""
+KEPT_TIMELINES = 4
+"""Jobs whose last timeline is kept after their timings are discarded."""
+
+_CONTENT_TYPES = {
+    "css": "text/css; charset=utf-8",
+    "html": "text/html; charset=utf-8",
+    "js": "text/javascript; charset=utf-8",
+    "svg": "image/svg+xml",
+}
+
+
+def static_routes() -> dict[str, Route]:
+    """Return a route for each file of the page.
+
+    The files are read now, so that no request names a path, and upgrading the package does not affect this daemon.
+    """
+    routes = {}
+    for file in (resources.files("baftd.daemon.http") / "static").iterdir():
+        if content_type := _CONTENT_TYPES.get(file.name.rpartition(".")[2]):
+            path = "/" if file.name == "index.html" else f"/static/{file.name}"
+            routes[path] = Route(partial(_constant, Response(file.read_bytes(), content_type)))
+    return routes
+
+
+async def _constant(response: Response, request: Request) -> Response:
+    return response
+
+
+@dataclass
+class _JobData:
+    """What the page keeps about one job."""
+
+    listing: CachedQuery[Json]
+    history: OverheadHistory = field(default_factory=OverheadHistory)
+    documents: dict[str, CachedQuery[Response]] = field(default_factory=dict)
+
+
+class PageApi:
+    """Builds the page's documents, each at most once per `MAX_AGE` for all clients, and samples the overhead."""
+
+    PATHS = ("/api/overview", "/api/timeline", "/api/history", "/api/checkpoints")
+
+    def __init__(self, source: StatusSource, activity: ActivityTracker) -> None:
+        self._source = source
+        self._context = context = source.context
+        self._activity = activity
+        self._redact = Redactor(known_secrets(context.settings, os.environ))
+        self._jobs: dict[str, _JobData] = {}
+        """The jobs that `activity` reports. Requests cannot add entries."""
+        self._timelines: dict[str, Timeline] = {}
+        """The last timelines of the jobs that trained most recently, oldest first."""
+        self._listing = asyncio.Lock()
+        """Held during a listing, so that a hung durable tier occupies only one worker thread."""
+        self._overview = self._document("overview", self._build_overview)
+        self._builders = {
+            "timeline": self._build_timeline,
+            "history": self._build_history,
+            "checkpoints": self._build_checkpoints,
+        }
+        context.tasks.start(self._sample_periodically(), "overhead history")
+
+    def routes(self) -> dict[str, Route]:
+        """Return the routes of `PATHS`."""
+        routes = {f"/api/{name}": Route(partial(self._get_job_document, name)) for name in self._builders}
+        return {"/api/overview": Route(lambda request: _get(self._overview)), **routes}
+
+    def _document(self, name: str, build: Callable[[], Awaitable[object]]) -> CachedQuery[Response]:
+        async def encode() -> Response:
+            return Response(msgspec.json.encode(await build()), "application/json")
+
+        return CachedQuery(self._context, f"web page {name}", encode, max_age=MAX_AGE, timeout=TIMEOUT)
+
+    async def _get_job_document(self, name: str, request: Request) -> Response:
+        job = request.query.get("job", "")
+        data = self._jobs.get(job)
+        if data is None:
+            return text_response("No such job.", 404)
+        if name not in data.documents:
+            data.documents[name] = self._document(name, partial(self._builders[name], job, data))
+        return await _get(data.documents[name])
+
+    # ------------------------------------------------------------------ documents
+
+    async def _build_overview(self) -> Json:
+        status, context = self._source.queries.local_status(self._activity.nodes), self._context
+        records = self._activity.refresh()
+        self._track([record.name for record in records])
+        daemon = daemon_view(status, self._redact, stopping=self._source.is_stopping())
+        budget = context.settings.overhead_budget if context.settings.interval is None else None
+        return {
+            "now": time.time(),
+            "daemon": {**daemon, "replicates": context.replicates, "overhead_budget": budget},
+            "jobs": jobs_view(records, status, self._redact),
+            "omitted_jobs": self._activity.omitted,
+            **nodes_view(status),
+        }
+
+    async def _build_timeline(self, name: str, data: _JobData) -> Timeline:
+        job = self._source.jobs.get(name)
+        return (_timeline_of(job) if job is not None else None) or self._timelines.get(name) or Timeline()
+
+    async def _build_history(self, name: str, data: _JobData) -> Json:
+        return {"fields": OverheadSample._fields, "samples": data.history.samples()}
+
+    async def _build_checkpoints(self, name: str, data: _JobData) -> Json:
+        listing = await data.listing.get() or {"rows": None, "issues": []}
+        problem = data.listing.error
+        if data.listing.pending_seconds > SLOW_LIST:
+            problem = f"the durable tier or another node has not answered for {data.listing.pending_seconds:.0f} s."
+        if not problem:
+            return listing
+        issue = {"severity": "warning", "text": f"The list is not up to date: {self._redact(problem)}"}
+        return {**listing, "issues": [issue, *listing["issues"]]}
+
+    async def _list_checkpoints(self, name: str) -> Json:
+        async with self._listing:
+            listing = await self._source.queries.list_checkpoints(ListRequest(job=name))
+        return checkpoints_view(listing, time.time(), self._redact)
+
+    # ------------------------------------------------------------------ sampling
+
+    def _track(self, names: list[str]) -> None:
+        """Keep data about exactly these jobs."""
+        settings = self._context.settings
+        max_age = REMOTE_LIST_MAX_AGE if settings.redis or settings.durable_url else LIST_MAX_AGE
+
+        def new_data(name: str) -> _JobData:
+            query = partial(self._list_checkpoints, name)
+            return _JobData(CachedQuery(self._context, "checkpoint list", query, max_age=max_age, timeout=LIST_TIMEOUT))
+
+        self._jobs = {name: self._jobs.get(name) or new_data(name) for name in names}
+        self._timelines = {name: timeline for name, timeline in self._timelines.items() if name in self._jobs}
+
+    async def _sample_periodically(self) -> None:
+        while True:
+            records = self._activity.refresh()
+            self._track([record.name for record in records])
+            for record in records:
+                self._jobs[record.name].documents.pop("timeline", None)  # it can be large, and may not be read again
+                if record.state == "training" and (job := self._source.jobs.get(record.name)) is not None:
+                    self._sample(job, record.step)
+            await asyncio.sleep(SAMPLE_INTERVAL)
+
+    def _sample(self, job: LocalJob, step: int) -> None:
+        if (pacing := pacing_status(job)) is not None:
+            sample = OverheadSample(
+                at=time.time(),
+                epoch=job.machine.history.epoch,
+                step=step,
+                interval_steps=pacing.interval,
+                overhead=pacing.expected,
+                error=pacing.expected_error,
+                step_seconds=pacing.step_seconds,
+            )
+            self._jobs[job.name].history.add(sample)
+        if (timeline := _timeline_of(job)) is not None:
+            self._timelines.pop(job.name, None)
+            self._timelines = dict([*self._timelines.items(), (job.name, timeline)][-KEPT_TIMELINES:])
+
+
+async def _get(document: CachedQuery[Response]) -> Response:
+    """Return a document, or an error if it could not be rebuilt. An old one would pass for the current state."""
+    response = await document.get()
+    return response if response and not document.error else text_response("The request failed.", 500)
+
+
+def _timeline_of(job: LocalJob) -> Timeline | None:
+    """Return the timeline of the job's latest attempt, or None if it has reported no step."""
+    timings = job.planner.attempt_timings
+    if timings is None or not (steps := timings.traces.steps_by_rank()):
+        return None
+    stages = {rank: one.schedule.own(one.place) for rank, one in timings.setups.items() if one.schedule is not None}
+    return select_timeline(steps, stages)

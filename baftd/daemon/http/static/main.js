@@ -1,0 +1,97 @@
+// Poll the daemon and render the page. URLs are relative, so the page also works below a proxy's path prefix.
+
+import { badge, byId, html, update } from "./dom.js";
+import { age, dateTime } from "./format.js";
+import { OverheadChart } from "./overhead.js";
+import { renderCheckpoints, renderDaemon, renderJob, renderJobs } from "./panels.js";
+import { Timeline } from "./timeline.js";
+
+const POLL_MS = 1000;
+const TIMEOUT_MS = 5000;
+
+const main = document.querySelector("main");
+const timeline = new Timeline();
+const chart = new OverheadChart();
+
+let overview = null;
+let lastContact = null;
+/** The newest replies about the selected job. */
+let details = {};
+
+class HttpError extends Error {
+  constructor(status) {
+    super(`HTTP ${status}`);
+    this.status = status;
+  }
+}
+
+async function get(path, query = {}) {
+  const response = await fetch(`api/${path}?${new URLSearchParams(query)}`, { signal: AbortSignal.timeout(TIMEOUT_MS) });
+  if (!response.ok) throw new HttpError(response.status);
+  return response.json();
+}
+
+/** Return the job in the URL. Otherwise stay with the job that is shown, or take the first. */
+function selectedJob() {
+  const named = (name) => overview.jobs.find((job) => job.name === name);
+  return named(new URLSearchParams(location.hash.slice(1)).get("job")) ?? named(details.job) ?? overview.jobs[0];
+}
+
+function render() {
+  if (!overview) return;
+  const job = selectedJob();
+  main.hidden = false;
+  byId("job").hidden = !job;
+  renderDaemon(overview);
+  renderJobs(overview, job);
+  if (!job) return;
+  if (details.job !== job.name) details = { job: job.name };
+  renderJob(job, overview);
+  renderCheckpoints(details.checkpoints, overview.now);
+  timeline.show(details.timeline, job);
+  chart.show(details.history, job, overview.daemon.overhead_budget);
+}
+
+async function refresh() {
+  const previous = overview;
+  overview = await get("overview");
+  lastContact = Date.now() / 1000;
+  if (previous && previous.daemon.version !== overview.daemon.version) location.reload(); // the scripts may differ
+  const job = selectedJob()?.name;
+  if (job) {
+    const paths = ["timeline", "history", "checkpoints"];
+    const replies = await Promise.all(paths.map((path) => get(path, { job })));
+    if (job === selectedJob().name) details = { job, ...Object.fromEntries(paths.map((path, at) => [path, replies[at]])) };
+  }
+}
+
+function showConnection(error) {
+  const starting = error?.status === 503;
+  const label = !error ? "Live" : starting ? "Starting" : "Disconnected";
+  update(byId("connection"), badge(label, error ? "bad" : "good"));
+  main.classList.toggle("stale", Boolean(error));
+  byId("away").hidden = !error;
+  document.title = [error && label, overview?.daemon.node, "baftd"].filter(Boolean).join(" · ");
+  if (!error) return;
+  const problem = starting ? "The daemon is starting." : error.status ? `The request failed (${error.message}).` : "The daemon is not responding.";
+  const since = lastContact && ` This page shows its state at ${dateTime(lastContact)}, ${age(Date.now() / 1000 - lastContact)} ago.`;
+  update(byId("away"), html("strong", {}, problem), since, " Reconnecting automatically.");
+}
+
+async function poll() {
+  for (;;) {
+    if (!document.hidden) {
+      const error = await refresh().then(() => null, (reason) => reason);
+      showConnection(error);
+      try {
+        render();
+      } catch (bug) {
+        reportError(bug); // keep polling: a frozen page would look healthy
+      }
+    }
+    await new Promise((resolve) => setTimeout(resolve, POLL_MS));
+  }
+}
+
+window.addEventListener("hashchange", render);
+poll();

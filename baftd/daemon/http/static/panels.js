@@ -1,0 +1,169 @@
+// Render the tables and tiles. The data is described in views.py.
+
+import { badge, byId, empty, html, muted, table, update } from "./dom.js";
+import { age, bytes, dateTime, duration, integer, percent, plural, sentence } from "./format.js";
+
+const TONES = {
+  healthy: "good", alive: "good", committed: "good",
+  warning: "warning", stopped: "warning", diverged: "warning", unknown: "warning",
+  degraded: "bad", failed: "bad", dead: "bad", lost: "bad", quarantined: "bad",
+};
+const TIERS = ["memory", "peer", "durable"];
+const SOURCES = { memory: "memory", peer: "a peer replica", durable: "the durable tier" };
+
+const stateBadge = (state) => badge(sentence(state), TONES[state]);
+const optional = (value, format) => (value === null || value === undefined ? null : format(value));
+
+function issue({ severity, text }) {
+  return html("p", { class: `issue ${TONES[severity]}` }, sentence(text));
+}
+
+export function renderDaemon({ daemon, nodes, node_counts: counts }) {
+  update(byId("node"), daemon.node);
+  update(byId("daemon-issues"), daemon.issues.map(issue));
+  const facts = {
+    Version: daemon.version,
+    Process: `PID ${daemon.pid}, up ${age(daemon.uptime)}, ${bytes(daemon.rss_bytes)} resident`,
+    Coordinator: daemon.coordinator,
+    "Durable tier": daemon.durable || "Off",
+  };
+  update(byId("daemon"), Object.entries(facts).flatMap(([name, value]) => [html("dt", {}, name), html("dd", {}, value)]));
+
+  const total = Object.values(counts).reduce((sum, count) => sum + count, 0);
+  const summary = Object.entries(counts).map(([state, count]) => `${integer(count)} ${state}`).join(", ");
+  update(byId("nodes-note"), total > nodes.length ? `${summary} (${nodes.length} shown)` : summary);
+  const columns = [
+    ["Node", (node) => html("span", { title: node.name }, node.name), "name"],
+    ["State", (node) => [stateBadge(node.state), node.name === daemon.node && badge("This node")]],
+    ["Last heartbeat", (node) => optional(node.silent, (silent) => `${age(silent)} ago`), "number"],
+    ["Domain", (node) => node.domain || null, "optional"],
+    ["Version", (node) => node.version || null, "optional"],
+  ];
+  update(byId("nodes"), table(columns, nodes));
+}
+
+export function renderJobs({ jobs, omitted_jobs: omitted }, selected) {
+  update(byId("jobs-note"), omitted > 0 && `${plural(omitted, "more job")} not shown`);
+  if (!jobs.length) {
+    const command = html("code", {}, "baftd run -- COMMAND");
+    update(byId("jobs"), empty("No job has run on this node recently. Start one with ", command, "."));
+    return;
+  }
+  const link = (job) => html("a", { href: `#${new URLSearchParams({ job: job.name })}`, title: job.name }, job.name);
+  const columns = [
+    ["Job", link, "name"],
+    ["State", (job) => stateBadge(job.state)],
+    ["Health", (job) => (job.health ? stateBadge(job.health) : null)],
+    ["Step", (job) => integer(job.step), "number"],
+    ...TIERS.map((tier) => [sentence(tier), (job) => optional(job.tiers[tier]?.step, integer), "number optional"]),
+    ["Overhead", (job) => optional(job.overhead, percent), "number optional"],
+    ["Restarts", (job) => integer(job.restarts), "number optional"],
+  ];
+  update(byId("jobs"), table(columns, jobs, (job) => (job === selected ? "selected" : "")));
+}
+
+export function renderJob(job, { daemon, now }) {
+  const facts = [
+    `Step ${integer(job.step)}`,
+    job.world && plural(job.world, "rank"),
+    job.step_seconds && `${duration(job.step_seconds)} per step`,
+    job.memory_bytes && `${bytes(job.memory_bytes)} shared memory`,
+    job.ended_at && `ended ${dateTime(job.ended_at)}`,
+  ];
+  update(byId("job-head"), html("h2", {}, job.name), stateBadge(job.state), muted(facts.filter(Boolean).join(" · ")));
+  update(byId("job-issues"), job.issues.map(issue));
+  const tiers = TIERS.map((tier) => tierTile(job, tier, daemon, now));
+  update(byId("tiles"), tiers, overheadTile(job), restartsTile(job));
+  renderEvents(job, now);
+  renderRanks(job);
+}
+
+function tile(label, value, note, { absent = false } = {}) {
+  return html(
+    "div",
+    { class: "tile" },
+    html("div", { class: "muted" }, label),
+    html("div", { class: absent ? "value muted" : "value" }, value),
+    html("div", { class: "muted" }, note),
+  );
+}
+
+function tierTile(job, tier, daemon, now) {
+  const label = `${sentence(tier)} checkpoint`;
+  const newest = job.tiers[tier];
+  if (newest) {
+    const behind = job.step - newest.step;
+    const notes = [
+      behind > 0 ? `${plural(behind, "step")} behind` : "Up to date",
+      newest.saved_at && `${age(now - newest.saved_at)} ago`,
+    ];
+    return tile(label, `Step ${integer(newest.step)}`, notes.filter(Boolean).join(" · "));
+  }
+  if (tier === "peer" && !daemon.replicates) return tile(label, "Off", "No replication", { absent: true });
+  if (tier === "durable" && !daemon.durable) return tile(label, "Off", "No durable tier is set", { absent: true });
+  return tile(label, "None", job.state === "finished" ? "The job has finished" : "No step committed", { absent: true });
+}
+
+function overheadTile(job) {
+  if (job.overhead === null) return tile("Overhead", "Unknown", "Not measured", { absent: true });
+  const interval = job.interval_steps === 1 ? "every step" : `every ${plural(job.interval_steps, "step")}`;
+  return tile("Overhead", percent(job.overhead), `Snapshot ${interval}`);
+}
+
+function restartsTile(job) {
+  const last = job.events.find((event) => event.kind === "resume");
+  const note = last ? `Last from step ${integer(last.step)}, ${dateTime(last.at)}` : "";
+  return tile("Restarts", integer(job.restarts), note);
+}
+
+function describeEvent(event) {
+  if (event.kind === "death") {
+    const ranks = event.ranks.length > 4 ? plural(event.ranks.length, "rank") : `Rank${event.ranks.length > 1 ? "s" : ""} ${event.ranks.join(", ")}`;
+    return `${ranks} died at step ${integer(event.step)}`;
+  }
+  if (event.kind === "start") return "Started without a checkpoint";
+  return `Resumed step ${integer(event.step)} from ${SOURCES[event.tier] ?? event.tier} in ${duration(event.seconds)}`;
+}
+
+function renderEvents(job, now) {
+  const kinds = { death: ["Failure", "bad"], resume: ["Resume", "good"], start: ["Start"] };
+  const columns = [
+    ["Time", (event) => html("span", { title: `${age(now - event.at)} ago` }, dateTime(event.at))],
+    ["Event", (event) => badge(...kinds[event.kind])],
+    ["Details", describeEvent, "prose"],
+  ];
+  update(byId("events"), job.events.length ? table(columns, job.events) : empty("No failures or resumes recorded."));
+}
+
+function renderRanks(job) {
+  const columns = [
+    ["Rank", (rank) => String(rank.rank), "number"],
+    ["State", (rank) => stateBadge(rank.state)],
+    ["PID", (rank) => (rank.pid ? String(rank.pid) : null), "number optional"],
+    ["Snapshot", (rank) => optional(rank.snapshot_bytes, bytes), "number"],
+    ["Copied in bubbles", (rank) => optional(rank.in_bubbles, (share) => percent(share, 0)), "number optional"],
+    ["Stall", (rank) => optional(rank.stall_seconds, duration), "number"],
+  ];
+  update(byId("ranks"), job.ranks.length ? table(columns, job.ranks) : empty("No rank is running on this node."));
+}
+
+/** Render a job's checkpoint list, or a placeholder if `listing` has not arrived. */
+export function renderCheckpoints(listing, now) {
+  const rows = listing?.rows;
+  const shown = rows && listing.total > rows.length ? `Newest ${rows.length} of ${integer(listing.total)}, listed` : "Listed";
+  update(byId("checkpoints-note"), rows && `${shown} ${age(now - listing.listed_at)} ago`);
+  const state = (row) => [
+    stateBadge(row.state === "dead" ? "aborted" : row.state),
+    row.pins.map((pin) => html("small", {}, `Pinned: ${pin}`)),
+    row.reason && html("small", {}, row.reason),
+  ].flat();
+  const columns = [
+    ["Step", (row) => integer(row.step), "number"],
+    ["Epoch", (row) => integer(row.epoch), "number optional"],
+    ["Tiers", (row) => (row.tiers.length ? row.tiers.map((tier) => badge(sentence(tier))) : null)],
+    ["Size", (row) => bytes(row.bytes), "number"],
+    ["State", state, "prose"],
+  ];
+  const content = rows?.length ? table(columns, rows) : empty(rows ? "No checkpoints found." : "Listing checkpoints…");
+  update(byId("checkpoints"), listing?.issues.map(issue) ?? [], content);
+}

@@ -1,0 +1,200 @@
+"""The JSON documents that the web page renders. They are private to the page and may change in any release.
+
+Fields are copied one by one, so that nothing is published by accident, and all free text is redacted.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any, Literal
+
+from baftd.daemon.http.redaction import Redactor
+from baftd.daemon.runtime.activity import JobActivity
+from baftd.display import join_limited
+from baftd.wire.messages import JobStatus, ListReply, NodeStatus, StatusReply
+
+__all__ = ["checkpoints_view", "daemon_view", "jobs_view", "nodes_view"]
+
+Json = dict[str, Any]
+_Issue = tuple[Literal["degraded", "warning"], str]
+
+MAX_NODES = 256
+MAX_CHECKPOINTS = 100
+_RUNNING = ("starting", "training", "paused")
+
+
+def _issues_view(issues: Iterable[_Issue], redact: Redactor) -> list[Json]:
+    return [{"severity": severity, "text": redact(text)} for severity, text in issues]
+
+
+# ---------------------------------------------------------------- the daemon and the cluster
+
+
+def daemon_view(status: StatusReply, redact: Redactor, *, stopping: bool) -> Json:
+    """Describe the daemon and the problems that affect all of its jobs."""
+    return {
+        "node": status.node,
+        "version": status.version,
+        "pid": status.pid,
+        "uptime": status.uptime,
+        "rss_bytes": status.rss_bytes,
+        "coordinator": redact(status.coordinator),
+        "durable": redact(status.durable_dir),
+        "issues": _issues_view(_daemon_issues(status, stopping), redact),
+    }
+
+
+def _daemon_issues(status: StatusReply, stopping: bool) -> Iterator[_Issue]:
+    if status.coordinator_away is not None:
+        yield (
+            "degraded",
+            f"The coordinator has been unavailable for {status.coordinator_away:.0f} s ({status.coordinator_why}). "
+            "Training continues, but no step is committed until it is back. Run `baftd doctor` to diagnose it.",
+        )
+    if lost := [node.name for node in status.nodes if _node_state(node) == "lost"]:
+        yield "warning", f"No heartbeat from {join_limited(lost)}."
+    if status.disagreement:
+        yield "warning", f"Settings differ, but must match on all nodes: {status.disagreement}"
+    if stopping:
+        until = f" It exits when {status.ending} is durable." if status.ending else ""
+        yield "warning", f"The daemon is stopping.{until}"
+
+
+def _node_state(node: NodeStatus) -> str:
+    return "alive" if node.alive else "stopped" if node.stopped else "lost"
+
+
+def nodes_view(status: StatusReply) -> Json:
+    """List this node, then the nodes that are down, then the others, and count them by state."""
+    if not status.nodes:  # a single node, or the coordinator is unreachable
+        row = {"name": status.node, "state": "alive", "version": status.version}
+        return {"nodes": [row], "node_counts": {} if status.coordinator_away is not None else {"alive": 1}}
+    ordered = sorted(status.nodes, key=lambda node: (node.name != status.node, node.alive, node.stopped, node.name))
+    rows = [
+        {
+            "name": one.name,
+            "state": _node_state(one),
+            "version": one.version,
+            "domain": one.domain,
+            "silent": one.silent,
+        }
+        for one in ordered[:MAX_NODES]
+    ]
+    return {"nodes": rows, "node_counts": Counter(map(_node_state, status.nodes))}
+
+
+# ---------------------------------------------------------------- jobs
+
+
+def jobs_view(records: Sequence[JobActivity], status: StatusReply, redact: Redactor) -> list[Json]:
+    """Describe the running jobs by name, then the others, most recently ended first."""
+    open_jobs = {job.job: job for job in status.jobs}
+    has_coordinator = status.coordinator_away is None
+    ordered = sorted(records, key=lambda one: (one.ended_at is not None, -(one.ended_at or 0.0), one.name))
+    return [_job_view(record, open_jobs.get(record.name), has_coordinator, redact) for record in ordered]
+
+
+def _job_view(record: JobActivity, job: JobStatus | None, has_coordinator: bool, redact: Redactor) -> Json:
+    """Describe one job. `job` is None once its memory on this node has been freed."""
+    issues = list(_job_issues(job)) if job is not None else []
+    severities = {severity for severity, _ in issues}
+    is_running = record.state in _RUNNING
+    if "degraded" in severities or (is_running and not has_coordinator):
+        health = "degraded"
+    else:
+        health = "warning" if severities else "healthy" if is_running else ""
+    tiers = {tier: {"step": one.step, "saved_at": one.saved_at} for tier, one in record.checkpoints.items()}
+    return {
+        "name": record.name,
+        "state": record.state,
+        "health": health,
+        "issues": _issues_view(issues, redact),
+        "step": max([record.step, *(one.step for one in record.checkpoints.values())]),
+        "world": job.world if job is not None else 0,
+        "memory_bytes": job.slot_bytes if job is not None else 0,
+        "ended_at": record.ended_at,
+        "tiers": tiers,
+        "overhead": record.overhead,
+        "interval_steps": record.interval_steps,
+        "step_seconds": record.step_seconds,
+        "restarts": max(0, (job.epoch if job is not None else record.epoch or len(record.resumes)) - 1),
+        "events": _events_view(record),
+        "ranks": _ranks_view(job, record) if job is not None else [],
+    }
+
+
+def _job_issues(job: JobStatus) -> Iterator[_Issue]:
+    """Yield a job's problems. They are "degraded" exactly if `baftd status` exits with 5 because of them."""
+    for problem in job.problems:
+        yield "degraded", f"Unprotected: {problem}"
+    if (stall := job.incomplete) is not None:
+        text = f"No snapshot has completed for {stall.seconds:.0f} s ({stall.steps} in a row): {stall.why}"
+        yield "degraded" if stall.late else "warning", text
+    if (loss := job.node_loss) is not None and (loss.late or loss.why):
+        cost = f"Losing a node now would repeat training from step {loss.step}"
+        text = f"Replication has made no progress for {loss.waited:.0f} s: {loss.why or 'it is still running'}. {cost}."
+        yield "degraded" if loss.late else "warning", text
+    if job.copies_on and job.copies_problem:
+        yield "warning", f"Reduced redundancy: {job.copies_problem}"
+    if job.durable_failure and not any(job.durable_failure in problem for problem in job.problems):
+        yield "warning", f"Not durable: {job.durable_failure}"
+
+
+def _events_view(record: JobActivity) -> list[Json]:
+    """List starts, resumes and failures, newest first. Ranks that die between two resumes are one failure."""
+    events: list[Json] = [
+        {"kind": "death", "at": death.at, "step": death.step, "ranks": [death.rank]} for death in record.deaths
+    ]
+    for resume in record.resumes:
+        kind = "start" if resume.tier == "none" else "resume"
+        events.append(
+            {"kind": kind, "at": resume.at, "step": resume.step, "tier": resume.tier, "seconds": resume.seconds}
+        )
+    merged: list[Json] = []
+    for event in sorted(events, key=lambda event: event["at"]):
+        if merged and event["kind"] == merged[-1]["kind"] == "death":
+            merged[-1]["ranks"] = list(dict.fromkeys(merged[-1]["ranks"] + event["ranks"]))
+        else:
+            merged.append(event)
+    return merged[::-1]
+
+
+def _ranks_view(job: JobStatus, record: JobActivity) -> list[Json]:
+    pacing = {one.rank: one for one in job.pacing.ranks} if job.pacing is not None else {}
+    rows = []
+    for client in job.clients:
+        state = "left" if client.state == "dead" and record.state == "stopped" else client.state
+        row: Json = {"rank": client.rank, "pid": client.pid, "state": state}
+        if (measured := pacing.get(client.rank)) is not None:
+            copied = measured.in_windows + measured.outside + measured.at_fence
+            row["snapshot_bytes"] = measured.bytes
+            row["in_bubbles"] = measured.in_windows / copied if copied else None
+            row["stall_seconds"] = measured.held_seconds
+        rows.append(row)
+    return rows
+
+
+# ---------------------------------------------------------------- checkpoints
+
+
+def checkpoints_view(listing: ListReply, listed_at: float, redact: Redactor) -> Json:
+    """Describe the newest checkpoints of a job, and what could not be listed."""
+    issues: list[_Issue] = []
+    if listing.durable_problem:
+        issues.append(("degraded", f"The durable tier could not be listed: {listing.durable_problem}"))
+    if listing.absent:
+        issues.append(("warning", f"Some nodes could not be listed: {listing.absent}"))
+    rows = [
+        {
+            "step": row.step,
+            "epoch": row.epoch,
+            "tiers": row.tiers,
+            "bytes": row.bytes,
+            "state": row.state,
+            "reason": redact(row.reason),
+            "pins": row.pins,
+        }
+        for row in listing.rows[:MAX_CHECKPOINTS]
+    ]
+    return {"rows": rows, "total": len(listing.rows), "listed_at": listed_at, "issues": _issues_view(issues, redact)}
