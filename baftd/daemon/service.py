@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any
 
 from baftd import __version__
 from baftd.checkpoint.model.ids import check_job_name
-from baftd.checkpoint.model.membership import NodeInfo
+from baftd.checkpoint.model.membership import CLUSTER_PROTOCOL, NodeInfo
 from baftd.daemon.durable.crash_flush import CrashFlusher
 from baftd.daemon.durable.writer import DurableWriter
 from baftd.daemon.gc import GarbageCollector
@@ -50,6 +50,7 @@ from baftd.daemon.runtime.coordinator_factory import format_policy, make_coordin
 from baftd.daemon.runtime.peer_links import open_links
 from baftd.daemon.runtime.priority import use_batch_scheduling
 from baftd.daemon.runtime.systemd import SystemdNotifier
+from baftd.daemon.runtime.versions import check_cluster
 from baftd.daemon.runtime.workers import STORAGE_TIMEOUT, WorkerPools
 from baftd.daemon.status.queries import QueryHandler
 from baftd.errors import BaftError, TryAgain, Unreachable, UsageError
@@ -248,6 +249,7 @@ class Service:
             store=await self._store_id(tier),
             version=__version__,
             policy=format_policy(settings),
+            protocol=CLUSTER_PROTOCOL,
         )
         if settings.redis:
             metadata = await self._open_peer_channels(metadata)
@@ -255,6 +257,7 @@ class Service:
             metadata,
             CoordinatorHandler(context, self.jobs, self.waiters, self.durable, self.release, self._tick_within),
         )
+        await check_cluster(context)
         if tier is not None and settings.durable_url:
             # Objects are written atomically, so nothing needs repair first, and the store may be unreachable.
             context.tasks.start(self._sweep_durable(tier), "sweep of the durable tier")

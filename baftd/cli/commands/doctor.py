@@ -85,17 +85,18 @@ def run(arguments: argparse.Namespace) -> int:
 def _query_daemon(settings: Settings) -> StatusReply | Finding:
     """Return the daemon's status, or a finding that says why there is none."""
     from baftd.cli.doctor.host import Finding
+    from baftd.wire.credentials import check_socket_access
     from baftd.wire.messages import StatusReply, StatusRequest
 
-    if not settings.socket.exists():
-        return Finding("daemon", "warn", "not running", "Run `baftd start`.")
     try:
+        if not check_socket_access(settings.socket):
+            return Finding("daemon", "warn", "not running", "Run `baftd start`.")
         with connect(settings) as connection:
             return request_reply(connection, StatusRequest(look=True), StatusReply, timeout=20)
     except Unreachable as error:
         return Finding("daemon", "fail", error.message, f"{error.hint} Its log is {settings.run_dir / 'baftd.log'}.")
     except BaftError as error:
-        return Finding("daemon", "fail", str(error), "Restart the daemon with this version of baftd.")
+        return Finding("daemon", "fail", error.message, error.hint or "Restart the daemon with this version of baftd.")
 
 
 def _with_daemon_tier(settings: Settings, status: StatusReply) -> Settings:
@@ -146,6 +147,7 @@ def _compare_settings(settings: Settings, status: StatusReply) -> tuple[list[Fin
 
 def _check_daemon(settings: Settings, status: StatusReply) -> list[Finding]:
     """Check that the running daemon has the same version and settings as this command, and reports no problems."""
+    from baftd.cli.doctor.containers import check_shared_memory
     from baftd.cli.doctor.host import Finding
     from baftd.cli.doctor.replication import check_replication
 
@@ -155,6 +157,8 @@ def _check_daemon(settings: Settings, status: StatusReply) -> list[Finding]:
         text = f"the daemon has version {status.version}, but this command has {__version__}"
         findings.append(Finding("daemon version", "warn", text, f"Restart it: `baftd stop`, then `{start}`."))
     findings += differences
+    findings += check_shared_memory(settings.shm_dir, status)
+    findings += [Finding("protocol", "fail", text) for text in status.incompatible]
     if status.disagreement:
         advice = "Use the same values on all nodes, and restart the daemons that differ."
         findings.append(Finding("cluster settings", "fail", status.disagreement, advice))

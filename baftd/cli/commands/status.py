@@ -4,7 +4,7 @@ For each job, the output lists its health, the newest committed step in each tie
 interval and overhead, and any problems. Use --verbose to add counters, the planner's reasoning
 and a table of ranks.
 
-Exits with 5 if a job is degraded or the coordinator is unavailable.
+Exits with 5 if a job is degraded, the coordinator is unavailable or a peer is incompatible.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ from baftd.cli.common.options import (
     request_reply,
     resolve_settings,
 )
+from baftd.cli.common.protection import wait_until_protected
 from baftd.cli.common.render import format_age, pluralize, print_wrapped
 from baftd.cli.common.scheduling import device_lines, pacing_lines, pacing_summary
 from baftd.display import format_bytes, join_limited
@@ -53,6 +54,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         metavar="DURATION",
         help="refresh at this interval [2 s]",
     )
+    parser.add_argument(
+        "--wait-protected",
+        type=duration_argument,
+        metavar="DURATION",
+        help="first wait this long for each running job to commit and replicate a new step, as after a daemon restart",
+    )
     add_json(parser)
     add_settings(parser, ["run_dir"])
 
@@ -62,6 +69,8 @@ def run(arguments: argparse.Namespace) -> int:
     from baftd.wire.messages import StatusReply, StatusRequest
 
     settings = resolve_settings(arguments)
+    if arguments.wait_protected is not None:
+        wait_until_protected(settings, arguments.job, arguments.wait_protected, silent=arguments.json)
     with connect(settings) as connection:
         while True:
             reply = request_reply(connection, StatusRequest(job=arguments.job, remains=True), StatusReply)
@@ -75,7 +84,7 @@ def run(arguments: argparse.Namespace) -> int:
                 _print_status(reply, arguments.job, verbose=arguments.verbose)
             if not arguments.watch:
                 is_degraded = reply.coordinator_away is not None or any(map(_is_degraded, reply.jobs))
-                return Degraded.exit_code if is_degraded else 0
+                return Degraded.exit_code if is_degraded or reply.incompatible else 0
             sys.stdout.flush()
             time.sleep(arguments.watch)
 
@@ -126,6 +135,7 @@ def _daemon_problems(reply: StatusReply) -> list[str]:
             f"is committed until the coordinator is back ({pluralize(reply.waiting, 'report')} queued). "
             "Run `baftd doctor` to diagnose it."
         )
+    problems += [f"incompatible: {text}" for text in reply.incompatible]
     if reply.disagreement:
         problems.append(f"settings differ, but must match on all nodes: {reply.disagreement}")
     if reply.ending:
@@ -161,6 +171,13 @@ def _node_lines(nodes: Sequence[NodeStatus]) -> Iterator[str]:
         f"; {state}: {join_limited(names, 16)}" for state, names in (("lost", lost), ("stopped", stopped)) if names
     )
     yield f"nodes: {len(alive)} alive: {join_limited(alive, 16)}{down}"
+    versions: dict[str, list[str]] = {}
+    for node in nodes:
+        if node.alive and node.version:
+            versions.setdefault(node.version, []).append(node.name)
+    if len(versions) > 1:
+        groups = (f"{version} on {join_limited(names, 16)}" for version, names in sorted(versions.items()))
+        yield f"  versions differ: {'; '.join(groups)}"
     if lost:
         yield "  if a lost node is still up, run `baftd start` on it to recover its in-memory checkpoints"
 
@@ -171,6 +188,8 @@ def _print_job(job: JobStatus, reply: StatusReply, *, verbose: bool) -> None:
     lines = [*_checkpoint_lines(job, has_coordinator=has_coordinator), _snapshot_summary(job)]
     if job.pacing is not None:
         lines += device_lines(job.pacing)
+    if versions := sorted({one.version for one in job.clients if one.state not in _EXITED} - {"", reply.version}):
+        lines.append(f"trainers run baftd {', '.join(versions)}")
     if job.adaptation:
         lines.append(job.adaptation)
     if job.node_loss is not None:

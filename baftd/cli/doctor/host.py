@@ -22,6 +22,7 @@ from importlib import metadata
 from pathlib import Path
 from typing import Literal
 
+from baftd import acl
 from baftd.cli.doctor.child_process import run_in_child
 from baftd.cli.doctor.logind import LogoutPolicy
 from baftd.display import format_bytes
@@ -233,8 +234,10 @@ def check_run_dir(directory: Path) -> Finding:
     if not stat.S_ISDIR(found.st_mode):
         return Finding(name, "fail", "is not a directory", "Set run_dir to a directory that you own.")
     if found.st_uid != os.geteuid():
+        if os.access(directory / "baftd.sock", os.W_OK):
+            return Finding(name, "ok", f"belongs to uid {found.st_uid}, whose daemon you may use")
         return Finding(name, "fail", f"belongs to uid {found.st_uid}", "Set run_dir to a directory that you own.")
-    if found.st_mode & 0o077:
+    if not acl.is_private(directory, found.st_mode):
         return Finding(name, "fail", f"mode {stat.S_IMODE(found.st_mode):04o}", f"Run `chmod 700 {directory}`.")
     return Finding(name, "ok", "owned by you, mode 0700")
 

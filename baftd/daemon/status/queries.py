@@ -23,6 +23,7 @@ from baftd.daemon.recovery.restore import Restorer
 from baftd.daemon.replication.replicator import Replicator
 from baftd.daemon.runtime.clients import Client, ClientTable
 from baftd.daemon.runtime.context import DaemonContext, start_optional_task
+from baftd.daemon.runtime.versions import list_mismatches
 from baftd.daemon.status.bubbles import bubble_report, pacing_status
 from baftd.daemon.status.health import job_problems
 from baftd.daemon.status.layouts import describe_layout
@@ -255,6 +256,7 @@ class QueryHandler:
             ending=self._durable.format_pending(self._jobs.values())[:4000] if self._durable is not None else "",
             ending_done=written,
             ending_total=to_write,
+            incompatible=[text[:4000] for text in list_mismatches(context, nodes)],
             http_url=self._http_url,
         )
 
