@@ -104,6 +104,7 @@ def _stop_and_wait(
 
     deadline = time.monotonic() + arguments.timeout
     acknowledged, next_poll, socket_removed_at = False, 0.0, 0.0
+    announced = ""
 
     def ending() -> str:
         with contextlib.suppress(Unreachable):
@@ -136,8 +137,13 @@ def _stop_and_wait(
                 acknowledged, next_poll = True, time.monotonic() + 0.5
         elif now > next_poll and not arguments.force and not socket_removed_at:
             if pending := ending():
-                progress.show(f"waiting until {pending} is durable; `baftd stop --force` stops without waiting", 0, 0)
-            next_poll = time.monotonic() + 1.0
+                if pending != announced:
+                    progress.close()
+                    print_stderr(f"waiting until {pending} is durable; `baftd stop --force` stops without waiting")
+                    announced = pending
+                if total := statuses[-1].ending_total:
+                    progress.show("writing", statuses[-1].ending_done, total, unit="bytes")
+            next_poll = time.monotonic() + 0.5
         else:
             time.sleep(0.02)
     return False
