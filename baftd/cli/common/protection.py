@@ -23,7 +23,8 @@ class ProtectionCheck:
 
     def __init__(self) -> None:
         self._first_steps: dict[tuple[str, int], int] = {}
-        """(job, epoch) -> the step at which it was first seen training."""
+        """(job, epoch) -> the step that it had reached when it was seen training for the second time."""
+        self._seen: set[tuple[str, int]] = set()
 
     def pending(self, reply: StatusReply) -> str:
         """Return what is still missing, or "" if all jobs are protected."""
@@ -41,6 +42,9 @@ class ProtectionCheck:
         for client in live:
             if client.state != "training":
                 return f"rank {client.rank} of job {job.job} is still {client.state}"
+        if (job.job, job.epoch) not in self._seen:  # a rank that has just reconnected has not reported its step yet
+            self._seen.add((job.job, job.epoch))
+            return f"job {job.job} has not committed a new step"
         reached = max(job.committed.get("memory", 0), *(client.step for client in live))
         first = self._first_steps.setdefault((job.job, job.epoch), reached)
         if job.committed.get("memory", 0) <= first:
