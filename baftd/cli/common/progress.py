@@ -49,16 +49,18 @@ class ProgressLine:
                 if is_new and not total:
                     print(printable(what), file=sys.stderr, flush=True)
                 return
-            amount = f"{format_bytes(done)} / {format_bytes(total)}" if unit == "bytes" else ""
             if self._bar is None or is_new:
                 self._stop()
-                self._bar = _create_bar(is_counted=total > 0, in_bytes=unit == "bytes")
-                self._bar.add_task(printable(what), total=total or None, completed=done, amount=amount)
+                self._bar = _create_bar(is_counted=total > 0)
+                self._bar.add_task(
+                    printable(what), total=total or None, completed=done, amount=_amount(done, total, unit)
+                )
                 self._bar.start()
                 self._bar.console.show_cursor(True)  # a command that is killed must not leave it hidden
             else:
                 task = self._bar.tasks[0]
                 done = max(done, int(task.completed)) if total == task.total else done  # threads report out of order
+                amount = _amount(done, total, unit, task.speed)
                 self._bar.update(task.id, total=total or None, completed=done, amount=amount)
 
     def close(self) -> None:
@@ -72,18 +74,26 @@ class ProgressLine:
             self._bar = None
 
 
-def _create_bar(*, is_counted: bool, in_bytes: bool) -> rich.progress.Progress:
+def _amount(done: int, total: int, unit: str, rate: float | None = None) -> str:
+    if unit != "bytes":
+        return ""
+    return f"{format_bytes(done)} / {format_bytes(total)}" + (f", {format_bytes(rate)}/s" if rate else "")
+
+
+def _create_bar(*, is_counted: bool) -> rich.progress.Progress:
     from rich import progress
     from rich.console import Console
     from rich.table import Column
 
     columns: list[progress.ProgressColumn]
     if is_counted:
-        columns = [progress.TextColumn("{task.description}", markup=False), progress.BarColumn(bar_width=30)]
-        columns.append(progress.TaskProgressColumn())
-        if in_bytes:
-            columns += [progress.TextColumn("{task.fields[amount]}"), progress.TransferSpeedColumn()]
-        columns.append(progress.TimeRemainingColumn(compact=True))
+        columns = [
+            progress.TextColumn("{task.description}", markup=False),
+            progress.BarColumn(bar_width=24),
+            progress.TaskProgressColumn(),
+            progress.TextColumn("{task.fields[amount]}"),
+            progress.TimeRemainingColumn(compact=True),
+        ]
     else:
         text = progress.TextColumn("{task.description}", markup=False, table_column=Column())  # wraps
         columns = [progress.SpinnerColumn("line"), text, progress.TimeElapsedColumn()]

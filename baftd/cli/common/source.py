@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from baftd.cli.common.labels import list_from_daemon
 from baftd.cli.common.options import connect, request_reply, resolve_settings
 from baftd.cli.common.render import print_stderr
-from baftd.errors import Degraded, NothingRestorable, Unreachable, UsageError
+from baftd.errors import Degraded, NothingRestorable, ProtocolError, Unreachable, UsageError
 
 if TYPE_CHECKING:
     from baftd.inspection.reader import DurableReader
@@ -156,7 +156,7 @@ class CheckpointSource:
             raise _AccessDenied(error.message, hint=error.hint) from error
 
     def _status(self, *, with_settings: bool = False) -> StatusReply | None:
-        """Return the daemon's status, or None if it does not answer."""
+        """Return the daemon's status, or None if it does not answer or speaks another protocol."""
         from baftd.wire.messages import StatusReply, StatusRequest
 
         request = StatusRequest(job=self._job, look=with_settings)
@@ -164,7 +164,7 @@ class CheckpointSource:
             self._check_access()
             with connect(self.settings) as connection:
                 return request_reply(connection, request, StatusReply, timeout=_STATUS_TIMEOUT)
-        except Unreachable:
+        except (Unreachable, ProtocolError):
             return None
 
 

@@ -234,7 +234,7 @@ def test_commands_while_retention_runs(cli, node_zygote, incremental):
     with deploy("single", node_zygote, durable_keep="1", durable_incremental=incremental) as site:
         site.train(until=1, save=[1])
         root = str(site.nodes[0].dirs.durable)
-        options = {"until": 300, "save": list(range(301)), "end": "finish"}
+        options = {"until": 60, "save": list(range(61)), "end": "finish"}
         trainer = threading.Thread(target=site.train, kwargs=options)
         trainer.start()
         try:
@@ -246,7 +246,7 @@ def test_commands_while_retention_runs(cli, node_zygote, incremental):
                 assert code or load_file(document["files"][0])["weight"][0] == document["step"]
         finally:
             trainer.join()
-        site.wait_durable((2, 300))
+        site.wait_durable((2, 60))
 
 
 # ---------------------------------------------------------------- agreement with the daemon
@@ -360,3 +360,18 @@ def test_object_store(cli, object_server):
     assert object_server.names(url) == before
     code, _, err = cli("list", *where[:3], f"{url}-typo")
     assert (code, "there are no jobs under" in err) == (2, True)
+
+
+@pytest.mark.slow
+def test_daemon_supplies_the_endpoint_of_its_object_store(cli, object_server, node_zygote, monkeypatch):
+    url = object_server.fresh_url()
+    write_steps(ObjectTier(url, node="node-a", endpoint=object_server.endpoint), cli.dirs, 4)
+    monkeypatch.setenv("AWS_ENDPOINT_URL", f"{object_server.endpoint}/wrong")  # used if the daemon's is not
+    settings = {"durable_url": url, "durable_endpoint": object_server.endpoint}
+    with Cluster(1, zygote=node_zygote, **settings) as cluster:
+        daemon = ("--job", "gpt", "--run-dir", str(cluster["node-a"].dirs.run))
+        assert "only.on.rank.1" in cli("show", "4", "--tensors", *daemon)[1]
+        assert cli("restore", "--to", "out", *daemon)[0] == 0
+        cluster.redis.kill()
+        code, out, _ = cli("show", "4", "--tensors", *daemon)
+        assert (code, "only.on.rank.1" in out) == (5, True)

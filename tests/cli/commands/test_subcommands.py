@@ -12,7 +12,7 @@ import msgspec
 import pytest
 
 from baftd import __version__
-from baftd.cli.commands import start
+from baftd.cli.doctor import startup
 from baftd.settings import Settings
 from baftd.wire.messages import (
     Ack,
@@ -300,10 +300,10 @@ def test_start_of_a_running_daemon_that_asks_another_redis(
 
 
 def test_start_says_when_redis_does_not_answer(capsys: pytest.CaptureFixture[str]) -> None:
-    start._warn_if_redis_unreachable(STATUS)
+    startup._warn_if_redis_unreachable(STATUS)
     assert capsys.readouterr().err == ""
     away = msgspec.structs.replace(STATUS, coordinator="redis://host:6379", coordinator_away=1.0)
-    start._warn_if_redis_unreachable(msgspec.structs.replace(away, coordinator_why="refused"))
+    startup._warn_if_redis_unreachable(msgspec.structs.replace(away, coordinator_why="refused"))
     assert (
         "redis://host:6379 is unavailable (refused). Running jobs continue, but no job can start"
         in capsys.readouterr().err
@@ -314,11 +314,11 @@ def test_start_says_when_the_durable_directory_cannot_be_used(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     settings = Settings(durable_dir=tmp_path)
-    start._warn_if_durable_unusable(settings)
+    startup._warn_if_durable_unusable(settings)
     assert capsys.readouterr().err == ""
     monkeypatch.setattr(os, "access", lambda *_: False)
     for directory in (tmp_path, tmp_path / "not" / "there"):
-        start._warn_if_durable_unusable(replace(settings, durable_dir=directory))
+        startup._warn_if_durable_unusable(replace(settings, durable_dir=directory))
         said = capsys.readouterr().err
         assert str(directory) in said
         assert "stay in memory" in said

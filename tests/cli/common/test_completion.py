@@ -21,6 +21,7 @@ COMPLETIONS = {
     "config show --ori": "config show --origin",
     "verify --job ber": "verify --job bert-large",
     "list --durable-dir durable --job g": "list --durable-dir durable --job gpt-small",
+    "run --max-restarts 1 -- cat layo": "run --max-restarts 1 -- cat layout.toml",
     "plan --layout layo": "plan --layout layout.toml",
 }
 
