@@ -13,6 +13,7 @@ from baft_client.restore.checkpoint_reader import SavedShards
 from baft_client.session import Session
 from baft_client.source import DeferredAuxState, Resumed, Source
 from baft_torch import _rng
+from baft_torch._collective_counts import collective_counts
 from baft_torch._collective_errors import CollectiveMonitor
 from baft_torch._custom_state import CustomState
 from baft_torch._data import DataState
@@ -529,6 +530,7 @@ def describe_rank(session: Session, state: TrainingState) -> None:
             "own_tensors", name=name, tensors=count, note=f"saved as rank-local: {remark}"
         )
     session.device = create_copier()
+    session.run_reporter.collective_counts = collective_counts
     monitor = CollectiveMonitor()
     session.collectives_ok = monitor.is_ok if monitor.is_ok() else None
 
