@@ -68,7 +68,7 @@ def serve() -> None:
                 if not data:  # the owner closed the socket or was killed; kill the remaining children
                     for pid in statuses:
                         os.kill(pid, signal.SIGKILL)
-                    return
+                    os._exit(0)  # finalizing the preloaded frameworks can take many seconds on a busy machine
                 pid = os.fork()
                 if pid == 0:
                     run_child(json.loads(data), fds, [commands.detach(), wake, woken, *statuses.values()])
