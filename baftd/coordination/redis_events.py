@@ -75,9 +75,7 @@ class EventReader:
 
     async def close(self) -> None:
         """Stop reading and close the connection."""
-        self._task.cancel()
-        with contextlib.suppress(asyncio.CancelledError):
-            await self._task
+        await cancel_and_wait(self._task)
         await self._link.close()
 
     async def _run(self) -> None:

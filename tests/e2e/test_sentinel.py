@@ -9,11 +9,15 @@ from typing import Any
 
 import pytest
 
+from baftd.daemon.recovery.restore import Restorer
+from baftd.daemon.service import ServiceHooks
 from scripts.harness.cluster import Attempt, Cluster
-from scripts.harness.daemon import wait_until
+from scripts.harness.daemon import RunDirs, wait_until
+from scripts.harness.numpy_trainer import TrainerProcess, state_digest
 from scripts.harness.redis_sentinel import SentinelService
 from scripts.harness.redis_server import RedisServer
 from scripts.harness.zygote import Zygote
+from tests.support.own_daemon import own_daemon
 
 pytestmark = pytest.mark.slow
 
@@ -189,3 +193,29 @@ def test_failover_while_a_job_starts(node_zygote: Zygote, seed: int) -> None:
             service.servers[0].kill()
         service.fail_over()
         assert third.finish() >= second.committed
+
+
+def test_plan_is_discarded_if_the_coordinator_loses_its_history(
+    run_dirs: RunDirs, node_zygote: Zygote, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Emptying the server stands for a failover between the survey and the plan."""
+
+    def run_job(steps: int) -> dict[str, Any]:
+        with contextlib.closing(TrainerProcess(run_dirs, steps=steps, zygote=node_zygote)) as trainer:
+            assert trainer.wait(TIMEOUT) == 0, trainer.events
+            return trainer.last("resumed") or {}
+
+    plan = Restorer.plan
+
+    async def lose_history_once(*arguments: Any, **options: Any) -> Any:
+        monkeypatch.setattr(Restorer, "plan", plan)
+        server.empty()
+        return await plan(*arguments, **options)
+
+    with RedisServer() as server:
+        settings = run_dirs.settings(redis=server.url, durable_dir=str(run_dirs.durable), node_lease="2 s")
+        with own_daemon(settings, ServiceHooks()):
+            run_job(5)
+            monkeypatch.setattr(Restorer, "plan", lose_history_once)
+            resumed = run_job(8)
+    assert (resumed["step"], resumed["digest"]) == (5, state_digest(5, 0))

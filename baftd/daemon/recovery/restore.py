@@ -161,6 +161,7 @@ class Restorer(Surveyor):
         except NothingRestorable as error:
             missing = await self._format_missing_nodes(survey)
             history = await self._context.coordinator.history(job.name)
+            await self._check_same_store(job.name, survey)
             if (
                 step is None
                 and at_most is None
@@ -181,6 +182,7 @@ class Restorer(Surveyor):
             elif not any(held.source.tier == "durable" for one in survey.inventories for held in one.shards):
                 hint = f"{_MISSING_TIER_HINT} {hint}"
             raise NothingRestorable(message, hint=hint) from error
+        await self._check_same_store(job.name, survey)
         if fresh:
             return plan
         if plan.checkpoint is None:
@@ -273,7 +275,6 @@ class Restorer(Surveyor):
             at_most = head.parent.step
             plan = await self.plan(job, survey, world=world, at_most=at_most, reshard=reshard, rank_nodes=rank_nodes)
             if plan.checkpoint != head.parent:  # the checkpoint chosen earlier is no longer available
-                await self._check_same_store(job.name, survey)
                 await self._reparent(job, head.token, plan, head.parent, partially_loaded)
             return head.token, plan
         rollback = plan is not None  # An operator chose it.
@@ -281,7 +282,7 @@ class Restorer(Surveyor):
             plan = await self.plan(job, survey, world=world, fresh=fresh, reshard=reshard, rank_nodes=rank_nodes)
         if fresh or rollback:
             plan = replace(plan, passed_over=(*plan.passed_over, *await self._preserve_newest(job, survey, plan)))
-        await self._check_same_store(job.name, survey)
+            await self._check_same_store(job.name, survey)
         view = await coordinator.open_epoch(job.name, attempt_id, plan, world=world, expected=expected)
         token = view.token
         if token is None or token.incarnation != attempt_id:
@@ -330,7 +331,7 @@ class Restorer(Surveyor):
         if survey.coordinator_store not in ("", (await self._context.coordinator.view(name)).store):
             raise Unreachable(
                 f"job {name}: the coordinator restarted or failed over while the restore was being planned.",
-                hint="Nothing was changed. Try again.",
+                hint="Try again.",
             )
 
     async def _fence_durable(self, job: LocalJob, token: FencingToken, survey: JobSurvey, *, manual: bool) -> str:

@@ -52,7 +52,7 @@ def secured(tmp_path: Path) -> Iterator[dict[str, str]]:
     with RedisServer(tcp=True, options={"requirepass": "server-secret"}) as server:
         options = {
             "requirepass": "sentinel-secret",
-            "user": "watcher on >watcher-secret +@all",
+            "user": "watcher on >watcher-secret +sentinel|masters +sentinel|get-master-addr-by-name",
             "sentinel monitor": f"{SERVICE} 127.0.0.1 {server.port} 1",
             "sentinel auth-pass": f"{SERVICE} server-secret",
         }
