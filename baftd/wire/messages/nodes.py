@@ -562,6 +562,10 @@ class RankSnapshotState(Struct, frozen=True, kw_only=True):
     sealed_step: Count
     """The newest step of this attempt that the rank holds in a slot, or 0."""
     accepts_requests: bool
+    paused: bool = False
+    """The trainer is inside `paused()`."""
+    silent: float = 0.0
+    """Seconds since its last message."""
 
 
 class NodeSnapshotReply(Message, tag="node_snapshot_reply"):

@@ -23,6 +23,7 @@ __all__ = [
     "NodeStatus",
     "Progress",
     "RankLayout",
+    "RankProgress",
     "RestoreReply",
     "RestoreRequest",
     "RestoreSource",
@@ -46,6 +47,8 @@ class StatusRequest(Message, tag="status_request"):
     """Also check that other nodes are reachable and have memory for replicas, which takes a few seconds."""
     remains: bool = False
     """Also ask other nodes what remains of jobs that may have lost ranks, and which jobs run only there."""
+    ranks: bool = False
+    """Also ask all nodes for the progress of the ranks of `job`."""
 
 
 class ListRequest(Message, tag="list_request"):
@@ -210,6 +213,17 @@ class NodeStatus(Struct):
     """Why the node cannot hold replicas, if that was checked."""
 
 
+class RankProgress(Struct):
+    """One live trainer, as its own node's daemon sees it."""
+
+    rank: Rank
+    node: Name
+    step: Count
+    paused: bool
+    silent: float
+    """Seconds since its last message. It sends a heartbeat every second."""
+
+
 class StatusReply(Message, tag="status_reply"):
     """State of the daemon and its jobs."""
 
@@ -248,6 +262,8 @@ class StatusReply(Message, tag="status_reply"):
     """Bytes done of this node's running durable writes, which a shutdown waits for."""
     ending_total: Count = 0
     """The size of those writes."""
+    ranks: list[RankProgress] | None = None
+    """If `StatusRequest.ranks` was set: the job's live trainers on all nodes that answered."""
 
 
 class ShardLocations(Struct):
