@@ -37,7 +37,7 @@ def _inject(kind: str, ckpt: Any) -> None:
     elif kind == "sleep":
         time.sleep(600)
     elif kind == "paused":
-        with ckpt.paused():
+        with ckpt.session.paused():
             time.sleep(OPTIONS["delay"])
     elif kind == "save":
         emit("saving")

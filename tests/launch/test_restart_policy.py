@@ -1,0 +1,66 @@
+"""The restart policy of `baftd run`."""
+
+from __future__ import annotations
+
+import pytest
+
+from baftd.launch.restart_policy import MAX_DELAY, AttemptResult, Restart, RestartPolicy, Stop
+
+
+def failure(resumed: int, committed: int) -> AttemptResult:
+    return AttemptResult(1, resumed={"gpt": resumed}, committed={"gpt": committed})
+
+
+def reason(decision: Restart | Stop) -> str:
+    assert isinstance(decision, Stop)
+    return decision.reason
+
+
+def test_success_and_termination_are_not_restarted() -> None:
+    assert RestartPolicy(None, 3, 1.0).decide(AttemptResult(0)) == Stop()
+    assert "termination" in reason(RestartPolicy(None, 3, 1.0).decide(AttemptResult(143, terminated=True)))
+
+
+@pytest.mark.parametrize("status", [126, 127])
+def test_a_missing_program_is_retried_only_if_training_had_begun(status: int) -> None:
+    assert "cannot be executed" in reason(RestartPolicy(None, 3, 1.0).decide(AttemptResult(status)))
+    assert RestartPolicy(None, 3, 1.0).decide(AttemptResult(status, resumed={"gpt": 0})) == Restart(1, 1.0)
+
+
+def test_progress_allows_any_number_of_restarts_without_backing_off() -> None:
+    policy = RestartPolicy(None, 3, 1.0)
+    assert [policy.decide(failure(n, n + 1)) for n in range(50)] == [Restart(n + 1, 1.0) for n in range(50)]
+
+
+def test_the_delay_doubles_up_to_a_limit_and_progress_resets_it() -> None:
+    policy = RestartPolicy(None, 10_000, 1.0)
+    decisions = [policy.decide(failure(5, 5)) for _ in range(2000)]
+    assert decisions[:4] == [Restart(1, 1.0), Restart(2, 2.0), Restart(3, 4.0), Restart(4, 8.0)]
+    assert decisions[-1] == Restart(2000, MAX_DELAY)
+    assert policy.decide(failure(5, 6)) == Restart(2001, 1.0)
+
+
+def test_the_step_of_an_earlier_run_is_not_progress() -> None:
+    policy = RestartPolicy(None, 2, 1.0)
+    assert isinstance(policy.decide(failure(40, 40)), Restart)
+    assert reason(policy.decide(failure(40, 40))) == (
+        "crash loop: 2 attempts in a row failed without committing a newer step (job gpt is still at step 40)"
+    )
+
+
+def test_a_script_that_always_starts_afresh_is_a_crash_loop() -> None:
+    policy = RestartPolicy(None, 3, 1.0)
+    decisions = [policy.decide(failure(0, committed)) for committed in (49, 48, 49, 48)]
+    assert [type(decision) for decision in decisions] == [Restart, Restart, Restart, Stop]
+
+
+def test_progress_in_any_job_counts() -> None:
+    policy = RestartPolicy(None, 1, 1.0)
+    assert policy.decide(AttemptResult(1, resumed={"a": 9, "b": 0}, committed={"a": 9, "b": 1})) == Restart(1, 1.0)
+
+
+def test_max_restarts_applies_despite_progress() -> None:
+    assert "--max-restarts 0" in reason(RestartPolicy(0, 3, 1.0).decide(failure(0, 1)))
+    policy = RestartPolicy(1, 3, 1.0)
+    assert policy.decide(failure(0, 1)) == Restart(1, 1.0)
+    assert "--max-restarts 1" in reason(policy.decide(failure(1, 2)))
