@@ -7,11 +7,14 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from baftd.checkpoint.recovery.planner import format_ranks
+from baftd.display import join_limited
 
-__all__ = ["MAX_TICK", "HangDetector", "Phase", "Probe", "RankState", "diagnose"]
+__all__ = ["MAX_TICK", "HangDetector", "Phase", "Probe", "RankState", "RemoteRank", "diagnose"]
 
 MAX_TICK = 5.0
 """The most seconds that count between two observations. After a longer gap, the observer itself was suspended."""
+SILENCE = 5.0
+"""Seconds without a heartbeat after which a rank on another node counts as unresponsive."""
 
 
 class Phase(enum.IntEnum):
@@ -66,6 +69,17 @@ class RankState:
 
 
 @dataclass(frozen=True)
+class RemoteRank:
+    """One rank on another node. `silent` is the number of seconds since that node's daemon last heard from it."""
+
+    rank: int
+    node: str
+    step: int
+    paused: bool = False
+    silent: float = 0.0
+
+
+@dataclass(frozen=True)
 class Probe:
     """A rank's answer to the question where it is.
 
@@ -91,11 +105,12 @@ class HangDetector:
         self._timeout = timeout
         self._observed_at: float | None = None
         self._steps: dict[tuple[int, str, str], int] = {}
+        self._overdue: dict[int, list[RankState]] = {}
         self._idle: dict[int, float] = {}
         """Seconds by PID. A process with several jobs is alive as long as one of them advances."""
 
-    def observe(self, now: float, ranks: Sequence[RankState]) -> list[RankState]:
-        """Record the state of all ranks. Return the local ranks of a job that hangs, or an empty list."""
+    def observe(self, now: float, ranks: Sequence[RankState]) -> None:
+        """Record the state of all local ranks."""
         elapsed = 0.0 if self._observed_at is None else min(now - self._observed_at, MAX_TICK)
         steps = {(rank.pid, rank.job, rank.attempt_id): rank.step for rank in ranks}
         advanced = {key[0] for key, step in steps.items() if self._steps.get(key) != step}
@@ -114,33 +129,53 @@ class HangDetector:
             pid: 0.0 if pid in advanced else self._idle.get(pid, 0.0) + (elapsed if pid in overdue else 0.0)
             for pid in {rank.pid for rank in ranks if rank.is_attached}
         }
-        return next((members for pid, members in overdue.items() if self._idle[pid] >= self._timeout), [])
+        self._overdue = overdue
+
+    def observe_remote(self, members: Sequence[RankState], remote: Sequence[RemoteRank] | None) -> None:
+        """Restart the timeout of a job's local ranks if they may be waiting for a paused rank on another node.
+
+        `remote` is None if the other nodes cannot be queried.
+        """
+        if remote is None or any(rank.paused and rank.silent < SILENCE for rank in remote):
+            self._idle.update({rank.pid: 0.0 for rank in members if not rank.is_stopped})
+
+    def stalled(self, fraction: float = 1.0) -> list[RankState]:
+        """Return the local ranks of a job that has used up this fraction of the timeout, or an empty list."""
+        limit = fraction * self._timeout
+        return next((members for pid, members in self._overdue.items() if self._idle[pid] >= limit), [])
 
 
-def diagnose(ranks: Sequence[RankState], probes: Mapping[int, Probe]) -> list[str]:
+def diagnose(
+    ranks: Sequence[RankState], probes: Mapping[int, Probe], remote: Sequence[RemoteRank] | None = None
+) -> list[str]:
     """Explain a hang.
 
     Args:
         ranks: The local ranks of the job.
-        probes: The answers by rank. A rank that did not answer is missing.
+        probes: Their answers by rank. A rank that did not answer is missing.
+        remote: The live ranks on the other nodes that answered, or None if unknown.
 
     Returns:
         A conclusion from the strongest evidence, followed by one line for each set of ranks in the same place.
     """
-    conclusion = next(_findings(ranks, probes), None)
+    conclusion = next(_findings(ranks, probes, remote), None)
     if conclusion is None:
         conclusion = "cannot tell which rank stalled: nothing singles one out."
-    if (remote := ranks[0].world - len(ranks)) > 0:
-        conclusion += f" This node cannot see {remote} of the {ranks[0].world} ranks; check the other nodes' output."
+        if len(ranks) < ranks[0].world:
+            conclusion += " Compare the stacks that the other nodes print."
     places: dict[str, list[int]] = {}
     for rank in sorted(ranks, key=lambda rank: rank.rank):
         probe = probes.get(rank.rank)
         place = "no stack" if probe is None or not probe.stack else "in " + " < ".join(probe.stack)
+        if probe is not None and probe.collectives:
+            place += f"; collectives entered: {sum(probe.collectives.values())}"
         places.setdefault(f"after step {rank.step}, {place}", []).append(rank.rank)
     return [conclusion, *(f"  {format_ranks(group)}: {place}" for place, group in places.items())]
 
 
-def _findings(ranks: Sequence[RankState], probes: Mapping[int, Probe]) -> Iterator[str]:
+def _findings(
+    ranks: Sequence[RankState], probes: Mapping[int, Probe], remote: Sequence[RemoteRank] | None
+) -> Iterator[str]:
     """Yield conclusions, from the strongest evidence to the weakest."""
 
     def some(condition: Callable[[RankState], bool], *, or_all: bool = False) -> str:
@@ -150,12 +185,21 @@ def _findings(ranks: Sequence[RankState], probes: Mapping[int, Probe]) -> Iterat
             return ""
         return format_ranks(rank.rank for rank in chosen) + (f" (pid {chosen[0].pid})" if len(chosen) == 1 else "")
 
+    def others(chosen: Sequence[RemoteRank]) -> str:
+        nodes = join_limited(sorted({rank.node for rank in chosen}))
+        return f"{format_ranks(rank.rank for rank in chosen)} on {nodes}" if chosen else ""
+
     if who := some(lambda rank: rank.is_stopped, or_all=True):
         yield f"{who} stalled: stopped by a signal or a debugger."
     if who := some(lambda rank: not rank.is_attached):
         yield f"{who} stalled: exited or left the training loop while the other ranks kept waiting."
     if ranks[0].world == 1:
         yield f"{some(lambda rank: True, or_all=True)} stalled: it is the only rank."
+    if remote is not None:
+        if missing := set(range(ranks[0].world)) - {rank.rank for rank in ranks} - {rank.rank for rank in remote}:
+            yield f"{format_ranks(missing)} probably stalled: exited, or on a node whose daemon does not answer."
+        if who := others([rank for rank in remote if rank.silent >= SILENCE]):
+            yield f"{who} probably stalled: its daemon gets no heartbeats, so the process is stopped or blocked."
     absent = _absent_from_collectives(probes)
     if who := some(lambda rank: rank.rank in absent):
         yield f"{who} stalled: did not enter a collective that other ranks have entered."
@@ -163,9 +207,14 @@ def _findings(ranks: Sequence[RankState], probes: Mapping[int, Probe]) -> Iterat
         yield f"{who} probably stalled: blocked in the kernel, usually on a file system or a device."
     if who := some(lambda rank: rank.rank not in probes):
         yield f"{who} probably stalled: no Python thread responds there, unlike on the other ranks."
-    newest, oldest = max(rank.step for rank in ranks), min(rank.step for rank in ranks)
-    if who := some(lambda rank: rank.step == oldest):
-        yield f"{who} probably stalled: still at step {oldest}, while another rank has finished step {newest}."
+    steps = [rank.step for rank in ranks] + [rank.step for rank in remote or ()]
+    if (oldest := min(steps)) < max(steps):
+        names = [
+            some(lambda rank: rank.step == oldest, or_all=True),
+            others([rank for rank in remote or () if rank.step == oldest]),
+        ]
+        who = " and ".join(filter(None, names))
+        yield f"{who} probably stalled: still at step {oldest}, while another rank has finished step {max(steps)}."
     stacks = {rank: tuple(probe.stack) for rank, probe in probes.items()}
     who = some(lambda rank: list(stacks.values()).count(stacks.get(rank.rank, ())) == 1)
     if who and len(set(stacks.values())) == 2:

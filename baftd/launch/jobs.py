@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from baftd.errors import BaftError, NothingRestorable, TryAgain, Unreachable, UsageError
+from baftd.launch.hang_detection import RankState, RemoteRank
 from baftd.settings import Settings
 from baftd.wire.client import Connection
 from baftd.wire.messages import JobStatus, SaveReply, SaveRequest, StatusReply, StatusRequest
 
-__all__ = ["committed_step", "query_job", "save_last_step"]
+__all__ = ["committed_step", "query_job", "query_remote_ranks", "save_last_step"]
 
 SNAPSHOT_TIMEOUT = 3.0
 """Seconds that one save request waits for ranks on other nodes, which cannot commit a step without this node's."""
@@ -22,6 +23,19 @@ def query_job(settings: Settings, job: str) -> JobStatus | None:
     with Connection(settings.socket) as connection:
         reply = connection.request(StatusRequest(job=job), 10.0)
     return reply.jobs[0] if isinstance(reply, StatusReply) and reply.jobs else None
+
+
+def query_remote_ranks(settings: Settings, local: Sequence[RankState]) -> list[RemoteRank] | None:
+    """Return the live ranks of the same job other than `local`, or None if the daemon cannot tell."""
+    try:
+        with Connection(settings.socket, connect_timeout=1.0) as connection:
+            reply = connection.request(StatusRequest(job=local[0].job, ranks=True), 10.0)
+    except BaftError:  # the daemon or Redis is down, which is reported elsewhere
+        return None
+    if not isinstance(reply, StatusReply) or reply.ranks is None:
+        return None
+    known = {rank.rank for rank in local}
+    return [RemoteRank(r.rank, r.node, r.step, r.paused, r.silent) for r in reply.ranks if r.rank not in known]
 
 
 def committed_step(status: JobStatus | None) -> int:

@@ -10,11 +10,12 @@ from dataclasses import dataclass
 from baftd.display import join_limited
 from baftd.errors import BaftError
 from baftd.launch.attempt import Attempt
-from baftd.launch.hang_detection import HangDetector, Probe, RankState, diagnose
+from baftd.launch.hang_detection import HangDetector, Probe, RankState, RemoteRank, diagnose
+from baftd.launch.jobs import query_remote_ranks
 from baftd.launch.processes import Process, Terminator, top_level
 from baftd.launch.rank_file import RankDirectory
 from baftd.launch.signals import SignalInbox, signal_name
-from baftd.settings import format_duration
+from baftd.settings import Settings, format_duration
 
 __all__ = ["HANG_STATUS", "AttemptMonitor", "Outcome"]
 
@@ -25,6 +26,8 @@ POLL_INTERVAL = 0.05
 OBSERVE_INTERVAL = 0.25
 SCAN_INTERVAL = 10.0
 """Seconds between scans of /proc for the attempt's processes. The list is needed if the shim is killed."""
+REMOTE_FRACTION = 0.25
+"""The fraction of the hang timeout after which, and at which interval, other nodes are asked for paused ranks."""
 PROBE_TIMEOUT = 3.0
 NOTICE_DELAY = 1.0
 """Seconds before processes that outlive the command are mentioned. Most are helpers that exit by themselves."""
@@ -54,7 +57,7 @@ class AttemptMonitor:
         attempt: The running command.
         ranks: The directory in which its trainers report.
         signals: The signals to forward.
-        save_signal: The signal that goes to the trainers instead of the command, if any.
+        settings: Selects the daemon.
         hang_timeout: Seconds without a step after which the attempt is terminated, or None.
         grace: Seconds between SIGTERM and SIGKILL.
         report: Prints a message.
@@ -67,7 +70,7 @@ class AttemptMonitor:
         ranks: RankDirectory,
         signals: SignalInbox,
         *,
-        save_signal: int | None,
+        settings: Settings,
         hang_timeout: float | None,
         grace: float,
         report: Callable[[str], None],
@@ -76,13 +79,13 @@ class AttemptMonitor:
         self._attempt = attempt
         self._ranks = ranks
         self._signals = signals
-        self._save_signal = save_signal
+        self._settings = settings
         self._hang_timeout = hang_timeout or 0.0
         self._detector = HangDetector(hang_timeout) if hang_timeout else None
         self._grace = grace
         self._report = report
         self._on_ranks = on_ranks
-        self._observe_at = self._scan_at = 0.0
+        self._observe_at = self._scan_at = self._query_at = 0.0
         self._states: Sequence[RankState] = ()
         self._hang: Outcome | None = None
         self._asked_to_exit: set[Process] = set()
@@ -119,15 +122,24 @@ class AttemptMonitor:
         if now >= self._scan_at or len(self._states) != known:
             self._scan_at = now + SCAN_INTERVAL
             self._attempt.processes()
-        watches = self._detector is not None and detect_hangs and self._signals.termination is None
-        if watches and self._detector is not None and (hung := self._detector.observe(now, self._states)):
-            self._hang = self._explain_hang(hung)
+        if self._detector is not None and detect_hangs and self._signals.termination is None:
+            self._detect_hang(self._detector, now)
+
+    def _detect_hang(self, detector: HangDetector, now: float) -> None:
+        detector.observe(now, self._states)
+        members, remote = detector.stalled() or detector.stalled(REMOTE_FRACTION), None
+        if members and len(members) < members[0].world and (now >= self._query_at or detector.stalled()):
+            self._query_at = now + REMOTE_FRACTION * self._hang_timeout
+            remote = query_remote_ranks(self._settings, members)
+            detector.observe_remote(members, remote)
+        if members and detector.stalled() == members:
+            self._hang = self._explain_hang(members, remote)
 
     def _forward(self, number: int) -> None:
         """Send a signal to the processes that need it, unless its sender has reached them too."""
         processes = self._attempt.processes()
         reached = set(self._attempt.take_recipients(number, processes))
-        if number == self._save_signal:
+        if number == self._signals.save_signal:
             trainers = {rank.pid for rank in self._ranks.read() if rank.is_attached}
             targets = [process for process in processes if process.pid in trainers]
             action = "the trainers are saving their newest step" if targets else "no trainer is attached to save"
@@ -145,7 +157,7 @@ class AttemptMonitor:
                 if process.state == "T":
                     process.send(signal.SIGCONT)
 
-    def _explain_hang(self, hung: Sequence[RankState]) -> Outcome:
+    def _explain_hang(self, hung: Sequence[RankState], remote: Sequence[RemoteRank] | None) -> Outcome:
         job, timeout = hung[0].job, format_duration(self._hang_timeout)
         wanted = {(rank.job, rank.attempt_id, rank.rank) for rank in hung if rank.is_attached and not rank.is_stopped}
         files = [f for f in self._ranks.files() if (f.identity.job, f.identity.attempt_id, f.identity.rank) in wanted]
@@ -156,7 +168,7 @@ class AttemptMonitor:
         while len(probes) < len(files) and time.monotonic() < deadline:
             time.sleep(POLL_INTERVAL)
             probes = {file.identity.rank: probe for file in files if (probe := file.read_probe()) is not None}
-        conclusion, *places = diagnose(hung, probes)
+        conclusion, *places = diagnose(hung, probes, remote)
         self._report(f"job {job} has not finished a step for {timeout}; {conclusion}")
         for line in places:
             self._report(line)

@@ -31,20 +31,21 @@ class SignalInbox:
     """Collects signals while it is entered. Signals that were ignored, as under `nohup`, stay ignored.
 
     Attributes:
+        save_signal: The number of the `save_signal` setting, or None if it is off.
         termination: The first termination request, or None. The save signal is never one.
         interrupts: Number of SIGINTs so far.
     """
 
-    def __init__(self, save_signal: int | None) -> None:
+    def __init__(self, save_signal: str) -> None:
         self.termination: int | None = None
         self.interrupts = 0
-        self._save_signal = save_signal
+        self.save_signal = int(signal.Signals[save_signal]) if save_signal else None
         self._received_at: dict[int, float] = {}
         self._previous: dict[int, Any] = {}
 
     def __enter__(self) -> SignalInbox:
         numbers: Iterable[int] = [number for number in FORWARDED if signal.getsignal(number) != signal.SIG_IGN]
-        for number in {*numbers, *filter(None, [self._save_signal])}:
+        for number in {*numbers, *filter(None, [self.save_signal])}:
             self._previous[number] = signal.signal(number, self._handle)
         return self
 
@@ -54,7 +55,7 @@ class SignalInbox:
 
     def is_termination(self, number: int) -> bool:
         """Return whether a signal asks the command to exit."""
-        return number in TERMINATING and number != self._save_signal
+        return number in TERMINATING and number != self.save_signal
 
     @property
     def pending(self) -> list[int]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
-import signal
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -12,7 +11,7 @@ from pathlib import Path
 
 from baftd.errors import BaftError, Degraded
 from baftd.launch.attempt import Attempt, CannotExecute
-from baftd.launch.auto_attach import AutoAttach
+from baftd.launch.auto_attach import AttachReport, AutoAttach
 from baftd.launch.daemon_watch import DaemonWatch
 from baftd.launch.hang_detection import RankState
 from baftd.launch.jobs import committed_step, query_job, save_last_step
@@ -22,14 +21,14 @@ from baftd.launch.restart_policy import AttemptResult, RestartPolicy, Stop
 from baftd.launch.signals import SignalInbox, signal_name
 from baftd.settings import Settings, format_duration
 
-__all__ = ["RESTART_VARIABLE", "RunOptions", "Supervisor", "save_signal_of"]
+__all__ = ["RESTART_VARIABLE", "RunOptions", "Supervisor"]
 
 RESTART_VARIABLE = "BAFT_RESTART_COUNT"
 _INCARNATION_VARIABLE = "BAFTD_INCARNATION"
 
 EXIT_MARGIN = 10.0
 """Seconds that a process gets after SIGTERM in addition to `exit_wait`."""
-ATTACH_NOTICE_DELAY = 60.0
+ATTACH_NOTICE_DELAY = 30.0
 """Seconds after which a command that has not attached is mentioned."""
 
 
@@ -44,11 +43,6 @@ class RunOptions:
     restart_delay: float
     hang_timeout: float | None
     auto_attach: bool
-
-
-def save_signal_of(settings: Settings) -> int | None:
-    """Return the number of the `save_signal` setting, or None if it is off."""
-    return signal.Signals[settings.save_signal] if settings.save_signal else None
 
 
 class Supervisor:
@@ -101,9 +95,9 @@ class Supervisor:
             if not self._epochs:
                 return error.exit_code
             status = error.exit_code
-        except BaftError as error:
-            self._report(str(error))
-            status = error.exit_code
+        except (BaftError, OSError) as error:
+            self._report(f"cannot continue to run the command: {error}")
+            status = BaftError.exit_code
         if self._auto_attach is not None:
             for line in self._auto_attach.report().summary().splitlines():
                 self._report(line)
@@ -138,7 +132,7 @@ class Supervisor:
                 return outcome.status
 
     def _run_attempt(self, restarts: int) -> Outcome:
-        options, save_signal = self._options, save_signal_of(self._settings)
+        options, save_signal = self._options, self._signals.save_signal
         grace = self._settings.exit_wait + EXIT_MARGIN
         self._resumed = {}
         ranks = RankDirectory(self._directory / f"attempt-{restarts}", probes=options.hang_timeout is not None)
@@ -153,8 +147,8 @@ class Supervisor:
         attempt = Attempt(options.command, environment, directory=self._directory, grace=grace, ignored_signals=ignored)
         with contextlib.closing(attempt), contextlib.closing(ranks):
             return AttemptMonitor(
-                attempt, ranks, self._signals, save_signal=save_signal, hang_timeout=options.hang_timeout, grace=grace,
-                report=self._report, on_ranks=self._on_ranks,
+                attempt, ranks, self._signals, settings=self._settings, hang_timeout=options.hang_timeout,
+                grace=grace, report=self._report, on_ranks=self._on_ranks,
             ).run()  # fmt: skip
 
     def _on_ranks(self, ranks: Sequence[RankState]) -> None:
@@ -170,17 +164,18 @@ class Supervisor:
             if rank.epoch is not None:
                 self._epochs[rank.job] = max(rank.epoch, self._epochs.get(rank.job, 0))
                 self._resumed.setdefault(rank.job, rank.resumed_step)
-        refused = []
-        if self._auto_attach is not None:
-            report = self._auto_attach.report()
-            refused = report.refused
-            for line in [*(f"checkpointing job {job}." for job in report.attached), *refused, *report.notes]:
-                self._report_once(f"auto-attach: {line}")
-        if not self._attached and not refused and time.monotonic() >= self._notice_at:
-            self._report_once(
-                f"nothing has attached to baftd after {ATTACH_NOTICE_DELAY:g} s. Until a trainer does, no checkpoints "
-                "are saved and no hang is detected."
-            )
+        report = self._auto_attach.report() if self._auto_attach is not None else AttachReport()
+        for line in [*(f"checkpointing job {job}." for job in report.attached), *report.refused, *report.notes]:
+            self._report_once(f"auto-attach: {line}")
+        if time.monotonic() >= self._notice_at:
+            self._notice_at = float("inf")
+            if not self._attached and not report.refused:
+                self._report(
+                    f"no trainer has attached in the first {ATTACH_NOTICE_DELAY:g} s. Until one does, no checkpoints "
+                    "are saved and no hang is detected."
+                )
+                if self._auto_attach is not None and not report.python_started:
+                    self._report(report.summary())
 
     def _report_once(self, message: str) -> None:
         if message not in self._reported:

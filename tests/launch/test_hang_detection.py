@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from baftd.launch.hang_detection import HangDetector, Phase, Probe, RankState, diagnose
+from baftd.launch.hang_detection import HangDetector, Phase, Probe, RankState, RemoteRank, diagnose
 
 
 def rank(number: int, world: int = 2, **fields: Any) -> RankState:
@@ -18,7 +18,11 @@ def first_hang(*periods: tuple[int, list[RankState]]) -> int | None:
     """Observe each list of ranks for its number of seconds, and return when a 10 s timeout expires."""
     detector = HangDetector(10.0)
     timeline = [ranks for seconds, ranks in periods for _ in range(seconds)]
-    return next((now for now, ranks in enumerate(timeline) if detector.observe(now, ranks)), None)
+    for now, ranks in enumerate(timeline):
+        detector.observe(now, ranks)
+        if detector.stalled():
+            return now
+    return None
 
 
 def test_the_timeout_runs_from_the_last_step() -> None:
@@ -62,8 +66,27 @@ def test_an_idle_job_does_not_hang_a_process_that_trains_another() -> None:
 
 def test_time_in_which_the_observer_was_suspended_does_not_count() -> None:
     detector = HangDetector(10.0)
-    assert not detector.observe(0.0, [rank(0)])
-    assert not detector.observe(3600.0, [rank(0)])
+    detector.observe(0.0, [rank(0)])
+    detector.observe(3600.0, [rank(0)])
+    assert not detector.stalled()
+
+
+@pytest.mark.parametrize(
+    ("remote", "hangs"),
+    [
+        ([RemoteRank(1, "b", 7)], True),
+        ([RemoteRank(1, "b", 7, paused=True)], False),
+        ([RemoteRank(1, "b", 7, paused=True, silent=60.0)], True),
+        ([], True),
+        (None, False),
+    ],
+)
+def test_a_rank_that_is_paused_on_another_node_is_waited_for(remote: list[RemoteRank] | None, hangs: bool) -> None:
+    detector = HangDetector(10.0)
+    for now in range(11):
+        detector.observe(now, [rank(0)])
+    detector.observe_remote([rank(0)], remote)
+    assert bool(detector.stalled()) == hangs
 
 
 WAITS, SLEEPS = Probe(["all_reduce (c10d.py:1)"]), Probe(["load (train.py:2)"])
@@ -95,6 +118,20 @@ def counted(now: dict[str, int], before: int = 5) -> Probe:
 )
 def test_the_strongest_evidence_names_the_rank(ranks: list[RankState], probes: list[Probe], conclusion: str) -> None:
     assert diagnose(ranks, dict(enumerate(probes)))[0].startswith(conclusion)
+
+
+@pytest.mark.parametrize(
+    ("remote", "conclusion"),
+    [
+        ([RemoteRank(1, "b", 7, silent=60.0)], "rank 1 on b probably stalled: its daemon gets no heartbeats"),
+        ([RemoteRank(1, "b", 6)], "rank 1 on b probably stalled: still at step 6"),
+        ([RemoteRank(1, "b", 8)], "rank 0 (pid 100) probably stalled: still at step 7"),
+        ([], "rank 1 probably stalled: exited, or on a node"),
+        ([RemoteRank(1, "b", 7)], "cannot tell which rank stalled: nothing singles one out. Compare the stacks"),
+    ],
+)
+def test_ranks_on_other_nodes_are_named(remote: list[RemoteRank], conclusion: str) -> None:
+    assert diagnose([rank(0)], {0: WAITS}, remote)[0].startswith(conclusion)
 
 
 def test_ranks_in_the_same_place_share_a_line() -> None:

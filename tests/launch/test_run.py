@@ -294,7 +294,7 @@ def test_a_stopped_trainer_is_restarted(launch: Launch, daemon: Daemon) -> None:
 
 @pytest.mark.full
 def test_startup_pauses_and_a_long_interval_are_not_hangs(launch: Launch, run_dirs: RunDirs) -> None:
-    command = trainer(steps=200, delay=3, faults=[["paused", 4, 0]])
+    command = trainer(steps=200, delay=3, paused=3, faults=[["paused", 4, 0]])
     run = launch(command, "--hang-timeout=2s", "--interval=1000 steps", "--max-restarts=0")
     assert run.wait() == 0
 

@@ -16,22 +16,20 @@ Launch = Callable[..., SupervisedRun]
 
 
 @pytest.mark.parametrize(
-    ("fault", "message"),
+    ("fault", "evidence"),
     [
-        pytest.param("sleep", "rank 1 (pid {}) stalled: did not enter a collective", marks=pytest.mark.slow),
-        pytest.param("stop", "rank 1 (pid {}) stalled: stopped by a signal", marks=pytest.mark.full),
-        pytest.param("kill", "the command exited with status 1. Restart 1", marks=pytest.mark.full),
+        pytest.param("sleep", "did not enter a collective", marks=pytest.mark.slow),
+        pytest.param("stop", "stopped by a signal", marks=pytest.mark.full),
     ],
 )
 @pytest.mark.timeout(300)
-def test_a_faulty_rank_is_named_and_the_job_recovers(fault: str, message: str, launch: Launch, daemon: Daemon) -> None:
-    run = launch(torchrun(2, steps=8, faults=[[fault, 5, 1]]), "--hang-timeout=5s")
+def test_the_rank_that_stalled_is_named(fault: str, evidence: str, launch: Launch, daemon: Daemon) -> None:
+    run = launch(torchrun(2, faults=[[fault, 5, 1]]), "--hang-timeout=5s", "--max-restarts=0")
     pid = next(event["pid"] for event in run.wait_for("resumed", 2) if event["rank"] == 1)
-    run.wait_for_text("Restart 1")
-    assert run.wait() == 0
-    assert message.format(pid) in run.output
-    assert [event["digest"] for event in run.events("finished")] == [2 * sum(range(1, 9))] * 2
-    assert "step 8 of job demo is durable" in run.output
+    assert run.wait() == 124
+    assert f"rank 1 (pid {pid}) stalled: {evidence}" in run.output
+    assert all(find_process(event["pid"]) is None for event in run.events("resumed"))
+    assert "of job demo is durable" in run.output
 
 
 @pytest.mark.full
@@ -61,12 +59,12 @@ def test_the_save_signal_reaches_the_ranks_and_spares_torchrun(launch: Launch, d
 @pytest.mark.full
 @pytest.mark.timeout(300)
 def test_the_workers_of_a_killed_torchrun_are_gone_before_the_restart(launch: Launch, daemon: Daemon) -> None:
-    run = launch(torchrun(2))
+    run = launch(torchrun(2, steps=100))
     workers = [find_process(event["pid"]) for event in run.wait_for("training", 2)]
     assert workers[0] is not None
     os.kill(workers[0].parent, signal.SIGKILL)
     run.wait_for_text("Restart 1")
     assert all(worker is not None and find_process(worker.pid) != worker for worker in workers)
     assert run.wait_for("resumed", 4)[-1]["step"] >= 3
-    run.process.terminate()
-    run.wait()
+    assert run.wait() == 0
+    assert [event["digest"] for event in run.events("finished")] == [2 * sum(range(1, 101))] * 2

@@ -27,6 +27,8 @@ if TYPE_CHECKING:
     from baftd.settings import Settings
     from baftd.wire.messages import StatusReply
 
+_ALSO_READ_BY_TRAINERS = ("state_dir", "shm_dir", "overhead_budget", "rendezvous_timeout", "restore_wait")
+
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `baftd run`."""
@@ -72,7 +74,7 @@ def run(arguments: argparse.Namespace) -> int:
     from baftd.launch.daemon import DaemonExited
     from baftd.launch.daemon_watch import DaemonWatch
     from baftd.launch.signals import SignalInbox
-    from baftd.launch.supervisor import RunOptions, Supervisor, save_signal_of
+    from baftd.launch.supervisor import RunOptions, Supervisor
 
     command = arguments.command[1:] if arguments.command[:1] == ["--"] else arguments.command
     _check_usage(arguments, command)
@@ -81,9 +83,8 @@ def run(arguments: argparse.Namespace) -> int:
         arguments.hang_timeout, arguments.auto_attach,
     )  # fmt: skip
     settings = resolve_settings(arguments)
-    environment = _environment(arguments, settings)
-    daemon = DaemonWatch(settings, environment, may_start=not arguments.no_start_daemon, report=_report)
-    with SignalInbox(save_signal_of(settings)) as signals, contextlib.closing(daemon):
+    daemon = DaemonWatch(settings, _with_flags(arguments), may_start=not arguments.no_start_daemon, report=_report)
+    with SignalInbox(settings.save_signal) as signals, contextlib.closing(daemon):
         try:
             found = daemon.start(cancelled=lambda: signals.termination is not None)
         except DaemonExited as error:
@@ -93,6 +94,7 @@ def run(arguments: argparse.Namespace) -> int:
             _report("terminated before the command was started.")
             return 128 + (signals.termination or 0)
         _describe_daemon(settings, *found)
+        environment = _command_environment(settings)
         with _private_directory(settings) as directory:
             return Supervisor(options, settings, environment, Path(directory), signals, daemon, _report).run()
 
@@ -111,18 +113,26 @@ def _check_usage(arguments: argparse.Namespace, command: list[str]) -> None:
         )
 
 
-def _environment(arguments: argparse.Namespace, settings: Settings) -> dict[str, str]:
-    """Return the environment for the daemon and the command, with the settings flags as variables."""
+def _with_flags(arguments: argparse.Namespace) -> dict[str, str]:
+    """Return this process's environment with the settings flags as variables."""
     from baftd.settings import SETTINGS
 
-    flags = {
-        setting.variable: value
+    flags = {setting.variable: getattr(arguments, f"setting_{name}") for name, setting in SETTINGS.items()}
+    return {**os.environ, **{variable: value for variable, value in flags.items() if value is not None}}
+
+
+def _command_environment(settings: Settings) -> dict[str, str]:
+    """Return this process's environment with the flags that trainers read. The others may hold passwords."""
+    from baftd.settings import SETTINGS
+
+    names = [
+        name
         for name, setting in SETTINGS.items()
-        if (value := getattr(arguments, f"setting_{name}")) is not None
-    }
-    # The command may change its directory, and then reads another baftd.toml.
-    shared = {SETTINGS[name].variable: settings.shown(name) for name in ("run_dir", "save_signal")}
-    return {**os.environ, **flags, **shared}
+        if settings.origin(name) == setting.flag and (setting.reader != "daemon" or name in _ALSO_READ_BY_TRAINERS)
+    ]
+    # The command may change its directory, and would then miss a baftd.toml that sets these two.
+    names += ["run_dir", "save_signal"] if settings.save_signal else ["run_dir"]
+    return {**os.environ, **{SETTINGS[name].variable: settings.shown(name) for name in names}}
 
 
 def _private_directory(settings: Settings) -> tempfile.TemporaryDirectory[str]:

@@ -28,6 +28,8 @@ REQUEST_TIMEOUT = 3.0
 """Seconds for another node to answer."""
 REQUEST_LIFETIME = 60.0
 """Seconds after which this node forgets a request that was not repeated."""
+MAX_SILENCE = 86400.0
+"""The silence in seconds that is reported for a trainer without a connection."""
 
 
 def finished_step(job: LocalJob, client: Client) -> int:
@@ -115,6 +117,8 @@ class SnapshotRequester:
                 finished_step=finished_step(job, client),
                 sealed_step=sealed.get(client.rank, 0),
                 accepts_requests=client.accepts_snapshot_requests,
+                paused=client.rank in job.recorder.record.paused_ranks,
+                silent=min(MAX_SILENCE, self._context.clock() - self._context.server.last_heard(client.peer)),
             )
             for client in _trainers(job)
         ]

@@ -3,8 +3,10 @@
 Options:
     job, steps, pause: The job's name, its length and the seconds per step.
     gloo: Train a PyTorch model with an all-reduce per step, instead of the NumPy trainer's arrays.
+    barrier: A directory through which the NumPy ranks wait for each other in every step.
     faults: For each attempt, null or [kind, step, rank]. The rank runs `_inject(kind)` after that step.
     count: Names of signals to handle by printing an event. `until` is then a file whose creation ends the job.
+    paused: Seconds that the fault "paused" lasts.
     delay: Seconds to sleep between `attach` and `resume`, and again before the first step.
 """
 
@@ -15,6 +17,7 @@ import os
 import signal
 import sys
 import time
+from pathlib import Path
 from typing import Any
 
 from scripts.harness import numpy_trainer
@@ -38,10 +41,16 @@ def _inject(kind: str, ckpt: Any) -> None:
         time.sleep(600)
     elif kind == "paused":
         with ckpt.session.paused():
-            time.sleep(OPTIONS["delay"])
+            time.sleep(OPTIONS["paused"])
     elif kind == "save":
         emit("saving")
         ckpt.save()
+
+
+def _barrier(directory: Path, name: str) -> None:
+    (directory / f"{name}.{RANK}").touch()
+    while not all((directory / f"{name}.{rank}").exists() for rank in range(int(os.environ["WORLD_SIZE"]))):
+        time.sleep(0.01)
 
 
 def _attach() -> tuple[Any, Any, Any]:
@@ -53,6 +62,8 @@ def _attach() -> tuple[Any, Any, Any]:
         arrays = attach_arrays(OPTIONS.get("job", "demo"), state)
 
         def update(step: int) -> None:
+            if "barrier" in OPTIONS:
+                _barrier(Path(OPTIONS["barrier"]), f"{ATTEMPT}-{step}")
             with arrays.update():
                 numpy_trainer.update(state, step, RANK)
 
@@ -91,7 +102,8 @@ def main() -> None:
         time.sleep(OPTIONS.get("delay", 0.0))
         while step < OPTIONS.get("steps", 1 << 30) and not os.path.exists(OPTIONS.get("until", "")):
             if (step, RANK) == (fault_step, fault_rank):
-                ckpt.session.settle(30.0)
+                if not OPTIONS.get("gloo"):
+                    ckpt.session.settle(30.0)
                 _inject(kind, ckpt)
             time.sleep(OPTIONS.get("pause", 0.02))
             train(step)

@@ -1,0 +1,31 @@
+"""The progress of a job's ranks on all nodes, which `baftd run` needs to tell a hang from a pause."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.job.snapshot_requests import SnapshotRequester
+from baftd.daemon.runtime.context import DaemonContext
+from baftd.wire.messages.operator import RankProgress
+
+__all__ = ["rank_progress"]
+
+
+async def rank_progress(
+    context: DaemonContext, jobs: Mapping[str, LocalJob], name: str | None
+) -> list[RankProgress] | None:
+    """Return the live trainers of the job's current attempt, or None if this node does not know that attempt.
+
+    Raises:
+        Unreachable: The coordinator does not respond.
+    """
+    job = jobs.get(name or "")
+    if job is None or job.token is None:
+        return None
+    replies = await SnapshotRequester(context, jobs).broadcast(job.name, job.token)  # requests no snapshot
+    return [
+        RankProgress(rank.rank, node, rank.finished_step, rank.paused, rank.silent)
+        for node, reply in replies.items()
+        for rank in reply.ranks
+    ]
