@@ -78,6 +78,8 @@ class ActivityRecorder:
         record.outcome, record.step, record.step_wait = None, step, 0.0
         farthest = next((tier for tier in reversed(TIERS) if tier in tiers), None)
         event = ResumeEvent(time.time(), step, farthest or "none", seconds)
+        if farthest is None:  # a removed job's name may be reused, and with it the IDs of its checkpoints
+            record.checkpoints, record.snapshots, record.last_commit = {}, [], None
         record.resumes = [*record.resumes, event][-MAX_EVENTS:]
         self._counts.resumes[event.tier] += 1
 
@@ -119,8 +121,9 @@ class ActivityRecorder:
         """Record a commit."""
         record = self.record
         self._counts.commits[tier] += 1
-        if tier == "memory":
-            record.commit_wait = 0.0
+        # A restarted daemon or coordinator commits the newest step again, which is no progress.
+        if tier == "memory" and record.last_commit != (checkpoint.epoch, checkpoint.step):
+            record.commit_wait, record.last_commit = 0.0, (checkpoint.epoch, checkpoint.step)
         if checkpoint.epoch == record.epoch:
             record.step = max(record.step, checkpoint.step)
         saved_at = self.describe(checkpoint).saved_at

@@ -48,8 +48,8 @@ MAX_RECORDS = 256
 MAX_EVENTS = 16
 """Resumes, deaths and snapshot times that a record keeps."""
 MAX_DOWNTIME = 300.0
-"""Seconds after a failure that count toward `commit_wait`. A crash loop then accumulates time, but a job that is
-restarted the next morning does not appear overdue.
+"""Seconds after a failure, or without a daemon, that count toward `commit_wait`. A crash loop then accumulates time,
+but a job that is restarted the next morning does not appear overdue.
 """
 
 
@@ -99,6 +99,8 @@ class JobActivity(Struct, kw_only=True):
     paused_ranks: set[int] = set()  # msgspec copies mutable defaults
     commit_wait: float = 0.0
     """Seconds without a commit in memory, not counting pauses and orderly stops."""
+    last_commit: tuple[int, int] | None = None
+    """The epoch and step that last reset `commit_wait`."""
     step_wait: float = 0.0
     """Seconds of training since the last step."""
     step_seconds: float = 0.0
@@ -115,7 +117,7 @@ class JobActivity(Struct, kw_only=True):
 
     def advance(self, state: JobState, now: float) -> None:
         """Account for the time since the last call, and enter `state`."""
-        elapsed = max(0.0, now - self.updated_at)
+        elapsed = min(max(0.0, now - self.updated_at), MAX_DOWNTIME)
         if self.state in ("starting", "training"):
             self.commit_wait += elapsed
         elif self.state == "failed" and self.ended_at is not None:
