@@ -56,13 +56,16 @@ def test_promtool_accepts_the_configuration_and_the_rules():
     promtool("test", "rules", MONITORING / "alerts_test.yml")
 
 
-def assert_dashboard_has_data(server, *, may_be_empty):
-    """Wait until every dashboard query returns a series, or merely evaluates if it matches `may_be_empty`."""
+def assert_dashboard_has_data(server, *, absent=()):
+    """Wait until every dashboard query returns a series, or merely evaluates if it uses an `absent` metric."""
     variables = {"$training_job": ".+", "$instance": ".+", "$__rate_interval": "1m"}
     pending = [re.sub(r"\$\w+", lambda found: variables[found[0]], query) for query in QUERIES]
+    pending = [query.removesuffix(" > 0") for query in pending]  # these hide idle series
 
     def is_complete():
-        pending[:] = [query for query in pending if not server.query(query) and not re.search(may_be_empty, query)]
+        pending[:] = [
+            query for query in pending if not server.query(query) and not any(name in query for name in absent)
+        ]
         return not pending
 
     wait_until(is_complete, lambda: f"data for {pending}", timeout=TIMEOUT, pause=0.5)
@@ -117,7 +120,7 @@ def test_only_jobs_that_stop_committing_fire_an_alert(run_dirs, node_zygote, tmp
         }
         wait_until(have_fired, lambda: f"alerts; firing: {server.firing()}", timeout=TIMEOUT, pause=0.2)
         promtool("check", "metrics", stdin=scrape_until(daemon, lambda metrics: True).text)
-        assert_dashboard_has_data(server, may_be_empty=r"cluster_nodes|peer_transfer|budget")
+        assert_dashboard_has_data(server, absent=("cluster_nodes", "peer_transfer", "overhead_budget"))
 
 
 @pytest.mark.slow
@@ -127,7 +130,7 @@ def test_the_dashboard_has_data_for_a_cluster(node_zygote, tmp_path):
         daemons = [node.daemon for node in cluster.nodes.values()]
         with prometheus(tmp_path, daemons, RULES) as server:
             cluster.launch(["node-a", "node-b"], steps=10**6, pause=0.05)
-            assert_dashboard_has_data(server, may_be_empty=r"skips_total|commit_failures_total")
+            assert_dashboard_has_data(server)
             for daemon in daemons:
                 metrics = scrape_until(daemon, lambda metrics: metrics.value("job_commits_total", tier="peer"))
                 promtool("check", "metrics", stdin=metrics.text)
