@@ -28,6 +28,7 @@ from baftd.daemon.status.bubbles import bubble_report, pacing_status
 from baftd.daemon.status.health import job_problems
 from baftd.daemon.status.layouts import describe_layout
 from baftd.daemon.status.node_loss import incomplete_status, node_loss_status, probe_nodes, recoverable_state
+from baftd.daemon.status.ranks import rank_progress
 from baftd.daemon.status.verify_replicas import verify_replicas
 from baftd.display import join_limited
 from baftd.errors import BaftError, Degraded, Unreachable, UsageError
@@ -203,6 +204,8 @@ class QueryHandler:
         reply.id = message.id
         if nodes and message.remains:
             reply.elsewhere = await self._remote_jobs(message.job)
+        if message.ranks:
+            reply.ranks = await rank_progress(context, self._jobs, message.job)
         if message.look:
             reply.settings = {name: context.settings.shown(name)[:4000] for name in SETTINGS}
         return reply
