@@ -8,14 +8,16 @@ from functools import cache
 from importlib.resources import files
 from typing import Any
 
+from baftd import __version__
 from baftd.checkpoint.commit.machine import CommitPolicy
 from baftd.checkpoint.model.history import History
 from baftd.checkpoint.model.ids import check_job_name
+from baftd.checkpoint.model.membership import CLUSTER_PROTOCOL
 from baftd.checkpoint.model.metadata import JobView
 from baftd.coordination import redis_wire as wire
 from baftd.coordination.redis_link import RedisLink, Script, parsing_reply
 from baftd.coordination.redis_wire import CachedJob
-from baftd.errors import Unreachable
+from baftd.errors import ProtocolError, Unreachable
 
 __all__ = ["CommandReply", "RedisJobs"]
 
@@ -90,6 +92,15 @@ class RedisJobs:
         if reply == b"moved":
             await self._link.close()
             raise Unreachable(f"job {job}: the server behind {self._link.address} has changed; try again.")
+        if reply.startswith(b"incompatible "):
+            _, protocol, release = reply.decode(errors="replace").split(" ", 2)
+            raise ProtocolError(
+                f"protocol version mismatch: the state of job {job} in Redis was written by baftd {release[:64]} "
+                f"(cluster protocol {protocol[:16]}), but this daemon runs baftd {__version__} (cluster protocol "
+                f"{CLUSTER_PROTOCOL}).",
+                field="protocol",
+                hint="Upgrade this daemon.",
+            )
         if not reply:
             return CommandReply(None, wire.empty_view(self._policy))
         with parsing_reply(f"job {job}", self._link.address):

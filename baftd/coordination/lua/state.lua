@@ -43,6 +43,11 @@ end
 
 local state, dirty = read('state'), {}
 
+-- A version that changes this layout incompatibly must store its cluster protocol and its release in these two fields.
+if state.protocol and state.protocol ~= '1' then
+  return 'incompatible ' .. state.protocol .. ' ' .. (state.release or 'of an unknown version')
+end
+
 local function put(name, value)
   value = value ~= nil and tostring(value) or nil
   if state[name] ~= value then
