@@ -124,6 +124,30 @@ has_redis() {
     [ -x .venv/bin/redis-server ] || command -v redis-server >/dev/null 2>&1 || command -v valkey-server >/dev/null 2>&1
 }
 
+# Unpack Debian's Prometheus and promtool into .venv/tools for the tests of the alert rules. Installing the package would
+# start a service. Call after prepare_venv.
+prepare_prometheus() {
+    local target=.venv/tools/prometheus packages=(prometheus) archive
+    if [ -x "$target/usr/bin/promtool" ] || { command -v prometheus && command -v promtool; } >/dev/null 2>&1; then
+        return
+    fi
+    if [ "$(id -u)" != 0 ] || ! command -v apt-get >/dev/null 2>&1; then
+        say "missing: prometheus and promtool; the tests of the alert rules will be skipped"
+        return
+    fi
+    say "unpacking prometheus into $target"
+    quietly apt-get update || die "apt-get update failed: check the network connection"
+    if apt-cache show promtool 2>/dev/null | grep '^Package:' >/dev/null; then # a separate package after Debian 12
+        packages+=(promtool)
+    fi
+    mkdir -p "$target"
+    (cd "$target" && quietly apt-get download "${packages[@]}") || die "apt-get could not download ${packages[*]}"
+    for archive in "$target"/*.deb; do
+        dpkg -x "$archive" "$target"
+        rm "$archive"
+    done
+}
+
 # Install MindSpore (800 MB) if it has a wheel for this platform. Without it, its tests are skipped with a message.
 prepare_mindspore() {
     local stamp=.venv/.mindspore-prepared inputs

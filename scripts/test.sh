@@ -17,6 +17,7 @@ prepare_system
 prepare_venv dev,torch
 prepare_cluster
 prepare_devices
+prepare_prometheus
 prepare_mindspore
 prepare_frameworks
 
