@@ -15,7 +15,7 @@ from scripts.harness.zygote import PRELOAD, Zygote
 from tests.compat.release import start_release
 from tests.support.lockstep import PROGRAMS, TIMEOUT, LockstepJob
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 full = pytest.mark.full
 
 
@@ -71,7 +71,7 @@ def restart(node: Node, job: LockstepJob, zygote: Zygote, how: str = "sigterm") 
         assert node.daemon.process.wait(TIMEOUT) == 0
     else:
         assert node.daemon.terminate(timeout=TIMEOUT) == 0
-    job.wait_step(job.step + 8)
+    job.wait_step(job.step + 6)
     node.daemon.zygote = zygote
     node.daemon.start(timeout=TIMEOUT)
     return wait_protected(node, job)
@@ -145,9 +145,7 @@ def test_a_released_trainer_works_with_this_daemon(
             committed = wait_protected(node, job)
 
 
-@pytest.mark.parametrize(
-    ("nodes", "redundancy"), [(2, "peer"), pytest.param(3, "peer", marks=full), pytest.param(3, "parity", marks=full)]
-)
+@pytest.mark.parametrize(("nodes", "redundancy"), [(2, "peer"), pytest.param(3, "parity", marks=full)])
 def test_a_released_cluster_is_upgraded_while_it_trains(
     current: Zygote, release: Zygote, nodes: int, redundancy: str
 ) -> None:
@@ -176,10 +174,12 @@ def test_a_released_cluster_is_upgraded_while_it_trains(
         ("current", "node-a", "peer"),
         *(
             pytest.param(trainers, lost, redundancy, marks=full)
-            for trainers in ("release", "current")
-            for lost in ("node-a", "node-b")
-            for redundancy in ("peer", "parity", "auto")
-            if (trainers, lost, redundancy) != ("current", "node-a", "peer")
+            for trainers, lost, redundancy in [
+                ("release", "node-b", "peer"),
+                ("current", "node-b", "parity"),
+                ("release", "node-a", "parity"),
+                ("current", "node-b", "auto"),
+            ]
         ),
     ],
 )

@@ -126,7 +126,7 @@ def test_a_field_deep_inside_is_named_by_its_path() -> None:
 
 def test_another_protocol_version_is_told_apart_from_a_wrong_message() -> None:
     """A message of a future version need not make sense here; what is said is the version."""
-    with pytest.raises(ProtocolError, match=r"uses protocol 9, this side uses 1\. Install the same version"):
+    with pytest.raises(ProtocolError, match=r"\(protocol 9\), but the daemon runs baftd \S+ \(protocol 1\)\. Install"):
         codec.decode_request(packed({"type": "hello", "protocol": 9, "rank": "new meaning"}))
 
 

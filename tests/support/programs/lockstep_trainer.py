@@ -42,12 +42,12 @@ def main():
         assert all(np.array_equal(state[name], expected[name]) for name in state), f"wrong state at step {step}"
         progress[rank] = step, step
         while step != options["exit_at"]:
-            time.sleep(0.05)
+            time.sleep(0.1)
             with ckpt.update():
                 update(state, step, rank)
             ckpt.step()
             step += 1
             progress[rank, STEP] = step
             while progress[:, STEP].min() < step:
-                time.sleep(0.005)
+                time.sleep(0.02)
         os._exit(9)
