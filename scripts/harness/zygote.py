@@ -200,7 +200,7 @@ class Zygote:
                 env=environ,
                 stdin=theirs.fileno(),
             )
-        self._socket.settimeout(60.0)
+        self._socket.settimeout(180.0)
         if self._socket.recv(64) != b"ready":
             raise AssertionError("the fork server did not start")
 
