@@ -25,6 +25,8 @@ SOURCE_SETTINGS = ("run_dir", "durable_dir", "durable_url", "durable_endpoint")
 """The settings that a command with a `CheckpointSource` accepts as flags."""
 
 _STATUS_TIMEOUT = 10.0
+_RECONNECT_TIMEOUT = 1.0
+"""Seconds to connect after a failed request. A daemon that has just reported Redis as down accepts at once."""
 
 T = TypeVar("T")
 
@@ -123,7 +125,7 @@ class CheckpointSource:
 
     def _fall_back(self, error: Unreachable) -> None:
         """Switch to the durable tier and say so on stderr. Raise `error` if no tier is known."""
-        status = self._status()
+        status = self._status(connect_timeout=_RECONNECT_TIMEOUT)
         if status is not None and status.durable_dir:  # the daemon is up, so its coordinator is down
             self.settings, self._reader = self.settings_for(status.durable_dir), None
         elif status is not None:
@@ -155,14 +157,14 @@ class CheckpointSource:
         except UsageError as error:
             raise _AccessDenied(error.message, hint=error.hint) from error
 
-    def _status(self, *, with_settings: bool = False) -> StatusReply | None:
+    def _status(self, *, with_settings: bool = False, connect_timeout: float = 5.0) -> StatusReply | None:
         """Return the daemon's status, or None if it does not answer or speaks another protocol."""
         from baftd.wire.messages import StatusReply, StatusRequest
 
         request = StatusRequest(job=self._job, look=with_settings)
         try:
             self._check_access()
-            with connect(self.settings) as connection:
+            with connect(self.settings, timeout=connect_timeout) as connection:
                 return request_reply(connection, request, StatusReply, timeout=_STATUS_TIMEOUT)
         except (Unreachable, ProtocolError):
             return None
