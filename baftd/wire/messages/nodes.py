@@ -562,8 +562,9 @@ class RankSnapshotState(Struct, frozen=True, kw_only=True):
     sealed_step: Count
     """The newest step of this attempt that the rank holds in a slot, or 0."""
     accepts_requests: bool
+    waiting: bool = False
+    """See `Ping.waiting`."""
     paused: bool = False
-    """The trainer is inside `paused()`."""
     silent: float = 0.0
     """Seconds since its last message."""
 

@@ -219,7 +219,8 @@ class RankProgress(Struct):
     rank: Rank
     node: Name
     step: Count
-    paused: bool
+    waiting: bool
+    """It is paused, or in a call that waits for the daemon."""
     silent: float
     """Seconds since its last message. It sends a heartbeat every second."""
 

@@ -278,6 +278,8 @@ class Ping(Message, tag="ping"):
     stall: Stall | None = None
     paused: bool = False
     """The trainer is inside `paused()`."""
+    waiting: bool = False
+    """The trainer is paused, or in a call that waits for the daemon."""
 
 
 class Pong(Message, tag="pong"):
