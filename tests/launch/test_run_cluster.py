@@ -45,6 +45,7 @@ def launch_all(node_zygote: Zygote) -> Iterator[LaunchAll]:
 def test_a_fault_on_the_other_node(fault: str, message: str, launch_all: LaunchAll) -> None:
     runs = launch_all(steps=8, paused=16, faults=[[fault, 5, 1]])
     assert [run.wait() for run in runs] == [0, 0]
+    print(*(run.output for run in runs), sep="\n")
     assert re.search(message, runs[0].output)
     for rank, run in enumerate(runs):
         assert run.events("finished")[-1]["digest"] == state_digest(8, rank)
