@@ -75,7 +75,7 @@ class RemoteRank:
     rank: int
     node: str
     step: int
-    paused: bool = False
+    waiting: bool = False
     silent: float = 0.0
 
 
@@ -132,11 +132,11 @@ class HangDetector:
         self._overdue = overdue
 
     def observe_remote(self, members: Sequence[RankState], remote: Sequence[RemoteRank] | None) -> None:
-        """Restart the timeout of a job's local ranks if they may be waiting for a paused rank on another node.
+        """Restart the timeout of a job's local ranks if they may be held up by a waiting rank on another node.
 
         `remote` is None if the other nodes cannot be queried.
         """
-        if remote is None or any(rank.paused and rank.silent < SILENCE for rank in remote):
+        if remote is None or any(rank.waiting and rank.silent < SILENCE for rank in remote):
             self._idle.update({rank.pid: 0.0 for rank in members if not rank.is_stopped})
 
     def stalled(self, fraction: float = 1.0) -> list[RankState]:

@@ -35,7 +35,7 @@ def query_remote_ranks(settings: Settings, local: Sequence[RankState]) -> list[R
     if not isinstance(reply, StatusReply) or reply.ranks is None:
         return None
     known = {rank.rank for rank in local}
-    return [RemoteRank(r.rank, r.node, r.step, r.paused, r.silent) for r in reply.ranks if r.rank not in known]
+    return [RemoteRank(r.rank, r.node, r.step, r.waiting, r.silent) for r in reply.ranks if r.rank not in known]
 
 
 def committed_step(status: JobStatus | None) -> int:

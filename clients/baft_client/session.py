@@ -145,6 +145,7 @@ class Session:
             RankIdentity(self.job, self.incarnation, self.rank, self.world, identity.pid, identity.pid_start)
         )
         """Reports this rank's progress to `baftd run`."""
+        self._state.is_waiting = self.run_reporter.is_waiting
 
     # ------------------------------------------------------------------------------------ set by adapters
 

@@ -75,8 +75,8 @@ def test_time_in_which_the_observer_was_suspended_does_not_count() -> None:
     ("remote", "hangs"),
     [
         ([RemoteRank(1, "b", 7)], True),
-        ([RemoteRank(1, "b", 7, paused=True)], False),
-        ([RemoteRank(1, "b", 7, paused=True, silent=60.0)], True),
+        ([RemoteRank(1, "b", 7, waiting=True)], False),
+        ([RemoteRank(1, "b", 7, waiting=True, silent=60.0)], True),
         ([], True),
         (None, False),
     ],

@@ -117,7 +117,7 @@ class SnapshotRequester:
                 finished_step=finished_step(job, client),
                 sealed_step=sealed.get(client.rank, 0),
                 accepts_requests=client.accepts_snapshot_requests,
-                paused=client.rank in job.recorder.record.paused_ranks,
+                waiting=client.waiting,
                 silent=min(MAX_SILENCE, self._context.clock() - self._context.server.last_heard(client.peer)),
             )
             for client in _trainers(job)

@@ -91,6 +91,8 @@ class Client:
     """Whether the last resume request failed."""
     stall: Stall | None = None
     """From its latest heartbeat."""
+    waiting: bool = False
+    """From its latest heartbeat."""
 
     @property
     def key(self) -> tuple[str, str, int]:

@@ -25,7 +25,7 @@ async def rank_progress(
         return None
     replies = await SnapshotRequester(context, jobs).broadcast(job.name, job.token)  # requests no snapshot
     return [
-        RankProgress(rank.rank, node, rank.finished_step, rank.paused, rank.silent)
+        RankProgress(rank.rank, node, rank.finished_step, rank.waiting, rank.silent)
         for node, reply in replies.items()
         for rank in reply.ranks
     ]

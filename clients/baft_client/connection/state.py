@@ -110,6 +110,8 @@ class SessionState(ConnectionHandler):
         self.committed: dict[str, int] = {}
         self.pause_depth = 0
         """The number of open `paused()` blocks."""
+        self.is_waiting: Callable[[], bool] = bool
+        """Returns `Ping.waiting`."""
         self.progress = StallDetector()
         """Guarded by `changed`."""
         self.aborted: tuple[int, str] | None = None
@@ -328,7 +330,7 @@ class SessionState(ConnectionHandler):
         return self._mount.translate(reply)
 
     def make_ping(self) -> Ping:
-        return Ping(stall=self.progress.stall, paused=self.pause_depth > 0)
+        return Ping(stall=self.progress.stall, paused=self.pause_depth > 0, waiting=self.is_waiting())
 
     def on_pong(self, pong: Pong) -> None:
         with self.changed:

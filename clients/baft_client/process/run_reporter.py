@@ -69,6 +69,10 @@ class RunReporter:
         if self._file is not None:
             self._file.set_phase(phase)
 
+    def is_waiting(self) -> bool:
+        """Return whether the rank is paused or waits for the daemon. Any thread may call this."""
+        return self._phase is Phase.WAITING
+
     @contextmanager
     def waiting(self) -> Iterator[None]:
         """Report that no steps are to be expected during the block."""
