@@ -119,7 +119,7 @@ class QueryHandler:
         job = self._jobs.get(client.job) if client is not None else None
         if client is None or job is None or client.token is None or client.token != job.token:
             return pong
-        client.stall = ping.stall
+        client.stall, client.waiting = ping.stall, ping.waiting
         job.recorder.on_heartbeat(client, paused=ping.paused)
         aborted = job.stats.aborted
         if aborted is not None and aborted[0].epoch == client.token.epoch:

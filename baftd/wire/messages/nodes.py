@@ -564,7 +564,6 @@ class RankSnapshotState(Struct, frozen=True, kw_only=True):
     accepts_requests: bool
     waiting: bool = False
     """See `Ping.waiting`."""
-    paused: bool = False
     silent: float = 0.0
     """Seconds since its last message."""
 
