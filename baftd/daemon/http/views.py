@@ -170,7 +170,7 @@ def _ranks_view(job: JobStatus, record: JobActivity) -> list[Json]:
             copied = measured.in_windows + measured.outside + measured.at_fence
             row["snapshot_bytes"] = measured.bytes
             row["in_bubbles"] = measured.in_windows / copied if copied else None
-            row["stall_seconds"] = measured.held_seconds
+            row["stall_seconds"] = measured.held_seconds or None
         rows.append(row)
     return rows
 

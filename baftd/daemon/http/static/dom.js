@@ -55,7 +55,11 @@ export function table(columns, rows, rowClass = () => "") {
     "table",
     {},
     html("thead", {}, html("tr", {}, headings)),
-    html("tbody", {}, rows.map((row) => html("tr", { class: rowClass(row) }, cells(row)))),
+    html(
+      "tbody",
+      {},
+      rows.map((row) => html("tr", { class: rowClass(row) }, cells(row))),
+    ),
   );
 }
 

@@ -26,6 +26,8 @@ export function age(seconds) {
   return seconds < 172800 ? `${Math.round(seconds / 3600)} h` : `${Math.round(seconds / 86400)} days`;
 }
 
+export const ago = (seconds) => `${age(seconds)} ago`.replaceAll(" ", "\u00a0");
+
 export function clockTime(at) {
   return new Date(at * 1000).toLocaleTimeString("en-GB");
 }

@@ -1,7 +1,7 @@
 // Poll the daemon and render the page. URLs are relative, so the page also works below a proxy's path prefix.
 
 import { badge, byId, html, update } from "./dom.js";
-import { age, dateTime } from "./format.js";
+import { dateTime } from "./format.js";
 import { OverheadChart } from "./overhead.js";
 import { renderCheckpoints, renderDaemon, renderJob, renderJobs } from "./panels.js";
 import { Timeline } from "./timeline.js";
@@ -19,15 +19,18 @@ let lastContact = null;
 let details = {};
 
 class HttpError extends Error {
-  constructor(status) {
-    super(`HTTP ${status}`);
+  constructor(status, text) {
+    super(text);
     this.status = status;
   }
 }
 
 async function get(path, query = {}) {
-  const response = await fetch(`api/${path}?${new URLSearchParams(query)}`, { signal: AbortSignal.timeout(TIMEOUT_MS) });
-  if (!response.ok) throw new HttpError(response.status);
+  const response = await fetch(`api/${path}?${new URLSearchParams(query)}`, {
+    signal: AbortSignal.timeout(TIMEOUT_MS),
+  });
+  if (response.status === 404 && query.job) return null; // the job has expired since the overview was built
+  if (!response.ok) throw new HttpError(response.status, await response.text());
   return response.json();
 }
 
@@ -61,27 +64,36 @@ async function refresh() {
   if (job) {
     const paths = ["timeline", "history", "checkpoints"];
     const replies = await Promise.all(paths.map((path) => get(path, { job })));
-    if (job === selectedJob().name) details = { job, ...Object.fromEntries(paths.map((path, at) => [path, replies[at]])) };
+    if (job === selectedJob().name)
+      details = { job, ...Object.fromEntries(paths.map((path, at) => [path, replies[at]])) };
   }
 }
 
+/** Return a label and an explanation for a failed refresh. A proxy answers with 502 to 504 if the daemon is down. */
+function describeFailure({ status, message }) {
+  if (status === 503 && message.startsWith("The daemon is starting")) return ["Starting", "The daemon is starting."];
+  if (status < 502) return ["Error", `The request failed with HTTP status ${status}.`];
+  return ["Disconnected", "The daemon is not responding."];
+}
+
 function showConnection(error) {
-  const starting = error?.status === 503;
-  const label = !error ? "Live" : starting ? "Starting" : "Disconnected";
+  const [label, problem] = error ? describeFailure(error) : ["Live"];
   update(byId("connection"), badge(label, error ? "bad" : "good"));
   main.classList.toggle("stale", Boolean(error));
   byId("away").hidden = !error;
   document.title = [error && label, overview?.daemon.node, "baftd"].filter(Boolean).join(" · ");
   if (!error) return;
-  const problem = starting ? "The daemon is starting." : error.status ? `The request failed (${error.message}).` : "The daemon is not responding.";
-  const since = lastContact && ` This page shows its state at ${dateTime(lastContact)}, ${age(Date.now() / 1000 - lastContact)} ago.`;
+  const since = lastContact && ` This page shows its state at ${dateTime(lastContact)}.`;
   update(byId("away"), html("strong", {}, problem), since, " Reconnecting automatically.");
 }
 
 async function poll() {
   for (;;) {
     if (!document.hidden) {
-      const error = await refresh().then(() => null, (reason) => reason);
+      const error = await refresh().then(
+        () => null,
+        (reason) => reason,
+      );
       showConnection(error);
       try {
         render();

@@ -68,7 +68,8 @@ export class OverheadChart {
       .map(({ at }) => svg("line", { class: "resume", x1: x(at), x2: x(at), y1: MARGIN.top, y2: bottom }));
 
     const series = splitByEpoch(samples).flatMap((attempt) => {
-      const points = (sign) => attempt.map((one) => `${x(one.at).toFixed(1)},${y(one.overhead + sign * one.error).toFixed(1)}`);
+      const points = (sign) =>
+        attempt.map((one) => `${x(one.at).toFixed(1)},${y(one.overhead + sign * one.error).toFixed(1)}`);
       return [
         svg("polygon", { class: "band", points: [...points(1), ...points(-1).reverse()].join(" ") }),
         svg("path", { class: "series", d: `M${points(0).join("L")}h0` }), // h0 makes a single sample visible
@@ -91,7 +92,9 @@ export class OverheadChart {
   #describe(event) {
     if (!this.#points.length) return [];
     const x = event.clientX - this.#element.firstChild.getBoundingClientRect().left;
-    const { sample } = this.#points.reduce((best, point) => (Math.abs(point.x - x) < Math.abs(best.x - x) ? point : best));
+    const { sample } = this.#points.reduce((best, point) =>
+      Math.abs(point.x - x) < Math.abs(best.x - x) ? point : best,
+    );
     return [
       `${dateTime(sample.at)}, step ${integer(sample.step)}`,
       `Overhead ${percent(sample.overhead)} ± ${percent(sample.error)}`,

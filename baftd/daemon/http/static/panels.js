@@ -1,12 +1,21 @@
 // Render the tables and tiles. The data is described in views.py.
 
 import { badge, byId, empty, html, muted, table, update } from "./dom.js";
-import { age, bytes, dateTime, duration, integer, percent, plural, sentence } from "./format.js";
+import { age, ago, bytes, dateTime, duration, integer, percent, plural, sentence } from "./format.js";
 
 const TONES = {
-  healthy: "good", alive: "good", committed: "good",
-  warning: "warning", stopped: "warning", diverged: "warning", unknown: "warning",
-  degraded: "bad", failed: "bad", dead: "bad", lost: "bad", quarantined: "bad",
+  healthy: "good",
+  alive: "good",
+  committed: "good",
+  warning: "warning",
+  stopped: "warning",
+  diverged: "warning",
+  unknown: "warning",
+  degraded: "bad",
+  failed: "bad",
+  dead: "bad",
+  lost: "bad",
+  quarantined: "bad",
 };
 const TIERS = ["memory", "peer", "durable"];
 const SOURCES = { memory: "memory", peer: "a peer replica", durable: "the durable tier" };
@@ -27,18 +36,23 @@ export function renderDaemon({ daemon, nodes, node_counts: counts }) {
     Coordinator: daemon.coordinator,
     "Durable tier": daemon.durable || "Off",
   };
-  update(byId("daemon"), Object.entries(facts).flatMap(([name, value]) => [html("dt", {}, name), html("dd", {}, value)]));
+  update(
+    byId("daemon"),
+    Object.entries(facts).flatMap(([name, value]) => [html("dt", {}, name), html("dd", {}, value)]),
+  );
 
   const total = Object.values(counts).reduce((sum, count) => sum + count, 0);
-  const summary = Object.entries(counts).map(([state, count]) => `${integer(count)} ${state}`).join(", ");
+  const summary = Object.entries(counts)
+    .map(([state, count]) => `${integer(count)} ${state}`)
+    .join(", ");
   update(byId("nodes-note"), total > nodes.length ? `${summary} (${nodes.length} shown)` : summary);
   const columns = [
     ["Node", (node) => html("span", { title: node.name }, node.name), "name"],
     ["State", (node) => [stateBadge(node.state), node.name === daemon.node && badge("This node")]],
-    ["Last heartbeat", (node) => optional(node.silent, (silent) => `${age(silent)} ago`), "number"],
-    ["Domain", (node) => node.domain || null, "optional"],
+    nodes.length > 1 && ["Heartbeat", (node) => ago(node.silent)],
+    nodes.some((node) => node.domain) && ["Domain", (node) => node.domain || null, "optional"],
     ["Version", (node) => node.version || null, "optional"],
-  ];
+  ].filter(Boolean);
   update(byId("nodes"), table(columns, nodes));
 }
 
@@ -59,7 +73,10 @@ export function renderJobs({ jobs, omitted_jobs: omitted }, selected) {
     ["Overhead", (job) => optional(job.overhead, percent), "number optional"],
     ["Restarts", (job) => integer(job.restarts), "number optional"],
   ];
-  update(byId("jobs"), table(columns, jobs, (job) => (job === selected ? "selected" : "")));
+  update(
+    byId("jobs"),
+    table(columns, jobs, (job) => (job === selected ? "selected" : "")),
+  );
 }
 
 export function renderJob(job, { daemon, now }) {
@@ -73,7 +90,7 @@ export function renderJob(job, { daemon, now }) {
   update(byId("job-head"), html("h2", {}, job.name), stateBadge(job.state), muted(facts.filter(Boolean).join(" · ")));
   update(byId("job-issues"), job.issues.map(issue));
   const tiers = TIERS.map((tier) => tierTile(job, tier, daemon, now));
-  update(byId("tiles"), tiers, overheadTile(job), restartsTile(job));
+  update(byId("tiles"), tiers, overheadTile(job), restartsTile(job, now));
   renderEvents(job, now);
   renderRanks(job);
 }
@@ -95,9 +112,9 @@ function tierTile(job, tier, daemon, now) {
     const behind = job.step - newest.step;
     const notes = [
       behind > 0 ? `${plural(behind, "step")} behind` : "Up to date",
-      newest.saved_at && `${age(now - newest.saved_at)} ago`,
+      newest.saved_at && ago(now - newest.saved_at),
     ];
-    return tile(label, `Step ${integer(newest.step)}`, notes.filter(Boolean).join(" · "));
+    return tile(label, `Step ${integer(newest.step)}`, notes.filter(Boolean).join(", "));
   }
   if (tier === "peer" && !daemon.replicates) return tile(label, "Off", "No replication", { absent: true });
   if (tier === "durable" && !daemon.durable) return tile(label, "Off", "No durable tier is set", { absent: true });
@@ -110,16 +127,17 @@ function overheadTile(job) {
   return tile("Overhead", percent(job.overhead), `Snapshot ${interval}`);
 }
 
-function restartsTile(job) {
+function restartsTile(job, now) {
   const last = job.events.find((event) => event.kind === "resume");
-  const note = last ? `Last from step ${integer(last.step)}, ${dateTime(last.at)}` : "";
+  const note = last ? `Resumed step ${integer(last.step)}, ${ago(now - last.at)}` : "No resume recorded";
   return tile("Restarts", integer(job.restarts), note);
 }
 
 function describeEvent(event) {
   if (event.kind === "death") {
-    const ranks = event.ranks.length > 4 ? plural(event.ranks.length, "rank") : `Rank${event.ranks.length > 1 ? "s" : ""} ${event.ranks.join(", ")}`;
-    return `${ranks} died at step ${integer(event.step)}`;
+    const [first, ...others] = event.ranks;
+    const followers = others.length === 1 ? `rank ${others[0]}` : `${others.length} more ranks`;
+    return `Rank ${first} died at step ${integer(event.step)}${others.length ? `, then ${followers}` : ""}`;
   }
   if (event.kind === "start") return "Started without a checkpoint";
   return `Resumed step ${integer(event.step)} from ${SOURCES[event.tier] ?? event.tier} in ${duration(event.seconds)}`;
@@ -128,7 +146,7 @@ function describeEvent(event) {
 function renderEvents(job, now) {
   const kinds = { death: ["Failure", "bad"], resume: ["Resume", "good"], start: ["Start"] };
   const columns = [
-    ["Time", (event) => html("span", { title: `${age(now - event.at)} ago` }, dateTime(event.at))],
+    ["Time", (event) => html("span", { title: ago(now - event.at) }, dateTime(event.at))],
     ["Event", (event) => badge(...kinds[event.kind])],
     ["Details", describeEvent, "prose"],
   ];
@@ -150,18 +168,20 @@ function renderRanks(job) {
 /** Render a job's checkpoint list, or a placeholder if `listing` has not arrived. */
 export function renderCheckpoints(listing, now) {
   const rows = listing?.rows;
-  const shown = rows && listing.total > rows.length ? `Newest ${rows.length} of ${integer(listing.total)}, listed` : "Listed";
-  update(byId("checkpoints-note"), rows && `${shown} ${age(now - listing.listed_at)} ago`);
-  const state = (row) => [
-    stateBadge(row.state === "dead" ? "aborted" : row.state),
-    row.pins.map((pin) => html("small", {}, `Pinned: ${pin}`)),
-    row.reason && html("small", {}, row.reason),
-  ].flat();
+  const shown =
+    rows && listing.total > rows.length ? `Newest ${rows.length} of ${integer(listing.total)}, listed` : "Listed";
+  update(byId("checkpoints-note"), rows && `${shown} ${ago(now - listing.listed_at)}`);
+  const state = (row) =>
+    [
+      stateBadge(row.state === "dead" ? "aborted" : row.state),
+      row.pins.map((pin) => html("small", {}, `Pinned: ${pin}`)),
+      row.reason && html("small", {}, row.reason),
+    ].flat();
   const columns = [
     ["Step", (row) => integer(row.step), "number"],
     ["Epoch", (row) => integer(row.epoch), "number optional"],
     ["Tiers", (row) => (row.tiers.length ? row.tiers.map((tier) => badge(sentence(tier))) : null)],
-    ["Size", (row) => bytes(row.bytes), "number"],
+    ["Size", (row) => bytes(row.bytes), "number optional"],
     ["State", state, "prose"],
   ];
   const content = rows?.length ? table(columns, rows) : empty(rows ? "No checkpoints found." : "Listing checkpoints…");

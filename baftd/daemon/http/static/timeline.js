@@ -90,8 +90,8 @@ export class Timeline {
   #describe(x, y) {
     const { rows, rowHeight, timeAt } = this.#view;
     const row = rows[Math.floor((y - TOP) / rowHeight)];
-    const inCopyLane = ((y - TOP) % rowHeight) / rowHeight > 0.5;
-    const [from, to] = [timeAt(x - 1), timeAt(x + 1)];
+    const inCopyLane = ((y - TOP) % rowHeight) / rowHeight > 0.45;
+    const [from, to] = [timeAt(x - (inCopyLane ? 3 : 1)), timeAt(x + 1)];
     const event = row?.events.findLast((one) => one.begin <= to && one.end >= from && (inCopyLane || !one.kind.isCopy));
     if (!event) return [];
     const seconds = event.end - event.begin;
@@ -113,7 +113,10 @@ export class Timeline {
     const rows = selectSteps(trace.ranks, Number(this.#stepCount.value));
     const steps = rows.flatMap((row) => row.steps);
     const origin = Math.min(...steps.map((step) => step.begin));
-    const { begin, end } = this.#zoom ?? { begin: origin, end: Math.max(origin + 1e-6, ...steps.map((step) => step.end)) };
+    const { begin, end } = this.#zoom ?? {
+      begin: origin,
+      end: Math.max(origin + 1e-6, ...steps.map((step) => step.end)),
+    };
 
     const width = this.#canvas.clientWidth;
     const rowHeight = rows.length <= 4 ? 48 : rows.length <= 8 ? 36 : 22;
@@ -121,13 +124,14 @@ export class Timeline {
     const painter = new Painter(this.#canvas, width, bottom + AXIS_HEIGHT);
     const left = drawLabels(painter, rows, rowHeight);
     const x = (time) => left + ((time - begin) / (end - begin)) * (width - left);
-    const timeAt = (position) => begin + (Math.max(0, Math.min(width, position) - left) / (width - left)) * (end - begin);
+    const timeAt = (position) =>
+      begin + (Math.max(0, Math.min(width, position) - left) / (width - left)) * (end - begin);
     this.#view = { rows, rowHeight, timeAt };
 
     painter.clip(left);
     drawAxis(painter, x, origin, begin, end, bottom, ((end - begin) * 90) / (width - left));
     rows.forEach((row, index) => drawRow(painter, row, x, left, TOP + index * rowHeight, rowHeight - 5));
-    drawStepMarks(painter, rows[0].steps, x, left, bottom);
+    drawStepLabels(painter, rows[0].steps, x, left);
     if (this.#drag) painter.outline("text", this.#drag.from, TOP - 2, this.#drag.to - this.#drag.from, bottom - TOP);
     this.#drawCaptions(rows, steps);
   }
@@ -144,7 +148,10 @@ export class Timeline {
     update(byId("timeline-note"), notes.filter(Boolean).join(" · "));
     const used = new Set(rows.flatMap((row) => row.events.map((event) => event.kind.style)));
     const styles = [...DRAWING_ORDER.slice(1), "other"].filter((style) => style !== "reduce" || used.has(style));
-    update(byId("timeline-legend"), styles.map((style) => legendItem(style, LAYERS[style])));
+    update(
+      byId("timeline-legend"),
+      styles.map((style) => legendItem(style, LAYERS[style])),
+    );
   }
 }
 
@@ -200,21 +207,23 @@ function drawRow(painter, row, x, left, top, height) {
     const width = Math.min(painter.width, x(end)) - from;
     if (width < 0) continue;
     if (kind.isCopy) {
-      painter.fill(kind.style, from, top + height * 0.62, Math.max(1.5, width), height * 0.38);
+      painter.fill(kind.style, from, top + height * 0.55, Math.max(3, width), height * 0.45);
     } else {
       painter.fill(kind.style, from, top, kind.letter && width > 4 ? width - 1 : Math.max(0.5, width), height);
     }
     if (kind.letter) {
       const label = microBatch >= 0 ? `${kind.letter}${microBatch}` : kind.letter;
-      if (width > label.length * 8 + 4) painter.text("white", label, from + width / 2, top + height * 0.42, "center");
+      if (width > label.length * 8 + 4)
+        painter.text("white", label, from + width / 2, top + height * (height > 24 ? 0.36 : 0.5), "center");
     }
   }
+  for (const { begin } of row.steps) painter.fill("muted", x(begin), top, 1, height);
 }
 
-function drawStepMarks(painter, steps, x, left, bottom) {
+function drawStepLabels(painter, steps, x, left) {
   for (const { step, begin, end } of steps) {
     const from = Math.max(left, x(begin));
-    painter.fill("muted", x(begin), 0, 1, bottom - 4);
+    painter.fill("muted", x(begin), 0, 1, TOP);
     if (x(end) - from > 80) painter.text("muted", `Step ${integer(step)}`, from + 5, 8);
   }
 }
