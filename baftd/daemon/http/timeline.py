@@ -31,6 +31,8 @@ class Timeline(Struct):
 
     ranks: list[RankTimeline] = []  # msgspec copies mutable defaults
     omitted_ranks: int = 0
+    is_newest: bool = True
+    """False if newer steps were passed over because they have no snapshot."""
 
 
 def select_timeline(steps: Mapping[int, Sequence[RankStep]], stages: Mapping[int, Sequence[int]]) -> Timeline:
@@ -61,6 +63,5 @@ def select_timeline(steps: Mapping[int, Sequence[RankStep]], stages: Mapping[int
             del numbers[0]
         else:
             del ranks[-1]
-    return Timeline(
-        [RankTimeline(rank, stages.get(rank, ()), selected(rank)) for rank in ranks], len(steps) - len(ranks)
-    )
+    rows = [RankTimeline(rank, stages.get(rank, ()), selected(rank)) for rank in ranks]
+    return Timeline(rows, omitted_ranks=len(steps) - len(ranks), is_newest=last == common[-1])

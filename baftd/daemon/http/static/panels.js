@@ -24,7 +24,9 @@ const stateBadge = (state) => badge(sentence(state), TONES[state]);
 const optional = (value, format) => (value === null || value === undefined ? null : format(value));
 
 function issue({ severity, text }) {
-  return html("p", { class: `issue ${TONES[severity]}` }, sentence(text));
+  const parts = sentence(text).split(/`([^`]+)`/); // every second part is a command
+  const content = parts.map((part, index) => (index % 2 ? html("code", {}, part) : part));
+  return html("p", { class: `issue ${TONES[severity]}` }, content);
 }
 
 export function renderDaemon({ daemon, nodes, node_counts: counts }) {
@@ -45,7 +47,7 @@ export function renderDaemon({ daemon, nodes, node_counts: counts }) {
   const summary = Object.entries(counts)
     .map(([state, count]) => `${integer(count)} ${state}`)
     .join(", ");
-  update(byId("nodes-note"), total > nodes.length ? `${summary} (${nodes.length} shown)` : summary);
+  update(byId("nodes-note"), total > nodes.length ? `${summary} (${nodes.length} shown)` : summary || "Other nodes are unknown");
   const columns = [
     ["Node", (node) => html("span", { title: node.name }, node.name), "name"],
     ["State", (node) => [stateBadge(node.state), node.name === daemon.node && badge("This node")]],
@@ -118,7 +120,7 @@ function tierTile(job, tier, daemon, now) {
   }
   if (tier === "peer" && !daemon.replicates) return tile(label, "Off", "No replication", { absent: true });
   if (tier === "durable" && !daemon.durable) return tile(label, "Off", "No durable tier is set", { absent: true });
-  return tile(label, "None", job.state === "finished" ? "The job has finished" : "No step committed", { absent: true });
+  return tile(label, "None", job.state === "finished" ? "The job has finished" : "No step in this tier", { absent: true });
 }
 
 function overheadTile(job) {
@@ -184,6 +186,7 @@ export function renderCheckpoints(listing, now) {
     ["Size", (row) => bytes(row.bytes), "number optional"],
     ["State", state, "prose"],
   ];
-  const content = rows?.length ? table(columns, rows) : empty(rows ? "No checkpoints found." : "Listing checkpoints…");
-  update(byId("checkpoints"), listing?.issues.map(issue) ?? [], content);
+  const issues = listing?.issues.map(issue) ?? [];
+  const placeholder = !issues.length && empty(rows ? "No checkpoints found." : "Listing checkpoints…");
+  update(byId("checkpoints"), issues, rows?.length ? table(columns, rows) : placeholder);
 }

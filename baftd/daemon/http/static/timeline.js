@@ -141,7 +141,7 @@ export class Timeline {
     const [first, last] = [Math.min(...numbers), Math.max(...numbers)];
     const notes = [
       first === last ? `Step ${integer(last)}` : `Steps ${integer(first)}–${integer(last)}`,
-      this.#job.state !== "training" && "last recorded",
+      this.#job.state !== "training" ? "last recorded" : !this.#trace.is_newest && "newest snapshot",
       this.#trace.omitted_ranks > 0 && `${plural(this.#trace.omitted_ranks, "rank")} not shown`,
       this.#zoom ? "double-click to zoom out" : "drag to zoom",
     ];
