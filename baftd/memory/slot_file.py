@@ -384,7 +384,8 @@ class SlotFile:
         `pace` is called with each chunk's length before it is read, and may block. Releases the GIL. Raises
         `FormatError` if the file is truncated.
         """
-        view = memoryview(bytearray(CHUNK))
+        # malloc would keep a freed buffer of this size resident, once for each thread that has used one.
+        view = memoryview(mmap.mmap(-1, CHUNK, flags=mmap.MAP_PRIVATE))
         found = bytearray()
         for offset, length in chunks:
             if pace is not None:

@@ -6,6 +6,7 @@ killed meanwhile, the slot stays FILLING, and the next daemon checks the boundar
 
 from __future__ import annotations
 
+import mmap
 from collections.abc import Mapping
 from dataclasses import dataclass
 
@@ -92,7 +93,7 @@ def complete_from_slots(
 
     `replicas` maps each rank to its slot file and chunk digests. Raises `VerificationFailed`, `FormatError`, `OSError`.
     """
-    view = memoryview(bytearray(CHUNK))
+    view = memoryview(mmap.mmap(-1, CHUNK, flags=mmap.MAP_PRIVATE))
     for source in plan.reads:
         file, known = replicas[source.rank]
         expected = tensor_digests(known, source.source)
