@@ -148,6 +148,12 @@ prepare_prometheus() {
     done
 }
 
+# Install Chromium and its driver, for the test of the web page. Neither has a service.
+prepare_browser() {
+    command -v chromedriver >/dev/null 2>&1 || install_packages chromium chromium-driver ||
+        say "missing: chromium chromium-driver; the browser test will be skipped (as root: apt-get install both)"
+}
+
 # Install MindSpore (800 MB) if it has a wheel for this platform. Without it, its tests are skipped with a message.
 prepare_mindspore() {
     local stamp=.venv/.mindspore-prepared inputs

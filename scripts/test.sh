@@ -18,6 +18,7 @@ prepare_venv dev,torch
 prepare_cluster
 prepare_devices
 prepare_prometheus
+prepare_browser
 prepare_mindspore
 prepare_frameworks
 
