@@ -90,7 +90,7 @@ def zygotes() -> Iterator[dict[str, Zygote]]:
 
 @pytest.fixture
 def script(zygotes: dict[str, Zygote], run_dirs: RunDirs) -> Iterator[Any]:
-    with Daemon(run_dirs, durable_dir=str(run_dirs.durable)):
+    with Daemon(run_dirs, durable_dir=str(run_dirs.durable)).start(timeout=180):
         yield lambda name, **scenario: Script(zygotes[name], run_dirs, name, scenario)
 
 
@@ -313,7 +313,7 @@ def test_baftd_run(run_dirs: RunDirs, name: str, launcher: str, scenario: dict[s
         assert code == 0, log.read_text()[-8000:]
         return log.read_text()
 
-    with Daemon(run_dirs, durable_dir=str(run_dirs.durable)):
+    with Daemon(run_dirs, durable_dir=str(run_dirs.durable)).start(timeout=180):
         baftd_run = [sys.executable, "-m", "baftd.cli.main", "run", "--auto-attach", "--job=gpt", "--max-restarts=1"]
         output = run("work", [*baftd_run, "--"], "1:9")
     run("reference", [], "")
