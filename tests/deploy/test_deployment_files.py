@@ -28,6 +28,8 @@ KUBERNETES = DEPLOY / "kubernetes"
 UNIT = DEPLOY / "systemd" / "baftd.service"
 SBATCH = DEPLOY / "slurm" / "train.sbatch"
 DOCKERFILE = (DEPLOY / "Dockerfile").read_text()
+AWAIT_FORWARDED_SIGTERM = "for i in $(seq 200); do kill -TERM $PPID; sleep 0.1; done; echo not forwarded"
+"""Signals only the task's shell, as Slurm does by default with proctrack/cgroup."""
 
 
 def parse_command(arguments: list[str]) -> Namespace:
@@ -146,9 +148,9 @@ def test_the_batch_script_uses_existing_settings_and_flags() -> None:
     [
         ("exit 0", "RUNNING", 0, False),
         ("exit 7", "RUNNING", 7, False),
-        ("kill -TERM $PPID; exit 1", "RUNNING", 143, True),
-        ("kill -TERM $PPID; exit 0", "RUNNING", 143, True),
-        ("kill -TERM $PPID; exit 1", "COMPLETING", 143, False),
+        (f"trap 'exit 1' TERM; {AWAIT_FORWARDED_SIGTERM}", "RUNNING", 143, True),
+        (f"trap 'exit 0' TERM; {AWAIT_FORWARDED_SIGTERM}", "RUNNING", 143, True),
+        (f"trap 'exit 1' TERM; {AWAIT_FORWARDED_SIGTERM}", "COMPLETING", 143, False),
     ],
 )
 def test_only_a_terminated_job_that_was_not_canceled_is_requeued(
@@ -173,4 +175,5 @@ def test_only_a_terminated_job_that_was_not_canceled_is_requeued(
     done = subprocess.run(command, env=environ, capture_output=True, text=True, timeout=60, check=False)
     assert (done.returncode, "scontrol requeue 12" in done.stdout) == (status, requeued), done.stderr
     assert "<train.py><a $b; 'c'>" in done.stdout
+    assert "not forwarded" not in done.stdout
     assert sorted(path.name for path in directory.iterdir()) == ["checkpoints", "logs"]

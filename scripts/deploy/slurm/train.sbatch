@@ -28,8 +28,9 @@ die() {
 
 # Run the job on one node, with a daemon of its own. Exit with $TERMINATED if Slurm sent SIGTERM.
 run_node() {
-    local status=0 terminated=""
-    trap 'terminated=yes' TERM # Slurm signals every process, so there is nothing to forward
+    local status terminated=""
+    # Depending on its configuration, Slurm signals every process or only this shell.
+    trap '[ -n "$!" ] || exit "$TERMINATED"; terminated=yes; kill -TERM "$!" 2>/dev/null' TERM
     node_dir=$(mktemp -d /dev/shm/baftd-slurm.XXXXXX) || exit
     trap 'rm -rf "$node_dir"' EXIT
     export BAFTD_NODE=$SLURMD_NODENAME BAFTD_SHM_DIR=$node_dir
@@ -37,11 +38,20 @@ run_node() {
     baftd run --hang-timeout 30m -- \
         torchrun --nnodes "$SLURM_JOB_NUM_NODES" --nproc-per-node "${NPROC_PER_NODE:-gpu}" --max-restarts 3 \
         --rdzv-backend c10d --rdzv-id "$SLURM_JOB_ID" --rdzv-endpoint "$RDZV_ENDPOINT" \
-        --rdzv-conf "is_host=$((SLURM_NODEID == 0))" "$@" || status=$?
+        --rdzv-conf "is_host=$((SLURM_NODEID == 0))" "$@" &
+    wait $!
+    status=$?
+    while kill -0 $! 2>/dev/null; do wait $!; done # the trap interrupts wait
     baftd stop >/dev/null
     cp "$BAFTD_RUN_DIR/baftd.log" "$LOG_DIR/$SLURM_JOB_ID.${SLURM_RESTART_COUNT:-0}.$BAFTD_NODE.log"
     [ -z "$terminated" ] || status=$TERMINATED
     exit "$status"
+}
+
+with_sigterm_blocked() {
+    exec python3 -c 'import os, signal, sys
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+os.execvp(sys.argv[1], sys.argv[1:])' "$@"
 }
 
 free_port() {
@@ -73,7 +83,7 @@ baftd keygen --shared --keys-dir "$secrets" >/dev/null 2>"$secrets/keygen.log" |
 
 # Redis needs no persistence: the next allocation resumes from the checkpoints directory.
 redis_port=$(free_port)
-env --block-signal=TERM redis-server - >"$directory/logs/$SLURM_JOB_ID.${SLURM_RESTART_COUNT:-0}.redis.log" <<EOF &
+with_sigterm_blocked redis-server - >"$directory/logs/$SLURM_JOB_ID.${SLURM_RESTART_COUNT:-0}.redis.log" <<EOF &
 port $redis_port
 save ""
 maxmemory-policy noeviction
@@ -91,8 +101,10 @@ RDZV_ENDPOINT=$head_node:$(free_port)
 export RDZV_ENDPOINT TERMINATED LOG_DIR=$directory/logs
 
 status=0
-srun --ntasks-per-node=1 --kill-on-bad-exit=0 --wait=0 --export=ALL \
+srun --ntasks-per-node=1 --cpu-bind=none --kill-on-bad-exit=0 --wait=0 --export=ALL \
     bash -c "$(declare -f run_node); run_node \"\$@\"" run_node "$@" || status=$?
+
+trap '' TERM # requeueing signals every process, which must not interrupt the cleanup
 
 # A job that was canceled, or that Slurm is already requeueing, is no longer RUNNING.
 if [ "$status" = "$TERMINATED" ] && [ "$(squeue --noheader --format=%T --jobs="$SLURM_JOB_ID")" = RUNNING ]; then
