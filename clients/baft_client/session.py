@@ -839,7 +839,7 @@ class Session:
 
     def close(self) -> None:
         """Call `leave` unless the session has already ended. Safe to call twice."""
-        self.leave("closed", orderly=sys.exc_info()[1] is None)
+        self.leave("closed", orderly=_current_error() is None)
         fork_hooks.unregister(self)  # if another thread ended the session, the signal handlers are still installed
 
     def _end(self) -> None:
@@ -926,7 +926,12 @@ class Session:
         self._layout.abandon_in_child()
 
 
+def _current_error() -> BaseException | None:
+    """Return the exception that is being handled or, in an exit handler, the one that ended the script."""
+    return sys.exc_info()[1] or getattr(sys, "last_value", None)
+
+
 def _is_interrupted() -> bool:
-    """Return True if the exception that is being handled, or that ended the script, is a request to stop."""
-    error = sys.exc_info()[1] or getattr(sys, "last_value", None)
+    """Return True if the current exception is a request to stop."""
+    error = _current_error()
     return isinstance(error, KeyboardInterrupt) or (isinstance(error, SystemExit) and not error.code)

@@ -80,7 +80,8 @@ METRICS = (
     MetricSpec("baftd_job_shared_memory_bytes", "gauge", "Slots, replicas and parity of the job"),
     MetricSpec("baftd_job_resumes_total", "counter", "Attempts by the tier that they resumed from", ("tier",)),
     MetricSpec("baftd_job_restore_duration_seconds", "gauge", "Duration of the last resume, with the rendezvous"),
-    MetricSpec("baftd_job_rank_deaths_total", "counter", "Ranks that crashed, were killed or exited with an error"),
+    MetricSpec("baftd_job_failures_total", "counter", "Attempts that failed, however many ranks were affected"),
+    MetricSpec("baftd_job_rank_deaths_total", "counter", "Ranks that crashed or were killed before they could save"),
 )  # fmt: skip
 
 
@@ -233,6 +234,7 @@ class MetricsExporter(Collector):
             samples.add("baftd_job_skips_total", counts.skips[reason], reason)
         for source in ("none", *TIERS):
             samples.add("baftd_job_resumes_total", counts.resumes[source], source)
+        samples.add("baftd_job_failures_total", counts.failures)
         samples.add("baftd_job_rank_deaths_total", counts.rank_deaths)
         samples.add_histogram("baftd_job_stall_seconds", STALL_BUCKETS, counts.stalls, counts.stall_seconds)
 

@@ -50,6 +50,7 @@ class ActivityRecorder:
         self._machine = machine
         self._clients = clients
         self._files = files
+        self._failed_attempt = ""
         self._terminations: weakref.WeakKeyDictionary[Client, _Termination] = weakref.WeakKeyDictionary()
 
     @property
@@ -193,10 +194,25 @@ class ActivityRecorder:
             return
         record.paused_ranks.discard(client.rank)
         if not orderly:
-            self._counts.rank_deaths += 1
+            self._counts.rank_deaths += client.state == "dead"
             death = RankDeath(time.time(), client.rank, client.step)
             record.deaths = [*record.deaths, death][-MAX_EVENTS:]
-        record.outcome = "failed" if node_lost or not orderly else record.outcome or "stopped"
+        if node_lost or not orderly:
+            self._fail(client.attempt_id)
+        else:
+            record.outcome = record.outcome or "stopped"
+
+    def on_hang(self, epoch: int) -> None:
+        """Record that the ranks of `epoch` were terminated because they hung, however orderly their exit was."""
+        token, record = self._machine.token, self.record
+        if token is not None and epoch == token.epoch == record.epoch and record.outcome != "finished":
+            self._fail(token.incarnation)
+
+    def _fail(self, attempt_id: str) -> None:
+        self.record.outcome = "failed"
+        if attempt_id != self._failed_attempt:
+            self._failed_attempt = attempt_id
+            self._counts.failures += 1
 
     def on_finish(self) -> None:
         """Record that all ranks have finished."""

@@ -160,7 +160,10 @@ class JobCounts:
     commit_failures: Counter[str] = field(default_factory=Counter)
     skips: Counter[str] = field(default_factory=Counter)
     resumes: Counter[str] = field(default_factory=Counter)
+    failures: int = 0
+    """Attempts that failed."""
     rank_deaths: int = 0
+    """Ranks that died without a report. Ranks that then fail in a collective do report."""
     stalls: list[int] = field(default_factory=lambda: [0] * (len(STALL_BUCKETS) + 1))
     """Steps of single ranks in each of `STALL_BUCKETS`, and above the last."""
     stall_seconds: float = 0.0
@@ -188,7 +191,8 @@ class ActivityLog:
 
     def get(self, job: str, now: float) -> JobActivity:
         """Return a job's record, creating it if necessary."""
-        record = self.records[job] = self.records.pop(job, None) or JobActivity(name=job, updated_at=now)
+        record = self.records.pop(job) if job in self.records else JobActivity(name=job, updated_at=now)
+        self.records[job] = record
         if len(self.records) > MAX_RECORDS:
             self.remove(next(iter(self.records)))
         return record
