@@ -74,6 +74,7 @@ from baftd.wire.messages import (
     FetchChunks,
     Finish,
     GcRequest,
+    HangReport,
     Hello,
     LayoutRequest,
     Leave,
@@ -485,6 +486,8 @@ class Service:
             return lambda: self.manager.handle(peer, message, self.clients.of_peer(peer))
         if isinstance(message, GcRequest):
             return lambda: self.garbage_collector.gc(peer, message)
+        if isinstance(message, HangReport):
+            return lambda: self._handle_hang_report(peer, message)
         if isinstance(message, StopRequest):
             return lambda: self._handle_stop(peer, message)
         return lambda: self._handle_trainer_message(peer, message)
@@ -559,6 +562,11 @@ class Service:
             self.joins.stop_reading(job, client)
             self.snapshots.leave(job, client, message)
             self.rank_failures.on_leave(job, client)
+
+    async def _handle_hang_report(self, peer: Peer, message: HangReport) -> None:
+        if (job := self.jobs.get(message.job)) is not None:
+            job.recorder.on_hang(message.epoch)
+        self.context.server.send(peer, Ack(id=message.id))
 
     async def _handle_stop(self, peer: Peer, message: StopRequest) -> None:
         self.context.server.send(peer, Ack(id=message.id))

@@ -58,6 +58,7 @@ from baftd.wire.messages.operator import (
     ClientStatus,
     GcReply,
     GcRequest,
+    HangReport,
     IncompleteStatus,
     JobStatus,
     LayoutReply,
@@ -140,6 +141,7 @@ __all__ = [
     "GcReply",
     "GcRequest",
     "Grant",
+    "HangReport",
     "Hello",
     "IncompleteStatus",
     "JobStatus",
@@ -219,7 +221,7 @@ Request: TypeAlias = (
     Hello | Resume | FetchChunks | Restored | Declare | Begin | Seal | Skip | Save | Finish
     | TerminationNotice | TerminationRequest | SaveSignalNotice | Leave | Ping | Pong
     | Timings | StatusRequest | ListRequest | LayoutRequest | BubblesRequest | TraceRequest | VerifyRequest
-    | RestoreRequest | GcRequest | StopRequest | ManagementRequest
+    | RestoreRequest | GcRequest | HangReport | StopRequest | ManagementRequest
 )  # fmt: skip
 """Messages that a daemon accepts from clients."""
 

@@ -14,6 +14,7 @@ __all__ = [
     "ClientStatus",
     "GcReply",
     "GcRequest",
+    "HangReport",
     "JobStatus",
     "LayoutReply",
     "LayoutRequest",
@@ -97,6 +98,13 @@ class GcRequest(Message, tag="gc_request"):
     job: Job | None = None
     force: bool = False
     """Also remove a checkpoint that exists only in memory."""
+
+
+class HangReport(Message, tag="hang_report"):
+    """`baftd run` has terminated a job that hung, which monitoring must not take for an orderly stop. Reply: `Ack`."""
+
+    job: Job
+    epoch: Count
 
 
 class StopRequest(Message, tag="stop_request"):
