@@ -12,7 +12,7 @@ import pytest
 from baft_client.arrays import attach_arrays
 from baftd.daemon.runtime.activity import JobActivity
 from baftd.daemon.status.tracker import FILE_NAME, MAX_JOBS, RETENTION
-from baftd.wire.messages import GcRequest
+from baftd.wire.messages import GcRequest, HangReport
 from scripts.harness.cluster import Cluster
 from scripts.harness.daemon import Daemon, wait_until
 from scripts.harness.numpy_trainer import TrainerProcess
@@ -53,7 +53,7 @@ def test_a_job_that_was_killed_twice_is_reported_after_it_has_finished(daemon):
     with trainer(daemon, skip_at=13) as last:
         assert last.wait() == 0
     metrics = in_state(daemon, "finished")
-    assert metrics.value("job_rank_deaths_total") == 2
+    assert metrics.value("job_rank_deaths_total") == metrics.value("job_failures_total") == 2
     assert [metrics.value("job_resumes_total", tier=tier) for tier in ("none", "memory", "durable")] == [1, 2, 0]
     assert metrics.value("job_restore_duration_seconds") > 0
     assert metrics.value("job_skips_total", reason="asked") == 1
@@ -64,7 +64,7 @@ def test_a_job_that_was_killed_twice_is_reported_after_it_has_finished(daemon):
 
 
 @pytest.mark.parametrize("handler", [None, "exit"])
-def test_a_sigterm_save_is_not_a_death(daemon, handler):
+def test_a_sigterm_save_is_a_failure_only_after_a_hang(daemon, handler):
     with trainer(daemon, wait_at=7, handler=handler) as rank:
         rank.wait_for("waiting")
         rank.process.terminate()
@@ -73,6 +73,8 @@ def test_a_sigterm_save_is_not_a_death(daemon, handler):
     assert metrics.value("job_rank_deaths_total") == daemon.status().jobs[0].counters["lost_ranks"] == 0
     assert metrics.value("job_checkpoint_step", tier="durable") == 7
     assert "rank_died" not in daemon.log
+    daemon.request(HangReport(job="gpt", epoch=1))
+    assert in_state(daemon, "failed").value("job_failures_total") == 1
 
 
 @pytest.mark.parametrize(
@@ -89,7 +91,8 @@ def test_a_trainer_reports_a_pause_and_why_it_leaves(daemon, error, state):
         with ckpt.session.paused():
             assert in_state(daemon, "paused").value("job_step_wait_seconds") == 0
         in_state(daemon, "training")
-    assert in_state(daemon, state).value("job_rank_deaths_total") == (state == "failed")
+    metrics = in_state(daemon, state)
+    assert (metrics.value("job_failures_total"), metrics.value("job_rank_deaths_total")) == (state == "failed", 0)
 
 
 @pytest.mark.slow
