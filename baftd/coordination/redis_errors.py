@@ -21,7 +21,9 @@ class ServerUnusable(ConnectionError):
 def describe_error(error: BaseException) -> str:
     """Describe a connection error, preferring the OS message to the client library's wrapper."""
     for cause in (error.__cause__ or error.__context__, error):
-        if isinstance(cause, OSError) and cause.errno and not isinstance(cause, ssl.SSLError):
+        if isinstance(cause, ssl.SSLError):
+            return str(cause)
+        if isinstance(cause, OSError) and cause.errno:
             # A negative errno is a name resolution error.
             return os.strerror(cause.errno) if cause.errno > 0 else str(cause.strerror)
     return str(error) or type(error).__name__

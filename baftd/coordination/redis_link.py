@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hashlib
-import re
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
@@ -95,6 +94,11 @@ class Address:
     def __repr__(self) -> str:
         return f"Address({str(self)!r})"
 
+    @property
+    def database(self) -> int:
+        """Return the database number of a single server's address."""
+        return int(self._options().get("db", 0))
+
     def server(self, host: str, port: int) -> Address:
         """Return the address of one data server of this Sentinel service."""
         url = parse_sentinel_url(self.url)
@@ -102,9 +106,10 @@ class Address:
         return Address(url.server_url(host, port), self.password, self.ca)
 
     def connection(self, *, timeout: float) -> AbstractConnection:
-        """Return an unopened connection to a single server. Raise `UsageError` if the address is invalid."""
+        """Return an unopened connection to a single server's database 0. Raise `UsageError` for an invalid address."""
         with self._validating():
             options = self._options()
+            options.pop("db", None)
             kind = options.pop("connection_class", Connection)
             return kind(**options, socket_timeout=timeout, socket_connect_timeout=TIMEOUT, protocol=2)  # type: ignore[no-any-return]
 
@@ -312,23 +317,23 @@ class RedisLink:
             info = info_fields(await connection.read_response())
             await connection.send_command("INFO", "replication")
             info |= info_fields(await connection.read_response())
+            mode = info.get("redis_mode") or info.get("server_mode", "")  # Valkey 8 renamed the field
+            if mode in ("cluster", "sentinel"):
+                raise await _unsupported_mode(mode, address)
+            if info.get("role") != "master":
+                raise ConnectionError(_REPLICA)
+            if address.database:  # Select it last, because its error would hide an unsupported mode.
+                await connection.send_command("SELECT", address.database)
+                await connection.read_response()
         except BaseException as error:
             await connection.disconnect(nowait=True)
-            if isinstance(error, AuthenticationError | NoPermissionError):
+            # redis-py 5 wraps the error on a Unix socket.
+            if any(isinstance(one, AuthenticationError | NoPermissionError) for one in (error, error.__cause__)):
                 self.refused = True
                 why = f"it rejected the user or password ({error})"
                 hint = "Check the user name in `redis` and the password in `redis_password_file`."
                 raise ServerUnusable(why, hint=hint, misconfigured=True) from None
-            if mode := _mode_from_select_error(error):
-                raise await _unsupported_mode(mode, address) from None
             raise
-        mode = info.get("redis_mode") or info.get("server_mode", "")  # Valkey 8 renamed the field
-        if mode in ("cluster", "sentinel"):
-            await connection.disconnect(nowait=True)
-            raise await _unsupported_mode(mode, address)
-        if info.get("role") != "master":
-            await connection.disconnect(nowait=True)
-            raise ConnectionError(_REPLICA)
         self.server = f"{info.get('run_id', '')} {info.get('master_replid', '')}"
         return connection
 
@@ -385,18 +390,8 @@ async def _suggest_sentinel_url(address: Address) -> str:
         services = []
     finally:
         await client.close()
-    database = f"/{options['db']}" if options.get("db") else ""
+    database = f"/{address.database}" if address.database else ""
     return f"{prefix}/{services[0] if len(services) == 1 else 'SERVICE'}{database}"
-
-
-def _mode_from_select_error(error: BaseException) -> str:
-    """Return the server mode that a failed SELECT reveals, or "" for any other error.
-
-    If the URL has a database number, the client sends SELECT while it connects, before INFO can report the mode.
-    """
-    if "SELECT is not allowed in cluster mode" in str(error):
-        return "cluster"
-    return "sentinel" if re.match(r"unknown command .SELECT\b", str(error)) else ""
 
 
 def _is_read_only(error: ResponseError) -> bool:

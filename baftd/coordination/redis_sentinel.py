@@ -11,7 +11,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from redis.asyncio import Redis
 from redis.asyncio.retry import Retry
 from redis.asyncio.sentinel import Sentinel
 from redis.backoff import NoBackoff
@@ -54,7 +53,7 @@ class SentinelClient:
         self._config_epoch = -1
         options = {**options, "decode_responses": True, "retry": Retry(NoBackoff(), 0)}
         manager = Sentinel(url.sentinels, sentinel_kwargs=options)
-        self._clients: dict[str, Redis] = {
+        self._clients: dict[str, Any] = {
             join_address(*address): client for address, client in zip(url.sentinels, manager.sentinels, strict=True)
         }
 
@@ -100,7 +99,8 @@ class SentinelClient:
     async def check_quorum(self, sentinel: str) -> str:
         """Return why a Sentinel could not authorize a failover, or "" if it could."""
         try:
-            await self._clients[sentinel].sentinel_ckquorum(self.url.service)
+            # The async `sentinel_ckquorum` of redis-py 5.0 raises TypeError.
+            await self._clients[sentinel].execute_command("SENTINEL", "CKQUORUM", self.url.service)
         except (RedisError, OSError, asyncio.TimeoutError) as error:
             return describe_error(error)
         return ""
