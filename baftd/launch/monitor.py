@@ -28,7 +28,7 @@ SCAN_INTERVAL = 10.0
 """Seconds between scans of /proc for the attempt's processes. The list is needed if the shim is killed."""
 REMOTE_FRACTION = 0.25
 """The fraction of the hang timeout after which, and at which interval, other nodes are asked for paused ranks."""
-PROBE_TIMEOUT = 3.0
+PROBE_TIMEOUT = 5.0
 NOTICE_DELAY = 1.0
 """Seconds before processes that outlive the command are mentioned. Most are helpers that exit by themselves."""
 KILL_TIMEOUT = 120.0
@@ -184,16 +184,17 @@ class AttemptMonitor:
             The first failure, or None if there was none.
         """
         attempt = self._attempt
-        processes = attempt.processes()
-        left = {process.pid for process in top_level(processes)}
-        workers: set[int] = set()
+        roots = _roots(attempt.processes())
+        left = set(roots.values())
+        earlier = {rank.pid for rank in self._ranks.read()}
+        trainers = set(earlier)
         notice_at = time.monotonic() + NOTICE_DELAY
         while left and not attempt.shim_died:
-            self._states = self._ranks.read()
-            if trainers := {rank.pid for rank in self._states if rank.process_state} - workers:
-                workers |= trainers
-                processes = attempt.processes()
-            awaited = _ancestors(workers, processes) if self._states else left
+            if new := {rank.pid for rank in self._ranks.read()} - trainers:
+                trainers |= new
+                roots = {**_roots(attempt.processes()), **roots}
+            traced = trainers and trainers - earlier <= roots.keys()  # a trainer may exit before it is traced
+            awaited = {roots[pid] for pid in trainers if pid in roots} if traced else left
             for pid in sorted(awaited):
                 if attempt.exits.get(pid):
                     return Outcome.of_exit(f"worker process {pid}", attempt.exits[pid])
@@ -229,12 +230,12 @@ class AttemptMonitor:
             self._tick(detect_hangs=False)
 
 
-def _ancestors(pids: Collection[int], processes: Sequence[Process]) -> set[int]:
-    """Return the top-level processes from which `pids` descend. `processes` lists parents first."""
+def _roots(processes: Sequence[Process]) -> dict[int, int]:
+    """Map each PID to the top-level process from which it descends. `processes` lists parents first."""
     roots: dict[int, int] = {}
     for process in processes:
         roots[process.pid] = roots.get(process.parent, process.pid)
-    return {roots[pid] for pid in pids if pid in roots}
+    return roots
 
 
 def _pids(pids: Collection[int]) -> str:

@@ -159,8 +159,8 @@ def _describe_daemon(settings: Settings, status: StatusReply, started: bool) -> 
         _report(f"web page at {status.http_url}, metrics at {status.http_url}metrics.")
     if not status.durable_dir:
         _report(
-            "warning: there is no durable tier, so checkpoints are lost on reboot and freed when the job finishes. To "
-            "keep them, run `baftd stop` and pass --durable-dir or --durable-url."
+            "warning: there is no durable tier, so checkpoints are lost on reboot or when the container ends. To keep "
+            "them, run `baftd stop` and pass --durable-dir or --durable-url."
         )
 
 

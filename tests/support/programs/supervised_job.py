@@ -102,13 +102,13 @@ def main() -> None:
         time.sleep(OPTIONS.get("delay", 0.0))
         while step < OPTIONS.get("steps", 1 << 30) and not os.path.exists(OPTIONS.get("until", "")):
             if (step, RANK) == (fault_step, fault_rank):
-                if not OPTIONS.get("gloo"):
-                    ckpt.session.settle(30.0)
                 _inject(kind, ckpt)
             time.sleep(OPTIONS.get("pause", 0.02))
             train(step)
             ckpt.step()
             step += 1
+            if not OPTIONS.get("gloo") and kind != "save" and step <= max(first + 3, fault_step):
+                ckpt.session.settle(30.0)  # however busy the machine is, these steps get committed
             if step == first + 3:
                 emit("training")
     emit("finished", step=step, digest=digest())
