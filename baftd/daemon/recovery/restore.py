@@ -26,7 +26,6 @@ from baftd.checkpoint.model.metadata import ShardInventory
 from baftd.checkpoint.recovery.codec import inventory_record, plan_record
 from baftd.checkpoint.recovery.distribution import assign_shards, chunk_sources, split_plan
 from baftd.checkpoint.recovery.planner import RestorePlan, has_newest_commit, restorable
-from baftd.daemon.durable.lineage import StoredLineage
 from baftd.daemon.durable.persist import persist_newest
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.recovery.survey import RETRY_DELAY, SURVEY_TIMEOUT, JobSurvey, Surveyor, gather_from_live_nodes
@@ -44,6 +43,7 @@ from baftd.errors import (
     UsageError,
 )
 from baftd.settings import Settings
+from baftd.storage.base.lineage import StoredLineage
 from baftd.wire.messages.nodes import (
     BadShard,
     LoadShardsReply,
