@@ -15,8 +15,18 @@ from pathlib import Path
 import pytest
 
 from baftd.errors import UsageError
+from baftd.limits import LARGEST
 from baftd.memory import processes
-from baftd.memory.processes import Heartbeat, LockWatch, ProcessHandle, RecordLock, lock_holder, watch
+from baftd.memory.processes import (
+    Heartbeat,
+    LockWatch,
+    ProcessHandle,
+    RecordLock,
+    is_process_key,
+    lock_holder,
+    process_key,
+    watch,
+)
 from baftd.procfs import start_time
 
 DEADLINE = 20_000  # milliseconds
@@ -277,3 +287,20 @@ def test_the_best_watch_is_taken(lock_path: Path) -> None:
         made.close()
     with pytest.raises(OSError, match="broken"):
         watch(*me, lock_path=None, clock=clock, timeout=1, pidfd_open=broken)
+
+
+def test_containers_with_the_same_pid_and_start_time_get_different_keys() -> None:
+    keys = {process_key(namespace, 1, 5000, rank) for namespace in (0, 4026532001, 4026532002) for rank in (0, 1)}
+    assert len(keys) == 6
+    assert all(is_process_key(key) and key <= LARGEST for key in keys)
+    assert not is_process_key(started(os.getpid()))
+
+
+def test_deleting_a_held_lock_file_is_not_an_exit(lock_path: Path) -> None:
+    watched = LockWatch(lock_path, Heartbeat(lambda: 0.0, 5.0))
+    with child(lambda: RecordLock(lock_path).acquire() or os._exit(1)):
+        assert watched.alive()
+        lock_path.unlink()
+        assert watched.alive()
+    assert not watched.alive()
+    watched.close()
