@@ -81,6 +81,7 @@ def test_a_daemon_of_another_protocol_does_not_join(current: Zygote, future: Zyg
         assert cluster["node-a"].baftd("status").code == 0
 
 
+@pytest.mark.full
 def test_a_daemon_that_joined_during_an_outage_is_reported(current: Zygote, future: Zygote) -> None:
     with Cluster(1, zygote=current, node_lease="3 s") as cluster:
         node, other = cluster["node-a"], cluster.add()

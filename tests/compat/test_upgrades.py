@@ -109,6 +109,7 @@ def test_a_restart_may_take_longer_than_the_lease(current: Zygote) -> None:
             wait_protected(node, job)
 
 
+@full
 def test_the_gate_stays_closed_while_a_daemon_is_down(current: Zygote) -> None:
     with make_cluster(current, [current] * 2) as cluster, launch(cluster, current) as job:
         wait_protected(cluster["node-a"], job)

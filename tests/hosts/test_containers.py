@@ -18,7 +18,7 @@ from tests.support.lockstep import PROGRAMS, TIMEOUT, LockstepJob
 
 POD = HostNamespaces(container=True)
 OTHER_UID = 60123
-slow = pytest.mark.slow
+slow, full = pytest.mark.slow, pytest.mark.full
 
 
 @pytest.fixture(scope="module")
@@ -80,7 +80,7 @@ def test_a_short_lived_trainer_does_not_hold_up_its_successor(node: Node, steps:
     assert "event=rank_died" in node.daemon.log
 
 
-@slow
+@full
 def test_a_refused_trainer_is_noticed_when_it_exits(node: Node) -> None:
     node.daemon.start()
     with LockstepJob(node.zygote, [node.dirs], place=without_memory(node)):
@@ -125,7 +125,13 @@ def test_a_trainer_that_took_over_outlives_its_predecessor(node: Node) -> None:
 
 
 @slow
-@pytest.mark.parametrize("change", ["nothing", "journal lost", "PIDs become visible", "PIDs become invisible"])
+@pytest.mark.parametrize(
+    "change",
+    [
+        "nothing",
+        *(pytest.param(one, marks=full) for one in ("journal lost", "PIDs become visible", "PIDs become invisible")),
+    ],
+)
 def test_trainers_survive_a_restart_of_the_daemons_container(node: Node, change: str) -> None:
     node.dirs.place = None if change == "PIDs become invisible" else POD
     node.daemon.start()
