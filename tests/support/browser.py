@@ -80,7 +80,7 @@ def open_browser() -> Iterator[Browser]:
     with tempfile.TemporaryDirectory(prefix="baftd-browser-", ignore_cleanup_errors=True) as directory:
         options = webdriver.ChromeOptions()
         options.binary_location = chromium
-        options.set_capability("goog:loggingPrefs", {"browser": "WARNING"})
+        options.set_capability("goog:loggingPrefs", {"browser": "SEVERE"})
         for flag in (*_FLAGS, f"--user-data-dir={directory}/profile", *(["--no-sandbox"] if is_root else [])):
             options.add_argument(flag)
         # With an explicit driver, Selenium downloads nothing.

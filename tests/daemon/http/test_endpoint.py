@@ -84,7 +84,9 @@ def test_commits_continue_with_many_slow_clients(run_dirs: RunDirs) -> None:
 def test_hung_durable_tier_does_not_hang_the_page(run_dirs: RunDirs, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("baftd.daemon.http.page.SLOW_LIST", 0.0)
     url, release, listings = f"http://127.0.0.1:{free_port()}", threading.Event(), []
-    settings = run_dirs.settings(durable_dir=str(run_dirs.durable), http_listen=url.removeprefix("http://"))
+    settings = run_dirs.settings(
+        durable_dir=str(run_dirs.durable), durable_every="1000000 steps", http_listen=url.removeprefix("http://")
+    )
     with (
         own_daemon(settings, ServiceHooks(), release=release.set) as (service, _),
         start_of(run_dirs, 1, ATTEMPT) as ranks,
