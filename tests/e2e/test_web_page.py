@@ -95,11 +95,13 @@ def check_timeline(browser: Browser) -> None:
 
 
 @pytest.mark.timeout(300)
-def test_page_follows_a_pipeline_job_through_kills_and_a_daemon_restart(run_dirs: RunDirs, zygote: Zygote) -> None:
+def test_page_follows_a_pipeline_job_through_kills_and_a_daemon_restart(
+    run_dirs: RunDirs, zygote: Zygote, node_zygote: Zygote
+) -> None:
     durable = run_dirs.durable / MARKUP
     durable.mkdir()
     settings = {"http_listen": f"127.0.0.1:{free_port()}", "durable_dir": str(durable)}
-    with open_browser() as browser, Daemon(run_dirs, **settings) as daemon:
+    with open_browser() as browser, Daemon(run_dirs, zygote=node_zygote, **settings) as daemon:
         url = daemon.status().http_url
         browser.emulate(width=1280)
         browser.driver.get(url)

@@ -16,6 +16,7 @@ from scripts.harness.daemon import Daemon, RunDirs, wait_until
 from scripts.harness.http_clients import fetch, page_paths, running_clients
 from scripts.harness.numpy_trainer import TrainerProcess
 from scripts.harness.redis_server import RedisServer, free_port
+from scripts.harness.zygote import Zygote
 from tests.support.fakes.wire_rank import start_of, train
 from tests.support.own_daemon import own_daemon
 
@@ -64,8 +65,8 @@ def test_commands_print_the_url_and_explain_a_port_in_use(run_dirs: RunDirs) -> 
         assert baftd("stop").returncode == 0
 
 
-def test_commits_continue_with_many_slow_clients(run_dirs: RunDirs) -> None:
-    with Daemon(run_dirs, http_listen=f"127.0.0.1:{free_port()}") as daemon:
+def test_commits_continue_with_many_slow_clients(run_dirs: RunDirs, node_zygote: Zygote) -> None:
+    with Daemon(run_dirs, zygote=node_zygote, http_listen=f"127.0.0.1:{free_port()}") as daemon:
         url = daemon.status().http_url
         with start_of(run_dirs, 1, ATTEMPT) as ranks:
             train(ranks, 1, 2)
