@@ -1,7 +1,8 @@
 """List checkpoints, newest first, with the tiers that store them.
 
-Without a daemon, the durable tier is read directly: pass --durable-dir or --durable-url, or set them.
-Exits with 5 if the list is degraded, for example because Redis is down.
+Without a daemon, the durable tier is read directly: pass --durable-dir or --durable-url.
+Exits with 5 if the list is degraded, for example because Redis is down, and with 6 if no daemon
+answers and neither flag is given.
 """
 
 from __future__ import annotations

@@ -5,7 +5,7 @@ used for restores. Exits with 5 if the durable tier could not be read; checkpoin
 still verified.
 
 Without a daemon, the durable tier is read directly and nothing is quarantined: pass --durable-dir or
---durable-url, or set them. While Redis is down, the same happens and the exit code is 5.
+--durable-url. While Redis is down, the same happens and the exit code is 5.
 """
 
 from __future__ import annotations

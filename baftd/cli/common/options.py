@@ -25,6 +25,7 @@ __all__ = [
     "add_settings",
     "connect",
     "duration_argument",
+    "error_fields",
     "find_only_job",
     "job_name",
     "print_error",
@@ -177,6 +178,10 @@ def print_error(error: BaftError, *, as_json: bool) -> None:
     """Print the error to stderr. With `as_json`, also print an error document, so that stdout is always valid JSON."""
     print_stderr(str(error))
     if as_json:
-        field = {"field": error.field} if isinstance(error, ProtocolError) and error.field else {}
-        problem = {"code": error.code, "message": error.message, "hint": error.hint, "exit_code": error.exit_code}
-        print_json("error", {"error": {**problem, **field}})
+        print_json("error", {"error": error_fields(error)})
+
+
+def error_fields(error: BaftError) -> dict[str, Any]:
+    """Return the `error` object of a JSON document."""
+    field = {"field": error.field} if isinstance(error, ProtocolError) and error.field else {}
+    return {"code": error.code, "message": error.message, "hint": error.hint, "exit_code": error.exit_code, **field}

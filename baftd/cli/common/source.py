@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from baftd.cli.common.labels import list_from_daemon
-from baftd.cli.common.options import connect, request_reply, resolve_settings
+from baftd.cli.common.options import connect, error_fields, request_reply, resolve_settings
 from baftd.cli.common.render import print_stderr
 from baftd.errors import Degraded, NothingRestorable, ProtocolError, Unreachable, UsageError
 
@@ -55,6 +55,7 @@ class CheckpointSource:
         self._export = export
         self._reader: DurableReader | None = None
         self._daemon_error: Unreachable | None = None
+        self._daemon_answers = True
         self._is_explicit = bool(self.settings.durable_place) and any(
             self.settings.origin(name).startswith("--") for name in ("durable_dir", "durable_url")
         )
@@ -114,14 +115,22 @@ class CheckpointSource:
 
     @property
     def exit_code(self) -> int:
-        """The exit code of a query that has otherwise succeeded."""
+        """The exit code of a query that has otherwise succeeded.
+
+        Scripts rely on `baftd list` to fail without a daemon, so only a flag that names the tier makes it succeed.
+        """
+        if not self._daemon_answers:
+            return Unreachable.exit_code
         return Degraded.exit_code if self.degraded else 0
 
     def json_fields(self, durable_problem: str = "") -> dict[str, Any]:
         """Return the keys that tell a script where the answer came from and whether it is complete."""
         reason = self.degraded or durable_problem
         source = "durable" if self.is_direct else "daemon"
-        return {"source": source, "degraded": bool(reason), "degraded_reason": reason}
+        fields: dict[str, Any] = {"source": source, "degraded": bool(reason), "degraded_reason": reason}
+        if self._daemon_error is not None:
+            fields["error"] = error_fields(self._daemon_error) | {"exit_code": self.exit_code}
+        return fields
 
     def _fall_back(self, error: Unreachable) -> None:
         """Switch to the durable tier and say so on stderr. Raise `error` if no tier is known."""
@@ -133,13 +142,15 @@ class CheckpointSource:
         elif not self.settings.durable_place:
             error.hint += " To read checkpoints without a daemon, pass --durable-dir or --durable-url."
             raise error
-        self.is_direct, self._daemon_error = True, error
+        self.is_direct, self._daemon_error, self._daemon_answers = True, error, status is not None
         location = self.settings.durable_place
         if isinstance(error, _AccessDenied) or os.path.exists(self.settings.socket) or self._has_slots():
             self.degraded = error.message
             print_stderr(f"degraded: reading only {location}, without the checkpoints in memory: {error}")
         else:
-            print_stderr(f"no daemon is running; reading {location} directly.")
+            flag = "--durable-url" if self.settings.durable_url else "--durable-dir"
+            advice = "" if self._export else f" Pass {flag} to exit with 0 instead of {Unreachable.exit_code}."
+            print_stderr(f"no daemon is running; reading {location} directly.{advice}")
 
     def _has_slots(self) -> bool:
         """Return whether a stopped daemon has left snapshots of the job in this node's memory."""

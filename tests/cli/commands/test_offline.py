@@ -98,7 +98,8 @@ def test_commands_read_a_directory_without_changing_it(cli, tier):
 def test_configured_tier_is_read_if_no_daemon_runs(cli, tier, monkeypatch):
     monkeypatch.setenv("BAFTD_DURABLE_DIR", tier.root)
     code, out, err = cli("list")
-    assert (code, out.count("committed")) == (0, 2)
+    assert (code, out.count("committed")) == (6, 2)  # as in 0.1.0, so that `baftd list || baftd start` works
+    assert cli.json("list")[1]["error"]["code"] == "unreachable"
     assert "no daemon is running" in err
     code, _, err = cli("restore", "--job", "gpt", "--step", "4")
     assert code == 6
@@ -322,9 +323,9 @@ def test_flag_selects_between_the_daemon_and_another_directory(tier, node_zygote
         assert "step 8" in site.cli("restore", "--to", "out", "--durable-dir", tier.root, job="gpt")
         assert "is ignored without --to" in site.cli("restore", "--dry-run", "--durable-dir", tier.root)
         site.nodes[0].daemon.kill()
-        assert "degraded" in site.cli("list", code=5)
+        assert "degraded" in site.cli("list", code=6)
         site.nodes[0].dirs.socket.unlink(missing_ok=True)
-        assert "degraded" in site.cli("list", code=5)  # its slots may hold a newer step
+        assert "degraded" in site.cli("list", code=6)  # its slots may hold a newer step
 
 
 @pytest.mark.slow
