@@ -23,6 +23,7 @@ def test_steps_from_before_the_restart_do_not_count() -> None:
     assert check.pending(status(50, 12, 12)) == "job gpt has not committed a step after 50"
     assert check.pending(status(52, 51, 12)) == "job gpt has not replicated a step after 50"
     assert check.pending(status(53, 52, 51, problems=["the disk is full"])).endswith("the disk is full")
+    assert check.pending(status(53, 52, 51, node_loss=NodeLossStatus(2, 51, late=True))).endswith("are overdue")
     assert check.pending(status(53, 52, 51)) == ""
 
 

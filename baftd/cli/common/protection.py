@@ -52,6 +52,8 @@ class ProtectionCheck:
         replicates = job.world > len(live) and (job.node_loss is None or job.node_loss.copies)
         if replicates and job.committed.get("peer", 0) <= first:
             return f"job {job.job} has not replicated a step after {first}"
+        if any(issue is not None and issue.late for issue in (job.node_loss, job.incomplete)):
+            return f"the snapshots or replicas of job {job.job} are overdue"
         return f"job {job.job} is unprotected: {job.problems[0]}" if job.problems else ""
 
 
