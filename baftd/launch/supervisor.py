@@ -15,11 +15,13 @@ from baftd.launch.auto_attach import AttachReport, AutoAttach
 from baftd.launch.daemon_watch import DaemonWatch
 from baftd.launch.hang_detection import RankState
 from baftd.launch.jobs import committed_step, query_job, save_last_step
-from baftd.launch.monitor import AttemptMonitor, Outcome
+from baftd.launch.monitor import HANG_STATUS, AttemptMonitor, Outcome
 from baftd.launch.rank_file import DIRECTORY_VARIABLE, RankDirectory
 from baftd.launch.restart_policy import AttemptResult, RestartPolicy, Stop
 from baftd.launch.signals import SignalInbox, signal_name
 from baftd.settings import Settings, format_duration
+from baftd.wire.client import Connection
+from baftd.wire.messages import HangReport
 
 __all__ = ["RESTART_VARIABLE", "RunOptions", "Supervisor"]
 
@@ -112,6 +114,8 @@ class Supervisor:
         restarts = 0
         while True:
             outcome = self._run_attempt(restarts)
+            if outcome.status == HANG_STATUS:
+                self._report_hang()
             terminated = self._signals.termination is not None
             committed = self._committed_steps() if outcome.status and not terminated else {}
             if not self._attached:  # the trainers of --job may run where they cannot report, as in a container
@@ -176,6 +180,15 @@ class Supervisor:
                 )
                 if self._auto_attach is not None and not report.python_started:
                     self._report(report.summary())
+
+    def _report_hang(self) -> None:
+        """Tell the daemon that the attempt failed. Its ranks may have saved and exited as if they were preempted."""
+        try:
+            with Connection(self._settings.socket, connect_timeout=1.0) as connection:
+                for job, epoch in self._epochs.items():
+                    connection.request(HangReport(job=job, epoch=epoch), 10.0)
+        except BaftError as error:
+            self._report(f"the daemon's metrics will not show this hang as a failure: {error}")
 
     def _report_once(self, message: str) -> None:
         if message not in self._reported:
