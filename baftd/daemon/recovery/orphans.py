@@ -84,6 +84,7 @@ def _watch_process(handle: ProcessHandle, on_exit: Callable[[], None]) -> Callab
 def _watch_lock(lock: HeldLock, on_exit: Callable[[], None]) -> Callable[[], None]:
     """Call `on_exit` when the lock is released. Return a function that stops watching."""
     loop = asyncio.get_running_loop()
+    timer: asyncio.TimerHandle
 
     def poll() -> None:
         nonlocal timer
