@@ -15,10 +15,16 @@ async def cancel_and_wait(*tasks: asyncio.Future[Any]) -> None:
     as a send completes.
     """
     running = set(tasks)
+    interrupted: asyncio.CancelledError | None = None
     while running:
         for task in running:
             task.cancel()
-        _, running = await asyncio.wait(running, timeout=0.05)
+        try:
+            _, running = await asyncio.wait(running, timeout=0.05)
+        except asyncio.CancelledError as error:  # Finish first, so that no task outlives the caller.
+            interrupted = error
     for task in tasks:
         if not task.cancelled():
             task.exception()  # Mark it as retrieved; the caller has already handled it.
+    if interrupted is not None:
+        raise interrupted
