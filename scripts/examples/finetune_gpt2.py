@@ -1,11 +1,10 @@
 """Fine-tune distilgpt2 on a text file, and resume exactly after a crash.
 
     pip install transformers accelerate
-    baftd start
-    python scripts/examples/finetune_gpt2.py README.md --output tuned
+    baftd run -- python scripts/examples/finetune_gpt2.py README.md --output tuned
 
-Kill it at any time and run the same command again. It resumes from the newest checkpoint and ends with the same
-weights as an uninterrupted run; the last line is their SHA-256.
+Kill the Python process at any time. It is restarted, resumes from the newest checkpoint and ends with the same weights
+as an uninterrupted run; its last line is their SHA-256.
 """
 
 from __future__ import annotations
