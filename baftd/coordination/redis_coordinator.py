@@ -432,11 +432,13 @@ class RedisCoordinator:
     @contextlib.asynccontextmanager
     async def _on_confirmed_primary(self) -> AsyncIterator[None]:
         """Guard a lineage change: with Sentinel, raise `Unreachable` if it would go, or went, to a former primary."""
+        server = self._link.server  # Read it first: a heartbeat can move the link to a new primary after the write.
         if self._failover is not None:
-            await self._failover.confirm_primary(wait_for_replicas=False)
+            await self._failover.confirm_primary(server)
         yield
         if self._failover is not None:
-            await self._failover.confirm_primary(wait_for_replicas=True)
+            await self._failover.wait_for_replicas()
+            await self._failover.confirm_primary(server)
 
     async def _with_token(self, job: str, command: str, token: FencingToken, **arguments: Any) -> Any:
         result = await self._call(job, command, epoch=token.epoch, start=token.incarnation, **arguments)

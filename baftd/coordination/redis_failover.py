@@ -48,15 +48,11 @@ class FailoverMonitor:
                 on_failover()
             known, reachable = primary, True
 
-    async def confirm_primary(self, *, wait_for_replicas: bool) -> None:
-        """Raise `Unreachable` unless the server that answered the link's last command is still the primary.
+    async def confirm_primary(self, server: str) -> None:
+        """Raise `Unreachable` unless `server`, an earlier value of the link's `server`, is still the primary.
 
-        The Sentinels decide. If none answers, a replica's acknowledgment shows that the server is not isolated. With
-        `wait_for_replicas`, first give the replicas time to receive the link's writes.
+        The Sentinels decide. If none answers, a replica's acknowledgment shows that the server is not isolated.
         """
-        server = self._link.server
-        if wait_for_replicas:
-            await self.wait_for_replicas()
         try:
             await self._sentinel.refresh()
         except ServerUnusable as error:

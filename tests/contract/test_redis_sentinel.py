@@ -71,7 +71,8 @@ def test_lost_epoch_is_retryable_and_is_restored(service: SentinelService) -> No
     run(scenario)
 
 
-def test_epoch_on_a_former_primary_is_not_acknowledged(service: SentinelService) -> None:
+@pytest.mark.parametrize("reconnects_first", [False, True])
+def test_epoch_on_a_former_primary_is_not_acknowledged(service: SentinelService, reconnects_first: bool) -> None:
     async def scenario() -> None:
         async with node("n0", service.url) as a:
             await start_job(a)
@@ -81,7 +82,11 @@ def test_epoch_on_a_former_primary_is_not_acknowledged(service: SentinelService)
             async def fail_over_before_write(job: str, command: str, arguments: Any) -> Any:
                 if command == "write":
                     service.fail_over()  # blocks the event loop, so that the coordinator cannot notice it first
-                return await execute(job, command, arguments)
+                server = a.coordinator._link.server
+                reply = await execute(job, command, arguments)
+                if command == "write" and reconnects_first:
+                    await until(lambda: a.coordinator._link.server != server, "a heartbeat reaches the new primary")
+                return reply
 
             with pytest.MonkeyPatch.context() as patch:
                 patch.setattr(a.coordinator._jobs, "execute", fail_over_before_write)
