@@ -11,6 +11,7 @@ from pathlib import Path
 from urllib.parse import parse_qsl, unquote, urlsplit
 
 from baftd.settings import SETTINGS, Settings
+from baftd.settings.redis_url import parse_sentinel_url
 from baftd.telemetry import get_logger
 from baftd.text import decode_text
 
@@ -29,7 +30,8 @@ _REDIS_ARGUMENTS = re.compile(r"(?<=with args beginning with:).*")
 def known_secrets(settings: Settings, environ: Mapping[str, str]) -> Iterator[str]:
     """Yield the passwords in the settings, and the values of variables whose names suggest a credential."""
     yield from (value for name, value in environ.items() if _SECRET_NAME.search(name))
-    url = urlsplit(settings.redis)
+    sentinel = parse_sentinel_url(settings.redis)  # `urlsplit` can reject a list of hosts
+    url = urlsplit(sentinel.server_url(*sentinel.sentinels[0]) if sentinel else settings.redis)
     yield from (url.password or "", unquote(url.password or ""))
     yield from (value for name, value in parse_qsl(url.query) if _SECRET_NAME.search(name))
     for name in SETTINGS:

@@ -127,6 +127,12 @@ def test_secrets_are_redacted(text: str, expected: str, tmp_path: Path) -> None:
     assert Redactor(known_secrets(load_settings(environ=environ, files=()), environ))(text) == expected
 
 
+def test_secrets_are_found_in_a_sentinel_url_with_ipv6_addresses() -> None:
+    url = "redis+sentinel://user:p%40ss@127.0.0.1,[::1]:26379/baftd?ssl_password=for-the-key"
+    settings = load_settings(environ={"BAFTD_REDIS": url}, files=())
+    assert set(known_secrets(settings, {})) == {"p%40ss", "p@ss", "for-the-key"}
+
+
 @pytest.mark.parametrize(
     ("name", "value"),
     [
