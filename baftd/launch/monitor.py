@@ -198,8 +198,10 @@ class AttemptMonitor:
             for pid in sorted(awaited):
                 if attempt.exits.get(pid):
                     return Outcome.of_exit(f"worker process {pid}", attempt.exits[pid])
-            if attempt.is_over or awaited <= attempt.exits.keys() or self._signals.termination is not None:
+            if attempt.is_over or awaited <= attempt.exits.keys():
                 break
+            if (number := self._signals.termination) is not None:
+                return Outcome(128 + number, f"received {signal_name(number)} before the workers had finished")
             if time.monotonic() >= notice_at:
                 notice_at = float("inf")
                 self._report(f"the command has returned; waiting for the processes that it left ({_pids(awaited)}).")

@@ -275,6 +275,15 @@ def test_workers_of_a_launcher_that_returns_at_once_are_supervised(launch: Launc
 
 
 @pytest.mark.slow
+def test_terminating_the_workers_of_a_returned_launcher_is_not_a_success(launch: Launch, daemon: Daemon) -> None:
+    run = launch(["sh", "-c", f"setsid {shlex.join(trainer())} &"])
+    run.wait_for("training")
+    send(run, signal.SIGTERM, "first")
+    assert run.wait() == 128 + signal.SIGTERM
+    assert durable_steps(daemon.dirs)[-1] >= 3
+
+
+@pytest.mark.slow
 def test_as_pid_1(launch: Launch, run_dirs: RunDirs) -> None:
     needs_namespaces()
     prefix = ["unshare", "--pid", "--fork", "--mount-proc", "--kill-child"]
