@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 
 __all__ = ["MAX_DELAY", "AttemptResult", "Restart", "RestartPolicy", "Stop"]
@@ -20,12 +20,14 @@ class AttemptResult:
         terminated: Whether `baftd run` was asked to terminate.
         resumed: The step from which each job resumed.
         committed: The newest committed step of each job.
+        finished: The jobs that it trained to the end.
     """
 
     status: int
     terminated: bool = False
     resumed: Mapping[str, int] = field(default_factory=dict)
     committed: Mapping[str, int] = field(default_factory=dict)
+    finished: Collection[str] = ()
 
 
 @dataclass(frozen=True)
@@ -46,8 +48,8 @@ class Stop:
 class RestartPolicy:
     """Restarts a command as long as its attempts commit new steps.
 
-    An attempt made progress if a job's committed step is above both the step from which the job first resumed and all
-    its earlier committed steps. A script that starts from scratch each time therefore does not restart forever.
+    An attempt made progress if it committed a newer step than every earlier attempt that resumed from the same step.
+    Steps after a rollback therefore count, and a script that starts from scratch each time does not restart forever.
 
     Args:
         max_restarts: Total number of restarts, or None for no limit.
@@ -62,7 +64,10 @@ class RestartPolicy:
         self._restarts = 0
         self._failures = 0
         self._delay = first_delay
-        self._newest: dict[str, int] = {}
+        self._newest: dict[tuple[str, int], int] = {}
+        """The newest committed step, by job and the step from which it resumed."""
+        self._latest: dict[str, int] = {}
+        """The step of each job after its last attempt."""
 
     def decide(self, result: AttemptResult) -> Restart | Stop:
         """Record the result of an attempt and return what to do next."""
@@ -74,7 +79,7 @@ class RestartPolicy:
             return Stop(f"status {result.status} means that a program is missing or cannot be executed")
         self._failures = 0 if self._record_progress(result) else self._failures + 1
         if self._failures >= self._crash_loop_limit:
-            return Stop(self._describe_crash_loop())
+            return Stop(self._describe_crash_loop(result))
         if self._max_restarts is not None and self._restarts >= self._max_restarts:
             return Stop(f"the limit of --max-restarts {self._max_restarts} is reached")
         self._restarts += 1
@@ -83,13 +88,23 @@ class RestartPolicy:
         return Restart(self._restarts, self._delay)
 
     def _record_progress(self, result: AttemptResult) -> bool:
-        for job, step in result.resumed.items():
-            self._newest.setdefault(job, step)
-        newer = {job: step for job, step in result.committed.items() if step > self._newest.get(job, 0)}
-        self._newest.update(newer)
-        return bool(newer)
+        # On a new node, auto-attach needs one attempt for each finished job that the script skips.
+        progress = self._restarts > 0 and any(step and job not in self._latest for job, step in result.resumed.items())
+        for job, resumed in result.resumed.items():
+            # Unfinished jobs that started from scratch are compared with each other: the name may change each time.
+            start = (job if resumed or job in result.finished else "", resumed)
+            self._latest[job] = committed = result.committed.get(job, resumed)
+            if committed > self._newest.get(start, resumed):
+                self._newest[start] = committed
+                progress = True
+        return progress
 
-    def _describe_crash_loop(self) -> str:
+    def _describe_crash_loop(self, result: AttemptResult) -> str:
         attempts = "1 attempt" if self._failures == 1 else f"{self._failures} attempts in a row"
-        steps = ", ".join(f"job {job} is still at step {step}" for job, step in sorted(self._newest.items()))
+        steps = ", ".join(
+            f"job {job} started from step 0 instead of resuming"
+            if step and result.resumed.get(job) == 0
+            else f"job {job} is still at step {step}"
+            for job, step in sorted(self._latest.items())
+        )
         return f"crash loop: {attempts} failed without committing a newer step ({steps or 'no job started training'})"

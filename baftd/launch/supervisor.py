@@ -13,7 +13,7 @@ from baftd.errors import BaftError, Degraded
 from baftd.launch.attempt import Attempt, CannotExecute
 from baftd.launch.auto_attach import AttachReport, AutoAttach
 from baftd.launch.daemon_watch import DaemonWatch
-from baftd.launch.hang_detection import RankState
+from baftd.launch.hang_detection import Phase, RankState
 from baftd.launch.jobs import committed_step, query_job, save_last_step
 from baftd.launch.monitor import HANG_STATUS, AttemptMonitor, Outcome
 from baftd.launch.rank_file import DIRECTORY_VARIABLE, RankDirectory
@@ -85,6 +85,8 @@ class Supervisor:
         """The jobs that the command has resumed, with their newest epochs. A job that was refused is not included."""
         self._resumed: dict[str, int] = {}
         """The step from which each job first resumed in the current attempt."""
+        self._finished: set[str] = set()
+        """The jobs that the current attempt has trained to the end."""
         self._reported: set[str] = set()
         self._notice_at = time.monotonic() + ATTACH_NOTICE_DELAY
 
@@ -120,7 +122,9 @@ class Supervisor:
             committed = self._committed_steps() if outcome.status and not terminated else {}
             if not self._attached:  # the trainers of --job may run where they cannot report, as in a container
                 self._resumed = {job: initial.get(job, 0) for job, step in committed.items() if step}
-            decision = policy.decide(AttemptResult(outcome.status, terminated, self._resumed, committed))
+            decision = policy.decide(
+                AttemptResult(outcome.status, terminated, self._resumed, committed, self._finished)
+            )
             if isinstance(decision, Stop):
                 if decision.reason:
                     self._report(f"{outcome.description}. Not restarting: {decision.reason}.")
@@ -138,7 +142,7 @@ class Supervisor:
     def _run_attempt(self, restarts: int) -> Outcome:
         options, save_signal = self._options, self._signals.save_signal
         grace = self._settings.exit_wait + EXIT_MARGIN
-        self._resumed = {}
+        self._resumed, self._finished = {}, set()
         ranks = RankDirectory(self._directory / f"attempt-{restarts}", probes=options.hang_timeout is not None)
         environment = {**self._environment, DIRECTORY_VARIABLE: str(ranks.path), RESTART_VARIABLE: str(restarts)}
         if self._auto_attach is not None:
@@ -164,6 +168,7 @@ class Supervisor:
                 f"--job is {expected}, but the command attached as {', '.join(sorted(self._attached))}. The script's "
                 f"name applies, and job {expected} is left alone."
             )
+        self._finished.update(rank.job for rank in ranks if rank.phase is Phase.FINISHED)
         for rank in ranks:
             if rank.epoch is not None:
                 self._epochs[rank.job] = max(rank.epoch, self._epochs.get(rank.job, 0))

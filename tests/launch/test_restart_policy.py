@@ -64,3 +64,29 @@ def test_max_restarts_applies_despite_progress() -> None:
     policy = RestartPolicy(1, 3, 1.0)
     assert policy.decide(failure(0, 1)) == Restart(1, 1.0)
     assert "--max-restarts 1" in reason(policy.decide(failure(1, 2)))
+
+
+def test_steps_after_a_rollback_are_progress() -> None:
+    policy = RestartPolicy(None, 1, 1.0)
+    attempts = [failure(0, 1000), failure(500, 600), failure(600, 700), failure(700, 800)]
+    assert all(isinstance(policy.decide(attempt), Restart) for attempt in attempts)
+    assert "still at step 800" in reason(policy.decide(failure(800, 800)))
+
+
+def test_a_new_job_in_every_attempt_is_a_crash_loop() -> None:
+    policy = RestartPolicy(None, 3, 1.0)
+    decisions = [policy.decide(AttemptResult(1, resumed={job: 0}, committed={job: 49})) for job in "abcd"]
+    assert [type(decision) for decision in decisions] == [Restart, Restart, Restart, Stop]
+    assert "job d started from step 0 instead of resuming" in reason(decisions[-1])
+
+
+def test_a_search_that_finishes_new_jobs_makes_progress() -> None:
+    policy = RestartPolicy(None, 1, 1.0)
+    for job in "abcd":
+        assert isinstance(policy.decide(AttemptResult(1, False, {job: 0}, {job: 49}, finished={job})), Restart)
+
+
+def test_reaching_the_checkpoint_of_another_job_is_progress() -> None:
+    policy = RestartPolicy(None, 2, 1.0)
+    decisions = [policy.decide(AttemptResult(1, resumed={job: 12}, committed={job: 12})) for job in "abcddd"]
+    assert [type(decision) for decision in decisions] == [*[Restart] * 5, Stop]
