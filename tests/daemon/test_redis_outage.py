@@ -38,16 +38,19 @@ def test_training_goes_on_without_redis(run_dirs: RunDirs, server: RedisServer, 
         wait_until(lambda: committed() >= 3, "steps are committed in Redis")
         server.kill()
         wait_until(lambda: "coordinator_away" in daemon.log, "the daemon says that its coordinator is away")
+        before_outage = committed()
         daemon.process.kill()  # type: ignore[union-attr]
         daemon.process.wait()  # type: ignore[union-attr]
         daemon.start()
         server.restart(empty=empty)
-        wait_until(lambda: committed() == 399, "steps are committed again", timeout=60)
+        wait_until(lambda: committed() > before_outage, "steps are committed again", timeout=60)
+        trainer.wait_for("waiting", timeout=60)
         trainer.proceed()  # the last step is sealed at the end
         assert trainer.wait() == 0, trainer.events
         finished = trainer.last("finished")
         assert finished is not None
         assert finished["digest"] == state_digest(400)
+        assert finished["counters"]["committed_memory"] == 400
 
 
 @pytest.mark.parametrize(

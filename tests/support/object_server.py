@@ -78,9 +78,10 @@ class ObjectServer:
                     if process.poll() is not None or time.monotonic() > deadline:
                         pytest.fail(f"{command[0]} did not start: {error}\n{(directory / 'log').read_text()}")
                     time.sleep(0.05)
-            # SeaweedFS takes 20 s for its first conditional write. This also starts obstore's threads, which never
-            # end, before leaks are counted.
-            self.store(self.fresh_url()).put("first", b"x", mode="create")
+            # A new SeaweedFS takes 20 s for its second write. This also starts obstore's threads, which never end,
+            # before leaks are counted.
+            for name in ("first", "second"):
+                self.store(self.fresh_url()).put(name, b"x", mode="create")
             self._cleanup = stack.pop_all()
         return self
 
