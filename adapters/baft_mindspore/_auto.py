@@ -32,7 +32,8 @@ class _AutoCallback(BaftCallback):
         self._training = training
 
     def on_train_step_end(self, run_context: Any) -> None:
-        self._training.on_step()
+        progress = run_context.original_args()
+        self._training.on_step(is_last=progress.cur_step_num == progress.epoch_num * progress.batch_num)
         super().on_train_step_end(run_context)
 
     def nothing_left(self) -> None:

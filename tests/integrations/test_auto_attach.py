@@ -184,9 +184,26 @@ def test_checkpoint_of_another_training_is_refused_on_a_new_node(script: Any, na
 
 
 @full
-def test_unseeded_split_resumes_with_a_warning(script: Any) -> None:
-    job = script("lightning", unseeded_split=True)
+@pytest.mark.parametrize("name", FRAMEWORKS)
+def test_longer_stage_does_not_continue_a_finished_one_on_a_new_node(script: Any, name: str) -> None:
+    job = script(name, stages=1, folds=True, skip_done=True, epochs=1)
+    job.run().check()
+    job.new_command()
+    shutil.rmtree(job.dirs.state / ".auto-attach")
+    job.scenario.update(stages=2, epochs=2)
+    assert "was saved by another training" in job.run().output
+    job.run().check()
+    assert job.steps[1] == ALL_STEPS
+
+
+@full
+@pytest.mark.parametrize("new_node", [False, True])
+@pytest.mark.parametrize(("name", "option"), [("lightning", "unseeded_split"), ("transformers", "random_output")])
+def test_other_inputs_resume_with_a_warning(script: Any, name: str, option: str, new_node: bool) -> None:
+    job = script(name, **{option: True})
     job.run(kill_at="0:9").check_killed()
+    if new_node:
+        shutil.rmtree(job.dirs.state / ".auto-attach")
     job.run().check()
     assert_resumed(job.steps[0])
     assert "resumes with other data" in job.report.summary()
@@ -280,16 +297,18 @@ def launcher_command(launcher: str) -> list[str]:
     }[launcher]  # fmt: skip
 
 
-@full
 @pytest.mark.parametrize(
     ("name", "launcher", "scenario"),
     [
-        ("transformers", "torchrun", {"world": 2}),
-        ("transformers", "accelerate", {}),
-        ("lightning", "python", {"world": 2, "strategy": "ddp"}),
-        ("lightning", "python", {"world": 2, "strategy": "ddp_spawn", "package": "pytorch_lightning"}),
-        ("mindspore", "python", {}),
-        ("mindspore", "msrun", {"world": 2}),
+        ("transformers", "python", {}),
+        pytest.param("transformers", "torchrun", {"world": 2}, marks=full),
+        pytest.param("transformers", "accelerate", {}, marks=full),
+        pytest.param("lightning", "python", {"world": 2, "strategy": "ddp"}, marks=full),
+        pytest.param(
+            "lightning", "python", {"world": 2, "strategy": "ddp_spawn", "package": "pytorch_lightning"}, marks=full
+        ),
+        pytest.param("mindspore", "python", {}, marks=full),
+        pytest.param("mindspore", "msrun", {"world": 2}, marks=full),
     ],
     ids=str,
 )

@@ -45,8 +45,24 @@ def record(state: Any = "started", position: int | None = 0, run: str = "r", **c
     ],
 )
 def test_can_resume(training: TrainingRecord, resumes_interrupted: bool, resumes_finished: bool) -> None:
+    training = replace(training, owner=("next attempt", 2, 2))
     assert can_resume(training, record("started")) == resumes_interrupted
     assert can_resume(training, record("finished")) == resumes_finished
+
+
+def test_a_sweep_that_continues_after_a_failure_does_not_resume_the_failed_training() -> None:
+    assert not can_resume(record(data="next dataset"), record("started"))
+
+
+@pytest.mark.parametrize("name", ["output_dir", "default_root_dir"])
+def test_another_output_directory_resumes_only_an_interrupted_job(name: str) -> None:
+    def training(directory: str) -> TrainingRecord:
+        signature = make_signature(model=[], hyperparameters={name: directory}, limit=1, data=[], weights=[], argv=[])
+        return TrainingRecord(signature, 0, "r", (directory, 1, 1), "started")
+
+    first, second = training("runs/brisk-river-7"), training("runs/calm-sun-8")
+    assert can_resume(second, first)
+    assert not can_resume(second, replace(first, state="finished"))
 
 
 def test_select_job() -> None:

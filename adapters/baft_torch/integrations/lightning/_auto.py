@@ -52,8 +52,9 @@ class _AutoCallback(BaftCallback):
             self._fit.rename(self._training.job)
             self._fit.install()
 
-    def on_train_batch_end(self, *args: Any, **kwargs: Any) -> None:
-        self._training.on_step()
+    def on_train_batch_end(self, trainer: Any, *args: Any, **kwargs: Any) -> None:
+        ends_last_epoch = trainer.is_last_batch and trainer.current_epoch + 1 == trainer.max_epochs
+        self._training.on_step(is_last=ends_last_epoch or trainer.global_step == trainer.max_steps)
 
     def on_fit_end(self, trainer: Any, pl_module: Any) -> None:
         self._training.finish()

@@ -27,7 +27,7 @@ class _AutoCallback(BaftCallback):
         self._training = training
 
     def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        self._training.on_step()
+        self._training.on_step(is_last=state.global_step >= state.max_steps)
         super().on_step_end(args, state, control, **kwargs)
 
     def train_once(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:

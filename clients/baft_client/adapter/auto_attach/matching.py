@@ -54,7 +54,8 @@ def can_resume(training: TrainingRecord, saved: TrainingRecord) -> bool:
     if training.position is None or training.position != saved.position:
         return False
     allowed = set()
-    if saved.state != "finished":  # otherwise, other data may be the next fold
+    # After a finished training, or a failed one in the same attempt, other data may be the next fold.
+    if saved.state != "finished" and training.owner[0] != saved.owner[0]:
         allowed.add("data")
     if training.run != saved.run:  # someone may have edited the command
         allowed |= {"limit"} if saved.state == "finished" else {"limit", "arguments"}

@@ -29,6 +29,9 @@ _OPERATIONAL_NAME = re.compile(
 
 _LIMIT_NAME = re.compile(r"((max|num|n|total)_)?(train(ing)?_)?(steps|epochs?|iters|time)")
 
+_OUTPUT_NAME = re.compile(r"(out|output|default_root|run|exp|experiment|work|results?)_?(dir|path)")
+"""Output directories, which scripts often name after a run ID that changes at each start."""
+
 _SWITCH = re.compile(r"--(do|no|overwrite|verbose|debug)([-_]|$)")
 
 _GENERATED_TEXT = re.compile(
@@ -51,7 +54,7 @@ class Signature(msgspec.Struct, frozen=True):
         config: The model and each hyperparameter, by name. Trainings that differ in one are never the same.
         arguments: The script's name and its other command-line arguments.
         limit: The number of steps or epochs to train.
-        data: A sample of the data and other inputs. It changes at each start if the script splits without a seed.
+        data: A sample of the data, other inputs and the output directory. Some scripts change it at each start.
         weights: A sample of the initial weights. It only breaks ties, because many scripts do not seed them.
         command: The whole command line. It only breaks ties.
     """
@@ -84,12 +87,13 @@ def make_signature(
 ) -> Signature:
     """Build a signature. Operational options and limits among the `hyperparameters` are left out."""
     config = {str(name): digest_values(value) for name, value in hyperparameters.items() if _is_relevant(str(name))}
+    outputs = [config.pop(name) for name in sorted(config) if _OUTPUT_NAME.fullmatch(name)]
     config["model"] = digest_values(model)
     return Signature(
         config=config,
         arguments=digest_arguments(argv),
         limit=digest_values(limit),
-        data=digest_contents(data),
+        data=digest_contents([digest_contents(data), outputs]),
         weights=digest_contents(weights),
         command=digest_values(list(argv)),
     )

@@ -59,6 +59,7 @@ class Training:
         """None on all ranks but rank 0."""
         self._resumed: TrainingRecord | None = None
         self._has_stepped = False
+        self._is_at_limit = False
 
     def claim(
         self, describe: Callable[[], Mapping[str, Any]], *, rank: int, world: int, broadcast: Callable[[bytes], bytes]
@@ -86,8 +87,9 @@ class Training:
         if rank == 0:
             print(f"baftd: auto-attach: checkpointing this training as job {self.job}", file=sys.stderr, flush=True)
 
-    def on_step(self) -> None:
-        """Record that the job has progress."""
+    def on_step(self, *, is_last: bool) -> None:
+        """Record that the job has progress, and whether this step reaches its limit. Call it before the snapshot."""
+        self._is_at_limit = is_last
         if not self._has_stepped:
             self._has_stepped = True
             self._set_state("started")
@@ -103,17 +105,27 @@ class Training:
         self._set_state("finished")
 
     def state_dict(self) -> dict[str, str]:
-        """Return the record that each checkpoint holds."""
-        return {"record": self._encoded}
+        """Return the record that each checkpoint holds. A node without the registry learns the job's state from it."""
+        assert self._record is not None
+        state: Literal["started", "finished"] = "finished" if self._is_at_limit else "started"
+        return {"record": msgspec.json.encode(replace(self._record, state=state)).decode()}
 
     def load_state_dict(self, state: Mapping[str, str]) -> None:
         """Raise ModelMismatch if the checkpoint that is being loaded belongs to another training."""
-        if state["record"] != self._encoded:
-            self._resumed = replace(msgspec.json.decode(state["record"], type=TrainingRecord), state="started")
-            self._check_resumed(self._resumed)
+        assert self._record is not None
+        saved = msgspec.json.decode(state["record"], type=TrainingRecord)
+        self._is_at_limit = saved.state == "finished"
+        if replace(saved, state=self._record.state) == self._record:
+            return
+        self._resumed = saved
+        self._check_resumed(saved)
+        if saved.signature.data != self._record.signature.data:
+            _warn(
+                f"job {self.job} resumes with other data, other inputs or another output directory than it was "
+                "trained with. If the script splits or generates its data randomly, set a seed first."
+            )
 
     def _select(self, record: TrainingRecord, root: Path) -> None:
-        self._encoded = msgspec.json.encode(record).decode()
         self._registry = Registry(root / ".auto-attach" / self._base)
         with self._registry.locked():
             records = self._registry.read()
@@ -123,11 +135,6 @@ class Training:
             if previous is not None and previous.state != "new":
                 # Keep the signature until a step is trained: the resume may yet be refused.
                 self._registry.write(self._number, replace(previous, owner=record.owner))
-                if not self._by_order and "data" in record.signature.differences(previous.signature):
-                    _warn(
-                        f"job {job_name(self._base, self._number)} resumes with other data or inputs than it was "
-                        "trained on. If the script splits or generates its data randomly, set a seed first."
-                    )
                 return
             self._registry.write(self._number, record)
         self._explain_new_job(record, {number: saved for number, saved in records.items() if number not in in_use})

@@ -44,7 +44,7 @@ def main():
             valid = ms.dataset.NumpySlicesDataset({"x": x[-8:], "y": x[-8:]}, shuffle=False).batch(4)
             model.fit(2, dataset, valid, callbacks=callbacks)
         else:
-            model.train(2, dataset, callbacks, dataset_sink_mode=options.get("sink", False))
+            model.train(options.get("epochs", 2), dataset, callbacks, dataset_sink_mode=options.get("sink", False))
         probe.on_end(stage, (each.asnumpy() for each in network.trainable_params()), rank)
 
 

@@ -1,5 +1,6 @@
 """Train with Transformers: 2 epochs of 6 steps per stage."""
 
+import secrets
 import time
 
 import probe
@@ -40,11 +41,12 @@ def make_trainer(stage, model):
     rows = torch.randint(32, (96, 8), generator=torch.Generator().manual_seed(0))
     fold = stage if options.get("folds") else 0
     data = [{"input_ids": row, "labels": row} for row in rows[24 * fold : 24 * fold + 24]]
+    output = f"output-{secrets.token_urlsafe()}" if options.get("random_output") else "output"
     args = Seq2SeqTrainingArguments(
-        f"output-{time.time_ns()}" if options.get("timestamp") else "output",
+        f"output-{time.time_ns()}" if options.get("timestamp") else output,
         use_cpu=True,
         disable_tqdm=True,
-        num_train_epochs=2,
+        num_train_epochs=options.get("epochs", 2),
         per_device_train_batch_size=4 // options.get("world", 1),
         learning_rate=options.get("rates", [1e-2] * 4)[stage],
         save_strategy="steps" if options.get("own_checkpoints") else "no",
