@@ -109,6 +109,8 @@ def main() -> None:
             step += 1
             if not OPTIONS.get("gloo") and kind != "save" and step <= max(first + 3, fault_step):
                 ckpt.session.settle(30.0)  # however busy the machine is, these steps get committed
+            if OPTIONS.get("gloo") and step == first + 1 <= fault_step:
+                ckpt.save(durable=False)  # the fault must not come before the first commit
             if step == first + 3:
                 emit("training")
     emit("finished", step=step, digest=digest())
