@@ -55,13 +55,13 @@ class S3Uploads:
         return cls(url, endpoint, keys) if keys is not None else None
 
     def list_pending(self, name: str) -> list[PendingUpload]:
-        """Return up to 1,000 pending uploads whose object names start with `name`."""
+        """Return up to 1,000 pending uploads whose object names start with `name`, sorted by name."""
         found = []
         for upload in ElementTree.fromstring(self._request("GET", "", {"uploads": "", "prefix": self._prefix + name})):
             values = {item.tag.rpartition("}")[2]: item.text or "" for item in upload}
             if {"Key", "UploadId"} <= set(values):
                 found.append(PendingUpload(values["Key"].removeprefix(self._prefix), values["UploadId"]))
-        return found
+        return sorted(found, key=lambda upload: upload.name)
 
     def abort(self, upload: PendingUpload) -> None:
         """Abort an upload and delete its parts. An upload that no longer exists is ignored."""
