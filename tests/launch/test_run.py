@@ -53,6 +53,13 @@ def test_a_killed_job_is_restarted_and_ends_with_the_right_weights(launch: Launc
     assert not list(run_dirs.run.glob("baftd-run-*"))
 
 
+def test_a_durable_directory_that_cannot_be_created_starts_no_daemon(cli: Cli) -> None:
+    (cli.dirs.base / "file").touch()
+    code, _, err = cli("run", "--durable-dir", "file/checkpoints", "--", "true")
+    assert (code, f"{cli.dirs.base}/file/checkpoints does not exist and cannot be created" in err) == (2, True)
+    assert not cli.dirs.socket.exists()
+
+
 @pytest.mark.slow
 def test_a_crash_loop_stops_and_its_last_step_is_saved(launch: Launch, daemon: Daemon) -> None:
     run = launch(trainer(faults=[["kill", 4, 0]] * 9), "--crash-loop-limit=2")

@@ -83,6 +83,8 @@ def run(arguments: argparse.Namespace) -> int:
         arguments.hang_timeout, arguments.auto_attach,
     )  # fmt: skip
     settings = resolve_settings(arguments)
+    if not arguments.no_start_daemon and not os.path.exists(settings.socket):
+        _check_durable_flag(settings)
     daemon = DaemonWatch(settings, _with_flags(arguments), may_start=not arguments.no_start_daemon, report=_report)
     with SignalInbox(settings.save_signal) as signals, contextlib.closing(daemon):
         try:
@@ -111,6 +113,19 @@ def _check_usage(arguments: argparse.Namespace, command: list[str]) -> None:
             "/proc does not belong to this PID namespace, so the command's processes cannot be tracked.",
             hint="Mount a new /proc in the namespace, for example with `unshare --mount-proc`.",
         )
+
+
+def _check_durable_flag(settings: Settings) -> None:
+    """Refuse a --durable-dir that cannot be created, before a daemon that keeps the setting is started."""
+    from baftd.cli.doctor.host import MISSING, check_durable_tier
+
+    if settings.durable_dir is None or settings.origin("durable_dir") != "--durable-dir":
+        return
+    finding = check_durable_tier(settings)
+    if finding.text == MISSING and finding.state == "fail":
+        raise UsageError(f"{settings.durable_dir} does not exist and cannot be created.", hint=finding.advice)
+    if finding.text == MISSING:
+        _report(f"{settings.durable_dir} does not exist yet, so it has no checkpoint to resume from.")
 
 
 def _with_flags(arguments: argparse.Namespace) -> dict[str, str]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import os
 import sys
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -63,7 +64,15 @@ def add_settings(parser: argparse.ArgumentParser, names: Iterable[str]) -> None:
         form = f" ({setting.kind})" if several else ""
         text = f"{setting.help}{form} [{setting.default_text.replace('`', '')}]".replace("%", "%%")
         metavar = "VALUE" if several else setting.kind.upper()
-        group.add_argument(setting.flag, dest=f"setting_{name}", metavar=metavar, help=text)
+        convert = _absolute_path if setting.kind.startswith("path") else str
+        group.add_argument(setting.flag, dest=f"setting_{name}", metavar=metavar, type=convert, help=text)
+
+
+def _absolute_path(text: str) -> str:
+    """Resolve a path against the working directory. Leave "off" and invalid values to the setting's parser."""
+    if text.strip().lower() in ("", "off") or "://" in text:
+        return text
+    return os.path.abspath(os.path.expanduser(text))
 
 
 def resolve_settings(arguments: argparse.Namespace) -> Settings:

@@ -182,11 +182,10 @@ class CheckpointSource:
 
 
 def resolve_source_settings(arguments: argparse.Namespace) -> Settings:
-    """Load the settings. `--durable-dir` may be relative, and either tier flag overrides a configured tier."""
+    """Load the settings. Either tier flag overrides a configured tier."""
     flags = argparse.Namespace(**vars(arguments))
     directory, url = getattr(flags, "setting_durable_dir", None), getattr(flags, "setting_durable_url", None)
-    if directory and directory.strip().lower() not in ("", "off") and "://" not in directory:
-        flags.setting_durable_dir = os.path.abspath(os.path.expanduser(directory))
+    if directory and os.path.isabs(directory):
         flags.setting_durable_url = url or "off"
     elif url and url.strip().lower() != "off":
         flags.setting_durable_dir = directory or "off"

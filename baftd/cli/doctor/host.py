@@ -36,6 +36,8 @@ __all__ = ["Finding", "check_machine", "check_settings"]
 
 FILE_SYSTEM_TIMEOUT = 5.0
 """Seconds to wait for the durable directory's file system to respond."""
+MISSING = "does not exist"
+"""The text of the finding for a missing durable directory."""
 _MEMORY_FILE_SYSTEMS = ("tmpfs", "ramfs", "hugetlbfs")
 
 
@@ -373,10 +375,10 @@ def check_durable(directory: Path | None) -> Finding:
         return Finding("durable tier", "warn", "off", advice)
     name = f"durable tier ({directory})"
     if not directory.is_dir():
-        state: Literal["warn", "fail"] = (
-            "warn" if os.access(_nearest_existing(directory), os.W_OK | os.X_OK) else "fail"
-        )
-        return Finding(name, state, "does not exist", f"Run `mkdir -p {directory}`.")
+        if os.access(parent := _nearest_existing(directory), os.W_OK | os.X_OK):
+            return Finding(name, "warn", MISSING, f"Run `mkdir -p {directory}`.")
+        advice = f"Choose another directory, or have the owner of {parent} create it for this user."
+        return Finding(name, "fail", MISSING, advice)
     if not os.access(directory, os.W_OK | os.X_OK):
         return Finding(
             name, "fail", "is not writable", "Check its owner and mode, and whether it is mounted read-only."
