@@ -609,6 +609,7 @@ class Service:
 
     def _forget(self, name: str) -> None:
         """Discard what is cached about a removed job, so that a new job can take its name."""
+        self.context.activity.remove(name)
         if self.durable is not None:
             self.durable.forget(name)
 

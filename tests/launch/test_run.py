@@ -25,6 +25,11 @@ from tests.support.supervised import BAFTD_RUN, TIMEOUT, SupervisedRun, daemon_p
 Launch = Callable[..., SupervisedRun]
 
 
+@pytest.fixture
+def cli(run_dirs: RunDirs, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Cli:
+    return Cli(run_dirs, capsys, monkeypatch)
+
+
 def durable(dirs: RunDirs) -> str:
     return f"--durable-dir={dirs.durable}"
 
@@ -99,11 +104,8 @@ def test_statuses_and_streams_pass_through(launch: Launch, run_dirs: RunDirs) ->
         (["--durable-dri", "/x", "--", "true"], "unrecognized arguments"),
     ],
 )
-def test_usage_errors(
-    arguments: list[str], message: str, run_dirs: RunDirs, capsys: pytest.CaptureFixture[str],
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:  # fmt: skip
-    code, _, err = Cli(run_dirs, capsys, monkeypatch)("run", *arguments)
+def test_usage_errors(arguments: list[str], message: str, cli: Cli) -> None:
+    code, _, err = cli("run", *arguments)
     assert code == 2
     assert message in err
 
@@ -334,3 +336,26 @@ def test_auto_attach_says_when_nothing_attached(daemon: Daemon) -> None:
     command = [*BAFTD_RUN, "--job=demo", "--auto-attach", "--", sys.executable, "-c", "pass"]
     result = subprocess.run(command, env=daemon.environ(), capture_output=True, text=True, timeout=TIMEOUT, check=True)
     assert "auto-attach: nothing attached" in result.stderr
+
+
+# ---------------------------------------------------------------- what `baftd status` says afterward
+
+
+@pytest.mark.slow
+def test_status_tells_a_failure_from_a_stop_and_a_finish(launch: Launch, daemon: Daemon, cli: Cli) -> None:
+    assert launch(trainer(faults=[["raise", 4, 0]]), "--max-restarts=0").wait() == 1
+    wait_until(lambda: "the last attempt failed" in cli("status")[1], "the failure is shown")
+
+    run = launch(trainer(steps=10**6))
+    wait_until(lambda: any(job.highest_step > 6 for job in daemon.status().jobs), "the job trains", timeout=TIMEOUT)
+    run.process.terminate()
+    assert run.wait() == 128 + signal.SIGTERM
+    wait_until(lambda: daemon.status().jobs[0].outcome == "stopped", "the stop is recorded")
+    assert "warning" not in cli("status")[1]
+
+    last = daemon.status().jobs[0].highest_step + 2
+    assert launch(trainer(steps=last)).wait() == 0
+    wait_until(lambda: f"finished: demo (step {last})" in cli("status")[1], "the finished job is shown")
+    assert f"it finished at step {last}" in cli("status", "--job", "demo")[2]
+    assert cli("rm", "--job", "demo", "--yes")[0] == 0
+    assert "finished" not in cli("status")[1]

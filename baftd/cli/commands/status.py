@@ -100,6 +100,11 @@ def _no_job(job: str, reply: StatusReply, all_jobs: StatusReply) -> BaftError:
             f"job {job} has no ranks on {reply.node}: it runs on {join_limited(nodes, 16)}.",
             hint="Run `baftd status` on one of those nodes.",
         )
+    if job in reply.finished:
+        return BaftError(
+            f"job {job} is not running on {reply.node}: it finished at step {reply.finished[job]}.",
+            hint=f"Run `baftd list --job {job}` to see its checkpoints.",
+        )
     names = ", ".join(other.job for other in all_jobs.jobs) or "none"
     return BaftError(
         f"job {job} is not running on {reply.node}.",
@@ -118,9 +123,12 @@ def _print_status(reply: StatusReply, job: str | None, *, verbose: bool) -> None
         print()
     if not reply.jobs:
         print_wrapped(f"No job {job} on this node." if job else "No job on this node.")
+    if reply.finished:
+        recent = [f"{name} (step {step})" for name, step in reversed(reply.finished.items())]
+        print_wrapped(f"finished: {join_limited(recent)}; `baftd list` shows the checkpoints")
     for name, nodes in reply.elsewhere.items():
         print_wrapped(f"job {name} runs on {join_limited(nodes, 16)}: run `baftd status` there for details")
-    if reply.elsewhere or not reply.jobs:
+    if reply.elsewhere or reply.finished or not reply.jobs:
         print()
     for line in _daemon_lines(reply, verbose=verbose):
         print_wrapped(line)
@@ -254,8 +262,11 @@ def _snapshot_summary(job: JobStatus) -> str:
 
 def _job_problems(job: JobStatus) -> list[str]:
     problems = [f"unprotected: {problem}" for problem in job.problems]
-    if dead := [str(client.rank) for client in job.clients if client.state == "dead"]:
+    dead = [str(client.rank) for client in job.clients if client.state == "dead"]
+    if dead and job.outcome != "stopped":  # SIGTERM also kills a rank, after it has saved
         problems.append(f"died on this node: rank{'s' * (len(dead) > 1)} {join_limited(dead, 16)}")
+    elif job.outcome == "failed" and _job_state(job) == "ended":
+        problems.append("the last attempt failed; see the job's output")
     if (stall := job.incomplete) is not None:
         problems.append(
             f"{'degraded: ' if stall.late else ''}no snapshot has completed for {format_age(stall.seconds)} "

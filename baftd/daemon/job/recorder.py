@@ -59,6 +59,12 @@ class ActivityRecorder:
         return self._context.activity.get(self._machine.job, time.time())
 
     @property
+    def outcome(self) -> str | None:
+        """Return how the current attempt has ended on this node, if it has."""
+        record = self.record
+        return record.outcome if record.epoch == self._machine.history.epoch else None
+
+    @property
     def _counts(self) -> JobCounts:
         return self._context.activity.counts(self.record)
 

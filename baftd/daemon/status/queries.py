@@ -202,6 +202,11 @@ class QueryHandler:
         # built last: the queries above may be the first to find the coordinator unreachable
         reply = self._build_status(shown, nodes, probes, recoverable)
         reply.id = message.id
+        reply.finished = {
+            name: record.step
+            for name, record in context.activity.records.items()
+            if record.outcome == "finished" and name not in self._jobs and message.job in (None, name)
+        }
         if nodes and message.remains:
             reply.elsewhere = await self._remote_jobs(message.job)
         if message.ranks:
@@ -359,6 +364,7 @@ class QueryHandler:
             copies_bytes=job.replicas.nbytes,
             adaptation=recorded_adaptation(job),
             problems=[problem.message for problem in job_problems(job, self._durable)],
+            outcome=job.recorder.outcome or "",
         )
 
     # ------------------------------------------------------------------ list

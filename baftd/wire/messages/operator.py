@@ -202,6 +202,8 @@ class JobStatus(Struct):
     """How this node adapted the job's snapshots to its memory or the overhead budget, and why."""
     problems: list[Text] = []
     """Why the job is not protected. `baftd status` exits with 5 if there is any."""
+    outcome: Text = ""
+    """How the last attempt ended on this node: "failed", "stopped" or "finished". Empty if it has not, or unknown."""
 
 
 class NodeStatus(Struct):
@@ -273,6 +275,8 @@ class StatusReply(Message, tag="status_reply"):
     """The size of those writes."""
     ranks: list[RankProgress] | None = None
     """If `StatusRequest.ranks` was set: the job's live trainers on all nodes that answered."""
+    finished: dict[Job, Count] = {}
+    """The final step of each job that has recently finished on this node and no longer has memory here."""
 
 
 class ShardLocations(Struct):
