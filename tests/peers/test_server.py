@@ -57,11 +57,17 @@ def test_a_ticket_that_is_not_valid_is_an_error_that_says_so(offer: Offering, on
 
 
 @pytest.mark.parametrize(
-    "said", [b"GET / HTTP/1.1\r\nHost: baftd\r\nAccept: */*\r\n\r\n", b"\0" * 4096, b"BAFTBLK9" + bytes(32)]
+    "said", [b"GET / HTTP/1.1\r\nHost: baftd\r\nAccept: */*\r\n\r\n", b"\0" * 4096, b"BAFTBLKX" + bytes(32)]
 )
 def test_garbage_is_hung_up_on_and_counted(offer: Offering, said: bytes) -> None:
     with call(offer, said) as line, contextlib.suppress(ConnectionResetError):  # not all that was said was read
         assert line.recv(1) == b""
+    assert refused(offer) == 1
+
+
+def test_another_protocol_version_is_told_so(offer: Offering) -> None:
+    with call(offer, b"BAFTBLK9" + bytes(32)) as line:
+        assert line.recv(1) == bytes([Answer.OTHER_VERSION])
     assert refused(offer) == 1
 
 

@@ -428,7 +428,7 @@ def test_a_daemon_of_another_version_is_named(path: Path, link: IoThread, listen
         router.send_multipart([identity, msgspec.msgpack.encode(raw)])
         wait_for(lambda: listener.told)
         assert isinstance(listener.told[0], ProtocolError)
-        assert "uses protocol 9" in str(listener.told[0])
+        assert "the daemon runs baftd 9 (protocol 9)" in str(listener.told[0])
     finally:
         router.close(0)
         context.term()
