@@ -313,14 +313,14 @@ class Daemon:
             self.process.wait(10)
             raise AssertionError(f"the daemon did not exit within {timeout:g} s:\n{self.log[-4000:]}") from None
 
-    def close(self) -> None:
-        """Stop the process if it is still running, even if it is frozen."""
+    def close(self, grace: float = 10.0) -> None:
+        """Stop the process if it is still running, even if it is frozen. Kill it after `grace` seconds."""
         if self.running:
             assert self.process is not None
             self.process.send_signal(signal.SIGCONT)
             self.process.terminate()
             try:
-                self.process.wait(10)
+                self.process.wait(grace)
             except subprocess.TimeoutExpired:
                 self.process.kill()
                 self.process.wait(10)
