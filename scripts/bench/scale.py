@@ -86,7 +86,14 @@ async def time_commits(server: RedisServer, nodes: int, steps: int) -> tuple[lis
     first = sim_nodes[0]
     await first.join()
     records = history.open_epoch(TOKEN, world=world, parent=None, expected=0)
-    written = {"lineage": 0, "records": wire.pack_records(records), "highest": 0, "unbegun": False, "news": []}
+    written = {
+        "lineage": 0,
+        "store": "",
+        "records": wire.pack_records(records),
+        "highest": 0,
+        "unbegun": False,
+        "news": [],
+    }
     await first.jobs.execute(
         "scale", "write", {**written, "head": wire.pack_head(history), "limits": wire.pack_limits(history)}
     )
