@@ -106,6 +106,8 @@ __all__ = ["Service", "ServiceHooks", "run_daemon", "serve"]
 
 DRAIN_TIMEOUT = 600.0
 """Seconds that running durable writes get when the daemon is asked to stop."""
+SIGNAL_ITERATIONS = 3
+"""Event loop iterations within which the handler of a delivered signal has run."""
 _QUERIES = StatusRequest | ListRequest | LayoutRequest | VerifyRequest | BubblesRequest | TraceRequest
 
 
@@ -569,6 +571,9 @@ class Service:
         self.context.server.send(peer, Ack(id=message.id))
 
     async def _handle_stop(self, peer: Peer, message: StopRequest) -> None:
+        # An earlier SIGTERM must be handled first, or the daemon would stop without waiting for its trainers.
+        for _ in range(SIGNAL_ITERATIONS):
+            await asyncio.sleep(0)
         self.context.server.send(peer, Ack(id=message.id))
         self._log.info("stop_asked", pid=peer.pid, force=message.force)
         if message.force or self._termination is None:  # otherwise the daemon stops once the trainers' state is safe
