@@ -434,7 +434,17 @@ class JoinHandler:
 
     async def fetch_chunks(self, job: LocalJob, client: Client, message: FetchChunks) -> None:
         """Fetch the chunks of partial shards that a rank is about to read."""
-        self._snapshots.authorize(job, client, message.token, message.rank)
+        token = self._snapshots.authorize(job, client, message.token, message.rank)
+        try:
+            await self._fetch_chunks(job, client, message)
+        except TryAgain as error:
+            failed = job.stats.failed_attempt
+            if failed is None or failed[0] != token:
+                raise
+            raise TryAgain(failed[1].message, hint=failed[1].hint or error.hint) from error  # name the original cause
+        self._context.server.send(client.peer, Ack(id=message.id))
+
+    async def _fetch_chunks(self, job: LocalJob, client: Client, message: FetchChunks) -> None:
         context, partial, started = self._context, self._partial.get(job.name), self._context.clock()
         if partial is None or client.rank not in partial.readers:
             raise TryAgain(
@@ -451,7 +461,6 @@ class JoinHandler:
                 context.server.send(client.peer, progress)
 
         await partial.fetch(message.chunks, lambda: context.call_in_loop(send_progress))
-        context.server.send(client.peer, Ack(id=message.id))
 
     def stop_reading(self, job: LocalJob, client: Client) -> None:
         """Record that a rank has closed its checkpoint, and remove the partial shards after the last one."""
