@@ -21,6 +21,7 @@ from scripts.harness.cluster import Cluster
 from scripts.harness.daemon import Daemon, RunDirs
 from scripts.harness.redis_server import RedisServer
 from scripts.harness.zygote import Zygote
+from tests.support.cli import Cli
 from tests.support.leaks import Holdings, leaked
 from tests.support.object_server import SERVERS, ObjectServer
 
@@ -135,6 +136,12 @@ def daemon(run_dirs: RunDirs) -> Iterator[Daemon]:
     """A running daemon with a durable tier that writes only when asked (every 1,000,000 steps)."""
     with Daemon(run_dirs, durable_dir=str(run_dirs.durable), durable_every="1000000 steps") as running:
         yield running
+
+
+@pytest.fixture
+def cli(run_dirs: RunDirs, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Cli:
+    """The `baftd` command, run in this process with the settings of `run_dirs`."""
+    return Cli(run_dirs, capsys, monkeypatch)
 
 
 @pytest.fixture(scope="session")

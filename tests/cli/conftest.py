@@ -8,13 +8,8 @@ from typing import Any
 import pytest
 
 from scripts.harness.daemon import RunDirs
-from tests.support.cli import Cli, Serve
+from tests.support.cli import Serve
 from tests.support.fakes.canned_server import AnsweringServer
-
-
-@pytest.fixture
-def cli(run_dirs: RunDirs, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Cli:
-    return Cli(run_dirs, capsys, monkeypatch)
 
 
 @pytest.fixture

@@ -114,8 +114,3 @@ def test_who_is_the_first_to_find_it_away_is_told(run_dirs: RunDirs, server: Red
         finally:
             server.thaw()
         assert (code, "degraded: the coordinator has been unavailable for " in out) == (5, True), out
-
-
-@pytest.fixture
-def cli(run_dirs: RunDirs, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Cli:
-    return Cli(run_dirs, capsys, monkeypatch)

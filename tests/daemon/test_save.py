@@ -80,11 +80,6 @@ def training(dirs: RunDirs, zygote: Zygote, *, durable: bool = True, on_demand: 
         yield ranks
 
 
-@pytest.fixture
-def cli(run_dirs: RunDirs, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Cli:
-    return Cli(run_dirs, capsys, monkeypatch)
-
-
 def meet_a_step_apart(behind: Rank, ahead: Rank) -> None:
     """Seal step 57 on one rank only. Step 58 needs that slot back before the other rank seals anything."""
     assert [rank.wait_for(SnapshotRequest).step for rank in (behind, ahead)] == [57, 57]

@@ -50,11 +50,6 @@ def draining(dirs: RunDirs, disk: SlowDisk) -> Iterator[tuple[Service, Future[No
         yield service, ended, ranks
 
 
-@pytest.fixture
-def cli(run_dirs: RunDirs, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Cli:
-    return Cli(run_dirs, capsys, monkeypatch)
-
-
 def test_whoever_stops_it_hears_what_it_waits_for_and_can_end_that(run_dirs: RunDirs, cli: Cli) -> None:
     disk = SlowDisk()
     with draining(run_dirs, disk) as (_, ended, _ranks):

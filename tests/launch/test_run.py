@@ -25,11 +25,6 @@ from tests.support.supervised import BAFTD_RUN, TIMEOUT, SupervisedRun, daemon_p
 Launch = Callable[..., SupervisedRun]
 
 
-@pytest.fixture
-def cli(run_dirs: RunDirs, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Cli:
-    return Cli(run_dirs, capsys, monkeypatch)
-
-
 def durable(dirs: RunDirs) -> str:
     return f"--durable-dir={dirs.durable}"
 

@@ -29,12 +29,6 @@ from tests.support.cli import Cli
 from tests.support.fakes.wire_rank import start_of, train
 from tests.support.own_daemon import own_daemon
 
-
-@pytest.fixture
-def cli(run_dirs: RunDirs, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Cli:
-    return Cli(run_dirs, capsys, monkeypatch)
-
-
 # ---------------------------------------------------------------- the daemon
 
 
