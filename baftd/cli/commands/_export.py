@@ -13,7 +13,8 @@ from typing import TYPE_CHECKING
 
 from baftd.checkpoint.model.ids import CheckpointId
 from baftd.cli.common.labels import resolve_label
-from baftd.cli.common.options import ProgressLine, connect, print_json, request_reply
+from baftd.cli.common.options import connect, print_json, request_reply
+from baftd.cli.common.progress import ProgressLine
 from baftd.cli.common.render import format_age, print_line
 from baftd.display import format_bytes
 from baftd.errors import BaftError, NothingRestorable, TryAgain, Unreachable, UsageError, VerificationFailed

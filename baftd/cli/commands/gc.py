@@ -11,7 +11,6 @@ from __future__ import annotations
 import argparse
 
 from baftd.cli.common.options import (
-    ProgressLine,
     add_json,
     add_settings,
     connect,
@@ -21,6 +20,7 @@ from baftd.cli.common.options import (
     request_reply,
     resolve_settings,
 )
+from baftd.cli.common.progress import ProgressLine
 from baftd.cli.common.render import print_line, print_stderr
 from baftd.display import format_bytes
 from baftd.errors import Degraded

@@ -29,7 +29,6 @@ from typing import TYPE_CHECKING
 
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.cli.common.options import (
-    ProgressLine,
     add_json,
     add_settings,
     connect,
@@ -39,6 +38,7 @@ from baftd.cli.common.options import (
     resolve_settings,
     step_number,
 )
+from baftd.cli.common.progress import ProgressLine
 from baftd.cli.common.render import format_age, print_line
 from baftd.display import format_bytes
 from baftd.errors import BaftError, TryAgain, Unreachable, UsageError

@@ -27,7 +27,6 @@ from typing import TYPE_CHECKING
 
 from baftd.cli.common.labels import list_from_daemon, resolve_label
 from baftd.cli.common.options import (
-    ProgressLine,
     add_json,
     add_settings,
     connect,
@@ -37,6 +36,7 @@ from baftd.cli.common.options import (
     request_reply,
     step_number,
 )
+from baftd.cli.common.progress import ProgressLine
 from baftd.cli.common.render import format_age, print_line, print_stderr, print_table
 from baftd.cli.common.source import SOURCE_SETTINGS, CheckpointSource
 from baftd.display import format_bytes

@@ -13,13 +13,13 @@ import argparse
 from typing import TYPE_CHECKING
 
 from baftd.cli.common.options import (
-    ProgressLine,
     add_json,
     add_settings,
     duration_argument,
     print_json,
     resolve_settings,
 )
+from baftd.cli.common.progress import ProgressLine
 from baftd.cli.common.render import print_line, print_table, print_wrapped
 from baftd.display import format_bytes
 from baftd.errors import VerificationFailed

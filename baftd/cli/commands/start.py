@@ -17,11 +17,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from baftd.cli.common.options import (
-    ProgressLine,
     add_settings,
     duration_argument,
     resolve_settings,
 )
+from baftd.cli.common.progress import ProgressLine
 from baftd.cli.common.render import print_line, print_stderr
 from baftd.errors import TryAgain
 from baftd.launch.daemon import PLACEMENT_SETTINGS, DaemonExited, check_placement, log_path, query_daemon, spawn_daemon

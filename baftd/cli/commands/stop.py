@@ -12,13 +12,13 @@ import time
 from typing import TYPE_CHECKING
 
 from baftd.cli.common.options import (
-    ProgressLine,
     add_settings,
     connect,
     duration_argument,
     request_reply,
     resolve_settings,
 )
+from baftd.cli.common.progress import ProgressLine
 from baftd.cli.common.render import print_line, print_stderr
 from baftd.errors import TryAgain, Unreachable
 

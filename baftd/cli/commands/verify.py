@@ -17,7 +17,6 @@ from typing import TYPE_CHECKING
 
 from baftd.cli.commands.list_ import warn_unreachable_nodes
 from baftd.cli.common.options import (
-    ProgressLine,
     add_json,
     add_settings,
     connect,
@@ -27,6 +26,7 @@ from baftd.cli.common.options import (
     request_reply,
     step_number,
 )
+from baftd.cli.common.progress import ProgressLine
 from baftd.cli.common.render import print_line, print_stderr
 from baftd.cli.common.source import SOURCE_SETTINGS, CheckpointSource
 from baftd.errors import Degraded, UsageError, VerificationFailed

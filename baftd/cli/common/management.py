@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, TypeVar
 
 from baftd.cli.common.options import (
     MAX_STEP,
-    ProgressLine,
     add_json,
     add_settings,
     connect,
@@ -15,6 +14,7 @@ from baftd.cli.common.options import (
     request_reply,
     resolve_settings,
 )
+from baftd.cli.common.progress import ProgressLine
 
 if TYPE_CHECKING:
     from baftd.wire.messages import ManagementRequest

@@ -21,7 +21,6 @@ if TYPE_CHECKING:
 __all__ = [
     "JSON_VERSION",
     "MAX_STEP",
-    "ProgressLine",
     "add_json",
     "add_settings",
     "connect",

@@ -5,7 +5,8 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING
 
-from baftd.cli.common.options import ProgressLine, connect, request_reply
+from baftd.cli.common.options import connect, request_reply
+from baftd.cli.common.progress import ProgressLine
 from baftd.errors import Degraded, Unreachable
 
 if TYPE_CHECKING:
