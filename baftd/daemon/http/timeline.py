@@ -32,7 +32,7 @@ class Timeline(Struct):
     ranks: list[RankTimeline] = []  # msgspec copies mutable defaults
     omitted_ranks: int = 0
     is_newest: bool = True
-    """False if newer steps were passed over because they have no snapshot."""
+    """False if newer steps were skipped because they have no snapshot."""
 
 
 def select_timeline(steps: Mapping[int, Sequence[RankStep]], stages: Mapping[int, Sequence[int]]) -> Timeline:
