@@ -179,31 +179,36 @@ class FaultyProxy:
         self._listener = socket.create_server(("127.0.0.1", 0))
         self._ends = threading.Event()
         self._sockets: list[socket.socket] = []
-        self._threads = [threading.Thread(target=self._accept)]
+        self._acceptor = threading.Thread(target=self._accept)
+        self._upstream_threads: list[threading.Thread] = []
+        self._downstream_threads: list[threading.Thread] = []
         self.address = f"127.0.0.1:{self._listener.getsockname()[1]}"
         self.connections = 0
         self.passed = 0
         """Bytes forwarded from the sender to the receiver."""
 
     def __enter__(self) -> FaultyProxy:
-        self._threads[0].start()
+        self._acceptor.start()
         return self
 
     def __exit__(self, *exc: object) -> None:
-        self._ends.set()
         self._listener.shutdown(socket.SHUT_RDWR)
-        self._threads[0].join()
+        self._acceptor.join()
         self._listener.close()
+        # `fetch` returns without waiting for a reply to its last message, which may not have been forwarded yet.
+        for thread in self._upstream_threads:
+            thread.join(timeout=5)
+        self._ends.set()
         for sock in self._sockets:
             with contextlib.suppress(OSError):
                 sock.shutdown(socket.SHUT_RDWR)
-        for thread in self._threads[1:]:
+        for thread in self._upstream_threads + self._downstream_threads:
             thread.join()
         for sock in self._sockets:
             sock.close()
 
     def _accept(self) -> None:
-        while not self._ends.is_set():
+        while True:
             try:
                 near, _ = self._listener.accept()
             except OSError:  # The proxy is shutting down.
@@ -217,13 +222,10 @@ class FaultyProxy:
             cut = self._cuts[self.connections] if self.connections < len(self._cuts) else None
             flip = self._flip if self.connections == 0 else None
             self.connections += 1
-            pair = [
-                threading.Thread(target=self._up, args=(near, far)),
-                threading.Thread(target=self._down, args=(far, near, cut, flip)),
-            ]
-            for thread in pair:
-                thread.start()
-            self._threads += pair
+            self._upstream_threads.append(threading.Thread(target=self._up, args=(near, far)))
+            self._downstream_threads.append(threading.Thread(target=self._down, args=(far, near, cut, flip)))
+            self._upstream_threads[-1].start()
+            self._downstream_threads[-1].start()
 
     def _up(self, near: socket.socket, far: socket.socket) -> None:
         with contextlib.suppress(OSError):
