@@ -26,12 +26,16 @@ def test_property(value):
 def test_only_the_full_run_draws_new_examples(tmp_path: Path) -> None:
     (tmp_path / "test_draw.py").write_text(PROGRAM)
 
+    # With CI set, the inner run would report the /dev/shm entries of tests that run in parallel as its own leaks.
+    environment = {**os.environ, "PYTHONPATH": str(ROOT), "CI": ""}
+
     def draw(literal: int, *options: str) -> list[str]:
         (tmp_path / "unrelated.py").write_text(f"LITERALS = {list(range(literal, literal + 1000))}")
         done = subprocess.run(
             [sys.executable, "-m", "pytest", "-sq", "-p", "tests.conftest", *options], cwd=tmp_path,
-            env={**os.environ, "PYTHONPATH": str(ROOT)}, capture_output=True, text=True, timeout=100, check=True,
+            env=environment, capture_output=True, text=True, timeout=100, check=False,
         )  # fmt: skip
+        assert done.returncode == 0, done.stdout + done.stderr
         return [line for line in done.stdout.splitlines() if "drawn" in line]
 
     first = draw(1000)
