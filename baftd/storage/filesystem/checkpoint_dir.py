@@ -18,9 +18,12 @@ from baftd.storage.base.os_errors import translate_os_error
 from baftd.storage.base.paths import (
     CHECKPOINT_MANIFEST,
     DELETING,
+    READING,
     WriterIdentity,
     is_shard_data,
+    latest_writer_epoch,
     shard_manifest_name,
+    temporary_target,
     writer_marker_name,
 )
 from baftd.storage.filesystem.fence import Fence
@@ -144,9 +147,24 @@ class WriteTransaction:
         make_job_directory(ops, directory.root, directory.job)
         directory.fence.open(self.token)
         make_directory(ops, directory.path)
-        if self.token.epoch > directory.checkpoint.epoch:  # keep a sweep from treating the files as stale
-            ops.close(ops.open(f"{directory.path}/{writer_marker_name(self.token.epoch)}", os.O_WRONLY | os.O_CREAT))
+        if self.token.epoch > directory.checkpoint.epoch:
+            self._take_over()
         ops.fsync_directory(directory.job_path)
+
+    def _take_over(self) -> None:
+        """Remove the temporary files of fenced writers, and mark the directory as written by this epoch.
+
+        A fenced writer may have stalled between its last fence check and a rename, which now fails. This epoch's own
+        temporary files are safe, because they are created after the marker.
+        """
+        ops, directory = self.directory.ops, self.directory
+        names = ops.listdir(directory.path)
+        if latest_writer_epoch(directory.checkpoint, names) < self.token.epoch:
+            for name in names:
+                if temporary_target(name) not in ("", READING, DELETING):
+                    with contextlib.suppress(FileNotFoundError):  # renamed or removed since the listing
+                        ops.unlink(f"{directory.path}/{name}")
+        ops.close(ops.open(f"{directory.path}/{writer_marker_name(self.token.epoch)}", os.O_WRONLY | os.O_CREAT))
 
     def find_existing(self, manifest: ShardManifest) -> ShardRecord | None:
         """Return the record of an identical stored shard. Otherwise remove any other manifest of this rank."""

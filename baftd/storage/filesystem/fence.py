@@ -5,8 +5,8 @@ second is rejected, even on a shared file system. Without hard links, the file i
 A crash in between leaves an epoch without an owner, and the next attempt takes the following one.
 
 A writer checks the fence before it starts and again just before each rename. A writer that stalls between the second
-check and the rename can still publish a file, but only under `step-<k>.e<its own epoch>`. The newer epoch has either
-abandoned that checkpoint or resumed from it, and the file still matches its digests.
+check and the rename can still publish a file, but only under `step-<k>.e<its own epoch>`. A newer epoch that resumed
+from that checkpoint removes the stalled writer's temporary files before it writes there, so the rename fails.
 """
 
 from __future__ import annotations

@@ -25,7 +25,7 @@ import xxhash
 
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken, check_job_name
 from baftd.checkpoint.serialization.header import header_length
-from baftd.errors import BaftError, Degraded, FormatError, JobNameError, NoRoom, UsageError, VerificationFailed
+from baftd.errors import BaftError, Degraded, Fenced, FormatError, JobNameError, NoRoom, UsageError, VerificationFailed
 from baftd.storage.base.interface import (
     Cancel,
     ChunkSelector,
@@ -179,7 +179,7 @@ class ObjectTier:
         )
         e_tag = upload.run(name)
         encoded = manifest.encode()
-        with _deleted_on_error(store, name):
+        with _deleted_on_error(store, name, lambda: fence.check(writer)):
             found = store.head(name)
             if found.nbytes != length or (e_tag and found.e_tag and found.e_tag != e_tag):
                 raise VerificationFailed(
@@ -197,7 +197,13 @@ class ObjectTier:
                     stall_timeout=self._stall_timeout,
                 ).run(name)
             fence.check(writer)
-            store.put(f"{prefix}/{shard_manifest_name(rank)}", encoded)
+            # A newer epoch may have stored and committed this shard since the fence check, so keep its manifest.
+            manifest_name = f"{prefix}/{shard_manifest_name(rank)}"
+            if not store.create(manifest_name, encoded):
+                fence.check(writer)
+                if (existing := self._find_existing(inventory, manifest)) is not None:
+                    return replace(existing, store=self.identity())
+                store.put(manifest_name, encoded)
         record = manifest.record(f"{self.url}/{name}", manifest_digest(encoded))
         return replace(record, store=self.identity())
 
@@ -561,15 +567,24 @@ class ObjectTier:
 
 
 @contextmanager
-def _deleted_on_error(store: ObjectStoreClient, name: str) -> Iterator[None]:
-    """Delete the object `name` if the block raises."""
+def _deleted_on_error(
+    store: ObjectStoreClient, name: str, check_fence: Callable[[], object] = lambda: None
+) -> Iterator[None]:
+    """Delete the object `name` if the block raises.
+
+    If `check_fence` raises `Fenced`, the object is left for a sweep, because a newer epoch may have committed it.
+    """
     try:
         yield
     except FileNotFoundError as error:
         raise VerificationFailed(f"{error.filename} was deleted while its shard was being written.") from error
     except BaseException as error:
         try:
+            check_fence()
             store.remove([name])
+        except Fenced:
+            if isinstance(error, BaftError):  # such as an ETag mismatch that the newer epoch's upload caused
+                raise
         except BaftError as cleanup_error:
             if isinstance(error, BaftError):
                 error.message += f" The written object could not be removed: {cleanup_error.message}"
