@@ -21,7 +21,6 @@ from __future__ import annotations
 import contextlib
 import os
 import secrets
-import sys
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -38,6 +37,7 @@ from baft_client.device.copier import StreamCopier
 from baft_client.engine.base import EngineHooks
 from baft_client.on_demand import COPY_TIMEOUT, OnDemandSaver
 from baft_client.process import fork_hooks, sigterm
+from baft_client.process.exit_reason import current_error, is_interrupted
 from baft_client.process.launcher import find_attempt_id, find_rank
 from baft_client.process.run_reporter import RunReporter
 from baft_client.saving import SAVE_TIMEOUT, StepSaver
@@ -817,7 +817,7 @@ class Session:
         """
         if self._phase in ("over", "forked"):
             return
-        orderly = orderly or _is_interrupted()
+        orderly = orderly or is_interrupted()
         try:
             with contextlib.suppress(BaftError):
                 if self.clock_windows.update_skipped():
@@ -839,7 +839,7 @@ class Session:
 
     def close(self) -> None:
         """Call `leave` unless the session has already ended. Safe to call twice."""
-        self.leave("closed", orderly=_current_error() is None)
+        self.leave("closed", orderly=current_error() is None)
         fork_hooks.unregister(self)  # if another thread ended the session, the signal handlers are still installed
 
     def _end(self) -> None:
@@ -924,14 +924,3 @@ class Session:
         self._state.abandon_in_child()
         self._handshake.abandon_in_child()
         self._layout.abandon_in_child()
-
-
-def _current_error() -> BaseException | None:
-    """Return the exception that is being handled or, in an exit handler, the one that ended the script."""
-    return sys.exc_info()[1] or getattr(sys, "last_value", None)
-
-
-def _is_interrupted() -> bool:
-    """Return True if the current exception is a request to stop."""
-    error = _current_error()
-    return isinstance(error, KeyboardInterrupt) or (isinstance(error, SystemExit) and not error.code)
