@@ -17,13 +17,23 @@ from baftd.display import format_bytes
 from baftd.errors import NoRoom
 from baftd.memory import freeing
 
-__all__ = ["CgroupLimit", "Headroom", "MemoryLimits", "MemoryRequest", "available", "check", "format_bytes", "read"]
+__all__ = [
+    "MEMORY_FILE_SYSTEMS",
+    "CgroupLimit",
+    "Headroom",
+    "MemoryLimits",
+    "MemoryRequest",
+    "available",
+    "check",
+    "format_bytes",
+    "read",
+]
 
 DOCKER_SHM = 64 << 20
 """The default size of /dev/shm in Docker and Kubernetes containers."""
 _NO_LIMIT_V1 = 1 << 60
 _ACCELERATORS = ("/dev/nvidiactl", "/dev/kfd", "/dev/davinci_manager")
-_TMPFS = frozenset({"tmpfs", "ramfs", "hugetlbfs"})
+MEMORY_FILE_SYSTEMS = frozenset({"tmpfs", "ramfs", "hugetlbfs"})
 
 
 @dataclass(frozen=True)
@@ -200,7 +210,7 @@ def _limits(found: MemoryLimits, need: MemoryRequest) -> list[tuple[str, int, st
 
 def _warnings(found: MemoryLimits, need: MemoryRequest) -> list[str]:
     warnings = []
-    if found.fs_type and found.fs_type not in _TMPFS:
+    if found.fs_type and found.fs_type not in MEMORY_FILE_SYSTEMS:
         warnings.append(
             f"{found.shm_dir} is on {found.fs_type}, not on tmpfs: slots will be written to a device. "
             "Set shm_dir to a tmpfs."

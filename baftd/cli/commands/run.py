@@ -117,7 +117,7 @@ def _check_usage(arguments: argparse.Namespace, command: list[str]) -> None:
 
 def _check_durable_flag(settings: Settings) -> None:
     """Refuse a --durable-dir that cannot be created, before a daemon that keeps the setting is started."""
-    from baftd.cli.doctor.host import MISSING, check_durable_tier
+    from baftd.cli.doctor.durable_tier import MISSING, check_durable_tier
 
     if settings.durable_dir is None or settings.origin("durable_dir") != "--durable-dir":
         return

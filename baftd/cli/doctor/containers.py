@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 from pathlib import Path
 
-from baftd.cli.doctor.host import Finding
+from baftd.cli.doctor.finding import Finding
 from baftd.procfs import file_id
 from baftd.wire.messages import StatusReply
 

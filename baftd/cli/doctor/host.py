@@ -1,54 +1,28 @@
-"""Checks of the local machine for `baftd doctor`.
-
-Each check turns readings into findings. The only side effects are small files that are written to the durable tier and
-removed again.
-"""
+"""Checks of the local machine for `baftd doctor`."""
 
 from __future__ import annotations
 
-import contextlib
-import json
-import mmap
 import os
 import platform
 import resource
 import stat
 import sys
-import tempfile
-import time
 from collections.abc import Callable
-from dataclasses import asdict, dataclass
 from importlib import metadata
 from pathlib import Path
-from typing import Literal
 
 from baftd import acl
-from baftd.cli.doctor.child_process import run_in_child
+from baftd.cli.doctor.durable_tier import check_durable_tier, check_incremental, nearest_existing
+from baftd.cli.doctor.finding import Finding
 from baftd.cli.doctor.logind import LogoutPolicy
 from baftd.display import format_bytes
-from baftd.errors import BaftError, Degraded, UsageError
+from baftd.errors import UsageError
 from baftd.memory import preflight
 from baftd.procfs import start_time
 from baftd.settings import Settings
 from baftd.syscalls import pidfd_open
 
-__all__ = ["Finding", "check_machine", "check_settings"]
-
-FILE_SYSTEM_TIMEOUT = 5.0
-"""Seconds to wait for the durable directory's file system to respond."""
-MISSING = "does not exist"
-"""The text of the finding for a missing durable directory."""
-_MEMORY_FILE_SYSTEMS = ("tmpfs", "ramfs", "hugetlbfs")
-
-
-@dataclass(frozen=True)
-class Finding:
-    """The result of one check: one row of the doctor's output, with optional advice."""
-
-    name: str
-    state: Literal["ok", "warn", "fail"]
-    text: str
-    advice: str = ""
+__all__ = ["check_machine", "check_settings"]
 
 
 def check_machine(settings: Settings) -> list[Finding]:
@@ -163,7 +137,7 @@ def check_shm(readings: preflight.MemoryLimits) -> Finding:
     )
     if not os.access(readings.shm_dir, os.W_OK | os.X_OK):
         return Finding(name, "fail", f"{text}, but not writable by this user", f"Run `chmod 1777 {readings.shm_dir}`.")
-    if readings.fs_type not in ("", *_MEMORY_FILE_SYSTEMS):
+    if readings.fs_type not in ("", *preflight.MEMORY_FILE_SYSTEMS):
         return Finding(name, "warn", f"{text}, but {readings.fs_type} is disk-backed", "Set shm_dir to a tmpfs.")
     if readings.fs_total <= preflight.DOCKER_SHM:
         return Finding(name, "warn", f"{text}: no larger than a container's default", resize_advice)
@@ -266,137 +240,14 @@ def check_login(run_dir: Path, shm_dir: Path | None = None, policy: LogoutPolicy
 def check_state_dir(directory: Path) -> Finding:
     """Check the directory of the history and manifests, which must survive a reboot."""
     name = f"state directory ({directory})"
-    existing = _nearest_existing(directory)
+    existing = nearest_existing(directory)
     if not os.access(existing, os.W_OK | os.X_OK):
         return Finding(name, "fail", f"{existing} is not writable", "Set state_dir to a directory that you own.")
-    if preflight.read(existing).fs_type in _MEMORY_FILE_SYSTEMS:
+    if preflight.read(existing).fs_type in preflight.MEMORY_FILE_SYSTEMS:
         return Finding(
             name, "warn", "is on a tmpfs: a reboot loses the history", "Set state_dir to a directory on disk."
         )
     return Finding(name, "ok", "writable" if existing == directory else "does not exist yet; `baftd start` creates it")
-
-
-def check_durable_tier(settings: Settings) -> Finding:
-    """Check the durable tier, whether it is a directory or an object store."""
-    if settings.durable_url:
-        return check_store(settings)
-    directory = settings.durable_dir
-    if directory is None:
-        return check_durable(None)
-    found = run_in_child(lambda: json.dumps(asdict(check_durable(directory))), FILE_SYSTEM_TIMEOUT)
-    if found is not None:
-        return Finding(**json.loads(found))
-    text = f"the file system did not respond within {FILE_SYSTEM_TIMEOUT:g} s"
-    advice = "Check its server or disk (`dmesg`, `mount`). No checkpoint becomes durable until it responds."
-    return Finding(f"durable tier ({directory})", "fail", text, advice)
-
-
-def check_incremental(settings: Settings) -> Finding | None:
-    """Check that the durable tier has the hard links that `durable_incremental` needs. Return None if it is off."""
-    if not settings.durable_incremental:
-        return None
-    directory = settings.durable_dir
-    if settings.durable_url or directory is None:
-        problem = "it needs a durable directory, because object stores have no hard links"
-    else:
-        found = run_in_child(lambda: json.dumps(_try_hard_link(_nearest_existing(directory))), FILE_SYSTEM_TIMEOUT)
-        problem = json.loads(found) if found is not None else "not checked, because the file system did not respond"
-    if problem:
-        advice = "Without hard links, shards are written in full. Set durable_dir to a file system that has them."
-        return Finding("incremental checkpoints", "warn", problem, advice)
-    return Finding("incremental checkpoints", "ok", "hard links work")
-
-
-def _try_hard_link(directory: Path) -> str:
-    """Create and remove a hard link in `directory`. Return the problem, or "" on success."""
-    from baftd.storage.filesystem.incremental import LinksUnsupported, probe_links
-    from baftd.storage.io.file_ops import OsFiles
-
-    try:
-        with tempfile.TemporaryDirectory(prefix=".baftd-doctor-", dir=directory) as scratch:
-            probe_links(OsFiles(), scratch, f"{os.path.basename(scratch)}.link")
-    except LinksUnsupported as error:
-        return f"{directory} does not support hard links ({error})"
-    except OSError as error:
-        return f"not checked, because {directory} cannot be written ({error.strerror})"
-    return ""
-
-
-def check_store(settings: Settings) -> Finding:
-    """Check that the object store supports listing, conditional creation and deletion."""
-    from baftd.storage.objectstore.client import ObjectStoreClient
-    from baftd.storage.objectstore.multipart_gc import S3Uploads
-
-    name = f"durable tier ({settings.durable_url})"
-    probe = f".baftd-doctor-{settings.node}-{os.getpid()}"
-    begin = time.monotonic()
-    try:
-        store = ObjectStoreClient(settings.durable_url, endpoint=settings.durable_endpoint, clock=time.monotonic)
-        store = store.for_operation("probing the store")
-        store.children("")
-        store.create(probe, b"baftd doctor")
-        created_twice = store.create(probe, b"baftd doctor")
-        store.remove([probe])
-    except BaftError as error:
-        return Finding(name, "fail", error.message, store_advice(error, settings.durable_url))
-    seconds = (time.monotonic() - begin) / 4
-    if created_twice:
-        text = "the store does not enforce conditional writes, so two runs of a job could claim the same epoch"
-        return Finding(name, "fail", text, "Use a store that supports `If-None-Match: *`.")
-    text = f"responds in {1000 * seconds:.0f} ms; list, create and delete are allowed"
-    if settings.durable_url.startswith("s3://") and S3Uploads.for_url(settings.durable_url, "") is None:
-        rule = (
-            "With role credentials, add a lifecycle rule (AbortIncompleteMultipartUpload) to clean up interrupted "
-            "uploads."
-        )
-        return Finding(name, "ok", text, rule)
-    return Finding(name, "ok", text)
-
-
-def store_advice(error: BaftError, url: str) -> str:
-    """Return the error's hint if the cause is known. The generic hint would only refer the user back to the doctor."""
-    from baftd.storage.objectstore.credentials import find_keys
-    from baftd.storage.objectstore.errors import translate_store_error
-
-    cause = error.__cause__
-    if cause is None:  # no error from the client library: the request ran into our own timeout
-        is_generic = isinstance(error, Degraded) and not (url.startswith("s3://") and find_keys() is None)
-    else:
-        is_generic = error.hint == translate_store_error(Exception(), "", url).hint
-    if is_generic:
-        return "Check that the store is running and reachable from this node (`durable_url`, `durable_endpoint`)."
-    return error.hint
-
-
-def check_durable(directory: Path | None) -> Finding:
-    """Check a durable directory: free space, O_DIRECT support, and whether it survives a reboot."""
-    if directory is None:
-        advice = "Set durable_dir or durable_url; without it nothing survives a reboot."
-        return Finding("durable tier", "warn", "off", advice)
-    name = f"durable tier ({directory})"
-    if not directory.is_dir():
-        if os.access(parent := _nearest_existing(directory), os.W_OK | os.X_OK):
-            return Finding(name, "warn", MISSING, f"Run `mkdir -p {directory}`.")
-        advice = f"Choose another directory, or have the owner of {parent} create it for this user."
-        return Finding(name, "fail", MISSING, advice)
-    if not os.access(directory, os.W_OK | os.X_OK):
-        return Finding(
-            name, "fail", "is not writable", "Check its owner and mode, and whether it is mounted read-only."
-        )
-    found = preflight.read(directory)
-    fs_type = f" on {found.fs_type}" if found.fs_type else ""
-    text = f"{format_bytes(found.fs_free)} free of {format_bytes(found.fs_total)}{fs_type}"
-    if not found.fs_free:
-        advice = "Free space there, lower durable_keep, or set another durable_dir."
-        return Finding(name, "fail", f"{text}: full, no checkpoint can be written", advice)
-    if found.fs_type in _MEMORY_FILE_SYSTEMS:
-        return Finding(
-            name, "warn", f"{text}: nothing there survives a reboot", "Set durable_dir to a directory on disk."
-        )
-    problem = _try_direct_write(directory)
-    if problem:
-        return Finding(name, "warn", f"{text}; no O_DIRECT ({problem}): writes are buffered, which costs more CPU")
-    return Finding(name, "ok", f"{text}; O_DIRECT works")
 
 
 def check_keys(settings: Settings) -> Finding | None:
@@ -423,31 +274,3 @@ def check_keys(settings: Settings) -> Finding | None:
     if listed == ANY_NODE:
         return Finding(name, "ok", "every node that has this shared key is allowed")
     return Finding(name, "ok", f"{len(set(nodes.values()))} nodes are allowed, including this one")
-
-
-def _try_direct_write(directory: Path) -> str:
-    """Write and remove one block with O_DIRECT. Return the kernel's error text, or "" on success."""
-    path = directory / f".baftd-doctor-{os.getpid()}"
-    block = mmap.mmap(-1, 4096)  # page-aligned, as O_DIRECT requires
-    try:
-        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_DIRECT | os.O_CLOEXEC, 0o600)
-    except OSError as error:
-        return error.strerror or str(error)
-    finally:
-        with contextlib.suppress(FileNotFoundError):
-            path.unlink()
-    try:
-        os.write(descriptor, block)
-    except OSError as error:
-        return error.strerror or str(error)
-    finally:
-        os.close(descriptor)
-        block.close()
-    return ""
-
-
-def _nearest_existing(directory: Path) -> Path:
-    """Return `directory`, or its nearest ancestor that exists."""
-    while not directory.exists() and directory != directory.parent:
-        directory = directory.parent
-    return directory

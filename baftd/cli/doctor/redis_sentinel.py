@@ -6,7 +6,7 @@ import asyncio
 
 from redis.exceptions import RedisError
 
-from baftd.cli.doctor.host import Finding
+from baftd.cli.doctor.finding import Finding
 from baftd.coordination.redis_errors import describe_error
 from baftd.coordination.redis_sentinel import SentinelClient, SentinelReply
 from baftd.settings.addresses import join_address

@@ -18,7 +18,7 @@ from urllib.parse import urlsplit
 
 from redis.exceptions import OutOfMemoryError, ReadOnlyError
 
-from baftd.cli.doctor.host import Finding
+from baftd.cli.doctor.finding import Finding
 from baftd.cli.doctor.redis_sentinel import check_sentinels
 from baftd.coordination.redis_errors import ServerUnusable
 from baftd.coordination.redis_link import Address, RedisLink, info_fields

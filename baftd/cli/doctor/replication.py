@@ -6,7 +6,7 @@ from typing import Literal
 
 from baftd.checkpoint.redundancy.replica_buffers import NUM_BUFFERS
 from baftd.cli.common.node_loss import node_loss_line
-from baftd.cli.doctor.host import Finding
+from baftd.cli.doctor.finding import Finding
 from baftd.display import format_bytes
 from baftd.wire.messages import JobStatus, StatusReply
 

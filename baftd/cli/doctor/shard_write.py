@@ -18,7 +18,8 @@ from pathlib import Path
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.cli.doctor.child_process import run_in_child
-from baftd.cli.doctor.host import Finding, store_advice
+from baftd.cli.doctor.durable_tier import store_advice
+from baftd.cli.doctor.finding import Finding
 from baftd.convert.importer import ForeignShard, import_checkpoint
 from baftd.display import format_bytes
 from baftd.errors import BaftError, NoRoom, VerificationFailed

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from baftd.cli.common.render import print_stderr
-from baftd.cli.doctor.host import check_durable_tier, check_login
+from baftd.cli.doctor.durable_tier import check_durable_tier
+from baftd.cli.doctor.host import check_login
 from baftd.settings import Settings
 from baftd.wire.messages import StatusReply
 

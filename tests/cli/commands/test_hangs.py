@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from baftd.cli.doctor import host
+from baftd.cli.doctor import durable_tier
 from baftd.cli.doctor.child_process import run_in_child
 from baftd.daemon import service
 from baftd.daemon.runtime.workers import WorkerPools
@@ -184,9 +184,9 @@ def test_the_doctor_waits_for_no_file_system(run_dirs: RunDirs, monkeypatch: pyt
         time.sleep(60)
         raise AssertionError
 
-    monkeypatch.setattr(host.preflight, "read", hang)
-    monkeypatch.setattr(host, "FILE_SYSTEM_TIMEOUT", 0.2)
-    found = host.check_durable_tier(run_dirs.settings(durable_dir=str(run_dirs.durable)))
+    monkeypatch.setattr(durable_tier.preflight, "read", hang)
+    monkeypatch.setattr(durable_tier, "FILE_SYSTEM_TIMEOUT", 0.2)
+    found = durable_tier.check_durable_tier(run_dirs.settings(durable_dir=str(run_dirs.durable)))
     assert (found.state, "did not respond within 0.2 s" in found.text) == ("fail", True)
 
 
@@ -194,6 +194,6 @@ def test_the_doctor_sees_that_the_durable_directory_is_full(run_dirs: RunDirs, m
     from dataclasses import replace
 
     full = replace(preflight.read(run_dirs.durable), fs_free=0)
-    monkeypatch.setattr(host.preflight, "read", lambda directory: full)
-    found = host.check_durable(run_dirs.durable)
+    monkeypatch.setattr(durable_tier.preflight, "read", lambda directory: full)
+    found = durable_tier.check_durable(run_dirs.durable)
     assert (found.state, "full" in found.text, "durable_keep" in found.advice) == ("fail", True, True)

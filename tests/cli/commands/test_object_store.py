@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from baftd.cli.doctor import host
+from baftd.cli.doctor import durable_tier
 from baftd.storage.objectstore import multipart_gc
 from baftd.storage.objectstore.tier import ObjectTier
 from scripts.harness.daemon import ROOT, Daemon
@@ -66,15 +66,15 @@ def test_the_doctor_tries_the_store(
     cli: Cli, url: str, object_server: ObjectServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     settings = cli.dirs.settings()
-    found = host.check_durable_tier(settings)
+    found = durable_tier.check_durable_tier(settings)
     assert (found.state, "create and delete are allowed" in found.text) == ("ok", True)
     assert found.advice == ""
     with monkeypatch.context() as role:
         role.setattr(multipart_gc, "find_keys", lambda: None)
-        advice = host.check_durable_tier(settings).advice
+        advice = durable_tier.check_durable_tier(settings).advice
     assert ("AbortIncompleteMultipartUpload" in advice) == (object_server.scheme == "s3")
     assert object_server.names(url) == []
-    found = host.check_durable_tier(cli.dirs.settings(durable_url=f"{object_server.scheme}://no-such-bucket/x"))
+    found = durable_tier.check_durable_tier(cli.dirs.settings(durable_url=f"{object_server.scheme}://no-such-bucket/x"))
     assert (found.state, "the bucket does not exist" in found.text) == ("fail", True)
 
 
@@ -110,9 +110,9 @@ def test_the_library_is_imported_where_it_is_needed_and_yields_to_training(cli: 
 def test_a_command_that_asked_the_store_ends_as_it_should(url: str) -> None:
     """The library's threads may still be about to return into an interpreter that has ended."""
     program = (
-        "import sys; from baftd.cli import main; from baftd.cli.doctor import host\n"
+        "import sys; from baftd.cli import main; from baftd.cli.doctor import durable_tier\n"
         "from baftd.settings import load_settings\n"
-        "main._run = lambda arguments: 7 * (host.check_store(load_settings()).state == 'ok')\n"
+        "main._run = lambda arguments: 7 * (durable_tier.check_store(load_settings()).state == 'ok')\n"
         "print('said'); sys.exit(main.main())"
     )
     for _ in range(6):

@@ -7,7 +7,7 @@ import time
 import pytest
 from redis import exceptions
 
-from baftd.cli.doctor.host import store_advice
+from baftd.cli.doctor.durable_tier import store_advice
 from baftd.cli.doctor.redis_server import _connection_advice
 from baftd.coordination.redis_link import Address, RedisLink
 from baftd.errors import Degraded, Unreachable

@@ -16,7 +16,7 @@ import msgspec
 import pytest
 
 from baftd.checkpoint.model.membership import NodeInfo, NodeLease
-from baftd.cli.doctor import host
+from baftd.cli.doctor import durable_tier, host
 from baftd.cli.doctor.replication import check_replication
 from baftd.cli.main import main
 from baftd.daemon.status.node_loss import probe_nodes
@@ -88,7 +88,7 @@ def test_state_directory(run_dirs: RunDirs) -> None:
 
 def test_incremental_checkpoints_need_hard_links(run_dirs: RunDirs, monkeypatch: pytest.MonkeyPatch) -> None:
     def check(**settings: str) -> tuple[str, str]:
-        finding = host.check_incremental(run_dirs.settings(durable_incremental="true", **settings))
+        finding = durable_tier.check_incremental(run_dirs.settings(durable_incremental="true", **settings))
         assert finding is not None
         return finding.state, finding.text
 
@@ -96,7 +96,7 @@ def test_incremental_checkpoints_need_hard_links(run_dirs: RunDirs, monkeypatch:
         raise OSError(errno.EPERM, "Operation not permitted")
 
     directory = str(run_dirs.durable)
-    assert host.check_incremental(run_dirs.settings(durable_dir=directory)) is None
+    assert durable_tier.check_incremental(run_dirs.settings(durable_dir=directory)) is None
     assert check(durable_dir=directory) == ("ok", "hard links work")
     assert check(durable_url=f"file://{directory}")[0] == "warn"
     monkeypatch.setattr(os, "link", refuse)
@@ -108,10 +108,10 @@ def test_incremental_checkpoints_need_hard_links(run_dirs: RunDirs, monkeypatch:
 
 
 def test_durable_directory(run_dirs: RunDirs) -> None:
-    assert "off" in host.check_durable(None).text
-    assert host.check_durable(run_dirs.base / "none").state == "warn"
-    assert "survives a reboot" in host.check_durable(run_dirs.shm).text
-    assert host.check_durable(run_dirs.durable).state in ("ok", "warn")
+    assert "off" in durable_tier.check_durable(None).text
+    assert durable_tier.check_durable(run_dirs.base / "none").state == "warn"
+    assert "survives a reboot" in durable_tier.check_durable(run_dirs.shm).text
+    assert durable_tier.check_durable(run_dirs.durable).state in ("ok", "warn")
     assert list(run_dirs.durable.iterdir()) == []
 
 
@@ -143,7 +143,7 @@ def test_keys(tmp_path: Path) -> None:
 
 def test_direct_writes_refused(run_dirs: RunDirs) -> None:
     target = run_dirs.durable / "gone"
-    assert host._try_direct_write(target) == "No such file or directory"
+    assert durable_tier._try_direct_write(target) == "No such file or directory"
 
 
 def test_software() -> None:

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from baftd.checkpoint.model.membership import NodeInfo
-from baftd.cli.doctor.host import Finding
+from baftd.cli.doctor.finding import Finding
 from baftd.cli.doctor.redis_server import check_redis
 from baftd.daemon.runtime.coordinator_factory import make_coordinator
 from baftd.errors import UsageError

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from baftd.cli.doctor.host import Finding
+from baftd.cli.doctor.finding import Finding
 from baftd.cli.doctor.redis_server import COMMANDS, Readings, check_redis, evaluate_readings
 from baftd.coordination.redis_link import Address
 from scripts.harness.daemon import RunDirs
