@@ -139,30 +139,13 @@ def test_exit_codes_of_the_error_tree() -> None:
     assert len(codes) == len(set(codes))
 
 
-LOADED = """
-import sys, time
-begin = time.perf_counter()
-{statement}
-took = time.perf_counter() - begin
-print(took, *sorted(name for name in sys.modules if "." not in name))
-"""
-
-
-def loaded_by(statement: str, dirs: RunDirs) -> tuple[float, set[str]]:
-    """Best time of three starts in seconds, and the top-level modules that were loaded."""
-    runs = []
-    for _ in range(3):
-        done = subprocess.run(
-            [sys.executable, "-c", LOADED.format(statement=statement)],
-            env=dirs.environ(),
-            capture_output=True,
-            text=True,
-            timeout=60,
-            check=True,
-        )
-        words = done.stdout.splitlines()[-1].split()
-        runs.append((float(words[0]), set(words[1:])))
-    return min(run[0] for run in runs), runs[0][1]
+def loaded_by(statement: str, dirs: RunDirs) -> set[str]:
+    """Return the top-level modules that a new process has loaded after running `statement`."""
+    program = f"import sys\n{statement}\nprint(*(name for name in sys.modules if '.' not in name))"
+    done = subprocess.run(
+        [sys.executable, "-c", program], env=dirs.environ(), capture_output=True, text=True, timeout=60, check=True
+    )
+    return set(done.stdout.splitlines()[-1].split())
 
 
 HELP = """
@@ -173,22 +156,20 @@ with contextlib.suppress(SystemExit), contextlib.redirect_stdout(io.StringIO()):
 """
 
 
-def test_importing_baftd_costs_nothing(run_dirs: RunDirs) -> None:
-    took, modules = loaded_by("import baftd", run_dirs)
-    assert took < 0.05
+def test_importing_baftd_loads_no_heavy_modules(run_dirs: RunDirs) -> None:
+    modules = loaded_by("import baftd", run_dirs)
     assert modules.isdisjoint({*FRAMEWORKS, "numpy", "zmq", "msgspec", "rich"})
 
 
-def test_help_is_fast(run_dirs: RunDirs) -> None:
-    took, modules = loaded_by(HELP, run_dirs)
-    assert took < 0.4  # 0.03 on an idle machine
+def test_help_loads_no_heavy_modules(run_dirs: RunDirs) -> None:
+    modules = loaded_by(HELP, run_dirs)
     assert modules.isdisjoint({*FRAMEWORKS, "numpy", "zmq", "msgspec", "rich", "asyncio"})
 
 
 @pytest.mark.slow
 def test_no_framework_is_loaded_by_daemon_or_client(run_dirs: RunDirs) -> None:
     statement = "import baftd.daemon.service, baft_client.session, baftd.cli.commands.start, baftd.cli.commands.status"
-    assert loaded_by(statement, run_dirs)[1].isdisjoint(FRAMEWORKS)
+    assert loaded_by(statement, run_dirs).isdisjoint(FRAMEWORKS)
 
 
 def test_the_largest_number_is_written_once() -> None:

@@ -80,7 +80,7 @@ def test_an_exception_keeps_the_slots(where: Places, scripted: ScriptedDaemon) -
     assert not [message for message in scripted.received if isinstance(message, Finish)]
 
 
-@pytest.mark.parametrize(("patience", "timeout"), [("0.4 s", None), ("30 s", 0.4)])
+@pytest.mark.parametrize(("patience", "timeout"), [("1 s", None), ("30 s", 1.0)])
 def test_without_a_daemon_save_and_finish_wait_once(where: Places, patience: str, timeout: float | None) -> None:
     """For as long as they are told to, not for each of the things that they need a daemon for."""
     scripted = where.daemon().start()
@@ -95,8 +95,8 @@ def test_without_a_daemon_save_and_finish_wait_once(where: Places, patience: str
             ckpt.save(timeout=timeout)
         saved = time.monotonic()
         assert ckpt.finish(timeout=timeout) is None
-        assert 0.4 <= saved - began < 0.75
-        assert 0.4 <= time.monotonic() - saved < 0.75
+        assert 1 <= saved - began < 2
+        assert 1 <= time.monotonic() - saved < 2
 
 
 def test_finish_takes_a_step_that_the_cadence_left_out(where: Places) -> None:

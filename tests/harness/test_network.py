@@ -62,8 +62,8 @@ def test_links_are_cut_and_healed_and_slow(forks: Zygote) -> None:
         assert reached("a", "b", "5", 1_000_000)
         assert took[-1] > 0.3  # 1 MB at 20 Mbit/s: 0.4 s, less the burst
         network.throttle("a", None)
-        assert reached("a", "b", "5", 1_000_000)
-        assert took[-1] < 0.3
+        assert reached("a", "b", "10", 25_000_000)
+        assert took[-1] < 5  # 10 s if it were still throttled
         for server in servers:
             server.kill()
             server.wait(10)

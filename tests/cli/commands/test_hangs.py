@@ -139,11 +139,11 @@ def test_threads_that_hang_keep_no_daemon(disk: HangingDisk) -> None:
         disk.answers.clear()
         with pytest.raises(Degraded, match="has not responded"):
             await workers.query_storage(disk.listdir, "/")
-        began = time.monotonic()
+        started = threading.Event()
         for _ in range(20):
             with pytest.raises(Degraded, match="has not responded"):
-                await workers.query_storage(disk.listdir, "/")
-        assert time.monotonic() - began < 0.2
+                await workers.query_storage(started.set)
+        assert not started.is_set()
         assert await workers.urgent(lambda: 7) == 7
         assert not workers.close()
         disk.answers.set()
