@@ -104,8 +104,8 @@ def test_a_frozen_node_is_named(shm_path: Path) -> None:
 
 
 def test_a_slow_node_is_named(shm_path: Path) -> None:
-    with shard(shm_path, large=5 * MIB) as one, offering(one, limiter=lambda nbytes: 0.3) as offer:
-        patience = TransferTimeouts(idle=5, window=0.5, rate=1e9)
+    with shard(shm_path, large=5 * MIB) as one, offering(one, limiter=lambda nbytes: 3.0) as offer:
+        patience = TransferTimeouts(idle=30, window=0.5, rate=1e9)
         with pytest.raises(Unreachable, match=r"node-b .* transferred \d+.\d+ MB/s, below the minimum of 1000 MB/s"):
             fetch(offer.peer(), one.missing(), one.part, timeouts=patience)
 

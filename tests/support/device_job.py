@@ -109,11 +109,16 @@ class DeviceJob(DeviceTrainer):
         with state.changed:
             assert state.changed.wait_for(lambda: state.granted > 0, TIMEOUT), state.no_grant_reason
 
+    def _wait_until_idle(self) -> None:
+        assert self.session.settle(TIMEOUT)
+        self.sim.drain()
+        # `settle` does not wait for a dropped snapshot, whose Skip is sent once the device has left its slot.
+        assert self.session._snapshots._pending.wait_idle(TIMEOUT)
+
     def complete(self) -> None:
         """Run the staging barrier, and wait until the device is idle and the daemon has committed what was sealed."""
         self.fence()
-        assert self.session.settle(TIMEOUT)
-        self.sim.drain()
+        self._wait_until_idle()
 
     def start(self) -> DeviceJob:
         """Resume, commit the first step, and launch the second up to its boundary."""
@@ -122,8 +127,7 @@ class DeviceJob(DeviceTrainer):
         self.update()
         assert self.boundary(force=True).kind is OutcomeKind.BEGAN
         self.next_step()
-        assert self.session.settle(TIMEOUT)
-        self.sim.drain()
+        self._wait_until_idle()
         return self
 
     def next_step(self) -> None:
@@ -143,8 +147,7 @@ class DeviceJob(DeviceTrainer):
         for _ in range(steps):
             self.begin()
             self.next_step()
-        assert self.session.settle(TIMEOUT)
-        self.sim.drain()
+        self._wait_until_idle()
 
     def wait_for_seal(self, step: int) -> None:
         """Wait until the background thread has sealed `step`."""
