@@ -315,6 +315,7 @@ def launcher_command(launcher: str) -> list[str]:
 def test_baftd_run(run_dirs: RunDirs, name: str, launcher: str, scenario: dict[str, Any]) -> None:
     env = run_dirs.environ(durable_dir=str(run_dirs.durable)) | {"GLOO_SOCKET_IFNAME": "lo"}
     env["SCENARIO"] = json.dumps({"stages": 2, "folds": True, **scenario})
+    env["PATH"] = f"{Path(sys.executable).parent}:{env['PATH']}"  # msrun starts `python` from PATH
 
     def run(directory: str, prefix: list[str], kill_at: str) -> str:
         (run_dirs.base / directory).mkdir()
