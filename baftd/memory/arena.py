@@ -35,6 +35,7 @@ _RANK_FILE = re.compile(r"rank-([0-9]{5,7})\.(control|lock(?:-[0-9a-f]{14})?|slo
 _REPLICA_FILE = re.compile(r"rank-([0-9]{5,7})\.copy-([0-9])(\.facts(\.new)?)?")
 _PARITY_FILE = re.compile(r"parity-([0-9])(\.facts(\.new)?)?")
 _PARTIAL_FILE = re.compile(r"rank-([0-9]{5,7})\.partial")
+_REMOVE_ATTEMPTS = 10
 _JOURNAL_FILES = frozenset({"journal", "journal.new", "journal.damaged"})
 _INSTANCE_ID_FILE = "incarnation"
 
@@ -284,13 +285,20 @@ class JobArena:
 
     def remove(self) -> list[str]:
         """Remove baftd's files and the directory. Return any unknown files, which are kept with the directory."""
-        self.remove_partial_shards()
-        self._remove(lambda match: True)
-        unknown = sorted(entry.path for entry in _entries(self.path))
-        if not unknown:
-            with contextlib.suppress(FileNotFoundError):
+        # A worker thread of the closed job may still create a file. It cannot once the directory is gone.
+        for _ in range(_REMOVE_ATTEMPTS):
+            self.remove_partial_shards()
+            self._remove(lambda match: True)
+            try:
                 os.rmdir(self.path)
-        return unknown
+            except FileNotFoundError:
+                return []
+            except OSError as error:
+                if error.errno != errno.ENOTEMPTY:
+                    raise
+            else:
+                return []
+        return [entry.path for entry in _entries(self.path)]
 
     def _remove(self, selected: Callable[[re.Match[str] | None], bool]) -> None:
         for entry in _entries(self.path):

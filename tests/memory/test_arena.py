@@ -175,6 +175,21 @@ def test_removing_keeps_what_is_not_ours(root: ArenaRoot) -> None:
     assert arena.remove() == sorted([str(strange), str(directory)])
 
 
+def test_remove_also_deletes_files_that_appear_meanwhile(root: ArenaRoot, monkeypatch: pytest.MonkeyPatch) -> None:
+    arena = filled(root, "gpt")
+    late, rmdir = [arena.parity_path(0), f"{arena.replica_path(1, 0)}.facts.new", arena.slot_path(0, 4)], os.rmdir
+
+    def rmdir_after_a_worker(path: str) -> None:
+        if late:
+            Path(late.pop()).touch()
+        rmdir(path)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "rmdir", rmdir_after_a_worker)
+        assert arena.remove() == []
+    assert not os.path.exists(arena.path)
+
+
 def test_a_removed_slot_stays_under_those_who_map_it(root: ArenaRoot) -> None:
     arena = root.job("gpt")
     arena.create()

@@ -139,8 +139,11 @@ class CoordinatorHandler:
         if event.tier == "durable":
             path = self._durable.path(job, event.checkpoint) if self._durable and event.checkpoint else ""
             job.log.info("finished", step=step, tier="durable", path=path)
-            self._release(job)
-            self._waiters.on_job_finished(job, Saved(step=step, tier="durable", path=path, note=job.divergence.problem))
+            try:
+                self._release(job)
+            finally:  # the step is durable even if its memory cannot be freed
+                saved = Saved(step=step, tier="durable", path=path, note=job.divergence.problem)
+                self._waiters.on_job_finished(job, saved)
             return
         if event.checkpoint is None:
             note = "no checkpoint was committed"
