@@ -14,10 +14,10 @@ from typing import TYPE_CHECKING
 from baftd import __version__
 from baftd.cli.common.options import add_json, add_settings, connect, print_json, request_reply, resolve_settings
 from baftd.cli.common.render import format_age, print_table
+from baftd.cli.doctor.finding import Finding
 from baftd.errors import BaftError, Degraded, Unreachable
 
 if TYPE_CHECKING:
-    from baftd.cli.doctor.finding import Finding
     from baftd.settings import Settings
     from baftd.wire.messages import StatusReply
 
@@ -52,7 +52,6 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run(arguments: argparse.Namespace) -> int:
     """Run the checks and print the findings."""
     from baftd.cli.doctor.durable_tier import check_durable_tier
-    from baftd.cli.doctor.finding import Finding
     from baftd.cli.doctor.host import check_machine, check_settings
     from baftd.cli.doctor.shard_write import check_shard_write
 
@@ -86,7 +85,6 @@ def run(arguments: argparse.Namespace) -> int:
 
 def _query_daemon(settings: Settings) -> StatusReply | Finding:
     """Return the daemon's status, or a finding that says why there is none."""
-    from baftd.cli.doctor.finding import Finding
     from baftd.wire.credentials import check_socket_access
     from baftd.wire.messages import StatusReply, StatusRequest
 
@@ -116,7 +114,6 @@ def _compare_settings(settings: Settings, status: StatusReply) -> tuple[list[Fin
         A finding if they differ, and a `baftd start` command that applies the values that are set here and keeps the
         daemon's others. It never turns the durable tier off.
     """
-    from baftd.cli.doctor.finding import Finding
     from baftd.settings import SETTINGS
 
     differing = {
@@ -150,7 +147,6 @@ def _compare_settings(settings: Settings, status: StatusReply) -> tuple[list[Fin
 def _check_daemon(settings: Settings, status: StatusReply) -> list[Finding]:
     """Check that the running daemon has the same version and settings as this command, and reports no problems."""
     from baftd.cli.doctor.containers import check_shared_memory
-    from baftd.cli.doctor.finding import Finding
     from baftd.cli.doctor.replication import check_replication
 
     findings = [Finding("daemon", "ok", f"running on {status.node}, pid {status.pid}, up {format_age(status.uptime)}")]
