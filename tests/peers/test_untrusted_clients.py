@@ -67,12 +67,12 @@ def test_tickets_are_not_guessed(one: Shard, offer: Offering) -> None:
 
 
 def test_half_open_connections_by_the_hundred(one: Shard, offer: Offering, caplog: pytest.LogCaptureFixture) -> None:
-    threads, before = threading.active_count(), len(os.listdir("/proc/self/fd"))
+    threads, before = set(threading.enumerate()), len(os.listdir("/proc/self/fd"))
     lines = [call(offer, b"BAFT"[: number % 5], host="127.0.0.9") for number in range(300)]
     try:
         wait_until(lambda: offer.server.counters["bulk_refused"] >= 300 - server.MAX_PENDING, "the oldest make way")
         assert len(os.listdir("/proc/self/fd")) <= before + len(lines) + server.MAX_PENDING + 8
-        assert threading.active_count() == threads
+        assert not set(threading.enumerate()) - threads
         fetch(offer.peer(), one.missing(), one.part)
         assert one.arrived
     finally:

@@ -10,6 +10,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
+from tests.support.threads import thread_names
+
 _KEPT_FDS = ("/dev/urandom", "/dev/random", "/dev/null", "/proc/")
 """Targets that libraries open once a process and keep."""
 
@@ -69,17 +71,14 @@ def _fds() -> frozenset[str]:
 
 
 def _threads() -> frozenset[str]:
-    """Python threads, and native ones that carry a name of ours; pools of libraries (OpenMP) are left out."""
-    found = {f"{thread.name!r} ({thread.native_id})" for thread in threading.enumerate()}
-    known = {thread.native_id for thread in threading.enumerate()}
-    for entry in os.listdir("/proc/self/task"):
-        try:
-            name = Path(f"/proc/self/task/{entry}/comm").read_text().strip()
-        except OSError:
-            continue
-        if name.startswith("baft") and int(entry) not in known:
-            found.add(f"{name!r} ({entry})")
-    return frozenset(found)
+    """List the running threads that Python knows or that have one of our names. Library pools (OpenMP) are omitted.
+
+    The kernel decides what is running: Python keeps a dummy object for a native thread that has logged and ended.
+    """
+    running = thread_names()
+    names = {thread: name for thread, name in running.items() if name.startswith("baft")}
+    names.update((thread.native_id, thread.name) for thread in threading.enumerate() if thread.native_id in running)
+    return frozenset(f"{name!r} ({thread})" for thread, name in names.items())
 
 
 def _children() -> frozenset[str]:

@@ -59,13 +59,13 @@ def test_half_open_connections_by_the_hundred(tmp_path: Path, caplog: pytest.Log
         async with Mesh(tmp_path) as mesh:
             a, b = await mesh.add("a"), await mesh.add("b", heartbeat=QUICK)
             await a.request("b", question("a"), timeout=5)
-            threads, before = threading.active_count(), len(os.listdir("/proc/self/fd"))
+            threads, before = set(threading.enumerate()), len(os.listdir("/proc/self/fd"))
             lines = [socket.create_connection(address_of(b), source_address=("127.0.0.9", 0)) for _ in range(300)]
             try:
                 for number, line in enumerate(lines):
                     line.sendall((b"", b"\xff", b"GET / HTTP/1.1\r\n\r\n")[number % 3])
                 assert (await a.request("b", question("a"), timeout=5)).inventories == [b"a"]
-                assert threading.active_count() == threads
+                assert not set(threading.enumerate()) - threads
                 # This process has both ends of each.
                 await until(lambda: len(os.listdir("/proc/self/fd")) <= before + len(lines) + 8, "they are hung up on")
                 await until(lambda: b.counters.refused.get("greeting", 0) >= 200, "who says nothing is counted")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ctypes
 import threading
 from collections.abc import Callable, Iterator
 
@@ -16,6 +15,7 @@ from baft_client.windows.recorder import Recorder
 from baft_client.windows.tracker import NO_LIMIT, Windows
 from baftd.pipeline.events import Event, EventKind, unpack_events
 from tests.support.engines import noise, soon
+from tests.support.threads import in_native_thread
 
 RECV, DATA, TAIL = EventKind.WAIT_RECV, EventKind.WAIT_DATA, EventKind.TAIL
 
@@ -215,23 +215,6 @@ def in_thread(work: Callable[[], None]) -> None:
     assert not failed, failed
 
 
-def in_foreign_thread(work: Callable[[], None]) -> None:
-    """Run in a thread that Python did not start, as autograd's threads are."""
-    libc = ctypes.CDLL(None, use_errno=True)
-    failed: list[BaseException] = []
-
-    def run(_: object) -> None:
-        try:
-            work()
-        except BaseException as error:  # noqa: BLE001 - told to the test
-            failed.append(error)
-
-    thread, entry = ctypes.c_ulong(), ctypes.CFUNCTYPE(ctypes.c_void_p, ctypes.c_void_p)(run)
-    assert libc.pthread_create(ctypes.byref(thread), None, entry, None) == 0
-    assert libc.pthread_join(thread, None) == 0
-    assert not failed, failed
-
-
 def wait(rig: Rig) -> None:
     with rig.windows.waiting(RECV):
         pass
@@ -239,10 +222,10 @@ def wait(rig: Rig) -> None:
 
 def test_a_thread_of_the_framework_opens_windows() -> None:
     rig = Rig()
-    in_foreign_thread(lambda: wait(rig))
+    in_native_thread(lambda: wait(rig))
     assert rig.gate.calls == [("open", NO_LIMIT), ("close", 0)]
     assert rig.windows.passed_over == 0
-    in_foreign_thread(lambda: wait(rig))
+    in_native_thread(lambda: wait(rig))
     assert len(rig.gate.calls) == 4
 
 
@@ -274,7 +257,7 @@ def test_windows_are_those_of_the_thread_that_passes_boundaries() -> None:
 
 def test_a_window_opened_in_one_thread_is_not_left_in_another() -> None:
     rig = Rig()
-    in_foreign_thread(lambda: rig.windows.enter(RECV))
+    in_native_thread(lambda: rig.windows.enter(RECV))
     rig.windows.leave()
     assert rig.gate.calls == [("open", NO_LIMIT)]
     with rig.windows.waiting(RECV):
