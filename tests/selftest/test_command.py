@@ -145,10 +145,10 @@ class Selftest:
     def processes(self) -> list[int]:
         """Return the live processes that the command started."""
         found = []
-        for path in Path("/proc").glob("[0-9]*/cwd"):
+        for pid in filter(str.isdigit, os.listdir("/proc")):
             try:
-                if os.readlink(path).startswith(str(self.temporary)):
-                    found.append(int(path.parent.name))
+                if os.readlink(f"/proc/{pid}/cwd").startswith(str(self.temporary)):
+                    found.append(int(pid))
             except OSError:
                 continue
         return found

@@ -28,6 +28,7 @@ from baft_client.engine.factory import load_engine
 from baftd.errors import UsageError
 from baftd.memory.control import ControlPage, Gate
 from tests.support.engines import MIB, Rig, copy_verify, expected_digests, noise, set_pace, soon
+from tests.support.threads import thread_names
 
 Name = Literal["native", "python"]
 
@@ -357,7 +358,7 @@ def test_a_forgotten_engine_ends_its_thread(tmp_path: Path, name: Name) -> None:
 
 def threads_named(comm: str) -> int:
     """Threads of this process with that kernel name; Python's own carry it from 3.14 on only."""
-    kernel = sum(1 for p in Path("/proc/self/task").glob("*/comm") if p.read_text().strip() == comm)
+    kernel = list(thread_names().values()).count(comm)
     return max(kernel, sum(1 for thread in threading.enumerate() if thread.name == comm))
 
 

@@ -22,6 +22,7 @@ from baftd.memory.control import FIELDS, ControlPage, Gate
 from baftd.pipeline.events import EventKind
 from tests.support.engines import MIB, Rig, expected_digests, noise, set_pace, soon
 from tests.support.scheduling import slice_of
+from tests.support.threads import thread_names
 
 
 @pytest.fixture
@@ -149,8 +150,7 @@ def copying_thread() -> int:
     found: list[int] = []
 
     def named() -> bool:
-        tasks = Path("/proc/self/task").glob("*/comm")
-        found[:] = [int(p.parent.name) for p in tasks if p.read_text() == "baft-copy\n"]
+        found[:] = [thread for thread, name in thread_names().items() if name == "baft-copy"]
         return len(found) == 1
 
     soon(named, "the one copying thread")

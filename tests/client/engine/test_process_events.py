@@ -18,6 +18,7 @@ import pytest
 from baft_client.engine.base import EngineHooks, EngineState
 from baftd.errors import UsageError
 from tests.support.engines import MIB, Rig, noise, set_pace, soon
+from tests.support.threads import read_thread_files
 
 Name = Literal["native", "python"]
 
@@ -138,13 +139,13 @@ def test_a_subprocess_and_its_parent(slow: Rig) -> None:
 
 
 def test_the_thread_takes_no_signal(slow: Rig) -> None:
-    blocked = []
-    for task in Path("/proc/self/task").iterdir():
-        status = dict(line.split(":\t", 1) for line in (task / "status").read_text().splitlines() if ":\t" in line)
-        blocked.append(int(status["SigBlk"], 16))
+    blocked = {}
+    for thread, text in read_thread_files("status").items():
+        status = dict(line.split(":\t", 1) for line in text.splitlines() if ":\t" in line)
+        blocked[thread] = int(status["SigBlk"], 16)
     terminating = sum(1 << (s - 1) for s in (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGCHLD))
-    assert sum(mask & terminating == terminating for mask in blocked) >= 1
-    assert blocked[0] & terminating == 0, "the main thread still takes them"
+    assert sum(mask & terminating == terminating for mask in blocked.values()) >= 1
+    assert blocked[os.getpid()] & terminating == 0, "the main thread still takes them"
     got: list[int] = []
     before = signal.signal(signal.SIGUSR1, lambda number, frame: got.append(number))
     try:
