@@ -27,8 +27,9 @@ class _Reservation:
 
     def unused(self) -> int:
         """Return the reserved bytes that the files do not occupy yet."""
-        used = sum(min(self.nbytes, _occupied(path)) for path in self.paths)
-        return max(0, self.count * self.nbytes - used)
+        # Only the largest files count, or the headers of the others would take pages from the last reserved file.
+        sizes = sorted((min(self.nbytes, _occupied(path)) for path in self.paths), reverse=True)
+        return self.count * self.nbytes - sum(sizes[: self.count])
 
 
 def _occupied(path: str) -> int:
