@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Callable, Collection
+from dataclasses import dataclass
 
 from baftd.checkpoint.model.metadata import Effects
 from baftd.checkpoint.node.commands import BackSlot, NodeCommand, ReleaseSlot
@@ -20,6 +21,17 @@ __all__ = ["SlotBacker"]
 
 MIN_BACKING_RATE = 256 << 20
 """Bytes per second below which backing a slot ahead of need stops yielding the CPU."""
+CANCEL_TIMEOUT = 10.0
+"""Seconds to wait for cancelled work to return its memory. Work that is still queued by then holds none."""
+
+
+@dataclass(frozen=True)
+class _Backing:
+    """A `BackSlot` in progress."""
+
+    work: ThrottledWork
+    cancelled: threading.Event
+    task: asyncio.Task[None]
 
 
 class SlotBacker:
@@ -47,8 +59,9 @@ class SlotBacker:
         self._has_process = has_process
         self._margin = margin
         self._log = context.log.bind(job=machine.job)
-        self._backing: dict[tuple[int, int], tuple[ThrottledWork, threading.Event]] = {}
-        """(rank, slot) -> the work in progress, and the event that cancels it."""
+        self._backing: dict[tuple[int, int], _Backing] = {}
+        """The work in progress, by (rank, slot)."""
+        self._cancelling: set[asyncio.Task[None]] = set()
         self._releasing: set[asyncio.Task[None]] = set()
         self._timer = context.loop.call_later(TICK_SECONDS, self._tick)
 
@@ -58,16 +71,17 @@ class SlotBacker:
 
     def expedite(self, rank: int) -> None:
         """Stop throttling the work for a rank that has no slot."""
-        for (owner, _), (work, _) in self._backing.items():
+        for (owner, _), backing in self._backing.items():
             if owner == rank:
-                work.expedite()
+                backing.work.expedite()
 
     def cancel(self, rank: int, slot: int) -> None:
-        """Stop backing a slot whose file is being removed."""
-        if (rank, slot) in self._backing:
-            work, cancelled = self._backing.pop((rank, slot))
-            cancelled.set()
-            work.expedite()
+        """Stop backing a slot whose file is being removed. Its memory stays in use until the worker notices."""
+        if backing := self._backing.pop((rank, slot), None):
+            backing.cancelled.set()
+            backing.work.expedite()
+            self._cancelling.add(backing.task)
+            backing.task.add_done_callback(self._cancelling.discard)
 
     def release(self, command: ReleaseSlot) -> None:
         """Start releasing a slot's memory."""
@@ -76,7 +90,10 @@ class SlotBacker:
         task.add_done_callback(self._releasing.discard)
 
     async def release_unused(self) -> int:
-        """Give up the slots and reservations that are not needed right now. Return their size once they are free."""
+        """Give up the slots and reservations that are not needed right now. Return their size once they are free.
+
+        Also wait for the memory of removed slots that were still being backed, which the result does not include.
+        """
         async with self._context.allocation_lock:
             effects = self._machine.release_unused(self._idle_ranks())
             released = {(one.rank, one.slot) for one in effects.actions if isinstance(one, ReleaseSlot)}
@@ -85,6 +102,8 @@ class SlotBacker:
             self._apply(effects)
         if self._releasing:
             await asyncio.wait(self._releasing)
+        if self._cancelling:
+            await asyncio.wait(self._cancelling, timeout=CANCEL_TIMEOUT)
         return nbytes
 
     def close(self) -> None:
@@ -135,13 +154,15 @@ class SlotBacker:
         """Reserve memory for the slot and allocate it. Raises `NoRoom`, `Degraded` if cancelled, or `OSError`."""
         rank, workers, memory, job = command.rank, self._context.workers, self._context.memory, self._machine.job
         cancelled, margin = threading.Event(), self._margin(rank, file.size)
+        task = asyncio.current_task()
+        assert task is not None
 
         def run() -> None:
             with memory.growing(job, rank, file.path, file.size, margin=margin):
                 file.back(cancel=lambda: cancelled.is_set() or workers.cancel.is_set(), numa_node=numa_node, pace=work)
 
         with workers.create_work("touch", file.size, within=file.size / MIN_BACKING_RATE) as work:
-            self._backing[rank, command.slot] = entry = (work, cancelled)
+            self._backing[rank, command.slot] = entry = _Backing(work, cancelled, task)
             if self._machine.lacks_slot(rank):
                 work.expedite()
             try:

@@ -3,19 +3,25 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
+import itertools
+import threading
+from collections.abc import Callable, Iterator
+from typing import Any
 
 import numpy as np
 import pytest
 
 from baft_client import ArrayCheckpointer, attach_arrays
 from baftd.cli.main import main
+from baftd.daemon.service import ServiceHooks
 from baftd.errors import NoRoom
 from baftd.memory.arena import ArenaRoot
 from baftd.memory.budget import MemoryBudget
+from baftd.memory.slot_file import SlotFile
 from scripts.harness.daemon import Daemon, RunDirs, wait_until
 from scripts.harness.zygote import Zygote
 from tests.support.idle_job import MIB, run_job, slot_files
+from tests.support.own_daemon import own_daemon
 
 STATE = 36 * MIB
 """Large enough that the slots are backed in the background."""
@@ -158,6 +164,51 @@ def test_new_layout_inherits_the_memory_of_the_old_one(run_dirs: RunDirs, node_z
             for _ in range(4):
                 commit_next(daemon, rank)
             assert (ckpt.counters.declares, backed(run_dirs)) == (2, 2)
+
+
+@pytest.mark.parametrize(("stalled", "limit"), [(1, "100 MiB"), (2, "120 MiB")])
+def test_new_layout_gets_the_memory_of_a_slot_that_is_being_backed(
+    run_dirs: RunDirs, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, stalled: int, limit: str
+) -> None:
+    """A rejected registration would leave the job without snapshots until the trainer retries, 30 s later."""
+    back, calls, entered, released = SlotFile.back, itertools.count(), threading.Event(), threading.Event()
+
+    def slow_back(file: SlotFile, *, cancel: Callable[[], bool], **options: Any) -> None:
+        if next(calls) == stalled:
+            entered.set()
+            wait_until(lambda: cancel() or released.is_set(), "the slot is removed", timeout=60)
+            released.wait(0.5)
+        back(file, cancel=cancel, **options)
+
+    monkeypatch.setattr(SlotFile, "back", slow_back)
+    weights, extra = np.zeros(STATE, dtype=np.uint8), {"padding": b""}
+    settings = run_dirs.settings(memory_limit=limit, interval="1 steps")
+    with own_daemon(settings, ServiceHooks(), release=released.set):
+        ckpt = attach_arrays("job", {"w": weights}, extra=lambda: extra, settings=settings, strict=False)
+        with contextlib.closing(ckpt):
+            rank = Trainer(ckpt, weights)
+            wait_until(lambda: rank.train(8) or (entered.is_set() and ckpt.counters.sealed), "a stall", timeout=60)
+            extra["padding"] = bytes(4 * MIB)
+            wait_until(lambda: rank.train() or "small_state_grew" in caplog.text, "the layout changes", timeout=60)
+            assert "no_room" not in caplog.text
+            assert ckpt.counters.declares == 2
+
+
+def test_a_reserved_slot_counts_once_while_it_is_backed(run_dirs: RunDirs) -> None:
+    """The header of a third, sparse slot must not use up the reservation for the first two."""
+    root = ArenaRoot(run_dirs.shm)
+    budget, arena = MemoryBudget(root, limit=10 * MIB), root.job("first")
+    arena.create()
+    budget.reserve("first", 0, [arena.slot_path(0, index) for index in range(3)], 3 * MIB, count=2)
+    with contextlib.ExitStack() as stack:
+        slots = [stack.enter_context(arena.create_slot(0, index, 3 * MIB - 4096, sparse=True)) for index in range(3)]
+        available = budget.available("second")
+        for slot in slots[:2]:
+            with budget.growing("first", 0, slot.path, slot.size, margin=10 * MIB):
+                assert budget.available("second") == available
+                slot.back()
+        with pytest.raises(NoRoom), budget.growing("first", 0, slots[2].path, slots[2].size, margin=10 * MIB):
+            pass
 
 
 def test_reserved_memory_is_not_promised_twice(run_dirs: RunDirs) -> None:
