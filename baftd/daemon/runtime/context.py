@@ -10,6 +10,7 @@ from typing import Any, Protocol, TypeVar
 from baftd.checkpoint.node.pool import MIN_SLOTS
 from baftd.coordination.interface import Coordinator
 from baftd.daemon.runtime.activity import ActivityLog
+from baftd.daemon.runtime.faults import FaultTable
 from baftd.daemon.runtime.throttle import TransferThrottle
 from baftd.daemon.runtime.workers import WorkerPools
 from baftd.errors import BaftError, Unreachable
@@ -114,6 +115,7 @@ class DaemonContext:
     counters: Counters = field(default_factory=lambda: Counters(DAEMON_COUNTERS))
     activity: ActivityLog = field(default_factory=ActivityLog)
     tasks: BackgroundTasks = field(init=False)
+    faults: FaultTable = field(init=False)
     memory: MemoryBudget = field(init=False)
     """Admits every allocation of shared memory."""
 
@@ -138,6 +140,7 @@ class DaemonContext:
 
     def __post_init__(self) -> None:
         self.tasks = BackgroundTasks(self.counters, self.log)
+        self.faults = FaultTable(self.clock)
         self.memory = MemoryBudget(self.root, limit=self.settings.memory_limit, reserve=self.settings.memory_reserve)
         rate = self.settings.copies_rate
         self.replication_limit = TokenBucket(rate, rate, self.clock) if rate else None

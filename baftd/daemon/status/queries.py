@@ -266,6 +266,7 @@ class QueryHandler:
             ending_total=to_write,
             incompatible=[text[:4000] for text in list_mismatches(context, nodes)],
             http_url=self._http_url,
+            faults=context.faults.current(),
         )
 
     async def _remote_jobs(self, only: str | None) -> dict[str, list[str]]:

@@ -15,6 +15,7 @@ __all__ = [
     "GcReply",
     "GcRequest",
     "HangReport",
+    "HostFault",
     "JobStatus",
     "LayoutReply",
     "LayoutRequest",
@@ -235,6 +236,21 @@ class RankProgress(Struct):
     """Seconds since its last message. It sends a heartbeat every second."""
 
 
+class HostFault(Struct, frozen=True):
+    """Something that the daemon depends on and that does not work."""
+
+    dependency: Name
+    """One of `baftd.daemon.runtime.faults.DEPENDENCIES`."""
+    kind: Name
+    """One of `baftd.daemon.runtime.faults.FAULT_KINDS`."""
+    message: Text
+    """The setting, its path and the cause, as a sentence."""
+    hint: Text = ""
+    """The next step."""
+    seconds: float = 0.0
+    """How long the daemon has known of it."""
+
+
 class StatusReply(Message, tag="status_reply"):
     """State of the daemon and its jobs."""
 
@@ -277,6 +293,8 @@ class StatusReply(Message, tag="status_reply"):
     """If `StatusRequest.ranks` was set: the job's live trainers on all nodes that answered."""
     finished: dict[Job, Count] = {}
     """The final step of each job that has recently finished on this node and no longer has memory here."""
+    faults: list[HostFault] = []
+    """The directories and servers that do not work on this node."""
 
 
 class ShardLocations(Struct):
