@@ -5,65 +5,48 @@ from __future__ import annotations
 import asyncio
 import os
 import statistics
-from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 
 from baftd import __version__
-from baftd.checkpoint.model.history import BadSource, History
-from baftd.checkpoint.model.ids import CheckpointId
 from baftd.checkpoint.model.membership import NodeLease, describe_settings_mismatch
-from baftd.checkpoint.model.metadata import JobView, ShardInventory
-from baftd.checkpoint.node.slots import Slot
-from baftd.checkpoint.recovery.parity_sources import resolve_parity
-from baftd.daemon.durable.inventory import private_store_id
 from baftd.daemon.durable.writer import DurableWriter
 from baftd.daemon.job.adaptation import recorded_adaptation
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.recovery.restore import Restorer
 from baftd.daemon.replication.replicator import Replicator
 from baftd.daemon.runtime.clients import Client, ClientTable
-from baftd.daemon.runtime.context import DaemonContext, start_optional_task
+from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.versions import list_mismatches
 from baftd.daemon.status.bubbles import bubble_report, pacing_status
 from baftd.daemon.status.health import job_problems
 from baftd.daemon.status.layouts import describe_layout
+from baftd.daemon.status.listing import CheckpointLister
 from baftd.daemon.status.node_loss import incomplete_status, node_loss_status, probe_nodes, recoverable_state
 from baftd.daemon.status.ranks import rank_progress
-from baftd.daemon.status.verify_replicas import verify_replicas
-from baftd.display import join_limited
-from baftd.errors import BaftError, Degraded, Unreachable, UsageError
-from baftd.inspection.locations import CheckpointLocations
-from baftd.inspection.rows import checkpoint_row, pin_names
-from baftd.inspection.verify import bytes_to_verify, durable_lines, verify_durable
+from baftd.daemon.status.verify import CheckpointVerifier
+from baftd.errors import BaftError, Unreachable, UsageError
 from baftd.procfs import file_id
 from baftd.settings import SETTINGS
-from baftd.storage.base.interface import DurableCheckpoint, VerifyResult
 from baftd.wire.messages import (
     BubblesReply,
     BubblesRequest,
-    CheckpointRow,
     ClientStatus,
     JobStatus,
     LayoutRequest,
-    ListReply,
     ListRequest,
     NodeLossStatus,
     NodeStatus,
     Ping,
     Pong,
-    Progress,
     StatusReply,
     StatusRequest,
     TraceReply,
     TraceRequest,
-    VerifyReply,
     VerifyRequest,
 )
 from baftd.wire.server import Peer
 
 __all__ = ["QueryHandler", "private_rss_bytes"]
-
-_PROGRESS_INTERVAL = 0.25
 
 
 def private_rss_bytes() -> int:
@@ -89,7 +72,7 @@ def _current_clients(job: LocalJob) -> dict[int, Client]:
 
 
 class QueryHandler:
-    """Answers queries. Reads the durable tier in worker threads."""
+    """Answers queries."""
 
     def __init__(
         self,
@@ -110,6 +93,10 @@ class QueryHandler:
         self._restorer = restorer
         self._started = started
         self._http_url = http_url
+        lister = CheckpointLister(context, jobs, restorer)
+        self.known_jobs = lister.known_jobs
+        self.list_checkpoints = lister.list_checkpoints
+        self._verifier = CheckpointVerifier(context, jobs, lister)
         context.server.on_ping = self._heartbeat
 
     def _heartbeat(self, peer: Peer, ping: Ping) -> Pong:
@@ -146,7 +133,7 @@ class QueryHandler:
         elif isinstance(message, BubblesRequest | TraceRequest):
             self._context.server.send(peer, await self._timings_reply(message))
         else:
-            self._context.server.send(peer, await self._verify(peer, message))
+            self._context.server.send(peer, await self._verifier.verify(peer, message))
 
     async def _timings_reply(self, message: BubblesRequest | TraceRequest) -> BubblesReply | TraceReply:
         """Answer a query about the step timings that ranks have reported."""
@@ -166,29 +153,6 @@ class QueryHandler:
         if isinstance(message, BubblesRequest):
             return await bubble_report(job, timings, message)
         return timings.traces.reply(message, self._context.node, timings.epoch, job.spans)
-
-    async def known_jobs(self, durable_errors: list[str] | None = None) -> set[str]:
-        """Return the jobs that have state in memory, in the coordinator or in the durable tier.
-
-        An error in reading the tier is logged and appended to `durable_errors`.
-        """
-        names = {*self._jobs, *self._context.root.jobs(), *await self._context.coordinator.jobs()}
-        tier = self._context.tier
-        if tier is not None:
-            try:
-                names.update(await self._context.workers.query_storage(lambda: list(tier.jobs())))
-            except (BaftError, OSError) as error:
-                self._context.log.warning("durable_unreadable", why=str(error))
-                if durable_errors is not None:
-                    durable_errors.append(str(error))
-        return names
-
-    async def _job_names(self, only: str | None, durable_errors: list[str]) -> list[str]:
-        if only is not None:
-            return [only]
-        return sorted(await self.known_jobs(durable_errors))
-
-    # ------------------------------------------------------------------ status
 
     async def _status(self, message: StatusRequest) -> StatusReply:
         context = self._context
@@ -367,197 +331,3 @@ class QueryHandler:
             problems=[problem.message for problem in job_problems(job, self._durable)],
             outcome=job.recorder.outcome or "",
         )
-
-    # ------------------------------------------------------------------ list
-
-    async def list_checkpoints(self, message: ListRequest) -> ListReply:
-        """List checkpoints. This reads the durable tier and asks the other nodes, so it can take long."""
-        durable_errors: list[str] = []
-        unreachable: dict[str, None] = {}
-        names = await self._job_names(message.job, durable_errors)
-        rows = [row for name in names for row in await self._rows(name, durable_errors, unreachable)]
-        problem = durable_errors[0][:4000] if durable_errors else ""
-        absent = join_limited(list(unreachable))[:4000]
-        return ListReply(id=message.id, rows=rows, durable_problem=problem, absent=absent)
-
-    async def _locate(
-        self, name: str, durable_errors: list[str], unreachable: dict[str, None]
-    ) -> tuple[dict[CheckpointId, CheckpointLocations], History, JobView]:
-        """Return a job's checkpoint locations, history and current view.
-
-        If the durable tier is unreadable, the error is appended to `durable_errors` and the tier is skipped from then
-        on. Nodes that cannot be queried are added to `unreachable`.
-        """
-        found: dict[CheckpointId, CheckpointLocations] = {}
-        inventories = await self._memory_inventories(name, unreachable)
-        tier = self._context.tier
-        durable: Sequence[DurableCheckpoint] = ()
-        if tier is not None and not durable_errors:
-            try:
-                durable = await self._context.workers.query_storage(lambda: list(tier.list(name)))
-            except (BaftError, OSError) as error:
-                durable_errors.append(str(error))
-                inventories = await self._memory_inventories(
-                    name, unreachable
-                )  # refresh: the job kept training during the timeout
-        for inventory in resolve_parity(inventories):
-            for held in inventory.shards:
-                if held.source.tier != "durable":
-                    found.setdefault(held.shard.checkpoint, CheckpointLocations()).add(held)
-        for checkpoint in durable:
-            found.setdefault(checkpoint.checkpoint, CheckpointLocations()).durable = checkpoint
-        coordinator = self._context.coordinator
-        return found, await coordinator.history(name), await coordinator.view(name)
-
-    async def _memory_inventories(self, name: str, unreachable: dict[str, None]) -> Sequence[ShardInventory]:
-        """Return all nodes' in-memory inventories of a job. See `_locate`."""
-        if self._context.coordinator.is_multi_node:
-            try:
-                survey = await self._restorer.survey(name, hold=False)
-                unreachable.update(dict.fromkeys(await self._restorer.unreachable_nodes(survey)))
-                return survey.inventories
-            except Unreachable as error:  # fall back to this node's inventory
-                self._context.log.warning("nodes_not_known", why=str(error))
-        job = self._jobs.get(name)
-        return [job.inventory()] if job is not None else []
-
-    async def _rows(self, name: str, durable_errors: list[str], unreachable: dict[str, None]) -> list[CheckpointRow]:
-        found, history, view = await self._locate(name, durable_errors, unreachable)
-        rows = [checkpoint_row(name, checkpoint, locations, history, view) for checkpoint, locations in found.items()]
-        tier = self._context.tier
-        if tier is not None and not durable_errors:
-            try:
-                tags = await self._context.workers.query_storage(tier.tags, name)
-            except (BaftError, OSError) as error:
-                durable_errors.append(str(error))
-            else:
-                for checkpoint, row in zip(found, rows, strict=True):
-                    row.pins = pin_names(tags, checkpoint)
-        return sorted(rows, key=lambda row: (row.epoch, row.step), reverse=True)
-
-    # ------------------------------------------------------------------ verify
-
-    async def _verify(self, peer: Peer, message: VerifyRequest) -> VerifyReply:
-        durable_errors: list[str] = []
-        unreachable: dict[str, None] = {}
-        found, history, view = await self._locate(message.job, durable_errors, unreachable)
-        chosen = sorted(
-            checkpoint
-            for checkpoint in found
-            if message.step in (None, checkpoint.step) and message.epoch in (None, checkpoint.epoch)
-        )
-        if not chosen:
-            subject = f"step {message.step} of job {message.job}" if message.step is not None else f"job {message.job}"
-            if durable_errors:
-                raise Degraded(
-                    f"{subject} has no data in memory, and the durable tier could not be read: {durable_errors[0]}"
-                )
-            raise UsageError(
-                f"no checkpoint was found for {subject}.", hint="`baftd list` shows the available checkpoints."
-            )
-        lines: list[str] = []
-        good = True
-        elsewhere: set[str] = set()
-        for checkpoint in chosen:
-            local_ranks = {
-                rank for rank in found[checkpoint].memory if self._local_slot(message.job, rank, checkpoint) is not None
-            }
-            nodes = found[checkpoint].nodes(without=local_ranks) - {self._context.node}
-            elsewhere.update(f"the memory of {node}" for node in nodes)
-            if (kept := found[checkpoint].durable) is not None:
-                elsewhere.update(f"the durable directory of {node}" for _, node in kept.elsewhere)
-        done, total = 0, sum(bytes_to_verify(found[checkpoint].durable) for checkpoint in chosen)
-        for number, checkpoint in enumerate(chosen):
-            read = deque([0], maxlen=1)
-            task = start_optional_task(
-                self._verify_checkpoint(message.job, checkpoint, found[checkpoint], durable_errors, read.append)
-            )
-            try:
-                reported = -1
-                while not task.done():
-                    if read[-1] != reported:  # stay silent if the storage hangs, so that the command times out
-                        reported = read[-1]
-                        at, of, unit = (done + reported, total, "bytes") if total else (number, len(chosen), "")
-                        self._context.server.send(
-                            peer, Progress(id=message.id, what="verifying", done=at, total=of, unit=unit)
-                        )
-                    await asyncio.wait({task}, timeout=_PROGRESS_INTERVAL)
-            finally:
-                task.cancel()
-            done += bytes_to_verify(found[checkpoint].durable)
-            for ok, line in task.result():
-                good = good and ok
-                lines.append(line)
-        return VerifyReply(
-            id=message.id,
-            ok=good,
-            lines=lines,
-            elsewhere=sorted(elsewhere),
-            durable_problem=durable_errors[0][:4000] if durable_errors else "",
-            none_whole=not any(checkpoint_row(message.job, one, found[one], history, view).tiers for one in chosen),
-            absent=join_limited(list(unreachable))[:4000],
-        )
-
-    def _local_slot(self, name: str, rank: int, checkpoint: CheckpointId) -> Slot | None:
-        job = self._jobs.get(name)
-        return job.machine.find_slot(rank, checkpoint) if job is not None else None
-
-    async def _verify_checkpoint(
-        self,
-        name: str,
-        checkpoint: CheckpointId,
-        locations: CheckpointLocations,
-        durable_errors: list[str],
-        progress: Callable[[int], None],
-    ) -> list[tuple[bool, str]]:
-        """Return (is intact, report line) for each shard on this node. See `_locate` for `durable_errors`."""
-        workers, job = self._context.workers, self._jobs.get(name)
-        lines: list[tuple[bool, str]] = []
-        bad: list[BadSource] = []
-        for rank in sorted(locations.memory):
-            slot = self._local_slot(name, rank, checkpoint)
-            if job is None or slot is None or slot.shard is None:
-                continue
-            shard = slot.shard  # the inventories that nodes exchange have no chunk digests
-            where = f"{checkpoint} rank {rank} memory {job.arena.slot_path(rank, slot.index)}"
-            generation = slot.generation
-            try:
-                verified = await workers.urgent(job.files.verify, rank, slot.index, workers.cancel)
-                problem = "" if verified.root_digest == shard.root_digest else "its data does not match its digest"
-            except Degraded:
-                raise
-            except (BaftError, OSError) as error:
-                problem = str(error)
-            if slot.generation != generation or slot.shard != shard:
-                continue  # the slot was reused while it was being read, so the step is superseded
-            lines.append(
-                (not problem, f"{'BAD  ' if problem else 'ok   '} {where} {problem or f'{shard.image_length} bytes'}")
-            )
-            if problem:
-                bad.append(BadSource(checkpoint, rank, "memory", self._context.node, problem))
-        if job is not None:
-            lines += await verify_replicas(self._context, job, checkpoint, locations)
-        durable: Sequence[VerifyResult] = ()
-        tier, stored = self._context.tier, locations.durable
-        if tier is not None and stored is not None and not durable_errors:
-            try:
-                durable = await workers.urgent(
-                    lambda: verify_durable(tier, stored, cancel=workers.cancel, progress=progress)
-                )
-            except Degraded as error:
-                if workers.cancel.is_set():
-                    raise
-                durable_errors.append(str(error))  # still verify the checkpoints in memory
-        source_node = self._context.node if durable and await private_store_id(self._context) else ""
-        for line in durable:
-            if not line.ok and line.rank is not None:
-                bad.append(BadSource(checkpoint, line.rank, "durable", source_node, line.text))
-        if stored is not None:
-            lines += durable_lines(stored, durable)
-        token = (await self._context.coordinator.view(name)).token
-        for source in bad:
-            if token is not None:
-                await self._context.coordinator.source_failed(name, token, source)
-            if job is not None and source.tier == "memory":
-                job.apply(job.machine.damaged(source.rank, checkpoint, source.reason))
-        return lines
