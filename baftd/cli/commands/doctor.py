@@ -15,13 +15,17 @@ from baftd import __version__
 from baftd.cli.common.options import add_json, add_settings, connect, print_json, request_reply, resolve_settings
 from baftd.cli.common.render import format_age, print_table
 from baftd.cli.doctor.finding import Finding
+from baftd.display import join_limited
 from baftd.errors import BaftError, Degraded, Unreachable
+from baftd.inspection.faults import peer_faults
 
 if TYPE_CHECKING:
     from baftd.settings import Settings
     from baftd.wire.messages import StatusReply
 
 _TIER_SETTINGS = ("durable_dir", "durable_url", "durable_endpoint", "durable_incremental")
+_DAEMON_TIMEOUT = 12.0
+"""Seconds for the daemon to answer, which includes its own checks of other nodes."""
 _WARNING_COUNTERS = ("internal_errors", "journal_repairs")
 """Daemon counters that cause a warning when they are not zero."""
 _DOCTOR_SUGGESTION = re.compile(r"[.;:] (?:Run )?`baftd doctor` [^`.]*\.")
@@ -51,17 +55,17 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> int:
     """Run the checks and print the findings."""
-    from baftd.cli.doctor.durable_tier import check_durable_tier
-    from baftd.cli.doctor.host import check_machine, check_settings
+    from baftd.cli.doctor.durable_tier import check_durable_tier, check_incremental
+    from baftd.cli.doctor.host import check_settings, start_machine_checks
     from baftd.cli.doctor.shard_write import check_shard_write
 
     settings = resolve_settings(arguments)
+    machine_findings = start_machine_checks(settings)
     status = _query_daemon(settings)
     effective = settings if isinstance(status, Finding) else _with_daemon_tier(settings, status)
-    findings = [check_settings(settings), *check_machine(effective)]
-    tier_failed = any(finding.state == "fail" and finding.name.startswith("durable tier") for finding in findings)
-    if not tier_failed and (shard_write := check_shard_write(effective)) is not None:
-        findings.append(shard_write)
+    findings = [check_settings(settings), *machine_findings(), tier := check_durable_tier(effective)]
+    if tier.state != "fail":
+        findings += filter(None, (check_incremental(effective), check_shard_write(effective)))
     if settings.durable_place not in ("", effective.durable_place):
         findings.append(check_durable_tier(settings))
     if settings.redis:
@@ -85,14 +89,21 @@ def run(arguments: argparse.Namespace) -> int:
 
 def _query_daemon(settings: Settings) -> StatusReply | Finding:
     """Return the daemon's status, or a finding that says why there is none."""
+    from baftd.cli.doctor.file_systems import nearest_existing, start_check
     from baftd.wire.credentials import check_socket_access
     from baftd.wire.messages import StatusReply, StatusRequest
 
+    def look_up_socket() -> list[Finding]:
+        nearest_existing(settings.socket)
+        return []
+
+    for failure in start_check("daemon", look_up_socket)():
+        return Finding("daemon", "fail", f"cannot be asked, because its run directory is {failure.text}")
     try:
         if not check_socket_access(settings.socket):
             return Finding("daemon", "warn", "not running", "Run `baftd start`.")
         with connect(settings) as connection:
-            return request_reply(connection, StatusRequest(look=True), StatusReply, timeout=20)
+            return request_reply(connection, StatusRequest(look=True), StatusReply, timeout=_DAEMON_TIMEOUT)
     except Unreachable as error:
         return Finding("daemon", "fail", error.message, f"{error.hint} Its log is {settings.run_dir / 'baftd.log'}.")
     except BaftError as error:
@@ -144,18 +155,28 @@ def _compare_settings(settings: Settings, status: StatusReply) -> tuple[list[Fin
     return [Finding("daemon settings", "warn", text, advice)], start
 
 
+def _fault_findings(status: StatusReply) -> list[Finding]:
+    """Report the faults that the daemons see. Their mounts and credentials may differ from this command's."""
+    return [
+        Finding(f"{fault.dependency} on {join_limited(nodes)}", "fail", fault.message, fault.hint)
+        for fault, nodes in (*((fault, [status.node]) for fault in status.faults), *peer_faults(status))
+    ]
+
+
 def _check_daemon(settings: Settings, status: StatusReply) -> list[Finding]:
     """Check that the running daemon has the same version and settings as this command, and reports no problems."""
     from baftd.cli.doctor.containers import check_shared_memory
+    from baftd.cli.doctor.file_systems import start_check
     from baftd.cli.doctor.replication import check_replication
 
     findings = [Finding("daemon", "ok", f"running on {status.node}, pid {status.pid}, up {format_age(status.uptime)}")]
+    findings += _fault_findings(status)
     differences, start = _compare_settings(settings, status)
     if status.version != __version__:
         text = f"the daemon has version {status.version}, but this command has {__version__}"
         findings.append(Finding("daemon version", "warn", text, f"Restart it: `baftd stop`, then `{start}`."))
     findings += differences
-    findings += check_shared_memory(settings.shm_dir, status)
+    findings += start_check("daemon's memory", lambda: check_shared_memory(settings.shm_dir, status))()
     findings += [Finding("protocol", "fail", text) for text in status.incompatible]
     if status.disagreement:
         advice = "Use the same values on all nodes, and restart the daemons that differ."

@@ -4,7 +4,8 @@ For each job, the output lists its health, the newest committed step in each tie
 interval and overhead, and any problems. Use --verbose to add counters, the planner's reasoning
 and a table of ranks.
 
-Exits with 5 if a job is degraded, the coordinator is unavailable or a peer is incompatible.
+Exits with 5 if a job is degraded, a directory or Redis does not work on any node, or a peer is
+incompatible.
 """
 
 from __future__ import annotations
@@ -32,6 +33,7 @@ from baftd.cli.common.render import format_age, pluralize, print_wrapped
 from baftd.cli.common.scheduling import device_lines, pacing_lines, pacing_summary
 from baftd.display import format_bytes, join_limited
 from baftd.errors import BaftError, Degraded
+from baftd.inspection.faults import describe_faults, describe_outage, has_faults
 
 if TYPE_CHECKING:
     from baftd.wire.messages import ClientStatus, JobStatus, NodeStatus, StatusReply
@@ -74,7 +76,8 @@ def run(arguments: argparse.Namespace) -> int:
     with connect(settings) as connection:
         while True:
             reply = request_reply(connection, StatusRequest(job=arguments.job, remains=True), StatusReply)
-            if arguments.job and not reply.jobs and not arguments.watch:  # --watch waits for the job to appear
+            # --watch waits for the job to appear, and a fault may be the reason why it is missing.
+            if arguments.job and not reply.jobs and not arguments.watch and not describe_faults(reply):
                 raise _no_job(arguments.job, reply, request_reply(connection, StatusRequest(job=None), StatusReply))
             if arguments.json:
                 print_json("status", reply_fields(reply))
@@ -83,7 +86,7 @@ def run(arguments: argparse.Namespace) -> int:
                     print("\x1b[H\x1b[2J", end="")
                 _print_status(reply, arguments.job, verbose=arguments.verbose)
             if not arguments.watch:
-                is_degraded = reply.coordinator_away is not None or any(map(_is_degraded, reply.jobs))
+                is_degraded = has_faults(reply) or any(map(_is_degraded, reply.jobs))
                 return Degraded.exit_code if is_degraded or reply.incompatible else 0
             sys.stdout.flush()
             time.sleep(arguments.watch)
@@ -135,14 +138,13 @@ def _print_status(reply: StatusReply, job: str | None, *, verbose: bool) -> None
 
 
 def _daemon_problems(reply: StatusReply) -> list[str]:
-    problems = []
+    problems = [f"degraded: {text}" for text in describe_faults(reply)]
     if reply.coordinator_away is not None:
-        problems.append(
-            f"degraded: the coordinator has been unavailable for {format_age(reply.coordinator_away)} "
-            f"({reply.coordinator_why}). Training continues, and snapshots are taken while slots are free, but none "
-            f"is committed until the coordinator is back ({pluralize(reply.waiting, 'report')} queued). "
-            "Run `baftd doctor` to diagnose it."
+        effect = (
+            "Training continues, and snapshots are taken while slots are free, but none is committed until the "
+            f"coordinator is back ({pluralize(reply.waiting, 'report')} queued)."
         )
+        problems.append(f"degraded: {describe_outage(reply, format_age(reply.coordinator_away), effect)}")
     problems += [f"incompatible: {text}" for text in reply.incompatible]
     if reply.disagreement:
         problems.append(f"settings differ, but must match on all nodes: {reply.disagreement}")
@@ -156,6 +158,8 @@ def _daemon_problems(reply: StatusReply) -> list[str]:
 def _daemon_lines(reply: StatusReply, *, verbose: bool) -> Iterator[str]:
     if reply.nodes:
         yield from _node_lines(reply.nodes)
+    if reply.unresponsive:
+        yield f"no answer from {join_limited(list(reply.unresponsive), 16)}: faults and ranks there are unknown"
     daemon = f"baftd {reply.version} on {reply.node}, pid {reply.pid}, up {format_age(reply.uptime)}"
     yield f"{daemon}, coordinator {reply.coordinator}"
     yield f"durable tier {'in ' + reply.durable_dir if reply.durable_dir else 'off'}"
@@ -192,7 +196,7 @@ def _node_lines(nodes: Sequence[NodeStatus]) -> Iterator[str]:
 
 def _print_job(job: JobStatus, reply: StatusReply, *, verbose: bool) -> None:
     has_coordinator = reply.coordinator_away is None
-    print_wrapped(_headline(job, has_coordinator=has_coordinator))
+    print_wrapped(_headline(job, has_fault=has_faults(reply)))
     lines = [*_checkpoint_lines(job, has_coordinator=has_coordinator), _snapshot_summary(job)]
     if job.pacing is not None:
         lines += device_lines(job.pacing)
@@ -216,11 +220,11 @@ def _print_job(job: JobStatus, reply: StatusReply, *, verbose: bool) -> None:
         )
 
 
-def _headline(job: JobStatus, *, has_coordinator: bool) -> str:
+def _headline(job: JobStatus, *, has_fault: bool) -> str:
     """Format the job's name, state, step, size and health. The health is "degraded" exactly if the exit code is 5."""
     state = _job_state(job)
     ranks = pluralize(job.world, "rank") if job.world else "world size unknown"
-    if _is_degraded(job) or not has_coordinator:
+    if _is_degraded(job) or has_fault:
         health = "degraded"
     elif _job_problems(job) or (job.node_loss is not None and (job.node_loss.gone or job.node_loss.why)):
         health = "warning"

@@ -32,6 +32,8 @@ class ProtectionCheck:
         reasons = [self._job_pending(job) for job in reply.jobs]
         if reply.coordinator_away is not None:
             return f"the coordinator is unavailable ({reply.coordinator_why})"
+        if reply.faults:
+            return reply.faults[0].message.rstrip(".")
         if reply.ending:
             return "the daemon is stopping"
         return next(filter(None, reasons), "")

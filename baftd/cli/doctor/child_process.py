@@ -13,7 +13,7 @@ import signal
 import time
 from collections.abc import Callable
 
-__all__ = ["run_in_child"]
+__all__ = ["run_in_child", "start_in_child"]
 
 _REAP_TIMEOUT = 0.2
 """Seconds to wait for a killed child to exit."""
@@ -21,6 +21,11 @@ _REAP_TIMEOUT = 0.2
 
 def run_in_child(work: Callable[[], str], timeout: float) -> str | None:
     """Run `work` in a child process and return its result, or None if it fails or exceeds `timeout` seconds."""
+    return start_in_child(work, timeout)()
+
+
+def start_in_child(work: Callable[[], str], timeout: float) -> Callable[[], str | None]:
+    """Start `run_in_child`, and return a function that waits for its result. Call that function exactly once."""
     reader, writer = os.pipe()
     child = os.fork()
     if child == 0:
@@ -32,8 +37,13 @@ def run_in_child(work: Callable[[], str], timeout: float) -> str | None:
                 pipe.write(work())
         os._exit(0)
     os.close(writer)
+    deadline = time.monotonic() + timeout
+    return lambda: _collect(child, reader, deadline)
+
+
+def _collect(child: int, reader: int, deadline: float) -> str | None:
     try:
-        output, deadline = b"", time.monotonic() + timeout
+        output = b""
         while select.select([reader], [], [], max(0.0, deadline - time.monotonic()))[0]:
             chunk = os.read(reader, 1 << 16)
             if not chunk:

@@ -8,20 +8,18 @@ import mmap
 import os
 import tempfile
 import time
-from dataclasses import asdict
 from pathlib import Path
 
 from baftd.cli.doctor.child_process import run_in_child
+from baftd.cli.doctor.file_systems import FILE_SYSTEM_TIMEOUT, check_writable, nearest_existing, start_check
 from baftd.cli.doctor.finding import Finding
 from baftd.display import format_bytes
 from baftd.errors import BaftError, Degraded
 from baftd.memory import preflight
 from baftd.settings import Settings
 
-__all__ = ["MISSING", "check_durable_tier", "check_incremental", "nearest_existing", "store_advice"]
+__all__ = ["MISSING", "check_durable_tier", "check_incremental", "store_advice"]
 
-FILE_SYSTEM_TIMEOUT = 5.0
-"""Seconds to wait for the durable directory's file system to respond."""
 MISSING = "does not exist"
 """The text of the finding for a missing durable directory."""
 
@@ -33,12 +31,7 @@ def check_durable_tier(settings: Settings) -> Finding:
     directory = settings.durable_dir
     if directory is None:
         return check_durable(None)
-    found = run_in_child(lambda: json.dumps(asdict(check_durable(directory))), FILE_SYSTEM_TIMEOUT)
-    if found is not None:
-        return Finding(**json.loads(found))
-    text = f"the file system did not respond within {FILE_SYSTEM_TIMEOUT:g} s"
-    advice = "Check its server or disk (`dmesg`, `mount`). No checkpoint becomes durable until it responds."
-    return Finding(f"durable tier ({directory})", "fail", text, advice)
+    return start_check(f"durable tier ({directory})", lambda: [check_durable(directory)])()[0]
 
 
 def check_incremental(settings: Settings) -> Finding | None:
@@ -124,21 +117,19 @@ def check_durable(directory: Path | None) -> Finding:
         advice = "Set durable_dir or durable_url; without it nothing survives a reboot."
         return Finding("durable tier", "warn", "off", advice)
     name = f"durable tier ({directory})"
-    if not directory.is_dir():
-        if os.access(parent := nearest_existing(directory), os.W_OK | os.X_OK):
+    if (parent := nearest_existing(directory)) != directory or not directory.is_dir():
+        if os.access(parent, os.W_OK | os.X_OK):
             return Finding(name, "warn", MISSING, f"Run `mkdir -p {directory}`.")
         advice = f"Choose another directory, or have the owner of {parent} create it for this user."
         return Finding(name, "fail", MISSING, advice)
-    if not os.access(directory, os.W_OK | os.X_OK):
-        return Finding(
-            name, "fail", "is not writable", "Check its owner and mode, and whether it is mounted read-only."
-        )
     found = preflight.read(directory)
     fs_type = f" on {found.fs_type}" if found.fs_type else ""
     text = f"{format_bytes(found.fs_free)} free of {format_bytes(found.fs_total)}{fs_type}"
     if not found.fs_free:
         advice = "Free space there, lower durable_keep, or set another durable_dir."
         return Finding(name, "fail", f"{text}: full, no checkpoint can be written", advice)
+    if failure := check_writable(name, directory, "Check its owner and mode."):
+        return failure
     if found.fs_type in preflight.MEMORY_FILE_SYSTEMS:
         return Finding(
             name, "warn", f"{text}: nothing there survives a reboot", "Set durable_dir to a directory on disk."
@@ -168,10 +159,3 @@ def _try_direct_write(directory: Path) -> str:
         os.close(descriptor)
         block.close()
     return ""
-
-
-def nearest_existing(directory: Path) -> Path:
-    """Return `directory`, or its nearest ancestor that exists."""
-    while not directory.exists() and directory != directory.parent:
-        directory = directory.parent
-    return directory

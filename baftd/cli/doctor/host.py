@@ -12,7 +12,7 @@ from importlib import metadata
 from pathlib import Path
 
 from baftd import acl
-from baftd.cli.doctor.durable_tier import check_durable_tier, check_incremental, nearest_existing
+from baftd.cli.doctor.file_systems import check_writable, nearest_existing, start_check
 from baftd.cli.doctor.finding import Finding
 from baftd.cli.doctor.logind import LogoutPolicy
 from baftd.display import format_bytes
@@ -22,26 +22,31 @@ from baftd.procfs import start_time
 from baftd.settings import Settings
 from baftd.syscalls import pidfd_open
 
-__all__ = ["check_machine", "check_settings"]
+__all__ = ["check_settings", "start_machine_checks"]
+
+_RUN_DIR_ADVICE = "Set run_dir to a directory that you own."
 
 
-def check_machine(settings: Settings) -> list[Finding]:
-    """Run all checks that do not need a daemon."""
-    found = [
-        check_versions(),
-        check_kernel(),
-        check_ticks(),
-        *check_memory(settings.shm_dir),
-        check_limits(),
-        check_run_dir(settings.run_dir),
-        check_login(settings.run_dir, settings.shm_dir),
-        check_state_dir(settings.state_dir),
-        check_durable_tier(settings),
-        check_incremental(settings),
-        check_keys(settings),
-        check_engine(),
+def start_machine_checks(settings: Settings) -> Callable[[], list[Finding]]:
+    """Start the checks that need neither a daemon nor the durable tier, and return a function that completes them.
+
+    The directories are checked concurrently, because they may all be on one hung file system.
+    """
+    pending = [
+        start_check(f"slots ({settings.shm_dir})", lambda: check_memory(settings.shm_dir)),
+        start_check(f"run directory ({settings.run_dir})", lambda: [check_run_dir(settings.run_dir)]),
+        start_check(f"state directory ({settings.state_dir})", lambda: [check_state_dir(settings.state_dir)]),
+        start_check(f"keys ({settings.keys})", lambda: [check_keys(settings)]),
     ]
-    return [finding for finding in found if finding is not None]
+
+    def findings() -> list[Finding]:
+        memory, run_dir, state_dir, keys = (result() for result in pending)
+        can_resolve_paths = "fail" not in (memory[0].state, run_dir[0].state)
+        login = check_login(settings.run_dir, settings.shm_dir) if can_resolve_paths else None
+        software = [check_versions(), check_kernel(), check_ticks(), check_engine()]
+        return [*software, *memory, check_limits(), *run_dir, *([login] if login else []), *state_dir, *keys]
+
+    return findings
 
 
 def check_settings(settings: Settings) -> Finding:
@@ -121,11 +126,13 @@ def check_engine() -> Finding:
 
 def check_memory(shm_dir: Path) -> list[Finding]:
     """Check the slots' tmpfs, host memory, cgroup limits and swap."""
+    name = f"slots ({shm_dir})"
     try:
         found = preflight.read(shm_dir)
-    except OSError as error:
-        return [Finding(f"slots ({shm_dir})", "fail", f"{error.strerror}", "Mount a tmpfs there or set shm_dir.")]
-    return [check_shm(found), check_available(found), check_swap(found)]
+    except (FileNotFoundError, NotADirectoryError) as error:
+        return [Finding(name, "fail", f"{error.strerror}", "Mount a tmpfs there or set shm_dir.")]
+    slots = check_writable(name, shm_dir, f"Run `chmod 1777 {shm_dir}`.") or check_shm(found)
+    return [slots, check_available(found), check_swap(found)]
 
 
 def check_shm(readings: preflight.MemoryLimits) -> Finding:
@@ -135,8 +142,6 @@ def check_shm(readings: preflight.MemoryLimits) -> Finding:
     resize_advice = (
         "Docker: --shm-size=16g; Kubernetes: an emptyDir with medium Memory; else `mount -o remount,size=...`."
     )
-    if not os.access(readings.shm_dir, os.W_OK | os.X_OK):
-        return Finding(name, "fail", f"{text}, but not writable by this user", f"Run `chmod 1777 {readings.shm_dir}`.")
     if readings.fs_type not in ("", *preflight.MEMORY_FILE_SYSTEMS):
         return Finding(name, "warn", f"{text}, but {readings.fs_type} is disk-backed", "Set shm_dir to a tmpfs.")
     if readings.fs_total <= preflight.DOCKER_SHM:
@@ -204,18 +209,19 @@ def check_run_dir(directory: Path) -> Finding:
     try:
         found = directory.lstat()
     except FileNotFoundError:
-        return Finding(name, "ok", "does not exist yet; `baftd start` creates it")
-    except OSError as error:
-        return Finding(name, "fail", f"{error.strerror}", "Set run_dir to a directory that you own.")
+        failure = check_writable(name, nearest_existing(directory), _RUN_DIR_ADVICE)
+        return failure or Finding(name, "ok", "does not exist yet; `baftd start` creates it")
+    except (PermissionError, NotADirectoryError) as error:
+        return Finding(name, "fail", f"{error.strerror}", _RUN_DIR_ADVICE)
     if not stat.S_ISDIR(found.st_mode):
-        return Finding(name, "fail", "is not a directory", "Set run_dir to a directory that you own.")
+        return Finding(name, "fail", "is not a directory", _RUN_DIR_ADVICE)
     if found.st_uid != os.geteuid():
         if os.access(directory / "baftd.sock", os.W_OK):
             return Finding(name, "ok", f"belongs to uid {found.st_uid}, whose daemon you may use")
-        return Finding(name, "fail", f"belongs to uid {found.st_uid}", "Set run_dir to a directory that you own.")
+        return Finding(name, "fail", f"belongs to uid {found.st_uid}", _RUN_DIR_ADVICE)
     if not acl.is_private(directory, found.st_mode):
         return Finding(name, "fail", f"mode {stat.S_IMODE(found.st_mode):04o}", f"Run `chmod 700 {directory}`.")
-    return Finding(name, "ok", "owned by you, mode 0700")
+    return check_writable(name, directory, _RUN_DIR_ADVICE) or Finding(name, "ok", "owned by you, mode 0700")
 
 
 def check_login(run_dir: Path, shm_dir: Path | None = None, policy: LogoutPolicy | None = None) -> Finding | None:
@@ -241,8 +247,8 @@ def check_state_dir(directory: Path) -> Finding:
     """Check the directory of the history and manifests, which must survive a reboot."""
     name = f"state directory ({directory})"
     existing = nearest_existing(directory)
-    if not os.access(existing, os.W_OK | os.X_OK):
-        return Finding(name, "fail", f"{existing} is not writable", "Set state_dir to a directory that you own.")
+    if failure := check_writable(name, existing, "Set state_dir to a directory that you own.", sync=True):
+        return failure
     if preflight.read(existing).fs_type in preflight.MEMORY_FILE_SYSTEMS:
         return Finding(
             name, "warn", "is on a tmpfs: a reboot loses the history", "Set state_dir to a directory on disk."

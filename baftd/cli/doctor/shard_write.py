@@ -32,7 +32,7 @@ __all__ = ["check_shard_write"]
 
 SHARD_BYTES = 17 << 20
 """Enough for several blocks of a file, or several parts of an upload."""
-TIMEOUT = 60.0
+TIMEOUT = 20.0
 """Seconds allowed for the check of a directory. Requests to an object store have their own timeouts."""
 _NAME = "shard write"
 _JOB = "doctor"

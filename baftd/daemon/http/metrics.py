@@ -22,6 +22,7 @@ from baftd.checkpoint.model.metadata import TierName
 from baftd.daemon.http.readiness import ReadinessProbe
 from baftd.daemon.http.status import StatusSource
 from baftd.daemon.runtime.activity import JOB_STATES, SKIP_REASONS, STALL_BUCKETS, TIERS, JobActivity
+from baftd.daemon.runtime.faults import DEPENDENCIES, FAULT_KINDS
 from baftd.daemon.status.node_loss import available_memory
 from baftd.daemon.status.queries import private_rss_bytes
 from baftd.daemon.status.tracker import PROBLEM_KINDS, ActivityTracker
@@ -55,6 +56,7 @@ METRICS = (
     MetricSpec("baftd_overhead_budget_ratio", "gauge", "The overhead_budget setting; absent if interval is set"),
     MetricSpec("baftd_internal_errors_total", "counter", "Unexpected exceptions in the daemon"),
     MetricSpec("baftd_omitted_jobs", "gauge", "Jobs that have no series because of the limit on jobs"),
+    MetricSpec("baftd_host_fault", "gauge", "1 while a directory or Redis has this fault", ("dependency", "kind")),
     MetricSpec("baftd_coordinator_up", "gauge", "1 if Redis is reachable, and always on a single node"),
     MetricSpec("baftd_coordinator_pending_reports", "gauge", "Reports that wait for Redis"),
     MetricSpec("baftd_cluster_nodes", "gauge", "Nodes that are alive, stopped or lost", ("state",)),
@@ -170,6 +172,9 @@ class MetricsExporter(Collector):
         samples.add("baftd_overhead_budget_ratio", settings.overhead_budget if settings.interval is None else None)
         samples.add("baftd_internal_errors_total", context.counters["internal_errors"])
         samples.add("baftd_omitted_jobs", self._activity.omitted)
+        faults = {(fault.dependency, fault.kind) for fault in context.faults.current()}
+        for labels in itertools.product(DEPENDENCIES, FAULT_KINDS):
+            samples.add("baftd_host_fault", labels in faults, *labels)
 
     def _collect_cluster(self, samples: _Samples) -> None:
         context, nodes = self._context, self._activity.nodes

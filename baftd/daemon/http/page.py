@@ -30,6 +30,9 @@ MAX_AGE = 0.9
 """Seconds for which a document is reused. The page polls once per second."""
 TIMEOUT = 1.0
 """Seconds after which a request gets the previous document."""
+PEER_WAIT = 0.5
+PEER_MAX_AGE = 1.5
+"""Seconds for which other nodes' reports are awaited, and for which they are reused."""
 LIST_MAX_AGE = 5.0
 REMOTE_LIST_MAX_AGE = 20.0
 """Seconds for which a checkpoint list is reused if it takes requests to other nodes or to an object store."""
@@ -120,7 +123,10 @@ class PageApi:
     # ------------------------------------------------------------------ documents
 
     async def _build_overview(self) -> Json:
-        status, context = self._source.queries.local_status(self._activity.nodes), self._context
+        queries, context = self._source.queries, self._context
+        queries.peers.set_nodes(self._activity.nodes)
+        await queries.peers.refresh(wait=PEER_WAIT, max_age=PEER_MAX_AGE)
+        status = queries.local_status(self._activity.nodes)
         records = self._activity.refresh()
         self._track([record.name for record in records])
         daemon = daemon_view(status, self._redact, stopping=self._source.is_stopping())

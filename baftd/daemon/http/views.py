@@ -12,6 +12,7 @@ from typing import Any, Literal
 from baftd.daemon.http.redaction import Redactor
 from baftd.daemon.runtime.activity import JobActivity
 from baftd.display import join_limited
+from baftd.inspection.faults import describe_faults, describe_outage, has_faults
 from baftd.wire.messages import JobStatus, ListReply, NodeStatus, StatusReply
 
 __all__ = ["checkpoints_view", "daemon_view", "jobs_view", "nodes_view"]
@@ -46,11 +47,16 @@ def daemon_view(status: StatusReply, redact: Redactor, *, stopping: bool) -> Jso
 
 
 def _daemon_issues(status: StatusReply, stopping: bool) -> Iterator[_Issue]:
+    for text in describe_faults(status):
+        yield "degraded", text
     if status.coordinator_away is not None:
+        effect = "Training continues, but no step is committed until it is back."
+        text = describe_outage(status, f"{status.coordinator_away:.0f} s", effect)
+        yield "degraded", text[0].upper() + text[1:]
+    if status.unresponsive:
         yield (
-            "degraded",
-            f"The coordinator has been unavailable for {status.coordinator_away:.0f} s ({status.coordinator_why}). "
-            "Training continues, but no step is committed until it is back. Run `baftd doctor` to diagnose it.",
+            "warning",
+            f"No answer from {join_limited(list(status.unresponsive))}: faults and ranks there are unknown.",
         )
     if lost := [node.name for node in status.nodes if _node_state(node) == "lost"]:
         yield "warning", f"No heartbeat from {join_limited(lost)}."
@@ -90,17 +96,16 @@ def nodes_view(status: StatusReply) -> Json:
 def jobs_view(records: Sequence[JobActivity], status: StatusReply, redact: Redactor) -> list[Json]:
     """Describe the running jobs by name, then the others, most recently ended first."""
     open_jobs = {job.job: job for job in status.jobs}
-    has_coordinator = status.coordinator_away is None
     ordered = sorted(records, key=lambda one: (one.ended_at is not None, -(one.ended_at or 0.0), one.name))
-    return [_job_view(record, open_jobs.get(record.name), has_coordinator, redact) for record in ordered]
+    return [_job_view(record, open_jobs.get(record.name), has_faults(status), redact) for record in ordered]
 
 
-def _job_view(record: JobActivity, job: JobStatus | None, has_coordinator: bool, redact: Redactor) -> Json:
+def _job_view(record: JobActivity, job: JobStatus | None, has_fault: bool, redact: Redactor) -> Json:
     """Describe one job. `job` is None once its memory on this node has been freed."""
     issues = list(_job_issues(job)) if job is not None else []
     severities = {severity for severity, _ in issues}
     is_running = record.state in _RUNNING
-    if "degraded" in severities or (is_running and not has_coordinator):
+    if "degraded" in severities or (is_running and has_fault):
         health = "degraded"
     else:
         health = "warning" if severities else "healthy" if is_running else ""

@@ -10,9 +10,10 @@ from collections.abc import Iterator
 from baftd.checkpoint.recovery.planner import format_ranks
 from baftd.daemon.durable.writer import DurableWriter
 from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.runtime.faults import FaultTable
 from baftd.wire.messages.training import Problem
 
-__all__ = ["job_problems"]
+__all__ = ["host_problems", "job_problems"]
 
 DURABLE_GRACE = 60.0
 """Seconds after which a single failed durable write is reported, unless a later write has succeeded."""
@@ -26,6 +27,14 @@ def job_problems(job: LocalJob, durable: DurableWriter | None) -> list[Problem]:
     if reason := job.stats.unrestorable(job.token):
         problems.append(Problem("unrestorable", f"the last run found nothing to restore: {reason}", fatal=False))
     return [Problem(problem.kind, problem.message[:4000], problem.fatal) for problem in problems]
+
+
+def host_problems(faults: FaultTable) -> list[Problem]:
+    """Return this node's host faults for a trainer's log. `strict` raises only if they cause a problem of the job."""
+    return [
+        Problem(f"host_{fault.dependency}", f"{fault.message} {fault.hint}".rstrip()[:4000], fatal=False)
+        for fault in faults.current()
+    ]
 
 
 def _commit_problems(job: LocalJob) -> Iterator[Problem]:

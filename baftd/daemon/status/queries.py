@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import os
 import statistics
-from collections.abc import Mapping, Sequence
+from collections.abc import Coroutine, Mapping, Sequence
+from typing import Any, TypeVar
 
 from baftd import __version__
 from baftd.checkpoint.model.membership import NodeLease, describe_settings_mismatch
@@ -15,13 +16,14 @@ from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.recovery.restore import Restorer
 from baftd.daemon.replication.replicator import Replicator
 from baftd.daemon.runtime.clients import Client, ClientTable
-from baftd.daemon.runtime.context import DaemonContext
+from baftd.daemon.runtime.context import DaemonContext, start_optional_task
 from baftd.daemon.runtime.versions import list_mismatches
 from baftd.daemon.status.bubbles import bubble_report, pacing_status
-from baftd.daemon.status.health import job_problems
+from baftd.daemon.status.health import host_problems, job_problems
 from baftd.daemon.status.layouts import describe_layout
 from baftd.daemon.status.listing import CheckpointLister
 from baftd.daemon.status.node_loss import incomplete_status, node_loss_status, probe_nodes, recoverable_state
+from baftd.daemon.status.peers import REPORT_TIMEOUT, PeerReports
 from baftd.daemon.status.ranks import rank_progress
 from baftd.daemon.status.verify import CheckpointVerifier
 from baftd.errors import BaftError, Unreachable, UsageError
@@ -47,6 +49,23 @@ from baftd.wire.messages import (
 from baftd.wire.server import Peer
 
 __all__ = ["QueryHandler", "private_rss_bytes"]
+
+STATUS_TIMEOUT = 4.0
+"""Seconds for which a status query waits for anything outside the daemon."""
+
+T = TypeVar("T")
+
+
+async def _until(deadline: float, work: Coroutine[Any, Any, T] | None) -> T | None:
+    """Return the result of `work`, or None if there is no work or it is unfinished at the loop time `deadline`."""
+    if work is None:
+        return None
+    task = start_optional_task(work)
+    try:
+        await asyncio.wait({task}, timeout=max(0.0, deadline - asyncio.get_running_loop().time()))
+        return task.result() if task.done() else None
+    finally:
+        task.cancel()
 
 
 def private_rss_bytes() -> int:
@@ -97,11 +116,12 @@ class QueryHandler:
         self.known_jobs = lister.known_jobs
         self.list_checkpoints = lister.list_checkpoints
         self._verifier = CheckpointVerifier(context, jobs, lister)
+        self.peers = PeerReports(context)
         context.server.on_ping = self._heartbeat
 
     def _heartbeat(self, peer: Peer, ping: Ping) -> Pong:
-        """Record a trainer's stall report, and reply with the problems of its job."""
-        pong = Pong(id=ping.id)
+        """Record a trainer's stall report, and reply with the problems of this host and of its job."""
+        pong = Pong(id=ping.id, problems=host_problems(self._context.faults))
         client = self._clients.of_peer(peer)
         job = self._jobs.get(client.job) if client is not None else None
         if client is None or job is None or client.token is None or client.token != job.token:
@@ -112,7 +132,7 @@ class QueryHandler:
         if aborted is not None and aborted[0].epoch == client.token.epoch:
             pong.aborted = (aborted[0].step, aborted[1][:4000])
         try:
-            pong.problems = job_problems(job, self._durable)
+            pong.problems += job_problems(job, self._durable)
         except Exception:  # an error here would end the daemon's receive loop
             self._context.counters.add("internal_errors")
             job.log.exception("health_check_failed")
@@ -155,24 +175,35 @@ class QueryHandler:
         return timings.traces.reply(message, self._context.node, timings.epoch, job.spans)
 
     async def _status(self, message: StatusRequest) -> StatusReply:
-        context = self._context
-        nodes = await self.cluster_nodes()
-        probes = await probe_nodes(context, nodes) if message.look else {}
-        shown = [job for name, job in sorted(self._jobs.items()) if message.job in (None, name)]
+        """Return the status, without what Redis, other nodes and the durable tier fail to supply in time."""
+        context, loop = self._context, self._context.loop
+        deadline = loop.time() + STATUS_TIMEOUT
+        nodes = await _until(deadline, self.cluster_nodes()) or ()
+        deadline = max(deadline, loop.time() + REPORT_TIMEOUT / 2)
+        self.peers.set_nodes(nodes)
         wants_survey = message.remains or message.look
-        recoverable = {
-            job.name: await recoverable_state(context, self._restorer, job, nodes) for job in shown if wants_survey
-        }
+
+        def shown() -> list[LocalJob]:
+            return [job for name, job in sorted(self._jobs.items()) if message.job in (None, name)]
+
+        async def survey(job: LocalJob) -> tuple[str, NodeLossStatus | None]:
+            return job.name, await _until(deadline, recoverable_state(context, self._restorer, job, nodes))
+
+        probes, recoverable, elsewhere, _ = await asyncio.gather(
+            probe_nodes(context, nodes if message.look else ()),
+            asyncio.gather(*(survey(job) for job in shown() if wants_survey)),
+            _until(deadline, self._remote_jobs(message.job) if nodes and message.remains else None),
+            _until(deadline, self.peers.refresh(wait=STATUS_TIMEOUT) if wants_survey else None),
+        )
         # built last: the queries above may be the first to find the coordinator unreachable
-        reply = self._build_status(shown, nodes, probes, recoverable)
+        reply = self._build_status(shown(), nodes, probes, dict(recoverable))
+        reply.elsewhere = elsewhere or {}
         reply.id = message.id
         reply.finished = {
             name: record.step
             for name, record in context.activity.records.items()
             if record.outcome == "finished" and name not in self._jobs and message.job in (None, name)
         }
-        if nodes and message.remains:
-            reply.elsewhere = await self._remote_jobs(message.job)
         if message.ranks:
             reply.ranks = await rank_progress(context, self._jobs, message.job)
         if message.look:
@@ -231,6 +262,8 @@ class QueryHandler:
             incompatible=[text[:4000] for text in list_mismatches(context, nodes)],
             http_url=self._http_url,
             faults=context.faults.current(),
+            peer_faults={node: report.faults for node, report in self.peers.reports().items() if report.faults},
+            unresponsive=self.peers.unresponsive(),
         )
 
     async def _remote_jobs(self, only: str | None) -> dict[str, list[str]]:

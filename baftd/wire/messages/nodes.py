@@ -28,6 +28,7 @@ from baftd.wire.messages.common import (
     World,
 )
 from baftd.wire.messages.management import PinReply
+from baftd.wire.messages.operator import HostFault
 
 __all__ = [
     "BadShard",
@@ -323,12 +324,16 @@ class ReplicateReply(Message, tag="kept"):
 class CapacityRequest(NodeMessage, tag="room_request"):
     """Ask how much memory a node has available for replicas. Reply: `CapacityReply`."""
 
+    status: bool = False
+    """Ask for the node's status instead, which needs no I/O. Daemons before 0.3.0 ignore this and report none."""
+
 
 class CapacityReply(Message, tag="room"):
     """Reply to `CapacityRequest`."""
 
     free: Count
-    """Bytes of shared memory available for slots and replicas."""
+    """Bytes of shared memory available for slots and replicas. Not measured for a status request."""
+    faults: list[HostFault] = []
 
 
 # ---------------------------------------------------------------- durable directories

@@ -295,6 +295,10 @@ class StatusReply(Message, tag="status_reply"):
     """The final step of each job that has recently finished on this node and no longer has memory here."""
     faults: list[HostFault] = []
     """The directories and servers that do not work on this node."""
+    peer_faults: dict[Name, list[HostFault]] = {}
+    """With `StatusRequest.remains` or `look`: the faults of the other nodes that have any."""
+    unresponsive: dict[Name, Text] = {}
+    """With those too: the nodes that count as alive but did not report their faults and jobs, and why."""
 
 
 class ShardLocations(Struct):

@@ -6,7 +6,7 @@ carries a stall to the daemon and brings back the other problems of the job (`ba
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from math import inf
 
 from baftd.telemetry import Logger
@@ -25,6 +25,8 @@ BACKPRESSURE = frozenset({"no_slot", "not_divided", "late", "cadence"})
 """Kinds of skipped snapshots that are normal while steps are faster than the daemon."""
 FIRST_REPEAT, MAX_REPEAT = 5.0, 300.0
 """Seconds between warnings about one problem. The delay doubles after each warning."""
+HOST_FAULT = "host_"
+"""The prefix of the problem kinds that describe the daemon's host."""
 
 _NOT_COMMITTED = "this rank's snapshots are waiting for another rank or the coordinator; run `baftd status`"
 
@@ -85,7 +87,15 @@ class ProblemReporter:
         self._schedule: dict[tuple[str, bool], tuple[float, float]] = {}
         """(kind, fatal) -> (earliest time of the next warning, the delay before it)."""
 
-    def report(self, problems: Iterable[Problem], step: int, now: float) -> list[Problem]:
+    def report_host_faults(self, problems: Sequence[Problem], now: float) -> list[Problem]:
+        """Warn about the faults of the daemon's host, and return the other problems.
+
+        The I/O thread calls this, because a fault may be the reason why training does not reach the next step.
+        """
+        self.report([problem for problem in problems if problem.kind.startswith(HOST_FAULT)], None, now)
+        return [problem for problem in problems if not problem.kind.startswith(HOST_FAULT)]
+
+    def report(self, problems: Iterable[Problem], step: int | None, now: float) -> list[Problem]:
         """Warn about the problems that are not rate-limited, and return them."""
         reported = []
         for problem in problems:
@@ -94,6 +104,7 @@ class ProblemReporter:
             if now >= due:
                 delay = FIRST_REPEAT if now - due > MAX_REPEAT else min(MAX_REPEAT, 2 * delay)
                 self._schedule[key] = (now + delay, delay)
-                self._log.warning("unprotected", step=step, kind=problem.kind, why=problem.message)
+                position = {} if step is None else {"step": step}
+                self._log.warning("unprotected", **position, kind=problem.kind, why=problem.message)
                 reported.append(problem)
         return reported

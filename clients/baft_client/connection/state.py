@@ -7,12 +7,13 @@ from __future__ import annotations
 
 import os
 import threading
+import time
 from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-from baft_client.connection.health import StallDetector
+from baft_client.connection.health import ProblemReporter, StallDetector
 from baft_client.connection.io_thread import ConnectionHandler, IoThread
 from baft_client.connection.outbox import Outbox
 from baft_client.connection.shared_memory import SharedMemoryMount
@@ -153,6 +154,7 @@ class SessionState(ConnectionHandler):
         self._lock: RecordLock | None = None
         self._locked = (0, 0)
         self._log = get_logger("client").bind(job=identity.job, rank=identity.rank)
+        self._faults = ProblemReporter(self._log)
 
     # ------------------------------------------------------------ for the training thread
 
@@ -333,9 +335,10 @@ class SessionState(ConnectionHandler):
         return Ping(stall=self.progress.stall, paused=self.pause_depth > 0, waiting=self.is_waiting())
 
     def on_pong(self, pong: Pong) -> None:
+        problems = self._faults.report_host_faults(pong.problems, time.monotonic())
         with self.changed:
             # Every rank detects a stall itself, and learns of its end sooner than from a heartbeat.
-            self._daemon_problems = [problem for problem in pong.problems if problem.kind != "no_commit"]
+            self._daemon_problems = [problem for problem in problems if problem.kind != "no_commit"]
             self.aborted = pong.aborted
             self.changed.notify_all()
 

@@ -113,6 +113,15 @@ groups:
           summary: The daemon at {{ $labels.instance }} does not answer.
           runbook_url: docs/metrics.md#baftddaemondown
 
+      # The daemon has confirmed the fault, so this fires at the first scrape that shows it.
+      - alert: BaftdHostFault
+        expr: baftd_host_fault == 1
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.dependency }} of the daemon at {{ $labels.instance }} has the fault {{ $labels.kind }}."
+          runbook_url: docs/metrics.md#baftdhostfault
+
       - alert: BaftdCoordinatorUnreachable
         expr: count(baftd_coordinator_up == 0)
         for: 2m

@@ -272,6 +272,28 @@ tests:
         eval_time: 5m
         exp_samples: [{labels: '{alertname="BaftdCoordinatorUnreachable"}', value: 1}]
 
+  - name: a directory hangs from the second minute to the fourth
+    interval: 1m
+    input_series:
+      - {series: 'baftd_host_fault{instance="a", dependency="state_dir", kind="hung"}', values: 0 0 1 1 0}
+      - {series: 'baftd_host_fault{instance="a", dependency="state_dir", kind="full"}', values: 0x4}
+    alert_rule_test:
+      - {alertname: BaftdHostFault, eval_time: 1m}
+      - alertname: BaftdHostFault
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {instance: a, dependency: state_dir, kind: hung, severity: critical}
+            exp_annotations:
+              summary: state_dir of the daemon at a has the fault hung.
+              runbook_url: docs/metrics.md#baftdhostfault
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 2m
+        exp_samples: [{labels: '{alertname="BaftdHostFault"}', value: 1}]
+      - expr: ALERTS
+        eval_time: 4m
+        exp_samples: []
+
   - name: a node is lost and not replaced
     interval: 1m
     input_series:

@@ -1,8 +1,8 @@
 # An example configuration: prometheus --config.file=scripts/deploy/monitoring/prometheus.yml
 # Add an `alerting` section with your Alertmanager to be notified.
 global:
-  scrape_interval: 15s
-  evaluation_interval: 15s
+  scrape_interval: 5s  # BaftdHostFault is late by up to the sum of these two
+  evaluation_interval: 5s
 
 rule_files:
   - alerts.yml

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from baftd.cli.doctor import durable_tier
+from baftd.cli.doctor import durable_tier, file_systems
 from baftd.cli.doctor.child_process import run_in_child
 from baftd.daemon import service
 from baftd.daemon.runtime.workers import WorkerPools
@@ -185,7 +185,7 @@ def test_the_doctor_waits_for_no_file_system(run_dirs: RunDirs, monkeypatch: pyt
         raise AssertionError
 
     monkeypatch.setattr(durable_tier.preflight, "read", hang)
-    monkeypatch.setattr(durable_tier, "FILE_SYSTEM_TIMEOUT", 0.2)
+    monkeypatch.setattr(file_systems, "FILE_SYSTEM_TIMEOUT", 0.2)
     found = durable_tier.check_durable_tier(run_dirs.settings(durable_dir=str(run_dirs.durable)))
     assert (found.state, "did not respond within 0.2 s" in found.text) == ("fail", True)
 
