@@ -1,12 +1,26 @@
-"""Collect the `--json` documents of the CLI for a golden archive."""
+"""Collect what running daemons and commands report: `--json` documents, HTTP responses and metric series."""
 
 from __future__ import annotations
 
+import http.client
 import json
+from collections.abc import Callable
+from contextlib import closing
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from tests.compat.node import Node
+import pytest
+from prometheus_client.parser import text_string_to_metric_families
+
+from scripts.harness.daemon import wait_until
+from scripts.harness.redis_server import free_port
+from tests.compat import archive
+from tests.compat.node import TIMEOUT, Node
+from tests.compat.release import V010, V020, Release
+
+Documents = dict[str, Any]
+"""Documents by their source: a command, "GET <path>" or "metric <name>"."""
 
 STORED_JOB_COMMANDS = (
     "list",
@@ -23,16 +37,135 @@ STORED_JOB_COMMANDS = (
     "keygen",
 )
 RUNNING_JOB_COMMANDS = ("status", "show --bubbles --job golden", "trace --job golden -o trace.json")
+OFFLINE_COMMANDS = (
+    "list --durable-dir durable",
+    "show 5 --job golden --durable-dir durable",
+    "verify --job golden --durable-dir durable",
+    "status",
+    "keygen --shared",
+    "plan --preset list",
+    "plan --preset llama-2-7b --dp 2 --ranks-per-node 1 --save-layout saved.layout",
+    "plan --preset llama-2-7b --pp 2 --dp 2 --ranks-per-node 1 --show-ranks 0:2 --rank 0 --onto saved.layout"
+    " --micro 4 --forward-ms 40",
+)
+MANAGEMENT_COMMANDS = (
+    "pin 2 --job golden --label best",
+    "pin 5 --job golden --label best",
+    "list --job golden",
+    "rm --job golden --step 5 --yes",
+    "fork --job golden --label best --as forked",
+    "unpin --job golden --label best",
+    "restore --job golden --to dcp --format dcp",
+    "import dcp --job imported",
+    "rm --job forked --dry-run",
+    "rm --job forked --yes",
+    "restore --job golden --step 2",
+)
+ROUTES = (
+    "/", "/healthz", "/readyz", "/metrics", "/api/overview", "/api/timeline?job=golden", "/api/history?job=golden",
+    "/api/checkpoints?job=golden", "/api/checkpoints?job=missing", "/missing",
+)  # fmt: skip
 
 
-def collect_documents(node: Node, golden: Path) -> dict[str, Any]:
-    """Return the documents by command, with placeholders for local paths."""
+def _run(node: Node, *commands: str) -> Documents:
+    return {command: node.cli(command, check=False) for command in commands}
+
+
+def _basic_commands(node: Node, golden: Path) -> Documents:
     node.start(golden / "numpy.tar.xz")
-    documents = {command: node.cli(command, check=False) for command in STORED_JOB_COMMANDS}
+    documents = _run(node, *STORED_JOB_COMMANDS)
     with node.training("--steps 20 --save 20 --hold"):
-        documents |= {command: node.cli(command, check=False) for command in RUNNING_JOB_COMMANDS}
+        documents |= _run(node, *RUNNING_JOB_COMMANDS)
     del documents["doctor"]["findings"][1:]  # the findings describe this machine and all have the same keys
-    text = json.dumps(documents)
+    return documents
+
+
+def _management_commands(node: Node, golden: Path) -> Documents:
+    archive.unpack(golden / "torch.tar.xz", node.dirs, None)
+    documents = _run(node, *OFFLINE_COMMANDS)
+    node.start()
+    return documents | _run(node, *MANAGEMENT_COMMANDS)
+
+
+def _selftest(node: Node, golden: Path) -> Documents:
+    documents = _run(node, "selftest --framework torch --device cpu --size 1MiB --steps 4")
+    for report in documents.values():  # warnings depend on the machine and its load
+        report["findings"].clear()
+        for result in report["rounds"]:
+            result["warnings"].clear()
+    return documents
+
+
+def _cluster(node: Node, golden: Path) -> Documents:
+    """Migrate a crashed job into Redis, resume it, and read the status, the routes and the metrics."""
+    port = free_port()
+    node.dirs.more["http_listen"] = f"127.0.0.1:{port}"
+    archive.unpack(golden / "crashed.tar.xz", node.dirs, None)
+    documents = _run(node, "adopt")
+    node.start()
+
+    def has_all_data() -> bool:
+        documents.update({f"GET {path}": _get(port, path) for path in ROUTES})
+        bodies = [documents[f"GET /api/{name}?job=golden"].get("json", {}) for name in ("history", "checkpoints")]
+        overview = documents["GET /api/overview"].get("json", {})
+        jobs = [job for job in overview.get("jobs", ()) if job.get("tiers", {}).get("durable", {}).get("step") == 20]
+        return bool(jobs and bodies[0].get("samples") and bodies[1].get("rows"))
+
+    with node.training("--steps 20 --save 20 --hold"):
+        wait_until(has_all_data, lambda: f"step 20 in every document: {documents}", timeout=60, pause=0.2)
+        documents |= _run(node, "status", "save --job golden")
+        return documents | _describe_series(_request(port, "/metrics")[1])
+
+
+def _request(port: int, path: str) -> tuple[http.client.HTTPResponse, str]:
+    with closing(http.client.HTTPConnection("127.0.0.1", port, timeout=TIMEOUT)) as connection:
+        connection.request("GET", path)
+        response = connection.getresponse()
+        return response, response.read().decode()
+
+
+def _get(port: int, path: str) -> dict[str, Any]:
+    response, body = _request(port, path)
+    described = {"status": response.status, "type": response.headers.get_content_type()}
+    return described | ({"json": json.loads(body)} if described["type"] == "application/json" else {})
+
+
+def _describe_series(text: str) -> Documents:
+    """Return the type of each metric in a scrape, and the values of its labels."""
+    described: Documents = {}
+    for family in text_string_to_metric_families(text):
+        for sample in family.samples:
+            entry = described.setdefault(f"metric {sample.name}", {"type": family.type})
+            for label, value in sample.labels.items():
+                if label != "version":
+                    entry[f"label {label}"] = sorted({*entry.get(f"label {label}", ()), value})
+    return described
+
+
+@dataclass(frozen=True)
+class Collection:
+    """A function that returns the contents of one golden file, and the scenario whose settings its node gets."""
+
+    collect: Callable[[Node, Path], Documents]
+    since: Release
+    scenario: str = "numpy"
+    marks: tuple[pytest.MarkDecorator, ...] = ()
+
+
+DOCUMENTS = {
+    "documents": Collection(_basic_commands, V010),
+    "documents-management": Collection(_management_commands, V020),
+    "documents-cluster": Collection(_cluster, V020, "redis-crashed"),
+    "documents-selftest": Collection(_selftest, V020, marks=(pytest.mark.full,)),
+}
+
+
+def collect_documents(name: str, make_node: Callable[[str], Node], release: Release) -> Documents:
+    """Return the documents for the archives of `release`, with placeholders for local paths."""
+    with make_node(DOCUMENTS[name].scenario) as node:
+        text = json.dumps(DOCUMENTS[name].collect(node, release.golden))
+        if node.redis:
+            text = text.replace(node.redis.url, "<redis>")
     for placeholder, path in (("<base>", node.dirs.base), ("<shm>", node.dirs.shm), ("<checkout>", node.checkout)):
         text = text.replace(str(path), placeholder)
     return json.loads(text)

@@ -1,4 +1,4 @@
-"""Write golden files by running a release: python -m tests.compat.generate CHECKOUT OUTPUT
+"""Write golden files by running a release: python -m tests.compat.generate RELEASE CHECKOUT [NAME ...]
 
 Existing files are never overwritten. See docs/compatibility.md.
 """
@@ -8,15 +8,20 @@ from __future__ import annotations
 import argparse
 import json
 import shutil
+import subprocess
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from scripts.harness.daemon import wait_until
 from tests.compat import archive
-from tests.compat.documents import collect_documents
-from tests.compat.node import PROGRAMS, SCENARIOS, Node, States
+from tests.compat.documents import DOCUMENTS, collect_documents
+from tests.compat.interfaces import INTERFACES, describe_interface
+from tests.compat.node import SCENARIOS, Node, States
+from tests.compat.release import RELEASES, Release, releases_since, start_zygote
 
-NAMES = (*SCENARIOS, "api-core", "api-torch", "api-mindspore", "wire", "documents")
+CASES = SCENARIOS | INTERFACES | DOCUMENTS
 NEUTRAL_BASE = Path("/tmp/baftd-golden")
 """The state directory records absolute durable paths, so use a fixed one. It does not exist during the tests."""
 
@@ -53,9 +58,9 @@ def populate(node: Node, name: str) -> States:
     return states
 
 
-def generate_scenario(name: str, checkout: Path, path: Path) -> dict[str, Any]:
+def generate_scenario(name: str, make_node: Callable[[str], Node], path: Path) -> dict[str, Any]:
     """Write the archive and return the first and last state of the release's own resume from it."""
-    with Node(name, checkout) as node:
+    with make_node(name) as node:
         NEUTRAL_BASE.symlink_to(node.dirs.base)
         node.callback(NEUTRAL_BASE.unlink)
         node.dirs.more["durable_dir"] = str(NEUTRAL_BASE / "durable")
@@ -63,7 +68,7 @@ def generate_scenario(name: str, checkout: Path, path: Path) -> dict[str, Any]:
         original = populate(node, name)
         node.daemon.kill()
         archive.pack(path, node.dirs, node.redis, node.scenario.parts)
-    with Node(name, checkout) as node:
+    with make_node(name) as node:
         node.start(path)
         resumed = node.train()
     step = str(node.scenario.step)
@@ -73,34 +78,44 @@ def generate_scenario(name: str, checkout: Path, path: Path) -> dict[str, Any]:
     return {"resumed": [rank[step] for rank in resumed], "final": [list(rank.values())[-1] for rank in resumed]}
 
 
-def generate(name: str, checkout: Path, output: Path) -> dict[str, Any]:
+def generate(name: str, make_node: Callable[[str], Node], release: Release) -> dict[str, Any]:
     if name in SCENARIOS:
-        return generate_scenario(name, checkout, output / f"{name}.tar.xz")
-    with Node(checkout=checkout) as node:
-        if name == "documents":
-            return collect_documents(node, output)
-        if name == "wire":
-            return node.run_python(PROGRAMS / "sample_messages.py")
-        return node.run_python(PROGRAMS / "describe_api.py", name.removeprefix("api-"))
+        return generate_scenario(name, make_node, release.golden / f"{name}.tar.xz")
+    if name in DOCUMENTS:
+        return collect_documents(name, make_node, release)
+    with make_node("numpy") as node:
+        return describe_interface(name, node)
 
 
 def main() -> None:
+    releases = {release.name: release for release in RELEASES}
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("checkout", type=Path, help="source tree of the release")
-    parser.add_argument("output", type=Path)
+    parser.add_argument("release", choices=releases)
+    parser.add_argument("checkout", type=Path, help="unmodified git work tree of the release")
+    parser.add_argument("names", nargs="*", help="the cases to write [all that are missing]")
     args = parser.parse_args()
-    checkout = args.checkout.resolve()
-    with Node(checkout=checkout) as node:
-        imported = node.run_python("-c", "import baft_client, json; print(json.dumps(baft_client.__file__))")
-    if not Path(imported).is_relative_to(checkout / "clients"):
-        parser.error(f"{checkout} is not a checkout of baftd: Python imports {imported} instead")
-    args.output.mkdir(parents=True, exist_ok=True)
-    for name in NAMES:
-        path = args.output / f"{name}.json"
-        if not path.exists():
-            entries = sorted(generate(name, checkout, args.output).items())
-            path.write_text("{\n" + ",\n".join(f"{json.dumps(k)}: {json.dumps(v)}" for k, v in entries) + "\n}\n")
-            print(f"wrote {name}", flush=True)
+    release, checkout = releases[args.release], args.checkout.resolve()
+    command = ["git", "-C", str(checkout), "diff", "--quiet", release.commit]
+    if subprocess.run(command, timeout=60, check=False).returncode:
+        parser.error(f"{checkout} differs from commit {release.commit}")
+    names = [name for name, case in CASES.items() if release in releases_since(case.since)]
+    if unknown := set(args.names) - set(names):
+        parser.error(f"release {release} has no case {', '.join(sorted(unknown))}; choose from {', '.join(names)}")
+    release.golden.mkdir(exist_ok=True)
+    with start_zygote(checkout) as zygote:
+        make_node = partial(Node, zygote, checkout=checkout)
+        with make_node("numpy") as node:
+            imported = node.run_python("-c", "import baft_client, json; print(json.dumps(baft_client.__file__))")
+            version = node.cli("version")["baftd"]
+        if not Path(imported).is_relative_to(checkout / "clients") or version != release.version:
+            parser.error(f"Python imports {imported} and baftd {version} instead of the packages in {checkout}")
+        for name in args.names or names:
+            path = release.golden / f"{name}.json"
+            if not path.exists():
+                entries = sorted(generate(name, make_node, release).items())
+                lines = ",\n".join(f"{json.dumps(key)}: {json.dumps(value)}" for key, value in entries)
+                path.write_text(f"{{\n{lines}\n}}\n")
+                print(f"wrote {name}", flush=True)
 
 
 if __name__ == "__main__":

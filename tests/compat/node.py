@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib.util
 import json
 import os
 import subprocess
@@ -14,14 +15,20 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from scripts.harness.daemon import ROOT, Daemon, RunDirs, wait_until
 from scripts.harness.redis_server import RedisServer, free_port
+from scripts.harness.zygote import Zygote
 from tests.compat import archive
+from tests.compat.release import V010, Release
+from tests.support.framework_jobs import framework_path
 
-GOLDEN = Path(__file__).parent / "golden" / "0.1.0"
 PROGRAMS = Path(__file__).parent / "programs"
 LAST_STEP = 8
 TIMEOUT = 240
+SEPARATE_FRAMEWORKS = ("deepspeed", "megatron", "mindformers", "torchtitan")
+"""Frameworks that are installed in directories of their own."""
 
 States = list[dict[str, dict[str, Any]]]
 """Training state by rank and step. A rank's first entry is the state that it resumed with."""
@@ -38,6 +45,7 @@ class Scenario:
     world: int = 1
     redis: bool = False
     settings: dict[str, str] = field(default_factory=dict)
+    since: Release = V010
 
 
 SCENARIOS = {
@@ -57,20 +65,21 @@ SCENARIOS = {
 }
 
 
-def read_golden(name: str) -> Any:
-    return json.loads((GOLDEN / f"{name}.json").read_text())
-
-
-def _python_path(checkout: Path) -> dict[str, str]:
-    return {"PYTHONPATH": os.pathsep.join(str(checkout / part) for part in ("", "clients", "adapters"))}
+def _framework_paths(framework: str) -> list[Path]:
+    """Return the directories that a process needs to import `framework`. Skip the test if it is not installed."""
+    if framework in SEPARATE_FRAMEWORKS:
+        return [framework_path(framework)]
+    if importlib.util.find_spec(framework) is None:
+        pytest.skip(f"{framework} is not installed")
+    return []
 
 
 class Node(ExitStack):
-    """Own the directories and processes of one scenario. Assign to `checkout` to switch versions."""
+    """Own the directories and processes of one scenario. `zygote` must import `checkout`."""
 
-    def __init__(self, scenario: str = "numpy", checkout: Path = ROOT) -> None:
+    def __init__(self, zygote: Zygote, scenario: str = "numpy", checkout: Path = ROOT) -> None:
         super().__init__()
-        self.scenario, self.checkout = SCENARIOS[scenario], checkout
+        self.zygote, self.scenario, self.checkout = zygote, SCENARIOS[scenario], checkout
         self.redis = self.enter_context(RedisServer()) if self.scenario.redis else None
         self.dirs = RunDirs(**self.scenario.settings)
         self.callback(self.dirs.close)
@@ -78,26 +87,41 @@ class Node(ExitStack):
         if self.redis:
             self.dirs.more["redis"] = self.redis.url
             self.dirs.more |= {name: f"127.0.0.1:{free_port()}" for name in ("listen", "bulk_listen")}
-        self.daemon = Daemon(self.dirs)
+        self.daemon = Daemon(self.dirs, zygote=zygote)
+
+    def environ(self, framework: str = "numpy", **settings: str) -> dict[str, str]:
+        """Return the environment of a process that imports the checkout and `framework`."""
+        paths = [*_framework_paths(framework), *(self.checkout / part for part in ("", "clients", "adapters"))]
+        return self.dirs.environ(**settings) | {"PYTHONPATH": os.pathsep.join(map(str, paths)), "OMP_NUM_THREADS": "1"}
 
     def start(self, golden: Path | None = None) -> None:
         """Start the daemon, after unpacking the archive `golden` if given."""
         if golden:
             archive.unpack(golden, self.dirs, self.redis)
-        self.daemon.start(env=_python_path(self.checkout), timeout=TIMEOUT)
+        self.daemon.start(env=self.environ(), timeout=TIMEOUT)
 
-    def run_python(self, *arguments: str | Path, check: bool = True) -> Any:
-        """Run Python to completion and return the JSON that it prints."""
+    def run_python(self, *arguments: str | Path, framework: str = "numpy") -> Any:
+        """Run Python to completion and return the JSON in the last line that it prints."""
         done = subprocess.run(
-            [sys.executable, *arguments], env=self.dirs.environ() | _python_path(self.checkout), cwd=self.dirs.base,
+            [sys.executable, *arguments], env=self.environ(framework), cwd=self.dirs.base,
             capture_output=True, text=True, timeout=TIMEOUT,
         )  # fmt: skip
-        assert done.stdout, done.stderr
-        assert not check or done.returncode == 0, done.stdout + done.stderr
-        return json.loads(done.stdout)
+        assert done.returncode == 0, done.stdout + done.stderr
+        return json.loads(done.stdout.splitlines()[-1])
 
     def cli(self, command: str, *, check: bool = True) -> Any:
-        return self.run_python("-m", "baftd.cli.main", *command.split(), "--json", check=check)
+        """Run a subcommand and return its JSON document."""
+        with tempfile.TemporaryFile("w+") as out, tempfile.TemporaryFile("w+") as err:
+            code = self.zygote.start(
+                "baftd.cli.main", [*command.split(), "--json"], env=self.environ(), cwd=self.dirs.base,
+                stdout=out, stderr=err,
+            ).wait(TIMEOUT)  # fmt: skip
+            out.seek(0)
+            err.seek(0)
+            document = out.read()
+            assert document, err.read()
+            assert not check or code == 0, document + err.read()
+        return json.loads(document)
 
     @contextmanager
     def training(self, arguments: str) -> Iterator[States]:
@@ -106,8 +130,8 @@ class Node(ExitStack):
         world = self.scenario.world
         program = PROGRAMS / f"train_{self.scenario.framework}.py"
         command = [sys.executable, program, output, f"--variant={self.scenario.variant}", *arguments.split()]
-        env = self.dirs.environ(incarnation=uuid.uuid4().hex) | _python_path(self.checkout)
-        env |= {"WORLD_SIZE": str(world), "GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": "1"}
+        env = self.environ(self.scenario.framework, incarnation=uuid.uuid4().hex)
+        env |= {"WORLD_SIZE": str(world), "GLOO_SOCKET_IFNAME": "lo"}
         results = [output / f"{rank}.json" for rank in range(world)]
         ranks = []
 

@@ -1,22 +1,25 @@
-"""Compare the Python API, flags, settings, wire messages and JSON documents with the release. Additions pass."""
+"""Compare the API, flags, settings, messages, metrics, routes and JSON documents with each release. Additions pass."""
 
 from __future__ import annotations
 
-import importlib.util
 from collections.abc import Container, Iterator
+from functools import partial
 from typing import Any
 
 import msgpack
 import pytest
 
 from baftd.wire import codec
-from tests.compat.documents import collect_documents
-from tests.compat.node import GOLDEN, PROGRAMS, Node, read_golden
+from scripts.harness.zygote import Zygote
+from tests.compat.documents import DOCUMENTS, collect_documents
+from tests.compat.interfaces import INTERFACES, describe_interface
+from tests.compat.node import Node
+from tests.compat.release import RELEASES, V010, Release, releases_since
 
 pytestmark = pytest.mark.timeout(600)
 
-CHANGED_DEFAULTS = ("setting audit",)
-TEXT_AND_TIMING_KEYS = {"message", "hint", "reason", "lines", "notes", "passed_over", "seconds", "estimate_seconds"}
+CHANGED_DEFAULTS = {(V010, "setting audit")}
+VARYING_KEYS = {"message", "hint", "reason", "lines", "notes", "passed_over", "seconds", "estimate_seconds"}
 REPRODUCIBLE_KINDS = {"checkpoints", "checkpoint", "verification", "restore_plan", "export", "error"}
 
 
@@ -60,17 +63,19 @@ def api_breaks(old: dict[str, Any], new: dict[str, Any]) -> Iterator[str]:
             yield f"{key} was {before!r}, now {after!r}"
 
 
-@pytest.mark.parametrize("component", ["core", "torch", "mindspore"])
-def test_public_api_is_backward_compatible(component: str) -> None:
-    if component != "core" and importlib.util.find_spec(component) is None:
-        pytest.skip(f"{component} is not installed")
-    released = read_golden(f"api-{component}")
-    for name in released.keys() & CHANGED_DEFAULTS:
-        del released[name]["default"]
-    with Node() as node:
-        current = node.run_python(PROGRAMS / "describe_api.py", component)
-    assert sorted(released.keys() - current.keys()) == []
-    broken = [f"{name}: {change}" for name, old in released.items() for change in api_breaks(old, current[name])]
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=case.marks) for name, case in INTERFACES.items() if name != "wire"]
+)
+def test_public_api_is_backward_compatible(zygote: Zygote, name: str) -> None:
+    with Node(zygote) as node:
+        current = describe_interface(name, node)
+    broken = []
+    for release in releases_since(INTERFACES[name].since):
+        for path, old in release.read(name).items():
+            if (release, path) in CHANGED_DEFAULTS:
+                del old["default"]
+            changes = api_breaks(old, current[path]) if path in current else ["is missing"]
+            broken += [f"{path} of {release}: {change}" for change in changes]
     assert not broken, "\n".join(broken)
 
 
@@ -91,21 +96,56 @@ def test_api_comparison_accepts_only_additions(change: dict[str, Any], breaks: b
     assert any(api_breaks(old, old | change)) == breaks
 
 
-def test_released_wire_messages_round_trip_with_all_fields() -> None:
+@pytest.mark.parametrize(
+    ("new", "breaks"),
+    [
+        ({"step": 2.5, "rows": [{"tier": "peer", "new": 1}, {}], "why": "text", "new": 1}, False),
+        ({"rows": [{"tier": "memory"}], "why": None}, True),
+        ({"step": "1", "rows": [{"tier": "memory"}], "why": None}, True),
+        ({"step": None, "rows": [{"tier": "memory"}], "why": None}, True),
+        ({"step": 1, "rows": [{"kind": "memory"}], "why": None}, True),
+        ({"step": 1, "rows": [], "why": None}, True),
+    ],
+)
+def test_document_comparison_accepts_only_additions(new: dict[str, Any], breaks: bool) -> None:
+    old = {"step": 1, "rows": [{"tier": "memory"}], "why": None}
+    assert any(differences(old, new, "status", values=False)) == breaks
+
+
+@pytest.mark.parametrize("release", RELEASES, ids=str)
+def test_released_wire_messages_round_trip_with_all_fields(release: Release) -> None:
     broken = []
-    for name, text in read_golden("wire").items():
+    for name, text in release.read("wire").items():
         data = bytes.fromhex(text)
         message = getattr(codec, f"decode_{name.split()[0]}")([data])
         broken += differences(msgpack.unpackb(data), msgpack.unpackb(codec.encode(message)), name)
     assert not broken, "\n".join(broken)
 
 
-def test_json_documents_keep_their_keys_and_values() -> None:
-    with Node() as node:
-        current = collect_documents(node, GOLDEN)
+def document_breaks(source: str, old: dict[str, Any], new: dict[str, Any]) -> Iterator[str]:
+    """Yield the changes to one entry of `collect_documents` that can break a script."""
+    if source.startswith("metric "):
+        yield from (f"{source}: {change}" for change in api_breaks(old, new))
+        return
+    identity = {key: old[key] for key in (("status", "type") if source.startswith("GET ") else ("version", "kind"))}
+    if any(differences(identity, new, source)):
+        yield f"{source} was {identity}, now {new}"
+    else:
+        yield from differences(old, new, source, values=old.get("kind") in REPRODUCIBLE_KINDS, ignore=VARYING_KEYS)
+
+
+@pytest.mark.parametrize(
+    ("name", "release"),
+    [
+        pytest.param(name, release, marks=case.marks)
+        for name, case in DOCUMENTS.items()
+        for release in releases_since(case.since)
+    ],
+    ids=str,
+)
+def test_documents_keep_their_keys_and_values(zygote: Zygote, name: str, release: Release) -> None:
+    current = collect_documents(name, partial(Node, zygote), release)
     broken = []
-    for command, old in read_golden("documents").items():
-        new = current[command]
-        assert (new["version"], new["kind"]) == (old["version"], old["kind"]), new
-        broken += differences(old, new, command, values=old["kind"] in REPRODUCIBLE_KINDS, ignore=TEXT_AND_TIMING_KEYS)
+    for source, old in release.read(name).items():
+        broken += document_breaks(source, old, current[source]) if source in current else [f"{source} is missing"]
     assert not broken, "\n".join(broken)

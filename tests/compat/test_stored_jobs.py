@@ -2,25 +2,23 @@
 
 from __future__ import annotations
 
-import importlib.util
-
 import pytest
 from safetensors.numpy import load_file
 
-from tests.compat.node import GOLDEN, LAST_STEP, SCENARIOS, Node, read_golden
+from scripts.harness.zygote import Zygote
+from tests.compat.node import LAST_STEP, SCENARIOS, Node
+from tests.compat.release import V010
 
 pytestmark = pytest.mark.timeout(600)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", SCENARIOS)
-def test_job_resumes_and_trains_as_it_did_in_the_release(name: str) -> None:
-    scenario, expected = SCENARIOS[name], read_golden(name)
-    if importlib.util.find_spec(scenario.framework) is None:
-        pytest.skip(f"{scenario.framework} is not installed")
-    with Node(name) as node:
+def test_job_resumes_and_trains_as_it_did_in_the_release(zygote: Zygote, name: str) -> None:
+    scenario, expected = SCENARIOS[name], V010.read(name)
+    with Node(zygote, name) as node:
         node.dirs.more["interval"] = "auto"
-        node.start(GOLDEN / f"{name}.tar.xz")
+        node.start(V010.golden / f"{name}.tar.xz")
         states = node.train()
         assert LAST_STEP in node.checkpoints("durable")
         # The daemon tolerates unreadable records, so a correct resume alone does not prove that it read them all.
@@ -34,12 +32,12 @@ def test_job_resumes_and_trains_as_it_did_in_the_release(name: str) -> None:
         assert rank[str(LAST_STEP)] == final
 
 
-def test_deduplicated_checkpoint_exports_the_saved_weights() -> None:
-    with Node() as node:
-        node.start(GOLDEN / "torch-deduplicated.tar.xz")
+def test_deduplicated_checkpoint_exports_the_saved_weights(zygote: Zygote) -> None:
+    with Node(zygote) as node:
+        node.start(V010.golden / "torch-deduplicated.tar.xz")
         assert node.cli("verify --job golden")["ok"]
         files = node.cli("restore --job golden --to exported --format safetensors")["files"]
         exported = load_file(files[0])
-    saved = read_golden("torch-deduplicated")["resumed"][0]
+    saved = V010.read("torch-deduplicated")["resumed"][0]
     for name in ("0.weight", "0.bias", "1.weight", "1.bias", "3.weight", "3.bias"):
         assert exported[f"model.{name}"].ravel().tolist() == saved[f"module.{name}"]

@@ -12,7 +12,7 @@ from scripts.harness.cluster import Cluster, Node
 from scripts.harness.daemon import RunDirs, wait_until
 from scripts.harness.namespaces import HostNamespaces, needs_containers
 from scripts.harness.zygote import PRELOAD, Zygote
-from tests.compat.release import start_release
+from tests.compat.release import V010, start_release
 from tests.support.lockstep import PROGRAMS, TIMEOUT, LockstepJob
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
@@ -27,7 +27,7 @@ def current() -> Iterator[Zygote]:
 
 @pytest.fixture(scope="module")
 def release(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Zygote]:
-    with start_release(tmp_path_factory.mktemp("release")) as running:
+    with start_release(V010, tmp_path_factory.mktemp("release")) as running:
         yield running
 
 

@@ -1,4 +1,4 @@
-"""Print the public interface of one component (core, torch or mindspore) as JSON, one entry per name."""
+"""Print the public interface of each argument (a module, "core" or "metrics") as JSON, one entry per name."""
 
 import argparse
 import enum
@@ -14,6 +14,7 @@ CORE_MODULES = (
     "baftd.wire.messages",
 )  # fmt: skip
 CORE_PACKAGES = ("baftd.formats", "baftd.pipeline")
+ATTACHED = ("Checkpointer", "ArrayCheckpointer", "DeepSpeedCheckpointer", "MegatronCheckpointer")
 
 
 def is_ours(value):
@@ -49,7 +50,7 @@ def describe_class(path, cls):
     elif issubclass(cls, Exception):
         described = {"bases": [base.__name__ for base in bases]}
         described |= {name: getattr(cls, name, None) for name in ("code", "exit_code")}
-    elif getattr(cls, "_is_protocol", False) or cls.__name__ in ("Checkpointer", "ArrayCheckpointer"):
+    elif getattr(cls, "_is_protocol", False) or cls.__name__ in ATTACHED:
         described = {}  # users get checkpointers from attach()
     elif cls.__name__ == "Settings":
         described = {"required": signature(cls)["required"]}  # each setting has its own entry
@@ -82,7 +83,8 @@ def describe_command(path, parser):
         positional += [] if action.option_strings else names
         required += names[:1] if action.required else []
         for name in names:
-            yield f"{path} {name}", {"takes_value": action.nargs != 0, "choices": list(action.choices or ())}
+            described = {"takes_value": action.nargs != 0, "choices": list(action.choices or ())}
+            yield f"{path} {name}", {**described, "default": literal(action.default)}
     yield path, {"required": required}
 
 
@@ -107,4 +109,16 @@ def describe_core():
     yield "environment variables", {"names": sorted(OTHER_VARIABLES)}
 
 
-print(json.dumps(dict(describe_core() if sys.argv[1] == "core" else describe_module(f"baft_{sys.argv[1]}"))))
+def describe_metrics():
+    from baftd.daemon.http.metrics import METRICS
+
+    for metric in METRICS:
+        yield metric.name, {"type": metric.kind, "labels": list(metric.labels)}
+
+
+def describe(name):
+    special = {"core": describe_core, "metrics": describe_metrics}
+    return special[name]() if name in special else describe_module(name)
+
+
+print(json.dumps({path: entry for name in sys.argv[1:] for path, entry in describe(name)}))
