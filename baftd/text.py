@@ -1,14 +1,27 @@
-"""Decode text files that people edit: settings, layouts, profiles, keys and credentials."""
+"""Decode and parse text files that people edit: settings, layouts, profiles, keys and credentials."""
 
 from __future__ import annotations
 
 import codecs
+import json
 import re
+import sys
 import unicodedata
+from collections.abc import Callable
+from typing import Any
 
 from baftd.errors import BaftError, UsageError
+from baftd.limits import MAX_NESTING, MAX_TOKEN_LENGTH
 
-__all__ = ["decode_lossy", "decode_text", "detect_encoding", "syntax_hint"]
+if sys.version_info >= (3, 11):
+    import tomllib
+else:
+    import tomli as tomllib
+
+__all__ = [
+    "check_json_nesting", "decode_lossy", "decode_text", "detect_encoding", "parse_json", "parse_toml", "shorten",
+    "syntax_hint",
+]  # fmt: skip
 
 # UTF-32 comes first because its little-endian BOM starts with the UTF-16 one.
 _BOMS = (
@@ -17,6 +30,11 @@ _BOMS = (
     (codecs.BOM_UTF16_LE, "UTF-16LE"),
     (codecs.BOM_UTF16_BE, "UTF-16BE"),
 )
+_TOML_TEXT = re.compile(rb'''""".*?"{3,5}|\'\'\'.*?'{3,5}|"[^"\n]*"|'[^'\n]*'|#[^\n]*''', re.DOTALL)
+"""A string without escapes, or a comment."""
+_WORD = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789_-"
+_NOT_STRUCTURE = bytes(byte for byte in range(256) if byte not in b'[]{}"')
+_LONG_WORD = re.compile(r"(?<!\S)(\S{60})\S{220,}(\S{20})")
 
 
 def detect_encoding(data: bytes) -> str:
@@ -57,11 +75,88 @@ def decode_lossy(data: bytes) -> str:
 
 def syntax_hint(text: str) -> str:
     """Point out an invisible space or typographic quote in text that failed to parse; return "" if there is none."""
+    if text.isascii():
+        return ""
     match = re.search(r"^[^#\n]*?([\u00a0\u200b\u2018\u2019\u201c\u201d\u3000\ufeff])", text, re.MULTILINE)
     if match is None:
         return ""
     line = text.count("\n", 0, match.start()) + 1
     return f"Line {line} contains U+{ord(match[1]):04X} {unicodedata.name(match[1])}; use plain spaces and quotes."
+
+
+def shorten(text: str, limit: int = 400) -> str:
+    """Cut the middle out of a message of more than `limit` characters, and out of its words of 300 or more."""
+    if len(text) > 4 * limit:  # bounds the search for words
+        text = text[: 2 * limit] + text[-2 * limit :]
+    text = _LONG_WORD.sub(r"\1...\2", text)
+    return text if len(text) <= limit else f"{text[: limit // 2]}...{text[3 - limit // 2 :]}"
+
+
+def parse_toml(text: str, source: str, error_type: type[BaftError] = UsageError) -> dict[str, Any]:
+    """Parse TOML. Raise `error_type` if it exceeds a limit, and `ValueError` if it is invalid."""
+    # The parser takes quadratic time and memory for a dotted key, so these checks must come first.
+    bare = _TOML_TEXT.sub(b"", _without_escapes(text))
+    if b"." * MAX_NESTING in bare.translate(None, _WORD + b" \t") or _has_deep_brackets(bare):
+        raise _too_deep(source, error_type)
+    if b"a" * (MAX_TOKEN_LENGTH + 1) in bare.translate(bytes.maketrans(_WORD, b"a" * len(_WORD))):
+        raise _too_long(source, error_type)
+    tree = tomllib.loads(text)
+    level: list[Any] = [tree]  # headers, dotted keys and brackets add up
+    for _ in range(MAX_NESTING):
+        values = (value for each in level for value in (each.values() if isinstance(each, dict) else each))
+        level = [value for value in values if isinstance(value, (dict, list))]
+    if level:
+        raise _too_deep(source, error_type)
+    return tree
+
+
+def parse_json(
+    text: str,
+    source: str,
+    error_type: type[BaftError] = UsageError,
+    make_object: Callable[[list[tuple[str, Any]]], Any] | None = None,
+) -> Any:
+    """Parse JSON. Raise `error_type` if it exceeds a limit, and `ValueError` if it is invalid."""
+
+    def integer(digits: str) -> int:
+        if len(digits) > MAX_TOKEN_LENGTH:
+            raise _too_long(source, error_type)
+        return int(digits)
+
+    check_json_nesting(text, source, error_type)
+    return json.loads(text, object_pairs_hook=make_object, parse_int=integer)
+
+
+def check_json_nesting(text: str | bytes, source: str, error_type: type[BaftError]) -> None:
+    """Raise `error_type` if JSON has more than `MAX_NESTING` levels."""
+    structure = _without_escapes(text).translate(None, _NOT_STRUCTURE).replace(b'""', b"")
+    if _has_deep_brackets(re.sub(rb'"[^"]*"', b"", structure)):
+        raise _too_deep(source, error_type)
+
+
+def _without_escapes(text: str | bytes) -> bytes:
+    data = text.encode(errors="replace") if isinstance(text, str) else text
+    return data.replace(b"\\\\", b"_").replace(b'\\"', b"_") if b"\\" in data else data
+
+
+def _has_deep_brackets(bare: bytes) -> bool:
+    """Return whether text without strings and comments nests brackets, closed or not, beyond `MAX_NESTING`."""
+    brackets = bare.translate(bytes.maketrans(b"{}", b"[]"), _NOT_STRUCTURE + b'"')
+    for _ in range(MAX_NESTING):
+        if b"[" * (MAX_NESTING + 1) in brackets:
+            return True
+        brackets = brackets.replace(b"[]", b"")  # the innermost level
+    return b"[]" in brackets
+
+
+def _too_deep(source: str, error_type: type[BaftError]) -> BaftError:
+    problem = f"{source} is nested too deeply: the limit is {MAX_NESTING} levels."
+    return error_type(problem, hint="Check its brackets and dotted keys.")
+
+
+def _too_long(source: str, error_type: type[BaftError]) -> BaftError:
+    problem = f"{source} has a number or key that is too long: the limit is {MAX_TOKEN_LENGTH:,} characters."
+    return error_type(problem, hint="Shorten it.")
 
 
 def _normalize(text: str) -> str:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -10,8 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from baftd.convert.mindspore.strategy_files import find_strategy, read_file
 from baftd.errors import BaftError, UsageError
-from baftd.limits import LARGEST
-from baftd.text import decode_text
+from baftd.text import decode_text, parse_json
 
 if TYPE_CHECKING:
     from baftd.checkpoint.sharding.layout import Layout
@@ -188,7 +186,7 @@ def read_shapes(path: Path | None) -> tuple[dict[str, list[int]] | None, dict[st
     from baftd.formats.strict_table import StrictTable
 
     try:
-        given = json.loads(decode_text(read_file(path), str(path)))
+        given = parse_json(decode_text(read_file(path), str(path)), str(path))
     except ValueError as error:
         raise UsageError(f"{path} is not valid JSON: {error}.") from None
     if not isinstance(given, dict):
@@ -198,13 +196,13 @@ def read_shapes(path: Path | None) -> tuple[dict[str, list[int]] | None, dict[st
     for name in table:
         if isinstance(given[name], dict):
             inner = table.table(name)
-            shapes[name] = list(inner.numbers("shape", most=LARGEST))
+            shapes[name] = list(inner.shape("shape"))
             dtype = inner.text("dtype", "")
             if dtype:
                 dtypes[name] = dtype
             inner.done()
         else:
-            shapes[name] = list(table.numbers(name, most=LARGEST))
+            shapes[name] = list(table.shape(name))
     return shapes, dtypes
 
 

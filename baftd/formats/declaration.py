@@ -48,9 +48,7 @@ This module validates the syntax, and `declared_layout.py` builds the layout. Un
 
 from __future__ import annotations
 
-import json
 import re
-import sys
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal
@@ -58,13 +56,8 @@ from typing import Any, Literal
 from baftd.checkpoint.model.ids import MAX_WORLD
 from baftd.errors import UsageError
 from baftd.formats.strict_table import StrictTable, named, nearest
-from baftd.limits import LARGEST
-from baftd.text import syntax_hint
-
-if sys.version_info >= (3, 11):
-    import tomllib
-else:
-    import tomli as tomllib
+from baftd.limits import LARGEST, MAX_DIMENSIONS, MAX_RANGES
+from baftd.text import parse_json, parse_toml, syntax_hint
 
 __all__ = ["Declaration", "OptimizerRule", "Split", "TensorRule", "parse_declaration"]
 
@@ -143,11 +136,19 @@ def parse_declaration(text: str, source: str, form: Literal["toml", "json"]) -> 
     rules = top.table("optimizers")
     optimizers = {name: _optimizer(rules.table(name), dict(axes)) for name in rules}
     listed = top.tables("tensors", lambda item: item.get("name"))
-    tensors = tuple(_tensor(table, world, dict(axes), optimizers) for table in listed)
+    tensors: list[TensorRule] = []
+    explicit: dict[str, Mapping[int, tuple[str, ...]]] = {}
+    ranks = 0
+    for table in listed:
+        before = len(explicit)
+        tensors.append(_tensor(table, world, dict(axes), optimizers, explicit))
+        ranks += len(tensors[-1].ranks or ()) if len(explicit) > before else 0
+        if ranks > MAX_RANGES:
+            table.fail(f"the distinct `ranks` tables list more than {MAX_RANGES:,} ranks; use `split` instead")
     top.done()
     if not tensors:
         top.fail("`tensors` is empty")
-    return Declaration(source, world, axes, stages, per_node, optimizers, tensors)
+    return Declaration(source, world, axes, stages, per_node, optimizers, tuple(tensors))
 
 
 def _load_document(text: str, source: str, form: Literal["toml", "json"]) -> dict[str, Any]:
@@ -160,11 +161,9 @@ def _load_document(text: str, source: str, form: Literal["toml", "json"]) -> dic
         return found
 
     try:
-        value = tomllib.loads(text) if form == "toml" else json.loads(text, object_pairs_hook=reject_duplicates)
-    except (tomllib.TOMLDecodeError, json.JSONDecodeError) as error:
+        value = parse_toml(text, source) if form == "toml" else parse_json(text, source, make_object=reject_duplicates)
+    except ValueError as error:
         raise UsageError(f"{source} is not valid {form.upper()}: {error}.", hint=syntax_hint(text)) from None
-    except RecursionError:
-        raise UsageError(f"{source} is nested too deeply.") from None
     if not isinstance(value, dict):
         raise UsageError(f"{source} is not a layout file: the top level must be a table.")
     return value
@@ -176,6 +175,8 @@ def _load_document(text: str, source: str, form: Literal["toml", "json"]) -> dic
 def _axes(top: StrictTable, world: int) -> tuple[tuple[str, int], ...]:
     table = top.table("axes")
     sizes = {name: table.number(name, least=1, most=MAX_WORLD) for name in table}
+    if len(sizes) > MAX_DIMENSIONS:
+        table.fail(f"there are {len(sizes):,} axes, but the limit is {MAX_DIMENSIONS}")
     order = top.names("order", default=tuple(sizes) if len(sizes) == 1 else () if not sizes else None)
     for name in sizes:
         if _NAME.fullmatch(name) is None:
@@ -219,14 +220,20 @@ def _optimizer(table: StrictTable, axes: Mapping[str, int]) -> OptimizerRule:
 
 
 def _tensor(
-    table: StrictTable, world: int, axes: Mapping[str, int], optimizers: Mapping[str, OptimizerRule]
+    table: StrictTable,
+    world: int,
+    axes: Mapping[str, int],
+    optimizers: Mapping[str, OptimizerRule],
+    known_ranks: dict[str, Mapping[int, tuple[str, ...]]],
 ) -> TensorRule:
     name = table.text("name")
-    shape = table.numbers("shape", most=_MAX_SIZE)
+    shape = table.shape("shape")
     dtype = table.text("dtype")
     kind = table.choice("kind", "stable", ("stable", "volatile"))
     each = table.table("each")
     counts = {key: each.number(key, least=1, most=_MAX_EACH) for key in each}
+    if len(counts) > MAX_DIMENSIONS:
+        each.fail(f"there are {len(counts):,} counts, but the limit is {MAX_DIMENSIONS}")
     placeholders = set(re.findall(r"\{([^{}]*)\}", name))
     for key in sorted(placeholders ^ set(counts)):
         table.fail(
@@ -250,7 +257,7 @@ def _tensor(
         for index in indices:
             if index >= axes[axis]:
                 only.fail(f"{axis} = {index} is outside the range 0 to {axes[axis] - 1}")
-    explicit = _explicit_ranks(table, world)
+    explicit = _explicit_ranks(table, world, known_ranks)
     private = table.flag("private")
     optimizer = table.text("optimizer", default="")
     if optimizer and optimizer not in optimizers:
@@ -325,15 +332,21 @@ def _check_split(table: StrictTable, dimension: int, size: int, split: Split, ax
         )
 
 
-def _explicit_ranks(table: StrictTable, world: int) -> Mapping[int, tuple[str, ...]] | None:
+def _explicit_ranks(
+    table: StrictTable, world: int, known: dict[str, Mapping[int, tuple[str, ...]]]
+) -> Mapping[int, tuple[str, ...]] | None:
+    """Return each rank's ranges. Equal tables share one result through `known`."""
     if "ranks" not in table:
         return None
     given = table.table("ranks", required=True)
-    by_rank: dict[int, tuple[str, ...]] = {}
-    for key in given:
-        ranges = given.names(key)
-        for rank in given.ranks(key, world):
-            if rank in by_rank:
-                given.fail(f"rank {rank} is listed twice")
-            by_rank[rank] = ranges
-    return by_rank
+    listed = [(key, given.names(key)) for key in given]
+    identity = repr(listed)
+    if identity not in known:
+        by_rank: dict[int, tuple[str, ...]] = {}
+        for key, ranges in listed:
+            for rank in given.ranks(key, world):
+                if rank in by_rank:
+                    given.fail(f"rank {rank} is listed twice")
+                by_rank[rank] = ranges
+        known[identity] = by_rank
+    return known[identity]

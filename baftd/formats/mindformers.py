@@ -23,7 +23,8 @@ from msgspec import Meta, Struct
 from baftd.checkpoint.model.ids import MAX_WORLD
 from baftd.errors import FormatError
 from baftd.formats.mindspore_cuts import coordinates
-from baftd.limits import LARGEST
+from baftd.limits import LARGEST, MAX_DIMENSIONS
+from baftd.text import check_json_nesting
 
 if TYPE_CHECKING:
     from baftd.checkpoint.sharding.ranges import Box
@@ -76,7 +77,7 @@ class Block:
 
 
 class _Tensor(Struct):
-    global_shape: tuple[_Count, ...]
+    global_shape: Annotated[tuple[_Count, ...], Meta(max_length=MAX_DIMENSIONS)]
     axis_fragmentations: tuple[Annotated[int, Meta(ge=1)], ...] | None = None
 
 
@@ -138,7 +139,8 @@ def parse_metadata(data: bytes, source: str) -> list[Block]:
 
 
 def _decode(data: bytes, source: str, kind: type[_T]) -> _T:
+    check_json_nesting(data, source, FormatError)
     try:
         return msgspec.json.decode(data, type=kind)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise FormatError(f"{source} is malformed: {error}.") from error

@@ -27,6 +27,7 @@ from baftd.formats.protobuf import (
     read_varint,
     signed,
 )
+from baftd.limits import MAX_DIMENSIONS
 
 __all__ = [
     "RECORD_BYTES",
@@ -43,7 +44,6 @@ RECORD_BYTES = 512 << 20
 """Maximum bytes of parameter data in one record."""
 MAX_RECORDS = 1 << 22
 MAX_NAME = 1024
-MAX_DIMENSIONS = 64
 
 _CRC = b"crc_num"
 _CRC_BYTES = 10
@@ -129,7 +129,8 @@ def read_records(read: Reading, size: int, source: str) -> CheckpointFile:
     if last.startswith(_CRC) and len(last) == len(_CRC) + _CRC_BYTES:
         end, crc = size - len(last), int.from_bytes(last[len(_CRC) :], "big")
     parameters: dict[str, Parameter] = {}
-    texts: list[str] = []
+    spans: dict[str, list[tuple[int, int]]] = {}
+    texts: dict[str, None] = {}
     offset = records = 0
     previous = ""
     while offset < end:
@@ -142,19 +143,19 @@ def read_records(read: Reading, size: int, source: str) -> CheckpointFile:
         offset = record.spans[-1][0] + record.spans[-1][1]
         previous = record.name
         if record.dtype == "str":
-            texts.append(record.name)
-            continue
-        parameters[record.name] = (
-            record if earlier is None else Parameter(record.name, *_kind(record), earlier.spans + record.spans)
-        )
+            texts[record.name] = None
+        else:
+            parameters[record.name] = record
+            spans.setdefault(record.name, []).extend(record.spans)
         records += 1
         if records > MAX_RECORDS:
             _fail(source, offset, f"more than {MAX_RECORDS} records")
     if not parameters:
         raise FormatError(f"{source}: no parameters found: the file is empty or is not a MindSpore checkpoint.")
-    for record in parameters.values():
+    joined = tuple(Parameter(name, *_kind(record), tuple(spans[name])) for name, record in parameters.items())
+    for record in joined:
         check_parameter(record, source)
-    return CheckpointFile(tuple(parameters.values()), crc, ((0, end),), tuple(texts))
+    return CheckpointFile(joined, crc, ((0, end),), tuple(texts))
 
 
 def _kind(parameter: Parameter) -> tuple[str, tuple[int, ...]]:

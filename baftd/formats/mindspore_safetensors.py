@@ -16,6 +16,8 @@ from typing import Any, NoReturn
 from baftd.errors import FormatError
 from baftd.formats.mindspore_checkpoint import CheckpointFile, Parameter, Reading, check_parameter
 from baftd.formats.mindspore_types import tag_of, type_of
+from baftd.limits import LARGEST, MAX_DIMENSIONS
+from baftd.text import parse_json
 
 __all__ = ["read_header", "render_header"]
 
@@ -49,11 +51,13 @@ def read_header(read: Reading, size: int, source: str) -> CheckpointFile:
         raise FormatError(f"{source}: {why}.")
 
     length = int.from_bytes(read(0, 8), "little")
-    if size < 8 or not 2 <= length <= min(MAX_HEADER, size - 8):
+    if size < 8 or not 2 <= length <= size - 8:
         fail("it is not a safetensors file, or its header is truncated")
+    if length > MAX_HEADER:
+        fail(f"it is not a safetensors file: its header has {length:,} bytes, but the limit is {MAX_HEADER:,}")
     try:
-        header = json.loads(read(8, length))
-    except (ValueError, RecursionError) as error:
+        header = parse_json(read(8, length).decode("utf-8-sig"), source, FormatError)
+    except ValueError as error:
         fail(f"its header is not valid JSON ({error})")
     if not isinstance(header, dict):
         fail("its header is not a JSON object")
@@ -79,6 +83,8 @@ def read_header(read: Reading, size: int, source: str) -> CheckpointFile:
         fail("it has no parameters")
     if size != max(span[0] + span[1] for entry in parameters for span in entry.spans):
         fail("unexpected data after its last parameter")
+    if sum(entry.nbytes for entry in parameters) > size - begin:
+        fail("its parameters overlap")
     crc = metadata.get("crc_num")
     if crc is not None and not (crc.isascii() and crc.isdecimal() and len(crc) <= 10):
         fail(f"its crc_num {crc[:40]!r} is not a number")
@@ -90,4 +96,6 @@ def read_header(read: Reading, size: int, source: str) -> CheckpointFile:
 
 
 def _sizes(value: object) -> tuple[int, ...] | None:
-    return tuple(value) if isinstance(value, list) and all(type(size) is int and size >= 0 for size in value) else None
+    if not isinstance(value, list) or len(value) > MAX_DIMENSIONS:
+        return None
+    return tuple(value) if all(type(size) is int and 0 <= size <= LARGEST for size in value) else None

@@ -18,25 +18,24 @@ Message and field numbers are from node_strategy.proto of MindSpore 2.10, and th
 
 from __future__ import annotations
 
-import json
 import re
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal, NoReturn
 
+from baftd.checkpoint.model.ids import MAX_WORLD
 from baftd.errors import FormatError
 from baftd.formats.protobuf import Message, bytes_field, number_field, read_message, signed
-from baftd.limits import LARGEST
-from baftd.text import decode_lossy, decode_text
+from baftd.limits import LARGEST, LAYOUT_FILE, MAX_DIMENSIONS
+from baftd.text import decode_lossy, decode_text, parse_json
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
 __all__ = ["OperatorStrategy", "StrategyFile", "TensorStrategy", "checked_tensor", "parse_strategy", "render_strategy"]
 
-MAX_FILE = 256 << 20
+MAX_FILE = LAYOUT_FILE.nbytes
 """Maximum file size in bytes. Ten thousand parameters need about one megabyte."""
 MAX_NAME = 1024
-MAX_DIMENSIONS = 64
 MAX_DEVICES = 1 << 31
 MAX_SIZE = LARGEST
 _CURRENT_STAGE = 2  # MindSpore writes this value for every stage.
@@ -170,6 +169,8 @@ def checked_tensor(name: str, strategy: TensorStrategy, source: str) -> TensorSt
     def fail(why: str) -> NoReturn:
         raise FormatError(f"{source}: parameter {name!r}: {why}.")
 
+    if len(strategy.dev_matrix) > MAX_DIMENSIONS:
+        fail(f"dev_matrix has {len(strategy.dev_matrix):,} dimensions, but the limit is {MAX_DIMENSIONS}")
     devices = 1
     for size in strategy.dev_matrix:
         if size < 1:
@@ -261,8 +262,8 @@ class _ProtobufReader(_Reader):
                 stage=stage,
                 dev_matrix=self.single_list(layout, 1, "dev_matrix", MAX_DIMENSIONS),
                 tensor_map=self.tensor_map(name, [(one,) for one in maps[0]] if len(maps) == 1 else filter(None, maps)),
-                split_shape=self.single_list(layout, 3, "param_split_shape", MAX_DEVICES),
-                indices_offset=self.single_list(layout, 4, "indices_offset", MAX_DEVICES),
+                split_shape=self.single_list(layout, 3, "param_split_shape", MAX_WORLD),
+                indices_offset=self.single_list(layout, 4, "indices_offset", MAX_WORLD),
                 field=signed(layout.number(5, "field")),
                 shard_step=signed(layout.number(6, "opt_weight_shard_step")),
                 shard_size=signed(layout.number(7, "opt_weight_shard_size")),
@@ -287,10 +288,9 @@ class _JsonReader(_Reader):
 
     def file(self, data: bytes) -> StrategyFile:
         try:
-            tree = json.loads(decode_text(data, self.source, FormatError), object_pairs_hook=_unique_keys)
-        except (ValueError, RecursionError) as problem:
-            why = "too deeply nested" if isinstance(problem, RecursionError) else str(problem)
-            raise FormatError(f"{self.source}: it is not valid JSON, or is truncated: {why}.") from problem
+            tree = parse_json(decode_text(data, self.source, FormatError), self.source, FormatError, _unique_keys)
+        except ValueError as problem:
+            raise FormatError(f"{self.source}: it is not valid JSON, or is truncated: {problem}.") from problem
         items = self.members(tree, "the file")
         self.keep_unknown(items, {"current_stage", "parallel_strategy_item", "parallel_layout_item"}, "")
         operators = tuple(

@@ -125,7 +125,7 @@ class Message:
                 values.append(field.value)
             elif field.wire == BYTES:
                 at = 0
-                while at < len(field.value):
+                while at < len(field.value) and len(values) <= limit:
                     value, at = read_varint(field.value, at, field.offset, self.source, f"{self.what}.{name}")
                     values.append(value)
             else:

@@ -8,6 +8,8 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, NoReturn
 
 from baftd.errors import UsageError
+from baftd.limits import LARGEST, MAX_DIMENSIONS
+from baftd.text import shorten
 
 __all__ = ["StrictTable", "named", "nearest", "rank_numbers"]
 
@@ -22,7 +24,7 @@ class StrictTable:
 
     def __init__(self, values: Mapping[str, Any], where: str) -> None:
         self._values = values
-        self._requested: list[str] = []
+        self._requested: dict[str, None] = {}
         self.where = where
 
     def __iter__(self) -> Iterator[str]:
@@ -33,11 +35,11 @@ class StrictTable:
 
     def fail(self, text: str) -> NoReturn:
         """Raise UsageError with `text`, prefixed by this table's location."""
-        raise UsageError(f"{self.where}: {text}{'' if text.endswith('?') else '.'}")
+        raise UsageError(f"{shorten(self.where)}: {shorten(text)}{'' if text.endswith('?') else '.'}")
 
     def value(self, key: str, *kinds: type) -> Any:
         """Return a required value of one of the types `kinds`."""
-        self._requested.append(key)
+        self._requested[key] = None
         if key not in self._values:
             near = difflib.get_close_matches(key, [name for name in self._values if name not in self._requested], n=1)
             self.fail(f"`{key}` is missing" + (f"; is {near[0]!r} a misspelling of it?" if near else ""))
@@ -48,7 +50,7 @@ class StrictTable:
 
     def _should_read(self, key: str, default: object) -> bool:
         """Return True to read the key, or False to use the default."""
-        self._requested.append(key)
+        self._requested[key] = None
         return key in self._values or default is None
 
     def text(self, key: str, default: str | None = None) -> str:
@@ -90,6 +92,13 @@ class StrictTable:
             if not isinstance(item, int) or isinstance(item, bool) or not 0 <= item <= most:
                 self.fail(f"`{key}` has {_short(item)}, which is not an integer between 0 and {most}")
         return items
+
+    def shape(self, key: str) -> tuple[int, ...]:
+        """Return the required sizes of a tensor's dimensions."""
+        shape = self.numbers(key, most=LARGEST)
+        if len(shape) > MAX_DIMENSIONS:
+            self.fail(f"`{key}` has {len(shape):,} dimensions, but the limit is {MAX_DIMENSIONS}")
+        return shape
 
     def names(self, key: str, default: tuple[str, ...] | None = None) -> tuple[str, ...]:
         """Return a list of non-empty strings. A single string is also accepted."""
@@ -135,7 +144,7 @@ class StrictTable:
         """Reject any key that was not read."""
         for key in self._values:
             if key not in self._requested:
-                self.fail(f"unknown key {key!r}{nearest(key, dict.fromkeys(self._requested))}")
+                self.fail(f"unknown key {key!r}{nearest(key, self._requested)}")
 
 
 def rank_numbers(text: str, world: int) -> tuple[int, ...]:
@@ -149,6 +158,8 @@ def rank_numbers(text: str, world: int) -> tuple[int, ...]:
         if last < first or last >= world:
             raise ValueError(f"{text!r} is outside the rank range 0 to {world - 1}")
         ranks.extend(range(first, last + 1))
+        if len(ranks) > world:
+            break
     if len(set(ranks)) < len(ranks):
         raise ValueError(f"{text!r} names a rank twice")
     return tuple(ranks)
@@ -157,7 +168,7 @@ def rank_numbers(text: str, world: int) -> tuple[int, ...]:
 def nearest(word: str, known: Iterable[str]) -> str:
     """Return an error suffix for an unknown word: the closest known word, or a list of all of them."""
     listed = list(known)
-    matches = difflib.get_close_matches(word, listed, n=1)
+    matches = difflib.get_close_matches(word[:200], listed, n=1)
     if matches:
         return f"; did you mean {matches[0]!r}?"
     return f" (available: {named(listed)})" if listed else ""

@@ -3,21 +3,18 @@
 from __future__ import annotations
 
 import difflib
+import errno
 import os
 import re
-import sys
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 from baftd.errors import SettingsError
+from baftd.input_files import read_limited
+from baftd.limits import MAX_VALUE_LENGTH, SETTINGS_FILE
 from baftd.settings.table import MAX_SOCKET_PATH, SETTINGS, Settings
-from baftd.text import decode_text, syntax_hint
-
-if sys.version_info >= (3, 11):
-    import tomllib
-else:
-    import tomli as tomllib
+from baftd.text import decode_text, parse_toml, shorten, syntax_hint
 
 __all__ = ["FILES", "OTHER_VARIABLES", "load_settings"]
 
@@ -26,8 +23,6 @@ FILES = ("/etc/baftd/baftd.toml", "./baftd.toml")
 
 OTHER_VARIABLES = frozenset({"BAFTD_INCARNATION"})
 """`BAFTD_*` variables that are not settings, because they change with every run of a job."""
-
-_MAX_FILE_BYTES = 1 << 20
 
 _KEY = r"""(?:[A-Za-z0-9_-]+|"[^"]*"|'[^']*')"""
 
@@ -59,11 +54,13 @@ def load_settings(
 
     def assign(name: str, value: object, origin: str) -> None:
         try:
+            if isinstance(value, str) and len(value) > MAX_VALUE_LENGTH:
+                raise ValueError(f"the value has {len(value):,} characters, but the limit is {MAX_VALUE_LENGTH:,}")
             values[name] = SETTINGS[name].parse(value)
         except ValueError as error:
             named = origin in (SETTINGS[name].flag, SETTINGS[name].variable)  # unlike file:line, these name the setting
             raise SettingsError(
-                f"{origin if named else f'{origin}: {name}'}: {error}.", hint=_describe_setting(name)
+                f"{origin if named else f'{origin}: {name}'}: {shorten(str(error))}.", hint=_describe_setting(name)
             ) from None
         origins[name] = origin
 
@@ -102,6 +99,7 @@ def _require_known(key: str, known: Sequence[str], what: str) -> str:
     """Return `key` if it is known. Otherwise raise a `SettingsError` that suggests the closest known key."""
     if key in known:
         return key
+    key = shorten(key, 100)
     folded = {name.lower(): name for name in known}
     near = difflib.get_close_matches(key.lower().replace("-", "_").replace(".", "_"), folded, n=1, cutoff=0.6)
     hint = f"Did you mean {folded[near[0]]!r}?" if near else "`baftd config show` lists all settings."
@@ -111,30 +109,28 @@ def _require_known(key: str, known: Sequence[str], what: str) -> str:
 def _read_file(path: Path, display_name: str) -> Iterator[tuple[str, object, str]]:
     """Yield (setting name, value, "file:line") for each key in a file. A missing file yields nothing."""
     try:
-        with path.open("rb") as stream:
-            data = stream.read(_MAX_FILE_BYTES + 1)
+        data = read_limited(path, SETTINGS_FILE)
     except (FileNotFoundError, NotADirectoryError):
         return
     except OSError as error:
         problem = f"{display_name}: cannot be read: {error.strerror}."
-        raise SettingsError(problem, hint="Remove it or make it readable.") from error
-    if len(data) > _MAX_FILE_BYTES:
-        raise SettingsError(f"{display_name}: larger than 1 MiB, the limit for a settings file.")
+        hint = "Remove it or make it readable." if error.errno != errno.EFBIG else "Remove it or shorten it."
+        raise SettingsError(problem, hint=hint) from error
     text = decode_text(data, display_name, SettingsError)
     try:
-        tree = tomllib.loads(text)
-    except tomllib.TOMLDecodeError as error:
+        tree = parse_toml(text, display_name, SettingsError)
+    except ValueError as error:
         line_of = re.search(r"at line (\d+)", str(error))
         where = f"{display_name}:{line_of[1]}" if line_of else display_name
         hint = syntax_hint(text) or 'Strings and values with a unit need quotes: "10 min".'
-        raise SettingsError(f"{where}: invalid TOML: {error}.", hint=hint) from None
+        raise SettingsError(f"{where}: invalid TOML: {shorten(str(error))}.", hint=hint) from None
     lines = _key_line_numbers(text)
     seen: dict[str, str] = {}
     for dotted, value in _flatten(tree):
         origin = f"{display_name}:{lines.get(dotted, 1)}"
         name = dotted.replace(".", "_")
         if name in seen:
-            problem = f"{origin}: {name} is set a second time; first at {seen[name]}."
+            problem = f"{origin}: {shorten(name)} is set a second time; first at {seen[name]}."
             raise SettingsError(problem, hint="Keep one of them.")
         seen[name] = origin
         yield name, value, origin
@@ -160,16 +156,16 @@ def _key_line_numbers(text: str) -> dict[str, int]:
     found: dict[str, int] = {}
     table = ""
     for number, line in enumerate(text.splitlines(), start=1):
-        header = re.match(r"\s*\[\s*([^\]\[]+?)\s*\]\s*(#.*)?$", line)
+        header = re.match(r"\s*\[([^\]\[]{1,200})\]\s*(#.*)?$", line)
         if header:
             table = _unquote_key(header[1]) + "."
             found.setdefault(table[:-1], number)
             continue
-        key = re.match(rf"\s*({_KEY}(?:\s*\.\s*{_KEY})*)\s*=", line)
+        key = re.match(rf"\s*({_KEY}(?:\s*\.\s*{_KEY})*)\s*=", line[:200])
         if key:
             name = table + _unquote_key(key[1])
             found.setdefault(name, number)
-            for inner in re.finditer(r"([A-Za-z0-9_-]+)\s*=", line[key.end() :]):  # inline table
+            for inner in re.finditer(r"(?<![A-Za-z0-9_-])([A-Za-z0-9_-]+)\s*=", line[key.end() :]):  # inline table
                 found.setdefault(f"{name}.{inner[1]}", number)
     return found
 
@@ -182,7 +178,7 @@ def _check_socket(settings: Settings) -> None:
     length = len(os.fsencode(settings.socket))
     if length > MAX_SOCKET_PATH:
         raise SettingsError(
-            f"{settings.origin('run_dir')}: the socket path {settings.socket} has {length} bytes, but the kernel's "
-            f"limit is {MAX_SOCKET_PATH}.",
+            f"{settings.origin('run_dir')}: the socket path {shorten(str(settings.socket))} has {length} bytes, but "
+            f"the kernel's limit is {MAX_SOCKET_PATH}.",
             hint="Choose a shorter run_dir.",
         )

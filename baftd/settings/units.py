@@ -16,8 +16,9 @@ from baftd.limits import LARGEST
 __all__ = ["Every", "format_duration", "format_share", "format_size", "parse_duration", "parse_every", "parse_rate",
            "parse_share", "parse_size", "parse_steps"]  # fmt: skip
 
-_NUMBER = r"(?:[0-9][0-9_]*(?:\.[0-9]+)?|\.[0-9]+)"
-_NUMBER_AND_UNIT = re.compile(rf"\s*([+-]?{_NUMBER})\s*([A-Za-zµ]*)\s*")
+# The bounds keep the matching of a long value linear.
+_NUMBER = r"(?:[0-9][0-9_]{0,999}(?:\.[0-9]{1,999})?|\.[0-9]{1,999})"
+_NUMBER_AND_UNIT = re.compile(rf"\s*([+-]?{_NUMBER})\s{{0,99}}([A-Za-zµ]*)\s*")
 _TERM = re.compile(rf"{_NUMBER}\s*[A-Za-z]+")
 _COMPOUND = re.compile(rf"\s*(?:{_TERM.pattern}\s*){{2,}}")
 _RATE = re.compile(rf"{_NUMBER_AND_UNIT.pattern}(?:/\s*(?i:s|sec|second)\s*)?")

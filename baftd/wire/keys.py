@@ -26,6 +26,8 @@ from zmq.auth.asyncio import AsyncioAuthenticator
 from zmq.utils import z85
 
 from baftd.errors import UsageError
+from baftd.input_files import read_limited
+from baftd.limits import CREDENTIALS_FILE
 from baftd.telemetry import get_logger
 from baftd.text import decode_lossy, decode_text
 
@@ -68,9 +70,8 @@ def load_keys(directory: Path) -> NodeKeys | None:
     path = directory / "node.key"
     try:
         directory_mode = directory.stat().st_mode
-        with path.open("rb") as file:
-            found = os.fstat(file.fileno())
-            text = decode_text(file.read(1024), str(path)).strip()
+        found = path.stat()
+        text = decode_text(read_limited(path, CREDENTIALS_FILE)[:1024], str(path)).strip()
     except FileNotFoundError:
         return None
     except OSError as error:
@@ -129,7 +130,7 @@ def read_allowed(path: Path) -> tuple[dict[str, str], list[str]]:
     try:
         if path.stat().st_mode & 0o022:
             return {}, [f"others may write to it: `chmod go-w {path}`"]
-        lines = decode_lossy(path.read_bytes()).splitlines()
+        lines = decode_lossy(read_limited(path, CREDENTIALS_FILE)).splitlines()
     except OSError as error:
         return {}, [f"it cannot be read: {error.strerror}"]
     for number, line in enumerate(lines, 1):

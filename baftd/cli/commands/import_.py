@@ -42,6 +42,7 @@ from baftd.cli.common.progress import ProgressLine
 from baftd.cli.common.render import format_age, print_line
 from baftd.display import format_bytes
 from baftd.errors import BaftError, TryAgain, Unreachable, UsageError
+from baftd.input_files import within_memory
 
 if TYPE_CHECKING:
     from baftd.checkpoint.model.history import History
@@ -88,6 +89,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add_settings(parser, ["run_dir", "state_dir", "shm_dir", "durable_dir", "durable_url", "durable_endpoint", "node"])
 
 
+@within_memory("import this checkpoint")
 def run(arguments: argparse.Namespace) -> int:
     """Validate the files, check the job's existing progress and write the step to the durable tier."""
     from baftd.convert.dcp.reader import is_dcp_directory

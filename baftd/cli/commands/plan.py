@@ -30,6 +30,7 @@ from baftd.cli.common.render import print_line, print_stderr, print_table
 from baftd.cli.plan.bubbles import add_bubble_arguments, bubbles_document, print_bubbles, read_bubbles
 from baftd.cli.plan.sources import add_source_arguments, count_argument, read_source
 from baftd.errors import NoRoom, UsageError
+from baftd.input_files import within_memory
 
 if TYPE_CHECKING:
     from baftd.checkpoint.sharding.layout import Layout
@@ -124,6 +125,7 @@ def rank_range(text: str) -> tuple[int, int]:
     return int(first or 0), int(last) if last else -1
 
 
+@within_memory("plan for this layout")
 def run(arguments: argparse.Namespace) -> int:
     """Load the layout, compute the plan and print it."""
     if arguments.preset == "list":

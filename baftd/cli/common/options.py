@@ -11,8 +11,9 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from baftd.cli.common.progress import ProgressLine
 from baftd.cli.common.render import print_stderr
-from baftd.errors import BaftError, ProtocolError, UsageError
+from baftd.errors import BaftError, FormatError, ProtocolError, UsageError
 from baftd.limits import LARGEST
+from baftd.text import shorten
 
 if TYPE_CHECKING:
     from baftd.settings import Settings
@@ -184,6 +185,8 @@ def reply_fields(reply: Any) -> dict[str, Any]:
 
 def print_error(error: BaftError, *, as_json: bool) -> None:
     """Print the error to stderr. With `as_json`, also print an error document, so that stdout is always valid JSON."""
+    if isinstance(error, UsageError | FormatError):  # these quote the user's input
+        error.message, error.hint = shorten(error.message, 4000), shorten(error.hint, 1000)
     print_stderr(str(error))
     if as_json:
         print_json("error", {"error": error_fields(error)})

@@ -15,13 +15,22 @@ from typing import IO, Any, cast
 import numpy as np
 import numpy.typing as npt
 
-from baftd.checkpoint.serialization.state_tree import TreeTensor
+from baftd.checkpoint.serialization.state_tree import MAX_TREE_BYTES, TreeTensor
 from baftd.checkpoint.sharding.ranges import row_major_strides
 from baftd.convert.dcp.dtypes import BY_STORAGE, BY_TORCH_NAME, UNTYPED_STORAGE, DType
 from baftd.convert.dcp.pickling import Call, Global, PersistentId, dumps, loads
 from baftd.errors import FormatError
+from baftd.limits import MAX_DIMENSIONS
 
-__all__ = ["Archive", "element_type", "parsing", "sizes_of", "value_archive", "write_tensor_archive"]
+__all__ = [
+    "Archive",
+    "check_value_size",
+    "element_type",
+    "parsing",
+    "sizes_of",
+    "value_archive",
+    "write_tensor_archive",
+]
 
 _REBUILD_V2 = "torch._utils._rebuild_tensor_v2"
 _REBUILD_V3 = "torch._utils._rebuild_tensor_v3"
@@ -39,6 +48,16 @@ def parsing(source: str) -> Iterator[None]:
         raise FormatError(f"{source} is malformed: {type(error).__name__}: {str(error)[:200]}.") from error
 
 
+def check_value_size(nbytes: int, source: str) -> None:
+    """Raise `FormatError` if a value is too large for auxiliary state."""
+    if nbytes > MAX_TREE_BYTES:
+        raise FormatError(
+            f"{source} has {nbytes:,} bytes, but the limit for state other than model and optimizer tensors is "
+            f"{MAX_TREE_BYTES >> 20:,} MiB.",
+            hint="Save the checkpoint again without it.",
+        )
+
+
 def element_type(dtype: DType) -> np.dtype[Any]:
     """Return an opaque numpy dtype with the element size of `dtype`."""
     return np.dtype(f"u{dtype.itemsize}" if dtype.itemsize <= 8 else f"V{dtype.itemsize}")
@@ -47,8 +66,10 @@ def element_type(dtype: DType) -> np.dtype[Any]:
 def sizes_of(value: Any) -> tuple[int, ...]:
     """Convert a `torch.Size` or a sequence to non-negative integers. Raise `ValueError` for other contents."""
     sizes = tuple(value.args[0] if isinstance(value, Call) and value.name == "torch.Size" else value)
-    if not all(type(size) is int and size >= 0 for size in sizes):
-        raise ValueError("expected non-negative integers as sizes")
+    if len(sizes) > MAX_DIMENSIONS:
+        raise ValueError(f"a shape has {len(sizes):,} dimensions, but the limit is {MAX_DIMENSIONS}")
+    if not all(type(size) is int and 0 <= size < 1 << 63 for size in sizes):
+        raise ValueError("expected non-negative integers of 64 bits as sizes")
     return sizes
 
 
@@ -58,6 +79,7 @@ class Archive:
     def __init__(self, data: bytes, source: str) -> None:
         """Parse `data`. `source` describes it in error messages."""
         self._source = source
+        self._tensor_bytes = 0
         with parsing(source):
             self._zip = zipfile.ZipFile(io.BytesIO(data))
             self._root = self._zip.namelist()[0].partition("/")[0]
@@ -121,6 +143,8 @@ class Archive:
             return sizes_of(value)
         if name.startswith("torch._utils."):
             dtype, array = self._tensor(value)
+            self._tensor_bytes += array.nbytes  # with a stride of 0, a tensor is larger than its storage
+            check_value_size(self._tensor_bytes, self._source)
             return TreeTensor(dtype.tag, array.shape, array.tobytes())
         raise FormatError(f"{self._source} contains {name}, which cannot be imported.")
 

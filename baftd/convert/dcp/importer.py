@@ -30,6 +30,8 @@ __all__ = ["ImportOptions", "plan_import", "plan_verbatim_import"]
 _AUX_FORMAT = 1
 """Version of the auxiliary state that `baft_torch` reads."""
 _EXTRA_STATE = "_extra_state"
+_MAX_OMITTED = 1 << 12
+"""Elements of one list that may be missing from the state dict. DCP omits empty dicts."""
 _STEP_KEYS = ("step", "global_step")
 _SCALAR_FORMATS = {"F32": "<f", "F64": "<d", "I32": "<i", "I64": "<q"}
 _COMMON_OPTIONS = {"foreach", "fused", "maximize", "capturable", "differentiable", "lr", "weight_decay"}
@@ -158,7 +160,7 @@ class _Planner:
     def _take(self, key: str) -> list[tuple[KeyPath, Item]]:
         """Remove the items below the dotted path `key`, and return them with their relative paths."""
         found = []
-        for item in list(self._remaining.values()):
+        for item in [item for name, item in self._remaining.items() if name.startswith(key)]:
             depth = next((n for n in range(len(item.path) + 1) if flat_key(item.path[:n]) == key), None)
             if depth is not None:
                 found.append((item.path[depth:], self._remaining.pop(item.key)))
@@ -345,7 +347,7 @@ def _unflatten(leaves: Sequence[tuple[KeyPath, Any]]) -> Any:
         children.setdefault(path[0], []).append((path[1:], value))
     if children and all(isinstance(key, int) for key in children):
         length = max(map(int, children)) + 1
-        if length > 1 << 20:
+        if length > len(children) + _MAX_OMITTED:
             raise ValueError(f"list index {length - 1} is too large")
         return [_unflatten(children.get(index, ())) for index in range(length)]
     numeric = all(str(key).isdecimal() and str(int(key)) == key for key in children)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Any
 
 from baftd.checkpoint.sharding.ranges import Box
@@ -12,6 +13,7 @@ from baftd.convert.dcp.dtypes import BY_TORCH_NAME, DType
 from baftd.convert.dcp.pickling import DCP_METADATA, STORAGE_INFO, Call, Global, Instance, dumps, loads
 from baftd.errors import FormatError, UsageError
 from baftd.formats.dcp_state import KeyPath, flat_key
+from baftd.limits import MAX_PICKLE_NESTING
 
 __all__ = ["METADATA_FILE", "Chunk", "Item", "decode_metadata", "encode_metadata"]
 
@@ -37,7 +39,7 @@ class Item:
     shape: tuple[int, ...]
     chunks: tuple[Chunk, ...]
 
-    @property
+    @cached_property
     def key(self) -> str:
         """The name in the flattened state dict."""
         return flat_key(self.path)
@@ -62,7 +64,9 @@ def decode_metadata(data: bytes, source: str) -> list[Item]:
         items = []
         for key, entry in root.state["state_dict_metadata"].items():
             path = tuple(paths.get(key, (key,)))
-            if not all(type(part) in (str, int) for part in path) or flat_key(path) != key:
+            if len(path) > MAX_PICKLE_NESTING:
+                raise ValueError(f"the state dict is nested too deeply: the limit is {MAX_PICKLE_NESTING} levels")
+            if not path or not all(type(part) in (str, int) for part in path) or flat_key(path) != key:
                 raise ValueError(f"invalid path of {key!r}")
             if entry.name == f"{DCP_METADATA}.BytesStorageMetadata":
                 items.append(Item(path, None, (), (_decode_chunk((), stored[key, None], source),)))

@@ -1,26 +1,29 @@
 """Read and write the pickles of a DCP directory without importing or calling anything that they name.
 
-This is the only module of baftd that may import pickle, and only the `baftd` command may reach it. `loads` accepts a
-fixed list of names and replaces each with an inert placeholder. `dumps` emits references to torch's classes by name.
+This is the only module of baftd that may import pickle, and only the `baftd` command may reach it. `loads` interprets
+the opcodes itself, because a few bytes can crash Python's unpickler or exhaust its memory. It accepts a fixed list of
+names and replaces each with an inert description. `dumps` emits references to torch's classes by name.
 """
 
 from __future__ import annotations
 
-import io
 import pickle
+import pickletools
 import struct
-from collections import OrderedDict
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from operator import length_hint
 from typing import Any
 
 from baftd.convert.dcp.dtypes import BY_STORAGE, BY_TORCH_NAME, UNTYPED_STORAGE
 from baftd.errors import FormatError
+from baftd.limits import MAX_PICKLE_NESTING, MAX_PICKLE_REPEATS
 
 __all__ = ["DCP_METADATA", "STORAGE_INFO", "Call", "Global", "Instance", "PersistentId", "dumps", "loads"]
 
 DCP_METADATA = "torch.distributed.checkpoint.metadata"
 STORAGE_INFO = "torch.distributed.checkpoint.filesystem._StorageInfo"
 
+_ORDERED_DICT = "collections.OrderedDict"
 _METADATA_CLASSES = (
     "BytesStorageMetadata", "ChunkStorageMetadata", "Metadata", "MetadataIndex", "StorageMeta", "TensorProperties",
     "TensorStorageMetadata", "_MEM_FORMAT_ENCODING",
@@ -32,6 +35,7 @@ _ALLOWED = frozenset(
         *BY_TORCH_NAME,
         *BY_STORAGE,
         UNTYPED_STORAGE,
+        _ORDERED_DICT,
         "torch.Size",
         "torch.device",
         "torch.serialization._get_layout",
@@ -86,40 +90,157 @@ class PersistentId:
 # ---------------------------------------------------------------------------------------------- reading
 
 
-class _Placeholder:
-    """Base of the classes that replace allowed names. An instance records how the pickle tried to build it."""
+_HINT = "Only tensors and plain data that dcp.save() wrote with the default planner can be imported."
+_LITERALS = frozenset(
+    {
+        "INT", "BININT", "BININT1", "BININT2", "LONG", "LONG1", "LONG4", "FLOAT", "BINFLOAT", "NONE", "STRING",
+        "BINSTRING", "SHORT_BINSTRING", "UNICODE", "BINUNICODE", "SHORT_BINUNICODE", "BINUNICODE8", "BINBYTES",
+        "SHORT_BINBYTES", "BINBYTES8",
+    }
+)  # fmt: skip
+_CONSTRUCTORS: dict[str, tuple[int | None, Callable[[list[Any]], Any]]] = {
+    "NEWTRUE": (0, lambda _: True),
+    "NEWFALSE": (0, lambda _: False),
+    "EMPTY_TUPLE": (0, tuple),
+    "EMPTY_LIST": (0, list),
+    "EMPTY_DICT": (0, dict),
+    "EMPTY_SET": (0, set),
+    "TUPLE1": (1, tuple),
+    "TUPLE2": (2, tuple),
+    "TUPLE3": (3, tuple),
+    "TUPLE": (None, tuple),
+    "LIST": (None, list),
+    "DICT": (None, lambda items: dict(_pairs(items))),
+    "FROZENSET": (None, frozenset),
+    "BINPERSID": (1, lambda items: PersistentId(*items)),
+    "NEWOBJ": (2, lambda items: Instance(_name_of(items[0]))),
+    "REDUCE": (2, lambda items: _call(*items)),
+}
+"""For each opcode that creates a value, its number of operands (None: all since the mark) and its function."""
+_MUTATORS: dict[str, tuple[int | None, Callable[[Any, list[Any]], None]]] = {
+    "APPEND": (1, list.extend),
+    "APPENDS": (None, list.extend),
+    "SETITEM": (2, lambda target, items: dict.update(target, _pairs(items))),
+    "SETITEMS": (None, lambda target, items: dict.update(target, _pairs(items))),
+    "ADDITEMS": (None, set.update),
+    "BUILD": (1, lambda target, items: _set_state(target, *items)),
+}
+"""The same for each opcode that changes the value below its operands."""
 
-    name = ""
-    args: tuple[Any, ...] | None = None
-    """The arguments, if the pickle called the name instead of creating an uninitialized instance."""
-    state: Any = None
 
-    def __init__(self, *args: Any) -> None:
-        self.args = args
-
-    def __setstate__(self, state: Any) -> None:
-        self.state = state
+def _pairs(items: list[Any]) -> Iterable[tuple[Any, Any]]:
+    return zip(items[::2], items[1::2], strict=True)
 
 
-class _RestrictedUnpickler(pickle.Unpickler):
+def _name_of(value: Any) -> str:
+    if not isinstance(value, Global):
+        raise TypeError(f"a {type(value).__name__} is not callable")
+    return value.name
+
+
+def _call(function: Any, arguments: Any) -> Any:
+    name = _name_of(function)
+    return dict(*arguments) if name == _ORDERED_DICT else Call(name, *arguments)
+
+
+def _set_state(target: Any, state: Any) -> None:
+    if isinstance(target, Instance):
+        target.state = state
+    elif not isinstance(target, Call | dict):  # such as the `_metadata` of a state dict, which is not needed
+        raise TypeError(f"a {type(target).__name__} has no state")
+
+
+class _Entry:
+    """A value on the stack, with its depth and the number of values that it expands to."""
+
+    __slots__ = ("depth", "is_shared", "size", "value")
+
+    def __init__(self, value: Any, size: int = 1) -> None:
+        self.value, self.size, self.depth, self.is_shared = value, size, 0, False
+
+
+class _Interpreter:
+    """Runs the opcodes of one pickle, and checks each value against the limits before it is built or hashed."""
+
     def __init__(self, data: bytes, source: str) -> None:
-        super().__init__(io.BytesIO(data))
-        self._source = source
+        self._data, self._source = data, source
+        self._stack: list[_Entry] = []
+        self._outer_stacks: list[list[_Entry]] = []
+        self._memo: dict[int, _Entry] = {}
+        self._repeats_left = MAX_PICKLE_REPEATS + 4 * len(data)
 
-    def find_class(self, module: str, name: str) -> Any:
-        qualified = f"{module}.{name}"
-        if qualified == "collections.OrderedDict":
-            return OrderedDict
+    def run(self) -> Any:
+        argument: Any
+        for opcode, argument, _ in pickletools.genops(self._data):
+            name = opcode.name
+            if name in ("MEMOIZE", "BINPUT", "LONG_BINPUT", "PUT"):
+                self._memo[len(self._memo) if argument is None else argument] = self._stack[-1]
+            elif name in _LITERALS:
+                length = argument.bit_length() // 8 if type(argument) is int else length_hint(argument)
+                self._stack.append(_Entry(argument, 1 + length // 64))
+            elif name in ("BINGET", "LONG_BINGET", "GET"):
+                self._repeat(self._memo[argument])
+            elif name in _CONSTRUCTORS:
+                count, construct = _CONSTRUCTORS[name]
+                entry = _Entry(None)
+                entry.value = construct(self._move_into(entry, self._pop(count)))
+                self._stack.append(entry)
+            elif name in _MUTATORS:
+                count, mutate = _MUTATORS[name]
+                operands = self._pop(count)
+                entry = self._stack[-1]
+                if entry.is_shared:
+                    raise ValueError("a value contains itself")
+                mutate(entry.value, self._move_into(entry, operands))
+            elif name == "MARK":
+                self._outer_stacks.append(self._stack)
+                self._stack = []
+                self._check_depth(len(self._outer_stacks))
+            elif name == "GLOBAL":
+                self._push_global(*argument.split(" ", 1))
+            elif name == "STACK_GLOBAL":
+                self._push_global(*(entry.value for entry in self._pop(2)))
+            elif name not in ("PROTO", "FRAME", "STOP"):
+                raise ValueError(f"unsupported opcode {name}")
+        (result,) = self._stack
+        return result.value
+
+    def _pop(self, count: int | None) -> list[_Entry]:
+        if count is None:
+            operands, self._stack = self._stack, self._outer_stacks.pop()
+            return operands
+        return [self._stack.pop() for _ in range(count)][::-1]
+
+    def _move_into(self, parent: _Entry, operands: list[_Entry]) -> list[Any]:
+        for operand in operands:
+            parent.size += operand.size
+            if operand.depth >= parent.depth:
+                parent.depth = operand.depth + 1
+        self._check_depth(parent.depth)
+        return [operand.value for operand in operands]
+
+    def _check_depth(self, depth: int) -> None:
+        if depth > MAX_PICKLE_NESTING:
+            problem = f"{self._source} is nested too deeply: the limit is {MAX_PICKLE_NESTING} levels."
+            raise FormatError(problem, hint=_HINT)
+
+    def _repeat(self, entry: _Entry) -> None:
+        """Push an earlier value. It may not change afterwards, so its size stays right and it cannot form a cycle."""
+        entry.is_shared = True
+        self._repeats_left -= entry.size
+        if self._repeats_left < 0:
+            problem = f"{self._source} repeats values by reference beyond the limit of {MAX_PICKLE_REPEATS:,}."
+            raise FormatError(problem, hint=_HINT)
+        self._stack.append(entry)
+
+    def _push_global(self, module: Any, name: Any) -> None:
+        qualified = ".".join((module, name))
         if qualified not in _ALLOWED:
             raise FormatError(
                 f"{self._source} names {qualified[:200]!r}, which is not on the allow-list. Nothing was executed.",
-                hint="Only tensors and plain data that dcp.save() wrote with the default planner can be imported.",
+                hint=_HINT,
             )
-        # A new class each time, so that a pickle that sets attributes on it cannot affect another one.
-        return type("Placeholder", (_Placeholder,), {"name": qualified})
-
-    def persistent_load(self, value: Any) -> Any:
-        return PersistentId(value)
+        self._stack.append(_Entry(Global(qualified)))
 
 
 def loads(data: bytes, source: str) -> Any:
@@ -130,41 +251,14 @@ def loads(data: bytes, source: str) -> Any:
         source: Its description in error messages.
 
     Raises:
-        FormatError: The pickle is truncated or malformed, or names something that is not allowed.
+        FormatError: The pickle is truncated or malformed, exceeds a limit, or names something that is not allowed.
     """
     try:
-        return _describe(_RestrictedUnpickler(data, source).load(), {})
-    except FormatError:
-        raise
-    except Exception as error:  # a malformed pickle can raise nearly any exception
+        return _Interpreter(data, source).run()
+    except (ArithmeticError, LookupError, TypeError, ValueError) as error:
         raise FormatError(
             f"{source} is truncated or is not a valid pickle: {type(error).__name__}: {str(error)[:200]}."
         ) from error
-
-
-def _describe(value: Any, done: dict[int, Any]) -> Any:
-    """Replace the placeholders in `value`. `done` keeps shared objects shared; a cycle raises `RecursionError`."""
-    if value is None or isinstance(value, str | int | float | bytes):
-        return value
-    if id(value) not in done:
-        done[id(value)] = _describe_object(value, done)
-    return done[id(value)]
-
-
-def _describe_object(value: Any, done: dict[int, Any]) -> Any:
-    if isinstance(value, dict):
-        return {_describe(key, done): _describe(item, done) for key, item in dict.items(value)}
-    if type(value) in (list, tuple, set, frozenset):
-        return type(value)(_describe(item, done) for item in value)
-    if isinstance(value, PersistentId):
-        return PersistentId(_describe(value.value, done))
-    if isinstance(value, _Placeholder):
-        if value.args is None:
-            return Instance(value.name, _describe(value.state, done))
-        return Call(value.name, *(_describe(each, done) for each in value.args))
-    if isinstance(value, type) and issubclass(value, _Placeholder):
-        return Global(value.name)
-    raise TypeError(f"unexpected {type(value).__name__}")
 
 
 # ---------------------------------------------------------------------------------------------- writing

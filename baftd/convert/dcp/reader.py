@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import cache
 from math import prod
 from pathlib import Path
 from typing import Any
@@ -11,9 +12,11 @@ import numpy as np
 
 from baftd.checkpoint.serialization.state_tree import TreeTensor
 from baftd.checkpoint.sharding.overlap import tiling_problem
-from baftd.convert.dcp.archive import Archive, element_type
+from baftd.convert.dcp.archive import Archive, check_value_size, element_type
 from baftd.convert.dcp.metadata import METADATA_FILE, Chunk, Item, decode_metadata
 from baftd.errors import FormatError, UsageError
+from baftd.input_files import read_input
+from baftd.limits import DCP_METADATA_FILE
 
 __all__ = ["DcpDirectory", "is_dcp_directory"]
 
@@ -37,24 +40,27 @@ class DcpDirectory:
                 f"{path} has one metadata file per rank, which is not supported.",
                 hint="Save the checkpoint again without use_collectives=False.",
             )
-        self.items = decode_metadata(_read(metadata), str(metadata))
+        if not metadata.exists():
+            raise FormatError(f"{metadata} is missing.", hint=_INCOMPLETE_HINT)
+        self.items = decode_metadata(read_input(metadata, DCP_METADATA_FILE), str(metadata))
         """The leaves of the state dict."""
 
     def check(self, items: Iterable[Item]) -> None:
         """Check that the files are long enough for `items`, and that the chunks of each tensor cover it."""
         ends: dict[str, int] = {}
+        check_tiling = cache(tiling_problem)  # most tensors share their sharding
         for item in items:
             for chunk in item.chunks:
                 ends[chunk.file] = max(ends.get(chunk.file, 0), chunk.offset + chunk.length)
             if item.dtype is None:
                 continue
-            boxes = [chunk.box for chunk in item.chunks]
+            boxes = tuple(chunk.box for chunk in item.chunks)
             if any(len(box) != len(item.shape) for box in boxes):
                 problem = "a chunk has a different number of dimensions"
             elif prod(item.shape) * item.dtype.itemsize > sum(chunk.length for chunk in item.chunks):
                 problem = "its chunks are too small for its shape"
             else:
-                problem = tiling_problem(boxes, item.shape) if item.shape else ""
+                problem = check_tiling(boxes, item.shape) if item.shape else ""
             if problem:
                 raise FormatError(f"{self.path / METADATA_FILE}: tensor {item.key} is incomplete: {problem}.")
         for name, end in ends.items():
@@ -82,6 +88,7 @@ class DcpDirectory:
     def read_value(self, item: Item) -> Any:
         """Return a leaf as plain data, with `TreeTensor` for tensors."""
         self.check([item])
+        check_value_size(sum(chunk.length for chunk in item.chunks), f"{item.key} in {self.path}")
         if item.dtype is None:
             return self._open(item, item.chunks[0]).value()
         return TreeTensor(item.dtype.tag, item.shape, bytes(self.read_tensor(item)))
@@ -89,6 +96,7 @@ class DcpDirectory:
     def read_bytes(self, item: Item) -> bytes:
         """Return the stored bytes of a checked value that is not a tensor, without parsing them."""
         (chunk,) = item.chunks
+        check_value_size(chunk.length, self._describe(item, chunk))
         return _read(self.path / chunk.file, chunk.offset, chunk.length)
 
     def _open(self, item: Item, chunk: Chunk) -> Archive:
@@ -98,7 +106,7 @@ class DcpDirectory:
         return f"{item.key} in {self.path / chunk.file}"
 
 
-def _read(path: Path, offset: int = 0, length: int = -1) -> bytes:
+def _read(path: Path, offset: int, length: int) -> bytes:
     if not path.is_file():
         raise FormatError(f"{path} is missing.", hint=_INCOMPLETE_HINT)
     try:

@@ -9,11 +9,11 @@ import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeAlias
 
 from baftd.checkpoint.serialization import state_tree
 from baftd.checkpoint.serialization.shard import TensorEntry
-from baftd.checkpoint.sharding.ranges import format_box
+from baftd.checkpoint.sharding.ranges import Box, format_box
 from baftd.convert.importer import ForeignShard
 from baftd.errors import FormatError, LayoutError, UsageError, VerificationFailed
 from baftd.formats.mindspore_checkpoint import CheckpointFile, Parameter, read_records
@@ -36,6 +36,8 @@ _SCALARS = {"Int32": "<i", "Int64": "<q", "UInt32": "<I", "UInt64": "<Q", "Float
 _CRC_BLOCK_BYTES = 1 << 20
 _MAX_NAMES_IN_ERROR = 8
 _NAME_HINT = "Pass a file name or a pattern that matches one file per rank, e.g. --name '*-5_100.ckpt'."
+_Savers: TypeAlias = "dict[tuple[int, str], dict[Box, OpenCheckpoint]]"
+"""By a stage's first rank and a parameter name, the first file that has each block."""
 
 
 def find_checkpoints(location: Path, pattern: str) -> list[Path]:
@@ -174,7 +176,7 @@ def opened_checkpoints(paths: Sequence[Path]) -> Iterator[list[OpenCheckpoint]]:
         files = []
         for path in paths:
             with _reading(path):
-                fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+                fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)  # a pipe must not block
                 stack.callback(os.close, fd)
                 files.append(OpenCheckpoint(path, fd))
         without_crc = next((file for file in files if file.file.crc is None), None)
@@ -200,9 +202,10 @@ def build_shards(
     """
     shards: list[ForeignShard] = []
     skipped: dict[str, None] = {}
+    savers: _Savers = {}
     for rank, file in enumerate(files):
         sources = {name: (file, one) for name, one in file.parameters.items()}
-        _add_deduplicated_parameters(sources, files, cuts, rank)
+        _add_deduplicated_parameters(sources, files, cuts, rank, savers)
         # A parameter that several stages share appears only in the strategy of the first.
         stages = () if cuts is None else (cuts.of(rank), *cuts.stages)
         named = {name: stage[name] for stage in reversed(stages) for name in sources if name in stage}
@@ -241,6 +244,7 @@ def _add_deduplicated_parameters(
     files: Sequence[OpenCheckpoint],
     cuts: JobCuts | None,
     rank: int,
+    savers: _Savers,
 ) -> None:
     """Add the parameters that `remove_redundancy` saved only on a replica. Raise `FormatError` if no rank has one."""
     shared = files[rank].file.shared
@@ -253,13 +257,14 @@ def _add_deduplicated_parameters(
         return
     missing = [name for name in sorted(cuts.of(rank)) if name not in sources]
     first = rank - rank % cuts.devices
-    for name in list(missing) if shared else ():
-        box = cuts.box(rank, name)
-        for other in range(first, first + cuts.devices):
-            if name in files[other].parameters and cuts.box(other, name) == box:
-                sources[name] = files[other], files[other].parameters[name]
-                missing.remove(name)
-                break
+    for name in missing if shared else ():
+        if (first, name) not in savers:
+            others = reversed(range(first, first + cuts.devices))
+            savers[first, name] = {cuts.box(one, name): files[one] for one in others if name in files[one].parameters}
+        saver = savers[first, name].get(cuts.box(rank, name))
+        if saver is not None:
+            sources[name] = saver, saver.parameters[name]
+    missing = [name for name in missing if name not in sources]
     if missing:
         more = f" and {len(missing) - _MAX_NAMES_IN_ERROR} more" if len(missing) > _MAX_NAMES_IN_ERROR else ""
         raise FormatError(

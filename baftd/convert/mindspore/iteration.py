@@ -109,6 +109,9 @@ def _assign_blocks(
 ) -> list[dict[str, _Tensor]]:
     """Return each rank's blocks. A rank that did not save its block gets the copy of a replica."""
     world = 1 + max((max(block.ranks) for block in blocks), default=0)
+    listed = len({rank for block in blocks for rank in block.ranks})
+    if world > listed + len(files):
+        raise FormatError(f"{directory / 'metadata.json'} names rank {world - 1}, but lists only {listed} ranks.")
     ranks: list[dict[str, _Tensor]] = [{} for _ in range(world)]
     for block in blocks:
         copies = {}

@@ -11,13 +11,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from baftd.errors import LayoutError, UsageError
+from baftd.input_files import read_input
+from baftd.limits import LAYOUT_FILE
 
 if TYPE_CHECKING:
     from baftd.formats.mindspore_job import JobCuts
 
 __all__ = ["StrategyFiles", "find_strategy", "read_file"]
 
-_MAX_FILE_BYTES = 256 << 20
 _RANK = re.compile(r"rank[_-]?([0-9]{1,6})(?![0-9])")
 
 
@@ -80,7 +81,12 @@ class StrategyFiles:
             LayoutError: The files do not describe a valid sharding.
             FormatError: A file is malformed.
         """
-        from baftd.formats.mindspore_layout import TRANSIENT, cuts_from_merged_strategy, cuts_from_strategy_files
+        from baftd.formats.mindspore_layout import (
+            TRANSIENT,
+            cuts_from_merged_strategy,
+            cuts_from_strategy_files,
+            devices_of_stage,
+        )
 
         leave_out = (*TRANSIENT, *leave_out)
         world = world or max(self.ranks, self.stages * self.devices)
@@ -91,9 +97,10 @@ class StrategyFiles:
                 data, source, world, stages, shapes, part_shapes=part_shapes, leave_out=leave_out
             )
         files, sources = self.by_rank(), self.sources()
+        devices_of_stage(world, stages)
+        first_of_stage = {rank // self.devices: rank for rank in sorted(self.files, reverse=True)}
         for rank in range(world):
-            stage = rank // self.devices
-            same_stage = next((one for one in sorted(self.files) if one // self.devices == stage), None)
+            same_stage = first_of_stage.get(rank // self.devices)
             if rank not in files and same_stage is not None:
                 files[rank], sources[rank] = files[same_stage], sources[same_stage]
         return cuts_from_strategy_files(
@@ -130,17 +137,23 @@ def find_strategy(location: Path, flag: str, *, ignore: Path | None = None) -> S
     except OSError as error:
         raise UsageError(f"{flag} {location} cannot be read: {error.strerror}.") from error
     groups = _by_rank([path for path in found if path.suffix == ".pb"], location)
-    strategies = [path for path in found if path.suffix in (".ckpt", ".json") and path.resolve() != ignore]
+    strategies = [path for path in found if path.suffix in (".ckpt", ".json")]
+    strategies = [path for path in strategies if ignore is None or path.resolve() != ignore]
     files = _by_rank(strategies, location) if location.is_dir() else {}
     merged = strategies[0] if not files and len(strategies) == 1 else None
-    nameless = [path.name for path in strategies if path not in files.values()]
+    ranked = set(files.values())
+    nameless = [path.name for path in strategies if path not in ranked]
     skipped_note = f" Skipped files without rank<N> in the name: {', '.join(nameless[:4])}." if nameless else ""
     if not files and merged is None:
         raise UsageError(
             f"{location} has no strategy file.",
             hint=f"Expected one *rank<N>*.ckpt (or .json) file per rank, or a single merged file.{skipped_note}",
         )
-    data = {path: read_file(path) for path in ([merged] if merged is not None else files.values())}
+    data: dict[Path, bytes] = {}
+    distinct: dict[bytes, bytes] = {}  # thousands of equal files take the memory of one
+    for path in [merged] if merged is not None else files.values():
+        contents = read_file(path)
+        data[path] = distinct.setdefault(contents, contents)
     return StrategyFiles(location, files, merged, groups, data, *_summarize(data), skipped_note)
 
 
@@ -180,9 +193,4 @@ def _by_rank(paths: Sequence[Path], folder: Path) -> dict[int, Path]:
 
 def read_file(path: Path) -> bytes:
     """Read a layout or strategy file. Raise `UsageError` if it is unreadable or too large."""
-    try:
-        if path.stat().st_size > _MAX_FILE_BYTES:
-            raise UsageError(f"{path} is larger than {_MAX_FILE_BYTES >> 20} MiB, the limit for a layout file.")
-        return path.read_bytes()
-    except OSError as error:
-        raise UsageError(f"{path} cannot be read: {error.strerror}.") from error
+    return read_input(path, LAYOUT_FILE)

@@ -10,6 +10,8 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from urllib.parse import parse_qsl, unquote, urlsplit
 
+from baftd.input_files import read_limited
+from baftd.limits import CREDENTIALS_FILE
 from baftd.settings import SETTINGS, Settings
 from baftd.settings.redis_url import parse_sentinel_url
 from baftd.telemetry import get_logger
@@ -37,7 +39,7 @@ def known_secrets(settings: Settings, environ: Mapping[str, str]) -> Iterator[st
     for name in SETTINGS:
         if name.endswith("password_file") and isinstance(path := getattr(settings, name), Path):
             try:
-                yield decode_text(path.read_bytes(), str(path)).strip()
+                yield decode_text(read_limited(path, CREDENTIALS_FILE), str(path)).strip()
             except OSError as error:  # then the daemon does not know the password either
                 get_logger("http").debug("password_file_unreadable", path=path, why=str(error))
 

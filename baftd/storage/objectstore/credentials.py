@@ -14,6 +14,8 @@ from datetime import datetime, timedelta, timezone
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from baftd.input_files import read_limited
+from baftd.limits import CREDENTIALS_FILE
 from baftd.text import decode_lossy
 
 if TYPE_CHECKING:
@@ -81,7 +83,7 @@ def _section(environ: Mapping[str, str], variable: str, name: str, section: str)
     path = environ.get(variable) or Path(environ.get("HOME", "/"), ".aws", name)
     found = configparser.ConfigParser(interpolation=None)
     try:
-        found.read_string(decode_lossy(Path(path).read_bytes()))
+        found.read_string(decode_lossy(read_limited(Path(path), CREDENTIALS_FILE)))
         return {key: _clean(value) for key, value in found[section].items()}
     except (configparser.Error, KeyError, OSError):
         return {}
@@ -89,5 +91,5 @@ def _section(environ: Mapping[str, str], variable: str, name: str, section: str)
 
 def _clean(value: str) -> str:
     """Drop a trailing comment, and the quotes of a value pasted from a shell `export` line."""
-    value = re.sub(r"\s+[#;]\s.*", "", value)
+    value = re.sub(r"(?<!\s)\s+[#;]\s.*", "", value)
     return value[1:-1] if len(value) > 1 and value[0] == value[-1] and value[0] in "\"'" else value
