@@ -17,10 +17,14 @@ import unittest
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import cache
+from pathlib import Path
 
 _NETWORK = 0x40000000  # CLONE_NEWNET
 _CLOCKS = 0x00000080  # CLONE_NEWTIME
-_CONTAINER = 0x20000000 | 0x00020000 | 0x08000000 | 0x04000000  # CLONE_NEWPID, NEWNS, NEWIPC and NEWUTS
+_MOUNTS = 0x00020000  # CLONE_NEWNS
+_HOST_NAME = 0x04000000  # CLONE_NEWUTS
+_USERS = 0x10000000  # CLONE_NEWUSER
+_CONTAINER = 0x20000000 | 0x08000000 | _MOUNTS | _HOST_NAME  # with CLONE_NEWPID and CLONE_NEWIPC
 _BIND = 0x1000  # MS_BIND
 _ALL_PRIVATE = 0x4000 | 0x40000  # MS_REC and MS_PRIVATE
 _SET_DEATH_SIGNAL = 1  # PR_SET_PDEATHSIG
@@ -42,6 +46,11 @@ class HostNamespaces:
     """(source, target) pairs to bind in the container, in order. An empty source mounts a new tmpfs."""
     uid: int = 0
     """The container's user and group."""
+    file_systems: str = ""
+    """A mount namespace from `new_mounts`."""
+    hostname: str = ""
+    apparent_uid: int = 0
+    """Appear as this user and group, in a new user namespace that maps them to root."""
 
     def launcher(self) -> list[str]:
         """Return a command prefix that enters the network namespace and executes the rest of the command."""
@@ -49,11 +58,22 @@ class HostNamespaces:
 
     def enter(self) -> None:
         """Move this process, which must be single-threaded, into the namespaces."""
-        for path, kind in ((self.network, _NETWORK), (self.clocks, _CLOCKS)):
+        directory = os.getcwd()
+        for path, kind in ((self.network, _NETWORK), (self.clocks, _CLOCKS), (self.file_systems, _MOUNTS)):
             if path:
                 descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
                 _check(_libc.setns(descriptor, kind))
                 os.close(descriptor)
+        if self.file_systems:
+            os.chdir(directory)
+        if self.hostname:
+            _check(_libc.unshare(_HOST_NAME))
+            socket.sethostname(self.hostname)
+        if self.apparent_uid:
+            _check(_libc.unshare(_USERS))
+            mapping = f"{self.apparent_uid} 0 1"
+            for name, text in (("setgroups", "deny"), ("uid_map", mapping), ("gid_map", mapping)):
+                Path("/proc/self", name).write_text(text)
         if self.wall:
             ahead, now, now_ns = self.wall, time.time, time.time_ns
             time.time = lambda: now() + ahead
@@ -82,13 +102,18 @@ def _enter_container(mounts: Sequence[Sequence[str]], uid: int) -> None:
         os.setgroups([])
         os.setgid(uid)
         os.setuid(uid)
-    _check(_libc.prctl(_SET_DEATH_SIGNAL, signal.SIGKILL))  # a change of user would reset it
+    end_with_parent()  # a change of user would reset it
     try:
         os.read(parent_alive, 1)
     except BlockingIOError:
         os.close(parent_alive)
     else:
         os._exit(1)
+
+
+def end_with_parent() -> None:
+    """Make the kernel kill this process when the thread that started it exits."""
+    _check(_libc.prctl(_SET_DEATH_SIGNAL, signal.SIGKILL))
 
 
 def _mount(source: str, target: str, kind: str, flags: int) -> None:
@@ -132,6 +157,17 @@ def new_network() -> Namespace:
     def make() -> int:
         _check(_libc.unshare(_NETWORK))
         return os.open("/proc/thread-self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
+
+    return Namespace(_in_a_thread(make))
+
+
+def new_mounts() -> Namespace:
+    """Create a private copy of this process's mount namespace."""
+
+    def make() -> int:
+        _check(_libc.unshare(_MOUNTS))
+        _mount("none", "/", "", _ALL_PRIVATE)
+        return os.open("/proc/thread-self/ns/mnt", os.O_RDONLY | os.O_CLOEXEC)
 
     return Namespace(_in_a_thread(make))
 

@@ -83,6 +83,7 @@ class RedisServer:
         options: Mapping[str, str] | None = None,
         launcher: Sequence[str] = (),
         sentinel: bool = False,
+        parent: str | Path = "/tmp",
     ) -> None:
         """Configure the server. Use `start` or a `with` statement to run it.
 
@@ -94,9 +95,10 @@ class RedisServer:
             options: Additional lines of redis.conf.
             launcher: Command prefix, for example to enter a network namespace.
             sentinel: Run as a Sentinel.
+            parent: Where to create its directory.
         """
         self.program = needs_server()
-        self.base = Path(tempfile.mkdtemp(prefix="baftd-redis-", dir="/tmp"))
+        self.base = Path(tempfile.mkdtemp(prefix="baftd-redis-", dir=parent))
         self.socket = self.base / "redis.sock"
         self.log = self.base / "redis.log"
         self.data = self.base / "data"

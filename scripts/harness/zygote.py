@@ -20,7 +20,7 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from types import SimpleNamespace, TracebackType
 from typing import IO, Any
@@ -42,12 +42,12 @@ MAX_MESSAGE_BYTES = 1 << 20
 # ---------------------------------------------------------------------------------------------- the zygote
 
 
-def serve() -> None:
-    """Fork one child per request on the socket at descriptor 0, until it is closed.
+def serve(preload: Sequence[str]) -> None:
+    """Import `preload`, then fork one child per request on the socket at descriptor 0, until it is closed.
 
     A request is JSON plus descriptors for stdin, stdout, stderr and an exit code pipe. The reply is the child's PID.
     """
-    for name in sys.argv[1:] or PRELOAD:
+    for name in preload:
         importlib.import_module(name)
     wake, woken = os.pipe()
     for fd in (wake, woken):
@@ -184,25 +184,30 @@ class Zygote:
 
     def __init__(self, *preload: str, path: Sequence[str | Path] = ()) -> None:
         """Start the server. `preload` replaces `PRELOAD`; `path` adds module search directories."""
+        self._lock = threading.Lock()
+        self._started: list[Forked] = []
+        self._socket, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        with theirs:
+            self._wait_for_server = self._start_server(theirs, preload or PRELOAD, path)
+        self._socket.settimeout(180.0)
+        if self._socket.recv(64) != b"ready":
+            raise AssertionError("the fork server did not start")
+
+    def _start_server(
+        self, requests: socket.socket, preload: Sequence[str], path: Sequence[str | Path]
+    ) -> Callable[[], object]:
+        """Start the server process, and return a function that waits for its exit."""
         environ = {key: value for key, value in os.environ.items() if not key.startswith("BAFTD_")}
         paths = [*map(str, (ROOT, ROOT / "clients", ROOT / "adapters", *path)), environ.get("PYTHONPATH", "")]
         environ.update(
             PYTHONPATH=os.pathsep.join(path for path in paths if path), PYTHONFAULTHANDLER="1",
             OMP_NUM_THREADS="1", OPENBLAS_NUM_THREADS="1",
         )  # fmt: skip
-        self._lock = threading.Lock()
-        self._started: list[Forked] = []
-        self._socket, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        with theirs:
-            self._process = subprocess.Popen(
-                [sys.executable, "-c", "from scripts.harness.zygote import serve; serve()", *preload],
-                cwd=ROOT,
-                env=environ,
-                stdin=theirs.fileno(),
-            )
-        self._socket.settimeout(180.0)
-        if self._socket.recv(64) != b"ready":
-            raise AssertionError("the fork server did not start")
+        program = "import sys; from scripts.harness.zygote import serve; serve(sys.argv[1:])"
+        process = subprocess.Popen(
+            [sys.executable, "-c", program, *preload], cwd=ROOT, env=environ, stdin=requests.fileno()
+        )
+        return lambda: process.wait(10)
 
     def start(
         self,
@@ -252,7 +257,7 @@ class Zygote:
             process.kill()
             process.wait(10)
         self._socket.close()
-        self._process.wait(10)
+        self._wait_for_server()
         return leaked
 
     def __enter__(self) -> Zygote:
@@ -263,3 +268,23 @@ class Zygote:
     ) -> None:
         left = self.close()
         assert kind is not None or not left, f"still running: {left}"
+
+
+class ForkedZygote(Zygote):
+    """A zygote that is a fork of this process, and so imports nothing again. Create it before any thread."""
+
+    def _start_server(
+        self, requests: socket.socket, preload: Sequence[str], path: Sequence[str | Path]
+    ) -> Callable[[], object]:
+        pid = os.fork()
+        if pid == 0:
+            try:
+                self._socket.close()
+                os.dup2(requests.fileno(), 0)
+                requests.close()
+                sys.path[:0] = map(str, path)
+                serve(preload)
+            finally:
+                traceback.print_exc()  # `serve` ends the process unless it fails
+                os._exit(1)
+        return lambda: os.waitpid(pid, 0)
