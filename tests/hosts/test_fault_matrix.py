@@ -9,6 +9,7 @@ import itertools
 import os
 import subprocess
 import sys
+import threading
 
 import pytest
 
@@ -33,13 +34,16 @@ def result_of(request, tmp_path_factory):
     results = tmp_path_factory.mktemp("cells")
     command = [sys.executable, "-m", "tests.support.host_faults", "--results", results, *names]
     with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.DEVNULL) as runner:
+        reaper = threading.Thread(target=runner.wait)  # the leak check would blame a zombie on the last cell
+        reaper.start()
 
         def wait(name):
-            wait_until(lambda: runner.poll() is not None or (results / name).exists(), name, timeout=TIMEOUT)
+            wait_until(lambda: not reaper.is_alive() or (results / name).exists(), name, timeout=TIMEOUT)
             return (results / name).read_text()
 
         yield wait
         runner.kill()
+        reaper.join()
 
 
 @pytest.mark.timeout(TIMEOUT + 60)

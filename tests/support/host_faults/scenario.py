@@ -107,8 +107,17 @@ class Scenario:
             if dependency != "state_dir":  # only state_dir has an owner while no daemon runs
                 self.site.start([owner])
         second = self.site.new_host("second", **{dependency: owner.volumes[dependency]})
+        if dependency == "shm_dir":  # daemons may share /dev/shm, but not a job's slots
+            second.env |= {"BAFTD_REDIS": "off", "BAFTD_DURABLE_DIR": "off"}
         refusal = second.start()
         with self._checking("rule 4"):
+            if dependency == "shm_dir" and not refusal:
+                job = Job([second], self.site.base)
+                try:
+                    refusal = job.wait_resumed(RESUME_TIMEOUT)
+                finally:
+                    job.kill()
+            assert isinstance(refusal, str), "a second daemon serves the job from the same shm_dir"
             assert refusal, f"a second daemon started on the same {dependency}"
             self._assert_names_cause("the second daemon", refusal)
         second.kill()
@@ -278,9 +287,8 @@ class Scenario:
             self._assert_lists_fault(f"the metrics of {host.name}", shown)
 
         def page() -> None:
-            faults = fetch(host.url, "/api/overview").json().get("faults", [])
-            self._assert_lists_fault(f"the page of {host.name}", faults)
-            self._assert_names_cause(f"the page of {host.name}", json.dumps([one["message"] for one in faults]))
+            issues = fetch(host.url, "/api/overview").json()["daemon"]["issues"]
+            self._assert_names_cause(f"the page of {host.name}", "\n".join(map(json.dumps, issues)))
 
         def status() -> None:
             result = host.baftd("status")
