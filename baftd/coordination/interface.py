@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Protocol, TypeAlias
+from typing import Literal, Protocol, TypeAlias
 
 from baftd.checkpoint.commit.machine import CoordinatorEvent, NodeJoined
 from baftd.checkpoint.model.history import BadSource, History
@@ -23,7 +23,9 @@ from baftd.checkpoint.model.membership import NodeInfo, NodeLease
 from baftd.checkpoint.model.metadata import CadenceProposal, CoordinatorReply, JobView, RankMessage, ShardInventory
 from baftd.checkpoint.recovery.planner import RestorePlan
 
-__all__ = ["Coordinator", "Health", "Listener"]
+__all__ = ["Coordinator", "Health", "Listener", "OutageKind"]
+
+OutageKind: TypeAlias = Literal["failing", "hung", "full", "read_only"]
 
 
 @dataclass(frozen=True)
@@ -36,6 +38,10 @@ class Health:
     why: str = ""
     waiting: int = 0
     """Number of reports waiting for the store."""
+    kind: OutageKind = "failing"
+    """The class of the cause in `why`."""
+    hint: str = ""
+    """What an operator can do about it."""
 
 
 Listener: TypeAlias = Callable[[str, CoordinatorEvent], None]

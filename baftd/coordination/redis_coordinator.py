@@ -56,6 +56,8 @@ __all__ = ["RedisCoordinator"]
 _JOBS = "baft:jobs"
 _LEAVE_TIMEOUT = 1.0
 """Seconds that a stopping daemon spends trying to deregister."""
+_MAX_HEARTBEAT_INTERVAL = 5.0
+"""Seconds. Heartbeats also detect an outage, so a long lease must not make them rare."""
 _HEARTBEAT_RETRY = 0.25
 """Seconds between heartbeat retries while the server is unreachable."""
 _MAX_CAS_ATTEMPTS = 20
@@ -93,7 +95,7 @@ class RedisCoordinator:
         self._policy = policy
         self._clock = clock
         self._sentinel = address.sentinel_client()
-        self._link = RedisLink(address, clock=clock, sentinel=self._sentinel)
+        self._link = RedisLink(address, clock=clock, sentinel=self._sentinel, writes=True)
         self._failover = FailoverMonitor(self._link, self._sentinel) if self._sentinel is not None else None
         self._jobs = RedisJobs(self._link, policy, random_bits=random_bits, time=time)
         self._nodes = NodeRegistry(self._link, lease=lease, time=time)
@@ -565,7 +567,7 @@ class RedisCoordinator:
 
     async def _heartbeat_loop(self) -> None:
         """Renew this node's lease periodically, and report nodes whose leases have expired."""
-        pause = interval = self._nodes.lease / HEARTBEATS_PER_LEASE
+        pause = interval = min(self._nodes.lease / HEARTBEATS_PER_LEASE, _MAX_HEARTBEAT_INTERVAL)
         while True:
             await asyncio.sleep(pause)
             try:

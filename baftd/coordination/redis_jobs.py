@@ -88,9 +88,12 @@ class RedisJobs:
         def ask(server: str) -> tuple[str, bytes, bytes]:
             return command, wire.pack_context(known, self._policy, server, self._random_bits(), time), packed
 
-        reply = await self._link.evaluate(_script(), [f"baft:{{{check_job_name(job)}}}:state"], ask)
+        keys = [f"baft:{{{check_job_name(job)}}}:state"]
+        reply = await self._link.evaluate(_script(), keys, ask)
         if reply == b"moved":
-            await self._link.close()
+            await self._link.reconnect()
+            reply = await self._link.evaluate(_script(), keys, ask)
+        if reply == b"moved":
             raise Unreachable(f"job {job}: the server behind {self._link.address} has changed; try again.")
         if reply.startswith(b"incompatible "):
             _, protocol, release = reply.decode(errors="replace").split(" ", 2)

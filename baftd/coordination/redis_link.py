@@ -16,21 +16,11 @@ from pathlib import Path
 from typing import Any, TypeAlias
 
 from redis.asyncio.connection import AbstractConnection, Connection, SSLConnection, parse_url
-from redis.exceptions import (
-    AuthenticationError,
-    ClusterDownError,
-    NoPermissionError,
-    NoScriptError,
-    OutOfMemoryError,
-    ReadOnlyError,
-    RedisError,
-    ResponseError,
-    TryAgainError,
-)
+from redis.exceptions import AuthenticationError, NoPermissionError, NoScriptError, RedisError, ResponseError
 from redis.exceptions import ConnectionError as RedisConnectionError
 
-from baftd.coordination.interface import Health
-from baftd.coordination.redis_errors import ServerUnusable, describe_error
+from baftd.coordination.interface import Health, OutageKind
+from baftd.coordination.redis_errors import REPLICA, ServerUnusable, classify_error, classify_refusal, refusal
 from baftd.coordination.redis_sentinel import SentinelClient
 from baftd.errors import BaftError, FormatError, Unreachable, UsageError
 from baftd.settings.addresses import join_address
@@ -43,20 +33,9 @@ TIMEOUT = 2.0
 """Seconds allowed for connecting and for each reply."""
 _INITIAL_BACKOFF, MAX_BACKOFF = 0.05, 2.0
 """Initial and maximum reconnect backoff, in seconds."""
-_TRANSIENT_ERRORS = (OutOfMemoryError, ReadOnlyError, ClusterDownError, TryAgainError)
-_TRANSIENT_CODES = ("MISCONF", "BUSY", "NOREPLICAS")
-"""Errors that end on their own or once the server is repaired. They are matched by class, or by code if the library has
-no class for them.
-"""
 _DEFAULT_HINT = "Check that it is running and that this node can reach it; `baftd doctor` gives details."
-_REPLICA = "it is a read-only replica"
-_ADVICE = {
-    _REPLICA: "Set `redis` to its primary, or to a redis+sentinel:// URL, which follows failovers.",
-    "its memory is full": "Raise its `maxmemory`, or remove data that does not belong to baftd.",
-    "it cannot write to its disk": "Free disk space on the server; its log has details.",
-    "it has too few connected replicas": "Check the replicas' logs, or lower its `min-replicas-to-write`.",
-}
-"""The hint for each reason for which a reachable server rejects commands."""
+_WRITE_PROBE = ("EVAL", "return redis.call('SET', KEYS[1], '', 'XX')", 1, "baft:probe")
+"""A command that is refused like any write, but changes nothing."""
 
 Text: TypeAlias = str | bytes | int | float
 
@@ -174,14 +153,16 @@ class RedisLink:
         clock: Callable[[], float],
         timeout: float = TIMEOUT,
         sentinel: SentinelClient | None = None,
+        writes: bool = False,
     ) -> None:
         """Create the link. `clock` returns monotonic seconds, and `timeout` is the seconds allowed for a reply.
 
         A Sentinel URL needs `sentinel`, from `address.sentinel_client()`. Links may share it, and the caller closes it.
+        With `writes`, a server that failed stays unavailable until it accepts writes, even if it would answer reads.
         """
         self.address = address
         self.server = ""
-        """Identity of the server's data. It changes on a restart or failover."""
+        """Identity of the server's data. It changes on a restart or failover, and when a first replica attaches."""
         self.refused = False
         """Whether the server rejected the credentials on the last attempt."""
         self.misconfigured = False
@@ -190,6 +171,7 @@ class RedisLink:
         self._primary: tuple[str, int] | None = None
         self._clock = clock
         self._timeout = timeout
+        self._writes = writes
         self._connection: AbstractConnection | None = None
         self._has_replied = False
         """Whether this connection has delivered a reply."""
@@ -197,6 +179,7 @@ class RedisLink:
         self._unreachable_since: float | None = None
         self._why = ""
         self._hint = ""
+        self._kind: OutageKind = "failing"
         self._backoff = _INITIAL_BACKOFF
         self._retry_at = 0.0
 
@@ -209,7 +192,8 @@ class RedisLink:
         """Return the health as of the last call."""
         if self._unreachable_since is None:
             return Health()
-        return Health(False, self._clock() - self._unreachable_since, self._why)
+        away = self._clock() - self._unreachable_since
+        return Health(False, away, self._why, kind=self._kind, hint=self._hint or _DEFAULT_HINT)
 
     async def evaluate(self, script: Script, keys: Sequence[str], args: Callable[[str], Sequence[Text]]) -> Any:
         """Run a script with the arguments `args(server identity)`.
@@ -235,6 +219,11 @@ class RedisLink:
 
         return await self._serialized(run)
 
+    async def reconnect(self) -> None:
+        """Make the next call open a new connection, which reads the server's identity again."""
+        async with self._lock:
+            await self._drop()
+
     async def close(self) -> None:
         """Close the connection."""
         await self._drop()
@@ -257,14 +246,14 @@ class RedisLink:
         except NoScriptError:
             raise
         except ResponseError as error:
-            if isinstance(error, _TRANSIENT_ERRORS) or str(error).startswith(_TRANSIENT_CODES) or _is_read_only(error):
-                raise await self._failed(_describe_rejection(error)) from None
+            if failure := classify_refusal(error, permissions=self._writes):
+                raise await self._failed(failure) from None
             raise BaftError(f"{self.address} rejected {command[0]!s}: {error}") from None
         except (RedisError, OSError, asyncio.TimeoutError) as error:
             if self._has_replied and isinstance(error, RedisConnectionError | ConnectionError):
                 await self._drop()
                 raise _StaleConnection from None
-            raise await self._failed(describe_error(error)) from None
+            raise await self._failed(classify_error(error)) from None
         except BaseException:  # Canceled: an unread reply must not be mistaken for the next one.
             await self._drop()
             raise
@@ -285,10 +274,10 @@ class RedisLink:
                     self._connection = await self._open(self.address)
                 else:
                     self._connection = await self._open_primary(self._sentinel)
-            except ServerUnusable as error:
-                raise await self._failed(str(error), error.hint, misconfigured=error.misconfigured) from None
             except (RedisError, OSError, asyncio.TimeoutError) as error:
-                raise await self._failed(describe_error(error)) from None
+                raise await self._failed(classify_error(error)) from None
+            if self._writes and self._unreachable_since is not None:
+                await self._execute(self._connection, *_WRITE_PROBE)
         return self._connection
 
     async def _open_primary(self, sentinel: SentinelClient) -> AbstractConnection:
@@ -321,7 +310,7 @@ class RedisLink:
             if mode in ("cluster", "sentinel"):
                 raise await _unsupported_mode(mode, address)
             if info.get("role") != "master":
-                raise ConnectionError(_REPLICA)
+                raise refusal("READONLY")
             if address.database:  # Select it last, because its error would hide an unsupported mode.
                 await connection.send_command("SELECT", address.database)
                 await connection.read_response()
@@ -337,18 +326,19 @@ class RedisLink:
         self.server = f"{info.get('run_id', '')} {info.get('master_replid', '')}"
         return connection
 
-    async def _failed(self, why: str, hint: str = "", *, misconfigured: bool = False) -> Unreachable:
+    async def _failed(self, failure: ServerUnusable) -> Unreachable:
         await self._drop()
         now = self._clock()
         if self._unreachable_since is None:
             self._unreachable_since = now
-        self._why, self._hint, self.misconfigured = why.rstrip("."), hint or _ADVICE.get(why, ""), misconfigured
+        self._why, self._hint, self._kind = str(failure).rstrip("."), failure.hint, failure.kind
+        self.misconfigured = failure.misconfigured
         if self._sentinel is not None:
             self._sentinel.report_failure()
-            if self._primary is not None and not hint:
-                self._why = f"primary {join_address(*self._primary)}: {self._why}"
-            if why == _REPLICA:
+            if self._why == REPLICA:
                 self._hint = "A failover is probably in progress. If this persists, see the Sentinels' logs."
+            if self._primary is not None and (not failure.hint or failure.kind != "failing"):
+                self._why = f"primary {join_address(*self._primary)}: {self._why}"
         self._retry_at = now + self._backoff
         self._backoff = min(2 * self._backoff, MAX_BACKOFF)
         return self._unreachable()
@@ -392,21 +382,6 @@ async def _suggest_sentinel_url(address: Address) -> str:
         await client.close()
     database = f"/{address.database}" if address.database else ""
     return f"{prefix}/{services[0] if len(services) == 1 else 'SERVICE'}{database}"
-
-
-def _is_read_only(error: ResponseError) -> bool:
-    """Return True if a replica rejected a write. Redis 6 wraps that error if the write came from a script."""
-    return isinstance(error, ReadOnlyError) or "-READONLY " in str(error)
-
-
-def _describe_rejection(error: ResponseError) -> str:
-    """Describe why a reachable server rejected a command, as a key of `_ADVICE` if the cause is known."""
-    if isinstance(error, OutOfMemoryError):
-        return "its memory is full"
-    if _is_read_only(error):
-        return _REPLICA
-    known = {"MISCONF": "it cannot write to its disk", "NOREPLICAS": "it has too few connected replicas"}
-    return known.get(str(error).partition(" ")[0], str(error))
 
 
 @contextlib.contextmanager

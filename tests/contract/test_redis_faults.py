@@ -39,7 +39,7 @@ from baftd.coordination.redis_coordinator import RedisCoordinator
 from baftd.coordination.redis_link import Address
 from baftd.daemon.runtime.state_files import JournalFiles
 from baftd.errors import BaftError, TryAgain, Unreachable, UsageError
-from scripts.harness.redis_server import RedisServer
+from scripts.harness.redis_server import RedisServer, free_port
 
 T = TypeVar("T")
 START = "a" * 32
@@ -294,6 +294,76 @@ def _copy(source: RedisServer, target: RedisServer) -> None:
     with source.client() as there, target.client() as here:
         for key in there.keys("*"):
             here.restore(key, 0, there.dump(key))
+
+
+def test_first_replica_does_not_lock_daemons_out() -> None:
+    """Attaching it changes the replication ID, which open connections do not notice."""
+
+    async def story() -> None:
+        async with node("n0", primary.url) as early:
+            with primary.client() as client, replica.client() as other:
+                before = client.info("replication")["master_replid"]
+                other.replicaof("127.0.0.1", primary.port)
+                await until(lambda: client.info("replication")["master_replid"] != before, "the replica attaches")
+            async with node("n1", primary.url) as late:
+                token = await start_job(late, early)
+                assert await early.say(token, 0, 1) is Verdict.PENDING
+                assert await late.say(token, 1, 1) is Verdict.COMMITTED
+
+    with RedisServer(tcp=True) as primary, RedisServer() as replica:
+        run(story)
+
+
+def test_job_that_an_older_release_locked_is_unlocked(own_server: RedisServer) -> None:
+    async def story() -> None:
+        async with node("n0", own_server.url) as a:
+            token = await start_job(a)
+            before = await a.coordinator.view("gpt")
+            with own_server.client() as client:
+                current = client.hget("baft:{gpt}:state", "server")
+                client.hset("baft:{gpt}:state", mapping={"server": "outdated", "former": current})
+                after = await a.coordinator.view("gpt")
+                assert (after.token, after.store > before.store) == (token, True)
+                # Older daemons are let in again, and those with the outdated identity reconnect.
+                assert client.hmget("baft:{gpt}:state", "server", "former") == [current, b"outdated"]
+
+    run(story)
+
+
+@pytest.mark.parametrize(
+    ("breaks", "mends", "kind", "why"),
+    [
+        (["CONFIG SET maxmemory 1"], "CONFIG SET maxmemory 0", "full", "memory is full"),
+        (["REPLICAOF 127.0.0.1 {port}"], "REPLICAOF NO ONE", "read_only", "read-only replica"),
+        (["CONFIG SET save 3600_1", "BGSAVE"], "CONFIG SET save _", "read_only", "cannot write to its disk"),
+        (["CONFIG SET min-replicas-to-write 1"], "CONFIG SET min-replicas-to-write 0", "read_only", "too few"),
+        (["ACL SETUSER default -@scripting"], "ACL SETUSER default +@all", "failing", "lacks a permission"),
+        (["CONFIG SET requirepass x", "CLIENT KILL TYPE normal"], "ACL SETUSER default nopass", "failing", "password"),
+        pytest.param(["CLIENT PAUSE 60000 WRITE"], "CLIENT UNPAUSE", "hung", "not answer", marks=pytest.mark.slow),
+    ],
+)  # fmt: skip
+def test_health_names_the_cause_until_it_is_gone(breaks: list[str], mends: str, kind: str, why: str) -> None:
+    async def story() -> None:
+        async with node("n0", server.url, lease=0.3) as a:
+            with server.client() as client:
+
+                def send(command: str) -> None:
+                    words = command.format(port=free_port()).split()
+                    client.execute_command(*(word.replace("_", " ").strip() for word in words))
+
+                server.data.rmdir()  # saving fails
+                for command in breaks:
+                    send(command)
+                await until(lambda: why in a.coordinator.health().why, f"health says {why!r}")
+                await asyncio.sleep(0.2)
+                with pytest.raises(Unreachable, match=why):  # A read must not make it look healthy.
+                    await a.coordinator.jobs()
+                assert (a.coordinator.health().reachable, a.coordinator.health().kind) == (False, kind)
+                send(mends)
+            await until(lambda: a.coordinator.health().reachable, "it recovers without a call")
+
+    with RedisServer(append_only=False) as server:
+        run(story)
 
 
 def test_a_slow_server_is_not_waited_for(redis_server: RedisServer) -> None:

@@ -36,7 +36,7 @@ local function new_store()
     tonumber(string.sub(caller.store ~= '' and caller.store or '0', 1, 16), 16)
   )
   put('store', string.format('%016x', before + 1) .. caller.random)
-  put('former', state.server)
+  put('former', state.server) -- Read by the scripts of releases 0.1.0 and 0.2.0.
   put('server', caller.server)
   if not state.epoch then
     put('epoch', 0)
@@ -53,9 +53,16 @@ local function new_store()
   publish()
 end
 
--- Start a new store if needed. Return false if the call came over a connection to the job's former server.
+local function server_identity()
+  local run_id = string.match(call('INFO', 'server'), 'run_id:(%x+)')
+  local replication_id = string.match(call('INFO', 'replication'), 'master_replid:(%x+)')
+  return (run_id or '') .. ' ' .. (replication_id or '')
+end
+
+-- Start a new store if needed. Return false if the server's identity has changed since the caller connected, as it
+-- does when a first replica attaches.
 local function check_store()
-  if state.server and state.server ~= caller.server and state.former == caller.server then
+  if state.server ~= caller.server and caller.server ~= server_identity() then
     return false
   end
   if state.server ~= caller.server or caller.store > state.store then
