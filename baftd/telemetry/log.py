@@ -11,12 +11,15 @@ its own logging configuration. Without one, only warnings and errors reach stder
 
 from __future__ import annotations
 
+import contextlib
 import json
 import logging
 import math
 import os
+import queue
 import re
 import sys
+import threading
 import time
 from collections.abc import Mapping
 from pathlib import Path
@@ -33,6 +36,10 @@ LEVELS = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNI
 
 _FIRST = ("job", "rank", "step")
 """Fields that always come first, in this order, so that lines are easy to compare."""
+
+_WRITE_TIMEOUT = 0.5
+_MAX_QUEUED = 10_000
+"""Lines that are kept while the destination hangs. Later ones are dropped."""
 
 _PLAIN = re.compile(r"[^\s\"=\\\x00-\x1f\x7f]+")
 
@@ -115,6 +122,7 @@ def configure(
     stream: TextIO | None = None,
     path: Path | None = None,
     max_bytes: int = 16 << 20,
+    background: bool = False,
 ) -> logging.Handler:
     """Send this process's baftd events to a single destination, replacing the handler of any earlier call.
 
@@ -126,6 +134,7 @@ def configure(
         stream: The destination if there is no `path`. Defaults to stderr.
         path: A log file. stdout and stderr are redirected to it too.
         max_bytes: Size above which the file is rotated to `<path>.1`.
+        background: Write in another thread, so that a destination that hangs does not block the caller.
 
     Returns:
         The installed handler.
@@ -145,6 +154,8 @@ def configure(
     else:
         handler = _Handler(stream if stream is not None else sys.stderr)
     handler.setFormatter(_JsonFormatter() if format == "json" else _LogfmtFormatter())
+    if background:
+        handler.write_in_background()
     root.addHandler(handler)
     root.setLevel(LEVELS[level])
     root.propagate = False
@@ -153,6 +164,57 @@ def configure(
 
 class _Handler(_StreamHandler):
     """The handler that `configure` installs. A closed or full log file must not stop the daemon or flood stderr."""
+
+    _queue: queue.Queue[tuple[str, threading.Event]] | None = None
+    _written: threading.Event | None = None
+    """Set when the last queued line has been written."""
+
+    def write_in_background(self) -> None:
+        """Start the thread that writes from now on."""
+        lines: queue.Queue[tuple[str, threading.Event]] = queue.Queue(_MAX_QUEUED)
+        self._queue = lines
+
+        def run() -> None:
+            while True:
+                line, written = lines.get()
+                self._write(line)
+                written.set()
+
+        threading.Thread(target=run, name="baftd-log", daemon=True).start()
+
+    def emit(self, record: logging.LogRecord) -> None:
+        """Write one line; called with the handler's lock held.
+
+        With a thread, wait briefly for it, so that the log is complete if the process is killed, unless it is stuck.
+        """
+        try:
+            line = self.format(record)
+            if self._queue is None:
+                self._write(line)
+                return
+            is_stuck, written = self._written is not None and not self._written.is_set(), threading.Event()
+            self._queue.put_nowait((line, written))
+        except queue.Full:  # the destination hangs, and reporting that to stderr could hang too
+            return
+        except Exception:  # noqa: BLE001 - logging must never raise
+            self.handleError(record)
+            return
+        self._written = written
+        written.wait(0 if is_stuck else _WRITE_TIMEOUT)
+
+    def flush(self) -> None:
+        """Do nothing: each line is flushed as it is written."""
+
+    def _write(self, line: str) -> None:
+        try:
+            self._prepare_stream()
+            self.stream.write(f"{line}\n")
+            self.stream.flush()
+        except (OSError, ValueError):
+            self.handleError(logging.makeLogRecord({"msg": line}))
+
+    def _prepare_stream(self) -> None:
+        pass
 
     def handleError(self, record: logging.LogRecord) -> None:  # noqa: N802 - overrides logging.Handler
         """Report only the first logging failure in the process."""
@@ -176,17 +238,16 @@ class _FileHandler(_Handler):
             os.dup2(descriptor, standard)
         return os.fdopen(descriptor, "w", encoding="utf-8", errors="backslashreplace")
 
-    def emit(self, record: logging.LogRecord) -> None:
-        """Write one line; called with the handler's lock held."""
-        super().emit(record)
-        try:
-            if os.fstat(self.stream.fileno()).st_size <= self._max_bytes:
-                return
-            os.replace(self._path, f"{self._path}.1")
-            full, self.stream = self.stream, self._open()
-            full.close()
-        except (OSError, ValueError):
-            self.handleError(record)
+    def _prepare_stream(self) -> None:
+        """Rotate a file that is too large, and create one that was deleted again, once its directory exists."""
+        found = os.fstat(self.stream.fileno())
+        if found.st_nlink and found.st_size > self._max_bytes:
+            with contextlib.suppress(FileNotFoundError):
+                os.replace(self._path, f"{self._path}.1")
+        elif found.st_nlink or not self._path.parent.is_dir():
+            return
+        old, self.stream = self.stream, self._open()
+        old.close()
 
     def close(self) -> None:
         """Close the file. stdout and stderr stay redirected to it."""

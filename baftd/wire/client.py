@@ -120,7 +120,9 @@ class Connection:
         )
 
     def _send(self, data: bytes) -> None:
-        if not check_socket_access(self.path):
+        # An open connection outlives the socket's directory.
+        is_open = self._connected and not self.daemon_absent and not self._monitor.poll(0)
+        if not is_open and not check_socket_access(self.path):
             self.daemon_absent = True
             raise self._absent_error("there is no such socket")
         if not self._connected:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 import socket
@@ -11,6 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from baftd import acl
+from baftd.deadline import call_with_deadline, reporting_unreadable
 from baftd.errors import UsageError
 
 __all__ = [
@@ -84,14 +86,19 @@ def check_socket_path(path: Path) -> Path:
 
 
 def check_socket_access(path: Path) -> bool:
-    """Return whether the daemon's socket exists. Raise `UsageError` if this user may not connect to it."""
-    try:
-        if not path.exists():
-            return False
-        if os.access(path, os.W_OK, effective_ids=True) or not path.exists():
-            return True
-    except PermissionError:
-        pass
+    """Return whether the daemon's socket exists.
+
+    Raises:
+        UsageError: This user may not connect to it.
+        Degraded: Its directory is hung or fails.
+    """
+
+    def is_allowed() -> bool | None:
+        return (os.access(path, os.W_OK, effective_ids=True) or not path.exists()) if path.exists() else None
+
+    with reporting_unreadable("run_dir", path.parent), contextlib.suppress(PermissionError):
+        if (allowed := call_with_deadline(path.parent, is_allowed)) is not False:
+            return allowed is not None
     raise UsageError(
         f"this process (uid {os.geteuid()}) is not allowed to connect to the daemon at {path}.",
         hint=f"Run it as the daemon's user, or add uid:{os.geteuid()} to the daemon's `clients` setting and restart "

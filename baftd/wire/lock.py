@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import fcntl
 import os
@@ -48,14 +49,29 @@ class DaemonLock:
                 f"a daemon is already running here: {holder} holds {path}.",
                 hint="Use it, stop it with `baftd stop`, or give this one another directory with --run-dir.",
             ) from error
-        os.ftruncate(fd, 0)
-        os.pwrite(fd, f"{os.getpid()}\n".encode(), 0)
         self._fd = fd
+        with contextlib.suppress(OSError):  # the lock also works on a full file system
+            os.ftruncate(fd, 0)
+            os.pwrite(fd, f"{os.getpid()}\n".encode(), 0)
+
+    def is_in_place(self) -> bool:
+        """Return whether `path` still leads to the locked file."""
+        try:
+            return os.path.samestat(os.stat(self.path), os.fstat(self._fd))
+        except FileNotFoundError:
+            return False
 
     def release(self) -> None:
         """Release the lock and leave the file empty."""
+        try:
+            if self._fd >= 0:
+                os.ftruncate(self._fd, 0)
+        finally:
+            self.close()
+
+    def close(self) -> None:
+        """Release the lock without writing to its file."""
         if self._fd >= 0:
-            os.ftruncate(self._fd, 0)
             os.close(self._fd)
             self._fd = -1
 

@@ -9,17 +9,21 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import socket
 import stat
 import time
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 
 import zmq
 import zmq.asyncio
 
 from baftd import acl
-from baftd.errors import BaftError, ProtocolError, Unreachable, UsageError
+from baftd.deadline import call_with_deadline
+from baftd.errors import BaftError, ProtocolError, TryAgain, Unreachable, UsageError
+from baftd.procfs import file_id
 from baftd.telemetry import get_logger
 from baftd.wire import codec, messages
 from baftd.wire.credentials import check_socket_path, parse_peer_address, prepare_run_dir
@@ -29,6 +33,8 @@ from baftd.wire.mismatches import MismatchLog
 
 __all__ = ["Incoming", "Peer", "Server", "WireCounters"]
 
+_BACKLOG = 100
+_CLEANUP_TIMEOUT = 3.0
 _RECEIVE_QUEUE = 256
 _SEND_QUEUE = 1024
 """Maximum number of queued messages per peer. Further messages to a peer that is not reading are dropped."""
@@ -125,6 +131,8 @@ class Server:
         self._context: zmq.asyncio.Context | None = None
         self._socket: zmq.asyncio.Socket | None = None
         self._lock: DaemonLock | None = None
+        self._file = ""
+        """The `file_id` of the socket."""
         self._log = get_logger("wire")
 
     def bind(self) -> None:
@@ -133,47 +141,72 @@ class Server:
         Raises:
             TryAgain: A running daemon holds the lock. The message gives its PID.
             UsageError: The directory is not private, or the path exists and is not a socket.
+            OSError: Its file system is full, fails or hangs.
         """
         if self._socket is not None:
             return
-        prepare_run_dir(self.path.parent)
-        lock = DaemonLock(self.path.with_suffix(".lock"))
-        try:
-            acl.grant(self.path.parent, self._clients, acl.EXECUTE, owner=acl.READ | acl.WRITE | acl.EXECUTE)
-            self._bind_socket()
-        except BaseException:
-            lock.release()
-            raise
-        self._lock = lock
+        self._attach(*call_with_deadline(self.path.parent, self._listen))
 
-    def _bind_socket(self) -> None:
-        with contextlib.suppress(FileNotFoundError):
-            if not stat.S_ISSOCK(self.path.lstat().st_mode):
-                raise UsageError(f"{self.path} exists and is not a socket.", hint="Remove it, or set --run-dir.")
-            self.path.unlink()
-        context = zmq.asyncio.Context()
-        router = context.socket(zmq.ROUTER)
-        router.linger = 0
-        router.router_mandatory = True
-        router.rcvhwm = _RECEIVE_QUEUE
-        router.sndhwm = _SEND_QUEUE
-        # Larger than the codec's limit, so that a slightly oversized message gets an error reply. Above this size,
-        # ZeroMQ disconnects.
-        router.maxmsgsize = 2 * codec.MAX_BYTES
-        before = os.umask(0o177)
-        try:
-            router.bind(f"ipc://{self.path}")
-            acl.grant(self.path, self._clients, acl.READ | acl.WRITE, owner=acl.READ | acl.WRITE)
-        except (zmq.ZMQError, OSError) as error:
-            router.close(0)
-            context.term()
-            raise UsageError(
-                f"the socket {self.path} cannot be bound: {error.strerror}.",
-                hint="Set --run-dir or BAFTD_RUN_DIR to a directory on a local file system.",
-            ) from error
-        finally:
-            os.umask(before)
-        self._context, self._socket = context, router
+    def rebind_if_lost(self, call_in_loop: Callable[[Callable[[], None]], None]) -> bool:
+        """Bind again if the path no longer leads to the socket, and return True. Connections are kept.
+
+        This blocks, so call it in another thread. `call_in_loop` schedules a call on the event loop. Raises as `bind`.
+        """
+        if self._socket is None or file_id(self.path) == self._file:
+            return False
+        call_in_loop(partial(self._attach, *self._listen(), again=True))
+        return True
+
+    def _listen(self) -> tuple[DaemonLock, socket.socket]:
+        """Lock the directory and create the socket file. ZeroMQ would do the latter on the event loop."""
+        prepare_run_dir(self.path.parent)
+        with contextlib.ExitStack() as undo:
+            lock = self._lock
+            if lock is None or not lock.is_in_place():
+                lock = DaemonLock(self.path.with_suffix(".lock"))
+                undo.callback(lock.release)
+            acl.grant(self.path.parent, self._clients, acl.EXECUTE, owner=acl.READ | acl.WRITE | acl.EXECUTE)
+            with contextlib.suppress(FileNotFoundError):
+                if not stat.S_ISSOCK(self.path.lstat().st_mode):
+                    raise UsageError(f"{self.path} exists and is not a socket.", hint="Remove it, or set --run-dir.")
+                self.path.unlink()
+            listener = undo.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_STREAM))
+            try:
+                os.fchmod(listener.fileno(), 0o600)  # the file gets this mode
+                listener.bind(os.fspath(self.path))
+                listener.listen(_BACKLOG)
+                acl.grant(self.path, self._clients, acl.READ | acl.WRITE, owner=acl.READ | acl.WRITE)
+            except OSError as error:
+                raise UsageError(
+                    f"the socket {self.path} cannot be bound: {error.strerror}.",
+                    hint="Set --run-dir or BAFTD_RUN_DIR to a directory on a local file system.",
+                ) from error
+            self._file = file_id(self.path)
+            undo.pop_all()
+        return lock, listener
+
+    def _attach(self, lock: DaemonLock, listener: socket.socket, *, again: bool = False) -> None:
+        """Accept connections from `listener`. Earlier listeners stay, since closing one closes its connections."""
+        if self._socket is None and again:  # closed meanwhile
+            listener.close()
+            lock.close()
+            return
+        if self._socket is None:
+            self._context = zmq.asyncio.Context()
+            self._socket = router = self._context.socket(zmq.ROUTER)
+            router.linger = 0
+            router.router_mandatory = True
+            router.rcvhwm = _RECEIVE_QUEUE
+            router.sndhwm = _SEND_QUEUE
+            # Larger than the codec's limit, so that a slightly oversized message gets an error reply. Above this size,
+            # ZeroMQ disconnects.
+            router.maxmsgsize = 2 * codec.MAX_BYTES
+        listener.setblocking(False)
+        self._socket.setsockopt(zmq.USE_FD, listener.detach())
+        self._socket.bind(f"ipc://{self.path}")
+        if self._lock is not None and self._lock is not lock:
+            self._lock.close()
+        self._lock = lock
 
     async def recv(self) -> Incoming:
         """Return the next valid request. Heartbeats and invalid messages are handled internally.
@@ -286,6 +319,12 @@ class Server:
         """Forget a dead or rejected peer. It must send `Hello` again before any other trainer message."""
         self._peers.pop(peer.identity, None)
 
+    def reset_peers(self) -> None:
+        """Make every trainer repeat its handshake, as it would with a new daemon."""
+        for peer in self.peers():
+            self.send(peer, messages.ErrorReply(code=TryAgain.code, message="the daemon restarted.", field="hello"))
+            self.forget(peer)
+
     async def close(self, linger: float = 0.5) -> None:
         """Close and unlink the socket, then release the lock. Replies still queued get `linger` seconds."""
         router, context, lock = self._socket, self._context, self._lock
@@ -293,10 +332,19 @@ class Server:
         self._peers.clear()
         try:
             if router is not None and context is not None:
-                with contextlib.suppress(FileNotFoundError):
-                    self.path.unlink()
+                self._clean_up(self._unlink)
                 router.close(linger=int(linger * 1000))
                 await asyncio.get_running_loop().run_in_executor(None, context.term)
         finally:
             if lock is not None:
-                lock.release()
+                self._clean_up(lock.release)
+
+    def _unlink(self) -> None:
+        if file_id(self.path) == self._file:  # otherwise it is gone, or another daemon's
+            self.path.unlink()
+
+    def _clean_up(self, step: Callable[[], None]) -> None:
+        try:
+            call_with_deadline(self.path.parent, step, _CLEANUP_TIMEOUT)
+        except OSError as error:  # the next daemon replaces what is left
+            self._log.warning("run_dir_not_cleaned", path=self.path.parent, why=error.strerror)

@@ -72,9 +72,8 @@ def _serve(settings: Settings, *, detached: bool) -> int:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if hard != resource.RLIM_INFINITY and soft < hard:
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))  # each rank needs several descriptors
-    telemetry.configure(
-        level=settings.log_level, format=settings.log_format, path=log_path(settings) if detached else None
-    )
+    path = log_path(settings) if detached else None
+    telemetry.configure(level=settings.log_level, format=settings.log_format, path=path, background=True)
     if detached:
         os.chdir("/")  # do not keep a file system busy
         signal.signal(signal.SIGHUP, signal.SIG_IGN)  # keep running after the user logs out

@@ -1,0 +1,78 @@
+"""Bound the wait for a call that may block on a file system."""
+
+from __future__ import annotations
+
+import errno
+import os
+import threading
+from collections.abc import Callable, Iterator
+from concurrent import futures
+from contextlib import contextmanager, suppress
+from typing import Any, TypeVar
+
+from baftd.errors import Degraded
+
+__all__ = ["HUNG_TIMEOUT", "call_with_deadline", "check_responsive", "reporting_unreadable", "start_call"]
+
+HUNG_TIMEOUT = 10.0
+"""Seconds without a response after which a directory counts as hung."""
+
+T = TypeVar("T")
+
+_overdue: dict[str, futures.Future[Any]] = {}
+os.register_at_fork(after_in_child=_overdue.clear)
+
+
+def start_call(function: Callable[[], T], name: str) -> futures.Future[T]:
+    """Call `function` in a new thread that does not keep the process from exiting.
+
+    No signal frees a thread that is blocked on a file system, so it must not come from a pool.
+    """
+    future: futures.Future[T] = futures.Future()
+    future.set_running_or_notify_cancel()
+
+    def run() -> None:
+        try:
+            future.set_result(function())
+        except BaseException as error:  # noqa: BLE001 - the future raises it
+            future.set_exception(error)
+
+    threading.Thread(target=run, name=name, daemon=True).start()
+    return future
+
+
+def call_with_deadline(path: str | os.PathLike[str], function: Callable[[], T], timeout: float = HUNG_TIMEOUT) -> T:
+    """Return the result of `function`, which accesses `path`.
+
+    Raises:
+        TimeoutError: It has not returned within `timeout` seconds, or an earlier call for `path` still has not. This
+            is an `OSError` with `ETIMEDOUT`.
+    """
+    path = os.fspath(path)
+    earlier = _overdue.pop(path, None)
+    if earlier is not None and not earlier.done():
+        _overdue[path] = earlier
+    else:
+        future = start_call(function, "baftd-deadline")
+        if futures.wait([future], timeout).done:
+            return future.result()
+        _overdue[path] = future
+    raise TimeoutError(errno.ETIMEDOUT, "its file system is hung", path)
+
+
+def check_responsive(setting: str, path: str | os.PathLike[str]) -> None:
+    """Raise `Degraded` if the directory of a setting is hung or fails. One that is missing or private passes."""
+    with reporting_unreadable(setting, path), suppress(FileNotFoundError, NotADirectoryError, PermissionError):
+        call_with_deadline(path, lambda: os.statvfs(path))
+
+
+@contextmanager
+def reporting_unreadable(setting: str, path: str | os.PathLike[str]) -> Iterator[None]:
+    """Turn an `OSError` into `Degraded`, naming the directory of a setting."""
+    try:
+        yield
+    except OSError as error:
+        raise Degraded(
+            f"{setting} {os.fspath(path)} cannot be read: {error.strerror}.",
+            hint="Check the mount, its server and the kernel log (dmesg).",
+        ) from error
