@@ -28,8 +28,8 @@ class RecordLog(Protocol):
         """Append records. With `sync`, they survive a power loss once this returns. Raise `NoRoom` or `OSError`."""
         ...
 
-    def rewrite(self, records: Iterable[Record]) -> None:
-        """Replace the contents atomically and durably. Raise `NoRoom` or `OSError` on failure."""
+    def rewrite(self, records: Iterable[Record], *, sync: bool = True) -> None:
+        """Replace the contents atomically and, with `sync`, durably. Raise `NoRoom` or `OSError` on failure."""
         ...
 
     def close(self) -> None:

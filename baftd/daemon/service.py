@@ -3,6 +3,9 @@
 Startup takes the lock and the socket first, so that only one daemon runs. It then sets up the arena, the node identity
 and the coordinator, sweeps leftovers, reopens the jobs that have slots here, and only then reads the first message.
 Shutdown waits for running durable writes and keeps the slots.
+
+When the host has changed under the daemon, for example because `shm_dir` was emptied, it restarts its components in the
+same process and keeps its socket. That reuses the recovery that follows any restart.
 """
 
 from __future__ import annotations
@@ -13,8 +16,10 @@ import os
 import secrets
 import signal
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass, field, replace
+from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from baftd import __version__
@@ -28,6 +33,10 @@ from baftd.daemon.handlers.join import JoinHandler
 from baftd.daemon.handlers.peer import PeerHandler
 from baftd.daemon.handlers.snapshot import SnapshotHandler
 from baftd.daemon.handlers.termination import NOTICE_GRACE, TerminationHandler
+from baftd.daemon.host.arena import ArenaRescue
+from baftd.daemon.host.checks import HostChecks
+from baftd.daemon.host.durable import load_guard
+from baftd.daemon.host.watcher import classify
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.job.snapshot_requests import SnapshotRequester
 from baftd.daemon.job.waiters import SaveWaiters
@@ -47,20 +56,26 @@ from baftd.daemon.replication.shard_server import open_bulk
 from baftd.daemon.runtime.clients import Client, ClientTable
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.coordinator_factory import format_policy, make_coordinator
+from baftd.daemon.runtime.faults import Dependency
 from baftd.daemon.runtime.peer_links import open_links
 from baftd.daemon.runtime.priority import use_batch_scheduling
+from baftd.daemon.runtime.state_store import IDENTITY_FILE, StateStore
 from baftd.daemon.runtime.systemd import SystemdNotifier
 from baftd.daemon.runtime.versions import check_cluster
 from baftd.daemon.runtime.workers import STORAGE_TIMEOUT, WorkerPools
 from baftd.daemon.status.queries import QueryHandler
-from baftd.errors import BaftError, TryAgain, Unreachable, UsageError
+from baftd.deadline import call_with_deadline, check_responsive
+from baftd.errors import BaftError, Degraded, TryAgain, Unreachable, UsageError
 from baftd.memory.arena import ArenaRoot
 from baftd.memory.journal import FileOps
 from baftd.memory.manifest import node_identity
+from baftd.memory.ownership import JobLocks
 from baftd.settings import Settings
+from baftd.settings.state_dir import node_state_dir
 from baftd.storage.base.interface import Tier
 from baftd.storage.base.limiter import TokenBucket
 from baftd.storage.factory import open_tier
+from baftd.storage.filesystem.store_id import StoreGuard
 from baftd.storage.io.file_ops import FileOps as StorageOps
 from baftd.storage.io.file_ops import OsFiles, with_heartbeat
 from baftd.telemetry import get_logger
@@ -106,6 +121,7 @@ __all__ = ["Service", "ServiceHooks", "run_daemon", "serve"]
 
 DRAIN_TIMEOUT = 600.0
 """Seconds that running durable writes get when the daemon is asked to stop."""
+STATE_LOAD_TIMEOUT = 20.0
 SIGNAL_ITERATIONS = 3
 """Event loop iterations within which the handler of a delivered signal has run."""
 _QUERIES = StatusRequest | ListRequest | LayoutRequest | VerifyRequest | BubblesRequest | TraceRequest
@@ -141,6 +157,14 @@ class Service:
         self._opening: dict[str, asyncio.Lock] = {}
         self._log = get_logger("daemon")
         self._stop = asyncio.Event()
+        self._restart = asyncio.Event()
+        """Set to restart the components."""
+        self._sigterm_pending = False
+        """Whether SIGTERM arrived during such a restart."""
+        self._is_open = False
+        """Whether the components exist, at least in part, and have not been closed."""
+        self._store_guard: StoreGuard | None = None
+        self.state: StateStore | None = None
         self._forced = asyncio.Event()
         """Set to abort running durable writes."""
         self.has_hung_threads = False
@@ -160,11 +184,15 @@ class Service:
         """Run until SIGTERM, SIGINT or a `StopRequest`. Raises `UsageError`, or `TryAgain` if another daemon runs."""
         settings = self.settings
         server = Server(settings.socket, allow_uids=settings.clients, clock=self.hooks.clock)
-        server.bind()
+        with _reporting_fault("run_dir", settings.run_dir):
+            server.bind()
         try:
             await self._start_up(server)
             self._systemd.ready(self._describe)
             await self._receive()
+            while not self._stop.is_set():
+                await self._restart_components(server)
+                await self._receive()
         finally:
             self._systemd.stopping("Finishing durable writes")
             await self._shut_down(server)
@@ -183,18 +211,16 @@ class Service:
             from baftd.daemon.http.endpoint import HttpEndpoint
 
             self.http = HttpEndpoint(settings)
-        root = ArenaRoot(settings.shm_dir)
-        try:
-            settings.state_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
-            root.create(settings.clients)
-        except OSError as error:
-            hint = "Set state_dir and shm_dir to directories that this user may write to."
-            if not settings.shm_dir.is_dir():  # never create it: on the wrong file system, slots would end up on disk
-                hint = f"shm_dir must exist and be on a tmpfs: mkdir -p {settings.shm_dir}"
-            raise UsageError(f"cannot create {error.filename}: {error.strerror}.", hint=hint) from error
-        instance_id, fresh = node_identity(
-            settings.state_dir, settings.node, root, hooks.random_bits, ops=hooks.journal_ops
-        )
+        root = ArenaRoot(settings.shm_dir, locks=JobLocks(settings.socket))
+        self._create_arena(root)
+        state = self.state = self.state or await self._load_state()
+        with _reporting_fault("shm_dir", settings.shm_dir):
+            path = state.path / IDENTITY_FILE
+            instance_id, fresh = node_identity(
+                str(path), state.cached(path), partial(state.replace, path), settings.node, root, hooks.random_bits
+            )
+        if settings.durable_dir is not None and self._store_guard is None:
+            self._store_guard = load_guard(settings.durable_place, settings.node, state, self._is_training)
         rate = settings.durable_rate
         workers = WorkerPools(
             clock=hooks.clock,
@@ -202,11 +228,12 @@ class Service:
             storage_timeout=None if settings.durable_url else STORAGE_TIMEOUT,
         )
         files = with_heartbeat(hooks.storage_ops, workers.record_storage_response)
-        tier = open_tier(settings, cluster=bool(settings.redis), file_ops=files, clock=hooks.clock)
+        guard = self._store_guard
+        tier = open_tier(settings, cluster=bool(settings.redis), guard=guard, file_ops=files, clock=hooks.clock)
         coordinator = make_coordinator(
             settings,
             durable=tier is not None,
-            journal_ops=hooks.journal_ops,
+            state=state,
             random_bits=hooks.random_bits,
             clock=hooks.clock,
         )
@@ -214,6 +241,7 @@ class Service:
             settings=settings,
             instance_id=instance_id,
             root=root,
+            state=state,
             server=server,
             coordinator=coordinator,
             workers=workers,
@@ -222,6 +250,8 @@ class Service:
             journal_ops=hooks.journal_ops,
         )
         self.clients = ClientTable(self._on_client_death, clock=hooks.clock, is_connected=server.is_connected)
+        self.host = HostChecks(context, self.jobs, self._request_restart)
+        self._is_open = True
         self.waiters = SaveWaiters(server)
         self.durable = DurableWriter(context, tier, self.waiters) if tier is not None else None
         self.restorer = Restorer(context)
@@ -250,6 +280,7 @@ class Service:
             instance_id,
             domain=settings.domain,
             store=await self._store_id(tier),
+            durable_dir=guard.root if guard is not None else "",
             version=__version__,
             policy=format_policy(settings),
             protocol=CLUSTER_PROTOCOL,
@@ -273,6 +304,7 @@ class Service:
             except (BaftError, OSError) as error:
                 self._log.error("job_not_taken_up", job=name, why=str(error))
         self._jobs_reopened.set()
+        self.host.start(metadata.store, guard)
         if self.http is not None:
             from baftd.daemon.http.status import StatusSource
 
@@ -293,6 +325,55 @@ class Service:
                 context, self.clients, self.durable, ReplicaFlusher(context, self.restorer).flush
             )
             context.tasks.start(self.crash_flusher.watch(self.jobs.values()), "crash flusher")
+
+    def _create_arena(self, root: ArenaRoot) -> None:
+        shm_dir = self.settings.shm_dir
+        check_responsive("shm_dir", shm_dir)
+        try:
+            root.create(self.settings.clients)
+        except OSError as error:
+            hint = "Set shm_dir to a directory that this user may write to."
+            if not shm_dir.is_dir():  # never create it: on the wrong file system, slots would end up on disk
+                hint = f"shm_dir must exist and be on a tmpfs: mkdir -p {shm_dir}"
+            raise UsageError(f"cannot create {error.filename}: {error.strerror}.", hint=hint) from error
+        root.check_only_daemon()
+
+    async def _load_state(self) -> StateStore:
+        """Read the state directory. It must be readable, since it may hold rollbacks, but need not be writable."""
+        settings = self.settings
+
+        def load() -> StateStore:
+            state = StateStore(node_state_dir(settings, claim=True), self.hooks.journal_ops)
+            state.load()
+            return state
+
+        with _reporting_fault("state_dir", settings.state_dir):
+            return await asyncio.to_thread(call_with_deadline, settings.state_dir, load, STATE_LOAD_TIMEOUT)
+
+    def _is_training(self) -> bool:
+        """Return whether a rank trains on this node. Thread-safe."""
+        return any(client.state == "training" and client.alive for client in self.clients)
+
+    def _request_restart(self) -> None:
+        if not self._is_stopping():
+            self._restart.set()
+
+    async def _restart_components(self, server: Server) -> None:
+        """Close everything but the socket, rescue deleted slots, and start again. Running durable writes start over."""
+        self._log.info("restarting", why="a directory has changed")
+        rescue = ArenaRescue(self.jobs.values())
+        await self._close_components()
+        if self.host.state_appeared and self.state is not None:
+            self.has_hung_threads |= not await asyncio.to_thread(self.state.close)
+            self.state = None
+        with _reporting_fault("shm_dir", self.settings.shm_dir):
+            await asyncio.to_thread(rescue.run, self.settings)
+        self._jobs_reopened.clear()
+        await self._start_up(server)
+        server.reset_peers()
+        self._restart.clear()
+        if self._sigterm_pending:
+            self._on_sigterm()
 
     async def _open_peer_channels(self, metadata: NodeInfo) -> NodeInfo:
         """Open the control and bulk channels, and return `metadata` with their addresses and the public key."""
@@ -322,12 +403,12 @@ class Service:
         self._log.error("escaped", what=details.get("message"), error=repr(error))
 
     async def _store_id(self, tier: Tier | None) -> str:
-        """Return the ID of this node's durable directory, or "" if there is none or it is unreadable."""
+        """Return the ID of this node's durable tier. If that is unreadable, return the last known one, or ""."""
         try:
             return await self.context.workers.query_storage(tier.identity) if tier is not None else ""
         except (BaftError, OSError) as error:  # every durable write checks again
             self._log.warning("durable_unreadable", path=self.settings.durable_place, why=str(error))
-            return ""
+            return self._store_guard.store if self._store_guard is not None else ""
 
     async def _sweep_durable(self, tier: Tier) -> None:
         """Clean up what a killed daemon left unfinished, before the tier's contents are used."""
@@ -343,33 +424,43 @@ class Service:
         return self._stop.is_set() or self._termination is not None
 
     async def _shut_down(self, server: Server) -> None:
-        if hasattr(self, "context") and self.durable is not None and not self._forced.is_set():
+        if self._is_open and self.durable is not None and not self._forced.is_set():
             await self._drain(self.durable)
-        if self.http is not None:
-            await self.http.close()
-        if hasattr(self, "context"):
-            if self._tick is not None:
-                self._tick.cancel()
-            self.garbage_collector.close()
-            self.context.workers.stop()
-            await self.context.tasks.close()
-            self.clients.close()
-            for job in self.jobs.values():
-                self._close(job)
-                if not job.arena.slots() and not job.arena.has_peer_data():
-                    job.arena.remove()  # only an empty journal is left
-            await self.context.coordinator.close()
-            if self.context.links is not None:
-                await self.context.links.close()
-            if self.context.bulk is not None:
-                await asyncio.to_thread(self.context.bulk.close)
-            if not self.context.workers.close():
-                self.has_hung_threads = True
-                self._log.warning("threads_hang", why="a file system is not responding; exiting without these threads")
-            self.context.root.remove_if_empty()
+        await self._close_components()
+        if self.state is not None:
+            self.has_hung_threads |= not await asyncio.to_thread(self.state.close)
         await server.close()
         self._systemd.close()
         self._log.info("stopped")
+
+    async def _close_components(self) -> None:
+        if self.http is not None:
+            await self.http.close()
+            self.http = None
+        if not self._is_open:
+            return
+        self._is_open = False
+        context = self.context
+        if self._tick is not None:
+            self._tick.cancel()
+        context.workers.stop()
+        await context.tasks.close()
+        self.garbage_collector.close()  # after its tasks, which schedule the next sweep when they end
+        self.clients.close()
+        while self.jobs:
+            _, job = self.jobs.popitem()
+            self._close(job)
+            if not job.arena.slots() and not job.arena.has_peer_data():
+                job.arena.remove()  # only an empty journal is left
+        await context.coordinator.close()
+        if context.links is not None:
+            await context.links.close()
+        if context.bulk is not None:
+            await asyncio.to_thread(context.bulk.close)
+        if not all([await asyncio.to_thread(context.workers.close), await asyncio.to_thread(self.host.join)]):
+            self.has_hung_threads = True
+            self._log.warning("threads_hang", why="a file system is not responding; continuing without these threads")
+        context.root.remove_if_empty()
 
     async def _drain(self, durable: DurableWriter) -> None:
         """Wait for running durable writes, while still answering status queries and forced stops."""
@@ -396,6 +487,9 @@ class Service:
         container init processes forward signals even when the whole process group has already received them.
         """
         now = self.hooks.clock()
+        self._sigterm_pending = self._restart.is_set()
+        if self._sigterm_pending:
+            return
         if self.durable is None or (self._termination is not None and now - self._sigterm_at >= NOTICE_GRACE):
             self.stop()
         elif self._termination is None:
@@ -419,21 +513,21 @@ class Service:
     # ------------------------------------------------------------------ messages
 
     async def _receive(self) -> None:
-        """Receive messages until the daemon is stopped. The message being handled at that time is completed."""
-        stopping = asyncio.ensure_future(self._stop.wait())
+        """Receive messages until a stop or restart. The message being handled at that time is completed."""
+        ending = {asyncio.ensure_future(event.wait()) for event in (self._stop, self._restart)}
         receiving = asyncio.ensure_future(self._receive_loop())
         try:
-            await asyncio.wait({receiving, stopping}, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait({receiving, *ending}, return_when=asyncio.FIRST_COMPLETED)
             if self._listening:
                 receiving.cancel()
             with contextlib.suppress(asyncio.CancelledError):
                 await receiving
         finally:
-            stopping.cancel()
-            receiving.cancel()
+            for task in (receiving, *ending):
+                task.cancel()
 
     async def _receive_loop(self) -> None:
-        while not self._stop.is_set():
+        while not self._stop.is_set() and not self._restart.is_set():
             self._listening = True
             incoming = await self.context.server.recv()
             self._listening = False
@@ -512,6 +606,7 @@ class Service:
             self.context.server.send(peer, ErrorReply(id=message.id, code="error", message=text[:4000]))
 
     async def _hello(self, peer: Peer, message: Hello) -> None:
+        await self.host.require_arena()
         job = await self.job(message.job)
         await self.joins.hello(job, peer, message)
         client = self.clients.of_peer(peer)
@@ -588,6 +683,8 @@ class Service:
         async with lock:
             job = self.jobs.get(name)
             if job is None:
+                if self._jobs_reopened.is_set():
+                    await self.host.require_arena()
                 job = await open_job(self.context, self.clients, name, self.durable)
                 if self.context.links is not None:
                     replicator_class = ParityReplicator if self.settings.redundancy == "parity" else Replicator
@@ -665,6 +762,17 @@ class Service:
         if self._tick is not None and self._tick.when() > loop.time() + seconds:
             self._tick.cancel()
             self._tick = loop.call_later(seconds, self._schedule_tick)
+
+
+@contextlib.contextmanager
+def _reporting_fault(dependency: Dependency, path: Path) -> Iterator[None]:
+    """Turn an `OSError` during startup into an error that names the setting and the cause."""
+    try:
+        yield
+    except OSError as error:
+        fault = classify(dependency, f"{dependency} {path}", error, with_effect=False)
+        is_usage = isinstance(error, PermissionError | NotADirectoryError)
+        raise (UsageError if is_usage else Degraded)(fault.message, hint=fault.hint) from error
 
 
 async def serve(settings: Settings, hooks: ServiceHooks | None = None) -> None:

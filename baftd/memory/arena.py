@@ -26,6 +26,7 @@ from baftd import acl
 from baftd.checkpoint.model.ids import check_job_name
 from baftd.errors import JobNameError, UsageError
 from baftd.memory import freeing
+from baftd.memory.ownership import JobLocks
 from baftd.memory.processes import is_process_key, is_running, lock_holder
 from baftd.memory.slot_file import SlotFile
 
@@ -51,9 +52,12 @@ class SlotRef:
 
 
 class ArenaRoot:
-    """The daemon's directory under `shm_dir`."""
+    """The daemon's directory under `shm_dir`. A daemon passes its `locks`, and so leaves other daemons' jobs alone."""
 
-    def __init__(self, shm_dir: str | os.PathLike[str], uid: int | None = None) -> None:
+    def __init__(
+        self, shm_dir: str | os.PathLike[str], uid: int | None = None, *, locks: JobLocks | None = None
+    ) -> None:
+        self.locks = locks
         self.shm_dir = os.fspath(shm_dir)
         self.uid = os.geteuid() if uid is None else uid
         self.path = os.path.join(self.shm_dir, f"baftd-{self.uid}")
@@ -78,7 +82,16 @@ class ArenaRoot:
         return JobArena(self, check_job_name(name))
 
     def jobs(self) -> list[str]:
-        """Return the sorted names of the jobs that have a directory."""
+        """Return the sorted names of the jobs that have a directory, except those of other daemons."""
+        return [name for name in self._all_jobs() if not self.job(name).other_owner()]
+
+    def check_only_daemon(self) -> None:
+        """Raise `TryAgain` if a daemon with the same socket path owns a job. Its `run_dir` must have been deleted."""
+        for arena in map(self.job, self._all_jobs()):
+            if arena.other_owner() == "same socket":
+                raise JobLocks.refusal(arena.path)
+
+    def _all_jobs(self) -> list[str]:
         names = []
         for entry in _entries(self.path):
             with contextlib.suppress(JobNameError):
@@ -88,7 +101,7 @@ class ArenaRoot:
 
     def usage(self) -> int:
         """Return the bytes of memory used by all jobs' files."""
-        return sum(self.job(name).usage() for name in self.jobs())
+        return sum(self.job(name).usage() for name in self._all_jobs())
 
     def instance_id(self) -> str:
         """Return the node instance ID stored by `set_instance_id`, or "" if the arena is new."""
@@ -134,6 +147,20 @@ class JobArena:
         self._clients = tuple(clients)
         self.root.create(self._clients)
         _make_directory(self.path, self.root.uid, self._clients)
+
+    def lock(self) -> None:
+        """Take the directory for this daemon. Raises `TryAgain` if another one has it."""
+        if self.root.locks is not None:
+            self.root.locks.acquire(self.path)
+
+    def unlock(self) -> None:
+        """Undo `lock`."""
+        if self.root.locks is not None:
+            self.root.locks.release(self.path)
+
+    def other_owner(self) -> str | None:
+        """See `JobLocks.other_owner`."""
+        return self.root.locks.other_owner(self.path) if self.root.locks is not None else None
 
     # ------------------------------------------------------------------------------------ names
 
@@ -285,6 +312,8 @@ class JobArena:
 
     def remove(self) -> list[str]:
         """Remove baftd's files and the directory. Return any unknown files, which are kept with the directory."""
+        if self.other_owner():
+            raise JobLocks.refusal(self.path)
         # A worker thread of the closed job may still create a file. It cannot once the directory is gone.
         for _ in range(_REMOVE_ATTEMPTS):
             self.remove_partial_shards()

@@ -20,7 +20,16 @@ from typing import Any, Final, TypeAlias
 from baftd.checkpoint.serialization.framing import encode_record, replay, salvage
 from baftd.errors import BaftError, NoRoom
 
-__all__ = ["REWRITE_BYTES", "FileOps", "Journal", "Record", "Replay", "read_journal"]
+__all__ = [
+    "REWRITE_BYTES",
+    "FileOps",
+    "Journal",
+    "Record",
+    "Replay",
+    "is_worth_rewriting",
+    "parse_journal",
+    "read_journal",
+]
 
 Record: TypeAlias = Mapping[str, Any]
 
@@ -104,12 +113,13 @@ def read_journal(path: str | os.PathLike[str], *, ops: FileOps | None = None) ->
     except FileNotFoundError:
         return Replay(())
     try:
-        return _parse(path, ops.read(fd))
+        return parse_journal(path, ops.read(fd))
     finally:
         ops.close(fd)
 
 
-def _parse(path: str, data: bytes) -> Replay:
+def parse_journal(path: str, data: bytes) -> Replay:
+    """Parse the contents of the journal `path`."""
     found = replay(data)
     records, unknown = _dicts(found.records)
     if found.problem is None:
@@ -133,6 +143,11 @@ def _dicts(values: Iterable[Any]) -> tuple[tuple[dict[str, Any], ...], int]:
 
 def _format_unknown_records(path: str, count: int) -> str | None:
     return f"journal {path}: skipped {count} records that baftd did not write." if count else None
+
+
+def is_worth_rewriting(size: int, rewritten_size: int) -> bool:
+    """Return whether a journal has grown enough since its last rewrite to be compacted."""
+    return size > REWRITE_BYTES and size > 2 * rewritten_size
 
 
 class Journal:
@@ -161,7 +176,7 @@ class Journal:
         ops = ops or FileOps()
         fd = ops.open(path, os.O_RDWR | os.O_CREAT | os.O_APPEND)
         try:
-            found = _parse(path, ops.read(fd))
+            found = parse_journal(path, ops.read(fd))
             if found.torn:
                 ops.truncate(fd, found.good_bytes)
                 if fsync:
@@ -186,7 +201,7 @@ class Journal:
     @property
     def needs_rewrite(self) -> bool:
         """Whether the journal has grown enough to be worth compacting with `rewrite`."""
-        return self.size > REWRITE_BYTES and self.size > 2 * self._rewritten_size
+        return is_worth_rewriting(self.size, self._rewritten_size)
 
     def append(self, *records: Record, sync: bool | None = None) -> None:
         """Append records, and fsync them if `sync` is set. `sync` defaults to the journal's `fsync` setting.

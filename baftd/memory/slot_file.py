@@ -174,6 +174,24 @@ class SlotFile:
         """Return the descriptor, for sendfile and poll."""
         return self.fd
 
+    def is_linked(self) -> bool:
+        """Return whether `path` still leads to this file."""
+        try:
+            return os.path.samestat(os.stat(self.path), os.fstat(self.fd))
+        except (FileNotFoundError, NotADirectoryError):
+            return False
+
+    def duplicate(self) -> SlotFile:
+        """Return another handle of the same file, which works even if it has been deleted."""
+        return SlotFile(self.path, os.dup(self.fd), self.size, self.writable)
+
+    def copy_from(self, source: SlotFile) -> None:
+        """Copy the shard of another slot, and then its header. A slot that holds none is skipped."""
+        if (header := source.read_header()) is not None:
+            for offset in range(0, header.image_length, CHUNK):
+                self.pwrite(source.pread(offset, min(CHUNK, header.image_length - offset)), offset)
+            self.write_header(header)
+
     def close(self) -> None:
         """Close and unmap the slot. A view returned by `image` keeps the mapping alive until it is released."""
         self._unmap()

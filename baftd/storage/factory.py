@@ -7,6 +7,7 @@ from collections.abc import Callable
 
 from baftd.settings import Settings
 from baftd.storage.base.interface import Tier
+from baftd.storage.filesystem.store_id import StoreGuard
 from baftd.storage.filesystem.tier import DirectoryTier
 from baftd.storage.io.file_ops import FileOps
 
@@ -19,6 +20,7 @@ def open_tier(
     *,
     node: str = "",
     cluster: bool = False,
+    guard: StoreGuard | None = None,
     file_ops: FileOps | None = None,
     clock: Callable[[], float] = time.monotonic,
 ) -> Tier | None:
@@ -28,6 +30,7 @@ def open_tier(
         location: A directory or URL that overrides the settings.
         node: A node name that overrides the settings.
         cluster: Whether daemons on other nodes write to the tier too.
+        guard: See `DirectoryTier`.
         clock: Returns monotonic seconds.
 
     Raises:
@@ -55,4 +58,5 @@ def open_tier(
         readback=settings.durable_readback,
         clock=clock,
         cluster=cluster,
+        guard=guard,
     )

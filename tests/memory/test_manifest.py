@@ -5,38 +5,23 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
-from baftd.checkpoint.model.metadata import (
-    EpochMetadata,
-    ShardAddress,
-    ShardMetadata,
-    StoredShard,
-    TierName,
-    is_newer_incarnation,
-)
+from baftd.checkpoint.model.metadata import EpochMetadata, is_newer_incarnation
 from baftd.checkpoint.serialization.framing import encode_record
+from baftd.daemon.runtime.state_files import JournalFiles
 from baftd.errors import FormatError, UsageError
 from baftd.memory import journal as journal_module
+from baftd.memory import manifest as manifest_module
 from baftd.memory.arena import ArenaRoot
-from baftd.memory.manifest import NodeManifest, node_identity
+from baftd.memory.manifest import NodeManifest
 from tests.support.tmpfs import shm_directory
 
-LIFE, NEXT_LIFE = "1" * 32, "2" * 32
 TOKENS = {epoch: FencingToken(epoch, f"{epoch:032x}") for epoch in range(1, 5)}
-
-
-def held(step: int, *, rank: int = 0, epoch: int = 1, tier: TierName = "durable", **place: object) -> StoredShard:
-    replicas = ((b"k", b"v"),)
-    facts = ShardMetadata(TOKENS[epoch], rank, 4, step, step - 1, b"t" * 16, b"r" * 16, 5000, 10, b"d" * 32, replicas)
-    return StoredShard(facts, ShardAddress(tier, "node-a", {"path": f"/x/{step}", **place}))
-
-
-SHARD = held(3).shard.to_record()
-HOLD = {"k": "hold", "tier": "memory", "node": "n", "incarnation": LIFE, "shard": SHARD, "place": {}}
 
 
 @pytest.fixture
@@ -44,36 +29,41 @@ def path(tmp_path: Path) -> Path:
     return tmp_path / "manifest"
 
 
+def load(path: Path) -> tuple[NodeManifest, str]:
+    opened = JournalFiles().open_log(path)
+    manifest = NodeManifest(str(path), opened.log, opened.records)
+    return manifest, " ".join([opened.problem or "", *manifest.problems]).strip()
+
+
 def reopened(path: Path) -> NodeManifest:
-    manifest, problem = NodeManifest.open(path)
-    assert problem is None
+    manifest, problem = load(path)
+    assert not problem
     return manifest
 
 
 def test_everything_comes_back(path: Path) -> None:
     manifest = reopened(path)
-    assert manifest.inventory("node-a", LIFE).shards == ()
     epochs = [EpochMetadata(TOKENS[1], 4, None), EpochMetadata(TOKENS[2], 4, CheckpointId(1, 5))]
     for epoch in (*epochs, epochs[0]):
         manifest.begin_epoch(epoch)
-    shards = [held(5), held(7, slot=3), held(7, rank=1), held(6, epoch=2), held(9, tier="memory")]
-    for one in (*shards, shards[0]):
-        manifest.hold(one, LIFE)
     manifest.quarantine(CheckpointId(1, 5), "rank 0: a digest differs")
     manifest.quarantine(CheckpointId(1, 5), "again")
-    manifest.release("durable", CheckpointId(1, 7), 1)
-    manifest.release("durable", CheckpointId(1, 7), 9)
     manifest.note_step(12)
-    before = manifest.inventory("node-a", LIFE)
     manifest.close()
 
     manifest = reopened(path)
-    assert manifest.inventory("node-a", LIFE) == before
-    assert before.epochs == tuple(epochs)
-    assert before.shards == (shards[3], shards[4], shards[1], shards[0])  # by epoch and step, newest first
-    assert before.highest_step == 12
-    assert before.quarantined == ((CheckpointId(1, 5), "rank 0: a digest differs"),)
-    assert manifest.held(LIFE, "memory") == (shards[4],)
+    assert list(manifest.epochs.values()) == epochs
+    assert manifest.highest_step == 12
+    assert manifest.quarantined == {CheckpointId(1, 5): "rank 0: a digest differs"}
+    manifest.close()
+
+
+def test_shard_records_of_earlier_releases_give_the_highest_step(path: Path) -> None:
+    hold = {"k": "hold", "tier": "durable", "node": "", "incarnation": "1" * 32, "shard": {"step": 7}, "place": {}}
+    release = {"k": "release", "tier": "durable", "checkpoint": [1, 7], "rank": 0}
+    path.write_bytes(encode_record(hold) + encode_record(release))
+    manifest = reopened(path)
+    assert manifest.highest_step == 7
     manifest.close()
 
 
@@ -89,9 +79,7 @@ def test_failures_and_the_time_trained_come_back_and_an_epoch_fails_once(path: P
     manifest.close()
     manifest = reopened(path)
     assert (manifest.failures, manifest.failed_epoch, manifest.trained) == (2, 3, 30.75)
-    for step in range(1, 3):  # a rewrite keeps them
-        manifest.hold(held(step), LIFE)
-    manifest._journal.rewrite(manifest._records())
+    manifest._journal.rewrite(manifest._records())  # a rewrite keeps them
     manifest.close()
     manifest = reopened(path)
     assert (manifest.failures, manifest.failed_epoch, manifest.trained) == (2, 3, 30.75)
@@ -106,17 +94,6 @@ def test_a_kill_loses_time_trained_since_the_last_change_and_no_failure(path: Pa
     again = reopened(path)
     assert (again.failures, again.trained) == (1, 5.0)
     again.close()
-    manifest.close()
-
-
-def test_shards_in_memory_do_not_survive_the_memory(path: Path) -> None:
-    manifest = reopened(path)
-    for tier in ("memory", "peer", "durable"):
-        manifest.hold(held(5, tier=tier), LIFE)
-    assert {one.source.tier for one in manifest.held(NEXT_LIFE)} == {"durable"}
-    assert len(manifest.held(LIFE)) == 3
-    manifest.hold(held(5, tier="memory", again=True), NEXT_LIFE)
-    assert {one.source.tier for one in manifest.held(NEXT_LIFE)} == {"memory", "durable"}
     manifest.close()
 
 
@@ -139,7 +116,7 @@ def test_the_highest_step_is_kept_without_a_sync_each_step(path: Path) -> None:
         manifest.note_step(step)
     manifest.note_step(3)
     assert path.stat().st_size == size
-    manifest.hold(held(5), LIFE)  # carries the hint along
+    manifest.write_hints()
     manifest._journal.close()  # killed
     manifest = reopened(path)
     assert manifest.highest_step == 99
@@ -152,16 +129,14 @@ def test_a_long_manifest_is_rewritten(path: Path, monkeypatch: pytest.MonkeyPatc
     manifest = reopened(path)
     manifest.begin_epoch(EpochMetadata(TOKENS[1], 4, None))
     manifest.quarantine(CheckpointId(1, 2), "bad")
-    for step in range(500):
-        manifest.hold(held(step), LIFE)
-        if step >= 3:
-            manifest.release("durable", CheckpointId(1, step - 3), 0)
-    assert path.stat().st_size < 45_000
-    before = manifest.inventory("node-a", LIFE)
+    for step in range(2000):
+        manifest.note_step(step)
+        manifest.write_hints()
+    assert path.stat().st_size < 21_000
     manifest.close()
     manifest = reopened(path)
-    assert manifest.inventory("node-a", LIFE) == before
-    assert [one.shard.step for one in before.shards] == [499, 498, 497]
+    assert (list(manifest.epochs), list(manifest.quarantined)) == ([1], [CheckpointId(1, 2)])
+    assert manifest.highest_step == 1999
     manifest.close()
 
 
@@ -174,16 +149,11 @@ def test_a_long_manifest_is_rewritten(path: Path, monkeypatch: pytest.MonkeyPatc
         {"k": "epoch", "epoch": {"token": [0, "x"]}},
         {"k": "epoch", "epoch": {"token": [1, "f" * 32], "world": 4, "parent": None}},
         {"k": "hold", "tier": "durable"},
-        {**HOLD, "tier": "moon"},
-        {**HOLD, "incarnation": "x"},
-        {**HOLD, "place": 1},
-        {**HOLD, "shard": 5},
-        {"k": "release", "tier": "durable", "checkpoint": [1], "rank": 0},
-        {"k": "release", "tier": "durable", "checkpoint": [1, 2], "rank": "x"},
+        {"k": "hold", "shard": 5},
         {"k": "quarantine", "checkpoint": 3},
         {"k": "step", "step": "many"},
     ],
-    ids=range(14),
+    ids=range(9),
 )
 def test_a_record_that_makes_no_sense_is_named_and_the_rest_counts(path: Path, record: dict[str, object]) -> None:
     manifest = reopened(path)
@@ -192,8 +162,7 @@ def test_a_record_that_makes_no_sense_is_named_and_the_rest_counts(path: Path, r
     with path.open("ab") as file:
         file.write(encode_record(record))
         file.write(encode_record({"k": "step", "step": 77}))
-    manifest, problem = NodeManifest.open(path)
-    assert problem is not None
+    manifest, problem = load(path)
     assert f"{path}, record 1:" in problem
     assert manifest.highest_step == 77
     assert list(manifest.epochs) == [1]
@@ -202,18 +171,23 @@ def test_a_record_that_makes_no_sense_is_named_and_the_rest_counts(path: Path, r
 
 def test_a_torn_manifest_is_told(path: Path) -> None:
     manifest = reopened(path)
-    manifest.hold(held(5), LIFE)
-    manifest.hold(held(6), LIFE)
+    manifest.fail(1)
+    manifest.fail(2)
     manifest.close()
     os.truncate(path, path.stat().st_size - 3)
-    manifest, problem = NodeManifest.open(path)
-    assert problem is not None
+    manifest, problem = load(path)
     assert "last append was incomplete" in problem
-    assert [one.shard.step for one in manifest.held(LIFE)] == [5]
+    assert manifest.failed_epoch == 1
     manifest.close()
 
 
 # ---------------------------------------------------------------------------------------------- identity
+
+
+def node_identity(directory, node, root, random_bits):
+    path, files = directory / "node.json", JournalFiles()
+    store = partial(files.replace, path)
+    return manifest_module.node_identity(str(path), files.read(path), store, node, root, random_bits)
 
 
 @pytest.fixture

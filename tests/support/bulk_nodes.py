@@ -19,6 +19,7 @@ from baftd.daemon.replication.shard_server import offer_shard, open_bulk
 from baftd.daemon.runtime.clients import ClientTable
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.state_files import JournalFiles
+from baftd.daemon.runtime.state_store import StateStore
 from baftd.daemon.runtime.workers import WorkerPools
 from baftd.errors import Unreachable
 from baftd.memory.arena import ArenaRoot
@@ -90,10 +91,13 @@ class Node:
         coordinator = InProcessCoordinator(
             settings.state_dir, policy=CommitPolicy(), files=JournalFiles(), random_bits=lambda: 1, clock=time.monotonic
         )
+        state = StateStore(settings.state_dir)
+        state.load()
         self.context = DaemonContext(
             settings=settings,
             instance_id=next_incarnation(None, 1),
             root=root,
+            state=state,
             server=Server(settings.socket),
             coordinator=coordinator,
             workers=WorkerPools(),
@@ -145,6 +149,7 @@ class Node:
         self.job.close()
         await self.context.coordinator.close()
         self.context.workers.close()
+        self.context.state.close()
         await self.context.server.close()
 
 

@@ -50,6 +50,8 @@ class NodeInfo:
     """The settings that all nodes must share, as text: "interval every step, durable_every 10 min"."""
     protocol: str = "1"
     """Its `CLUSTER_PROTOCOL`. Release 0.1.0 does not register one."""
+    durable_dir: str = ""
+    """The path of its durable directory. Releases before 0.3.0 do not register one."""
 
 
 @dataclass(frozen=True)

@@ -19,7 +19,6 @@ from functools import partial
 
 from baftd.checkpoint.commit.machine import ApplyRetention, CheckpointCommitted, TierAborted, WriteManifest
 from baftd.checkpoint.model.ids import CheckpointId
-from baftd.checkpoint.model.metadata import ShardAddress, StoredShard
 from baftd.checkpoint.node.commands import CancelPersist, StartPersist
 from baftd.daemon.durable.drain import RECHECK_INTERVAL, can_become_durable
 from baftd.daemon.durable.finalize import CheckpointFinalizer, spans_directories
@@ -217,8 +216,7 @@ class DurableWriter:
         if job.closed:
             return
         job.counters.add("durable_bytes", record.nbytes if record.written is None else record.written)
-        held = StoredShard(shard, ShardAddress("durable", "", record.to_fields()))
-        job.journal.open_manifest().hold(held, self._context.instance_id)
+        job.journal.open_manifest().write_hints()
         job.apply(job.machine.persisted(command.rank, shard.checkpoint, record.to_fields()))
 
     async def _write_with_retry(self, job: LocalJob, command: StartPersist, write: _ActiveWrite) -> ShardRecord:
@@ -417,7 +415,6 @@ class DurableWriter:
         expired = await expired_checkpoints(
             self._context, self._tier, job.name, job.machine.history, found, in_use=in_use
         )
-        ranks = {checkpoint.checkpoint: range(checkpoint.world) for checkpoint in found}
         for checkpoint in expired:
             if (
                 job.machine.is_planning_restore or job.token != token
@@ -433,8 +430,5 @@ class DurableWriter:
             except (BaftError, OSError) as error:
                 job.log.warning("not_removed", step=checkpoint.step, epoch=checkpoint.epoch, why=str(error))
                 continue
-            if job.journal.manifest is not None and not job.closed:
-                for rank in ranks.get(checkpoint, ()):
-                    job.journal.manifest.release("durable", checkpoint, rank)
             job.counters.add("durable_removed")
             job.log.info("removed", step=checkpoint.step, epoch=checkpoint.epoch, bytes=freed)

@@ -13,7 +13,18 @@ from baftd.memory.journal import Journal
 from baftd.memory.manifest import NodeManifest
 from baftd.telemetry.log import Logger
 
-__all__ = ["JobJournal"]
+__all__ = ["JobJournal", "load_manifest"]
+
+
+def load_manifest(context: DaemonContext, job: str) -> NodeManifest:
+    """Open or create this node's manifest of a job, without waiting for the disk."""
+    path = context.state.path / job / "manifest"
+    opened = context.state.load_log(path)
+    manifest = NodeManifest(str(path), opened.log, opened.records)
+    if problems := [problem for problem in (opened.problem, *manifest.problems) if problem]:
+        context.counters.add("journal_repairs")
+        context.log.warning("manifest_damaged", job=job, why=" ".join(problems))
+    return manifest
 
 
 class JobJournal:
@@ -101,12 +112,7 @@ class JobJournal:
     def open_manifest(self) -> NodeManifest:
         """Return the node's manifest of the job, creating it on first use."""
         if self.manifest is None:
-            directory = self._context.settings.state_dir / self._machine.job
-            directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-            self.manifest, problem = NodeManifest.open(directory / "manifest", ops=self._context.journal_ops)
-            if problem:
-                self._context.counters.add("journal_repairs")
-                self._log.warning("manifest_damaged", why=problem)
+            self.manifest = load_manifest(self._context, self._machine.job)
         return self.manifest
 
     def close(self) -> None:

@@ -502,3 +502,4 @@ class LocalJob:
         self.files.close()
         self.parity.close()
         self.journal.close()
+        self.arena.unlock()

@@ -139,7 +139,7 @@ class LocalOperations:
             catalog.entries.append(CatalogEntry((checkpoint.epoch, checkpoint.step), "memory", nbytes))
         catalog.running = self._is_running(name)
         history = await context.coordinator.history(name)
-        has_manifest = (context.settings.state_dir / name / "manifest").exists()
+        has_manifest = context.state.cached(context.state.path / name / "manifest") is not None
         catalog.exists |= bool(shards or catalog.running or history.epoch or history.highest_step or has_manifest)
         return catalog
 

@@ -7,10 +7,10 @@ epochs.
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import os
 from collections.abc import Iterable
-from pathlib import Path
 
 import msgspec
 
@@ -20,6 +20,7 @@ from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.node.machine import NodeStateMachine
 from baftd.checkpoint.node.slots import SlotHeaderInfo, rebuild_table
 from baftd.daemon.durable.inventory import read_durable
+from baftd.daemon.job.journal import load_manifest
 from baftd.daemon.job.local_job import LocalJob, Persister
 from baftd.daemon.recovery.orphans import watch_orphan
 from baftd.daemon.runtime.clients import ClientTable
@@ -41,8 +42,10 @@ async def open_job(
     `persister` is set before the job joins the coordinator, whose reply may request a durable write that was pending.
     """
     shared_epochs = await _read_shared_epochs(context, name)
+    has_manifest = await asyncio.to_thread(context.state.read, context.state.path / name / "manifest") is not None
     arena = context.root.job(name)
     arena.create(context.settings.clients)
+    arena.lock()
     if not context.root.instance_id():
         context.root.set_instance_id(context.instance_id)
     changed = arena.last_change()
@@ -56,7 +59,7 @@ async def open_job(
     if len(records) < len(contents.all_records):
         context.counters.add("journal_repairs")
         log.warning("journal_records_dropped", count=len(contents.all_records) - len(records))
-    manifest = _open_manifest(context, name)
+    manifest = load_manifest(context, name) if has_manifest else None
     files = SlotFiles(arena)
     headers, unbacked = files.headers(), files.unbacked()
     files.close()
@@ -115,17 +118,6 @@ def _repair_slot(job: LocalJob, rank: int, slot: int) -> None:
     if entry.state is SlotState.FREE:
         with contextlib.suppress(FormatError, OSError):  # not a slot file at all; registration creates a new one
             job.files.free(rank, slot, entry.generation)
-
-
-def _open_manifest(context: DaemonContext, name: str) -> NodeManifest | None:
-    path = Path(context.settings.state_dir) / name / "manifest"
-    if not path.exists():
-        return None
-    manifest, problem = NodeManifest.open(path, ops=context.journal_ops)
-    if problem:
-        context.counters.add("journal_repairs")
-        context.log.warning("manifest_damaged", job=name, why=problem)
-    return manifest
 
 
 def _is_valid_record(record: Record) -> bool:

@@ -11,6 +11,7 @@ from baftd.checkpoint.node.pool import MIN_SLOTS
 from baftd.coordination.interface import Coordinator
 from baftd.daemon.runtime.activity import ActivityLog
 from baftd.daemon.runtime.faults import FaultTable
+from baftd.daemon.runtime.state_store import StateStore
 from baftd.daemon.runtime.throttle import TransferThrottle
 from baftd.daemon.runtime.workers import WorkerPools
 from baftd.errors import BaftError, Unreachable
@@ -105,6 +106,7 @@ class DaemonContext:
     instance_id: str
     """Node instance ID. Changes when the node's shared memory is lost."""
     root: ArenaRoot
+    state: StateStore
     server: Server
     coordinator: Coordinator
     workers: WorkerPools

@@ -8,8 +8,7 @@ from baftd.checkpoint.commit.machine import CommitPolicy
 from baftd.coordination.inprocess import InProcessCoordinator
 from baftd.coordination.interface import Coordinator
 from baftd.coordination.owner import Owner
-from baftd.daemon.runtime.state_files import JournalFiles
-from baftd.memory.journal import FileOps
+from baftd.daemon.runtime.state_store import StateStore
 from baftd.settings import Settings
 
 __all__ = ["format_policy", "make_coordinator", "policy_from_settings"]
@@ -19,7 +18,7 @@ def make_coordinator(
     settings: Settings,
     *,
     durable: bool,
-    journal_ops: FileOps,
+    state: StateStore,
     random_bits: Callable[[], int],
     clock: Callable[[], float],
 ) -> Coordinator:
@@ -28,11 +27,8 @@ def make_coordinator(
     `durable` is whether a durable tier is configured. Raises `UsageError`.
     """
     policy = policy_from_settings(settings, durable=durable)
-    files = JournalFiles(journal_ops)
     if not settings.redis:
-        return InProcessCoordinator(
-            settings.state_dir, policy=policy, files=files, random_bits=random_bits, clock=clock
-        )
+        return InProcessCoordinator(state.path, policy=policy, files=state, random_bits=random_bits, clock=clock)
     from baftd.coordination.redis_coordinator import RedisCoordinator  # the import costs 0.1 s and 10 MB
     from baftd.coordination.redis_link import Address
 
@@ -44,7 +40,7 @@ def make_coordinator(
         lease=settings.node_lease,
         random_bits=random_bits,
         clock=clock,
-        owner=Owner(settings.state_dir, files, "redis"),
+        owner=Owner(state.path, state, "redis"),
     )
 
 

@@ -1,4 +1,4 @@
-"""File storage for the in-process coordinator, built on `baftd.memory.journal`."""
+"""Direct access to the files of the state directory. A daemon goes through `StateStore`, which cannot block it."""
 
 from __future__ import annotations
 
@@ -28,8 +28,8 @@ class _Log:
     def append(self, *records: Record, sync: bool) -> None:
         self._journal.append(*records, sync=sync)
 
-    def rewrite(self, records: Iterable[Record]) -> None:
-        self._journal.rewrite(records)
+    def rewrite(self, records: Iterable[Record], *, sync: bool = True) -> None:
+        self._journal.rewrite(records)  # always synced
 
     def close(self) -> None:
         self._journal.close()

@@ -12,7 +12,6 @@ from collections import deque
 
 from baftd.checkpoint.model.metadata import JobView
 from baftd.daemon.scheduling.interface import ScheduledJob
-from baftd.errors import BaftError
 from baftd.pipeline.interval import daly
 
 __all__ = ["FailureStats"]
@@ -94,8 +93,5 @@ class FailureStats:
         job = self._job
         if job.manifest is None:
             return  # the job has no manifest, so it has never trained
-        try:
-            if job.manifest.fail(epoch):
-                job.log.info("failure", epoch=epoch, why=why, failures=job.manifest.failures)
-        except (BaftError, OSError) as error:
-            job.log.warning("failure_not_written", epoch=epoch, why=str(error))
+        if job.manifest.fail(epoch):
+            job.log.info("failure", epoch=epoch, why=why, failures=job.manifest.failures)

@@ -7,7 +7,6 @@ whether a job without trainers crashed or ended in order. Losing the file affect
 from __future__ import annotations
 
 import asyncio
-import os
 import time
 from collections.abc import Mapping, Sequence
 
@@ -49,11 +48,10 @@ class ActivityTracker:
         self._context = context
         self._jobs = jobs
         self._durable = durable
-        self._path = context.settings.state_dir / FILE_NAME
+        self._path = context.state.path / FILE_NAME
         self._open: set[str] = set()
         """The jobs that were open at the last refresh."""
         self._saved = b"[]"
-        self._save_failed = False
         self._closing = asyncio.Event()
         self.nodes: Sequence[NodeLease] = ()
         """The cluster's nodes as last polled. Empty on a single node and while the coordinator is unreachable."""
@@ -143,10 +141,8 @@ class ActivityTracker:
 
     def _load(self) -> None:
         try:
-            records = msgspec.json.decode(self._path.read_bytes(), type=list[JobActivity])
-        except FileNotFoundError:
-            return
-        except (OSError, ValueError, msgspec.MsgspecError) as error:
+            records = msgspec.json.decode(self._context.state.cached(self._path) or b"[]", type=list[JobActivity])
+        except (ValueError, msgspec.MsgspecError) as error:
             self._context.log.warning("activity_unreadable", path=str(self._path), why=str(error))
             return
         log = self._context.activity
@@ -163,29 +159,17 @@ class ActivityTracker:
         try:
             while not closing.done():
                 await asyncio.wait({closing}, timeout=POLL_INTERVAL)
-                await self._save()
+                self._save()
         finally:
             closing.cancel()
 
-    async def _save(self) -> None:
+    def _save(self) -> None:
         records = self.refresh()
         # Compare without the time of the refresh, so that an idle daemon does not write.
         content = msgspec.json.encode([msgspec.structs.replace(record, updated_at=0.0) for record in records])
-        if content == self._saved:
-            return
-        try:
-            await asyncio.to_thread(self._write, msgspec.json.encode(records))
-        except OSError as error:
-            if not self._save_failed:
-                self._context.log.warning("activity_not_saved", path=str(self._path), why=str(error))
-            self._save_failed = True
-        else:
-            self._saved, self._save_failed = content, False
-
-    def _write(self, data: bytes) -> None:
-        temporary = self._path.with_suffix(".new")
-        temporary.write_bytes(data)
-        os.replace(temporary, self._path)
+        if content != self._saved:
+            self._saved = content
+            self._context.state.put(self._path, msgspec.json.encode(records))
 
 
 def _state_of(job: LocalJob, record: JobActivity) -> JobState:

@@ -1,4 +1,4 @@
-"""The ID of a durable directory, which tells nodes whether they share it.
+"""The ID of a durable directory, which tells a node whether the path still leads to it, and who shares it.
 
 The path is not enough: /ckpt may be a shared mount, a local disk on each node, or the empty mount point on a node that
 lost its mount. The ID is a random number in a file at the root. A copy of the directory has the same ID, which is
@@ -9,9 +9,13 @@ from __future__ import annotations
 
 import os
 import secrets
+import threading
 import time
+from collections.abc import Callable, Collection
+from typing import Literal
 
 from baftd.errors import FormatError
+from baftd.mounts import Mount, PathChanged, mount_of, mount_table
 from baftd.storage.base.manifests import StoreIdRecord
 from baftd.storage.base.os_errors import translating_os_errors
 from baftd.storage.base.paths import WriterIdentity
@@ -19,22 +23,118 @@ from baftd.storage.io.atomic_file import claim_small, read_small
 from baftd.storage.io.file_ops import FileOps, OsFiles
 from baftd.storage.io.mkdir import make_root
 
-__all__ = ["STORE_ID_FILE", "read_store_id", "store_identity"]
+__all__ = ["STORE_ID_FILE", "StoreGuard", "read_store_id", "store_identity"]
 
 STORE_ID_FILE = ".baftd-store"
 _READ_ATTEMPTS = 20
 _RETRY_INTERVAL = 0.05
 """Seconds between reads of a damaged ID file, which another node may still be writing."""
+RECREATE_DELAY = 60.0
+"""Seconds for which a directory that disappears under a training job may come back, as when it was only renamed."""
 
 
-def store_identity(directory: str | os.PathLike[str], *, node: str = "", file_ops: FileOps | None = None) -> str:
+class StoreGuard:
+    """Remembers which store the directory `root` is, so that nothing is written to, or looked for in, another one.
+
+    Args:
+        node: This node's name.
+        is_training: Returns whether a job is training on this node. Otherwise, users may delete or swap the directory.
+        clock: Returns monotonic seconds.
+    """
+
+    def __init__(
+        self,
+        root: str,
+        node: str,
+        *,
+        is_training: Callable[[], bool] = lambda: True,
+        file_ops: FileOps | None = None,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self.root = os.path.abspath(root)
+        self.store = ""
+        """The store's ID, or "" if it is not known yet."""
+        self.mount_point = ""
+        """Where the file system that holds it is mounted."""
+        self.peer_stores: Collection[str] = ()
+        """The stores that other nodes have at this path. A mount that appears late leads to one of them."""
+        self.recreated = 0
+        """How often the directory was created again after it had been deleted."""
+        self._node = node
+        self._is_training = is_training
+        self._ops = file_ops if file_ops is not None else OsFiles()
+        self._clock = clock
+        self._mount: Mount | None = None
+        self._missing_since: float | None = None
+        self._reset_hint = ""
+        self._lock = threading.Lock()
+
+    def expect(self, store: str, mount_point: str, *, hint: str) -> None:
+        """Start from what an earlier daemon found. `hint` says how to discard that."""
+        self.store, self.mount_point, self._reset_hint = store, mount_point, hint
+
+    def check(self, *, access: Literal["read", "write", "probe"]) -> str:
+        """Return the store's ID, creating the directory and the ID if that is safe. Blocks. Thread-safe.
+
+        A read works without an ID, since the directory may be read-only or deleted on purpose.
+
+        Raises:
+            PathChanged: The path leads somewhere else now.
+            BaftError: The ID cannot be read or created.
+        """
+        with translating_os_errors("reading the durable directory's ID", self.root):
+            found, mount = read_store_id(self._ops, self.root), mount_of(self.root)
+        with self._lock:
+            if not found or found != self.store:
+                self._check_change(found, mount, access)
+        creates = not found and access != "read"
+        if creates:
+            found = store_identity(self.root, node=self._node, file_ops=self._ops, store=self.store)
+        with self._lock:
+            if found:
+                self.recreated += creates and self._missing_since is not None
+                self.store, self._missing_since = found, None
+            self._mount, self.mount_point = mount, mount.point
+        return self.store
+
+    def _check_change(self, found: str, mount: Mount, access: str) -> None:
+        """Raise `PathChanged` unless the directory with the ID `found`, or without one, may be used."""
+        if not self.store or found in self.peer_stores:
+            return
+        if mount.point != self.mount_point and all(one.point != self.mount_point for one in mount_table()):
+            state = f"is not mounted: nothing is mounted at {self.mount_point}, so the path leads to {mount}"
+            raise PathChanged("missing", state, hint=f"Mount it again. {self._reset_hint}".strip(), path=self.root)
+        if self._mount is None:  # the daemon was restarted, which accepts any other change
+            return
+        if found:
+            if self._is_training():
+                hint = "Put the original back, or restart the daemon if the change is intended."
+                raise PathChanged("replaced", "now leads to a different directory", hint=hint, path=self.root)
+            return
+        if mount != self._mount:
+            raise PathChanged.of(self._mount, mount, path=self.root)
+        if self._missing_since is None:
+            self._missing_since = self._clock()
+        if self._clock() - self._missing_since < RECREATE_DELAY and (access == "probe" or self._is_training()):
+            raise PathChanged(
+                "missing",
+                f"was removed or emptied (it has no {STORE_ID_FILE})",
+                hint=f"Put it back. Otherwise the daemon creates it again after {RECREATE_DELAY:g} s.",
+                path=self.root,
+            )
+
+
+def store_identity(
+    directory: str | os.PathLike[str], *, node: str = "", file_ops: FileOps | None = None, store: str = ""
+) -> str:
     """Return the directory's ID as 32 hex digits, creating the directory and the ID if needed.
 
-    `node` is the calling node. Raises `NoRoom`, `Degraded` (not writable) or `FormatError`.
+    `node` is the calling node, and `store` the ID to create instead of a random one.
+    Raises `NoRoom`, `Degraded` (not writable) or `FormatError`.
     """
     ops = file_ops if file_ops is not None else OsFiles()
     root = os.path.abspath(directory)
-    with translating_os_errors("reading the durable directory's ID", root):
+    with translating_os_errors("creating the durable directory's ID", root):
         found = read_store_id(ops, root)
         if not found:
             make_root(ops, root)
@@ -43,7 +143,7 @@ def store_identity(directory: str | os.PathLike[str], *, node: str = "", file_op
                 WriterIdentity.for_node(node),
                 root,
                 STORE_ID_FILE,
-                StoreIdRecord(store=secrets.token_hex(16)).encode(),
+                StoreIdRecord(store=store or secrets.token_hex(16)).encode(),
             )
             ops.fsync_directory(root)
             found = read_store_id(ops, root)
@@ -60,7 +160,7 @@ def read_store_id(ops: FileOps, root: str) -> str:
             return ""
         except FormatError as error:
             if attempt == _READ_ATTEMPTS - 1:
-                error.hint = "Remove the file, then restart the daemons on all nodes."
+                error.hint = "Remove the file."
                 raise
         time.sleep(_RETRY_INTERVAL)
     return ""

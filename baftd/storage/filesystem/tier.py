@@ -15,9 +15,10 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from typing import Literal
 
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken, check_job_name
-from baftd.errors import Degraded, JobNameError, NoRoom, UsageError
+from baftd.errors import JobNameError, NoRoom, UsageError
 from baftd.storage.base.interface import (
     Cancel,
     ChunkSelector,
@@ -49,7 +50,7 @@ from baftd.storage.filesystem.delete import CheckpointDeleter
 from baftd.storage.filesystem.fence import Fence
 from baftd.storage.filesystem.incremental import IncrementalWrite, LinksUnsupported
 from baftd.storage.filesystem.shard_data import ShardData
-from baftd.storage.filesystem.store_id import STORE_ID_FILE, read_store_id, store_identity
+from baftd.storage.filesystem.store_id import StoreGuard
 from baftd.storage.filesystem.tag_files import TagFiles
 from baftd.storage.filesystem.verify import verify_shard
 from baftd.storage.io.file_ops import FileOps, OsFiles
@@ -69,8 +70,8 @@ class DirectoryTier:
         clock: Returns monotonic seconds, for deadlines.
         alive: Returns whether the process (pid, start time in ticks) is running on this machine.
         visibility_timeout: Seconds that a commit waits for shards written by other nodes.
-        cluster: Whether other nodes write too, here or to their own directories. The directory must then stay mounted
-            and keep its ID.
+        cluster: Whether other nodes write too, here or to their own directories.
+        guard: Checks that the directory stays the same store. A cluster always has one.
     """
 
     def __init__(
@@ -86,6 +87,7 @@ class DirectoryTier:
         threads: int = THREADS,
         visibility_timeout: float = VISIBILITY_TIMEOUT,
         cluster: bool = False,
+        guard: StoreGuard | None = None,
     ) -> None:
         if block <= 0 or block % PAGE:
             raise UsageError(f"a write block of {block} bytes is not a multiple of {PAGE}")
@@ -99,30 +101,23 @@ class DirectoryTier:
         self._threads = threads
         self._visibility_timeout = visibility_timeout
         self._cluster = cluster
-        self._store = ""
+        self._guard = guard or (StoreGuard(self.root, node, file_ops=self._ops, clock=clock) if cluster else None)
         self._links_problem = ""
 
     def identity(self) -> str:
         """See `Tier.identity`."""
-        if not self._cluster:
-            return ""
-        if not self._store:
-            self._store = store_identity(self.root, node=self.node, file_ops=self._ops)
-            return self._store
-        with translating_os_errors("checking that the durable directory is mounted", self.root):
-            if read_store_id(self._ops, self.root) != self._store:
-                raise Degraded(
-                    f"{self.root} has changed since the daemon started: it is not mounted, or its {STORE_ID_FILE} was "
-                    "removed.",
-                    hint="Mount it again, or restart the daemon if the directory was replaced on purpose.",
-                )
-        return self._store
+        return self._check_store("read") or (self._check_store("write") if self._cluster else "")
+
+    def _check_store(self, access: Literal["read", "write"]) -> str:
+        """Raise `Degraded` if the path no longer leads to the store. Return the ID that shard records carry."""
+        store = self._guard.check(access=access) if self._guard is not None else ""
+        return store if self._cluster else ""
 
     # ------------------------------------------------------------------------------------------ tokens
 
     def open_epoch(self, job: str, token: FencingToken) -> None:
         """See `Tier.open_epoch`."""
-        self.identity()
+        self._check_store("write")
         with translating_os_errors(f"opening epoch {token.epoch} of job {job}", self._job_path(job)):
             make_job_directory(self._ops, self.root, check_job_name(job))
             self._fence(job).open(token)
@@ -152,7 +147,7 @@ class DirectoryTier:
         if shard.offset % PAGE:
             raise UsageError(f"the shard starts at offset {shard.offset} of its file, not at a multiple of {PAGE}")
         manifest = ShardManifest.from_write(shard, self.node)
-        store = self.identity()
+        store = self._check_store("write")
         bounds = TransferControl(self._clock, limiter, cancel, deadline, progress)
         rank = shard.rank
         path = f"{directory.path}/{shard_name(rank)}"
@@ -245,7 +240,7 @@ class DirectoryTier:
             where=directory.path,
         )
         ordered = sorted(records, key=lambda record: record.rank)
-        store = self.identity()
+        store = self._check_store("write")
         spans_stores = len({record.store for record in records}) > 1
         with directory.writing(by or token, "committing", f"{directory.path}/{CHECKPOINT_MANIFEST}", 0) as writing:
             directory.fence.check(by or token)
@@ -277,7 +272,7 @@ class DirectoryTier:
 
     def jobs(self) -> Sequence[str]:
         """See `Tier.jobs`."""
-        self.identity()
+        self._check_store("read")
         with translating_os_errors("listing jobs", self.root):
             try:
                 names = self._ops.listdir(self.root)
@@ -287,7 +282,7 @@ class DirectoryTier:
 
     def list(self, job: str) -> Sequence[DurableCheckpoint]:
         """See `Tier.list`."""
-        self.identity()
+        self._check_store("read")
         path = self._job_path(job)
         with translating_os_errors(f"listing the checkpoints of job {job}", path):
             try:
@@ -385,7 +380,7 @@ class DirectoryTier:
 
     def tags(self, job: str) -> Sequence[Tag]:
         """See `Tier.tags`."""
-        self.identity()
+        self._check_store("read")
         path = self._job_path(job)
         with translating_os_errors(f"reading the tags of job {job}", path):
             try:
@@ -395,7 +390,7 @@ class DirectoryTier:
 
     def put_tag(self, job: str, tag: Tag) -> None:
         """See `Tier.put_tag`."""
-        self.identity()
+        self._check_store("write")
         path = self._job_path(job)
         with translating_os_errors(f"writing {tag.kind} tag {tag.name} of job {job}", path):
             make_job_directory(self._ops, self.root, job)
@@ -403,7 +398,7 @@ class DirectoryTier:
 
     def delete_tag(self, job: str, kind: str, name: str) -> None:
         """See `Tier.delete_tag`."""
-        self.identity()
+        self._check_store("read")
         path = self._job_path(job)
         with translating_os_errors(f"deleting {kind} tag {name} of job {job}", path):
             TagFiles(self._ops, self._writer, path).delete(kind, name)
@@ -425,7 +420,7 @@ class DirectoryTier:
 
     def delete_job(self, job: str) -> None:
         """See `Tier.delete_job`."""
-        self.identity()
+        self._check_store("read")
         path = self._job_path(job)
         with translating_os_errors(f"deleting job {job}", path):
             CheckpointDeleter(self._ops, self._writer, path).delete_job()

@@ -17,8 +17,8 @@ from baftd.checkpoint.model.membership import NodeInfo
 from baftd.cli.doctor.finding import Finding
 from baftd.cli.doctor.redis_server import check_redis
 from baftd.daemon.runtime.coordinator_factory import make_coordinator
+from baftd.daemon.runtime.state_store import StateStore
 from baftd.errors import UsageError
-from baftd.memory.journal import FileOps
 from baftd.settings import Settings
 from scripts.harness.daemon import Daemon, RunDirs, wait_until
 from scripts.harness.numpy_trainer import TrainerProcess
@@ -35,7 +35,7 @@ def findings(settings: Settings) -> dict[str, Finding]:
 
 async def start_coordinator(settings: Settings) -> None:
     coordinator = make_coordinator(
-        settings, durable=False, journal_ops=FileOps(), random_bits=lambda: 1, clock=time.monotonic
+        settings, durable=False, state=StateStore(settings.state_dir), random_bits=lambda: 1, clock=time.monotonic
     )
     try:
         await coordinator.start(NodeInfo("a", "1" * 32), lambda job, event: None)

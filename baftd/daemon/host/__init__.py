@@ -1,0 +1,1 @@
+"""Watching the directories and servers that the daemon depends on, and repairing what was deleted."""

@@ -1,0 +1,90 @@
+"""The checks of the five things that a daemon depends on."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from functools import partial
+
+from baftd.daemon.host.arena import ArenaCheck
+from baftd.daemon.host.durable import DirectoryCheck
+from baftd.daemon.host.watcher import BlockingProbe, Check, HostWatcher, fault_error, probe_write
+from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.runtime.context import DaemonContext
+from baftd.daemon.runtime.state_store import StateAppeared
+from baftd.mounts import PathChanged
+from baftd.storage.filesystem.store_id import StoreGuard
+
+__all__ = ["HostChecks"]
+
+REDIS_GRACE = 3.0
+"""Seconds without Redis that are not a fault yet."""
+_PROBED_JOB = "baftd-probe"
+"""A job that need not exist. Looking for its fence is one request to an object store."""
+
+
+class HostChecks:
+    """Watches a daemon's dependencies. `restart` makes the daemon restart its components."""
+
+    def __init__(self, context: DaemonContext, jobs: Mapping[str, LocalJob], restart: Callable[[], None]) -> None:
+        self.state_appeared = False
+        """Whether the state directory must be read again."""
+        self._context = context
+        self._jobs = jobs
+        self._restart = restart
+        self._watcher = HostWatcher(context)
+        self._probes: list[BlockingProbe] = []
+        self._arena = Check("shm_dir", f"shm_dir {context.root.shm_dir}", 1.0, ArenaCheck(context.root, jobs, restart))
+
+    def start(self, store: str, guard: StoreGuard | None) -> None:
+        """Start watching. `store` is the ID that this node has registered. `guard` is None without `durable_dir`."""
+        context, settings = self._context, self._context.settings
+        checks = [
+            self._arena,
+            Check("run_dir", f"run_dir {settings.run_dir}", 1.0, self._in_thread(self._check_run_dir)),
+            Check("state_dir", f"state_dir {context.state.path}", 2.0, self._in_thread(self._check_state_dir)),
+        ]
+        if guard is not None:
+            directory = DirectoryCheck(context, guard, self._jobs, store, self._restart)
+            self._probes.append(directory.probe)
+            checks.append(Check("durable", f"durable_dir {guard.root}", 3.0, directory))
+        elif context.tier is not None:
+            probe = self._in_thread(partial(context.tier.newest_token, _PROBED_JOB))
+            checks.append(Check("durable", f"durable_url {settings.durable_url}", 15.0, probe))
+        if settings.redis:
+            checks.append(Check("redis", f"Redis at {context.coordinator.name}", 1.0, self._check_redis))
+        self._watcher.start(checks)
+
+    async def require_arena(self) -> None:
+        """Raise `Degraded` if the arena is not in place now, so that no file is created somewhere else."""
+        fault = await self._watcher.run(self._arena)
+        if fault is not None and fault.kind != "full":  # existing slots still work, and allocations report it better
+            raise fault_error(fault)
+
+    def join(self) -> bool:
+        """Wait briefly for the running probes. Return False if one hangs."""
+        return all(probe.join() for probe in self._probes)
+
+    def _in_thread(self, function: Callable[[], object]) -> BlockingProbe:
+        self._probes.append(BlockingProbe(function))
+        return self._probes[-1]
+
+    def _check_run_dir(self) -> None:
+        if self._context.server.rebind_if_lost(self._context.call_in_loop):
+            self._context.log.warning("socket_recreated", socket=self._context.server.path, why="it had disappeared")
+        probe_write(self._context.settings.run_dir)
+
+    def _check_state_dir(self) -> None:
+        state = self._context.state
+        try:
+            state.check()
+        except StateAppeared:
+            self.state_appeared = True
+            self._context.call_in_loop(self._restart)
+            raise
+        if state.path.exists():  # otherwise the writer is about to create it
+            probe_write(state.path)
+
+    async def _check_redis(self) -> None:
+        health = self._context.coordinator.health()
+        if not health.reachable and health.away >= REDIS_GRACE:
+            raise PathChanged(getattr(health, "kind", "failing"), f"is unavailable: {health.why.rstrip('.')}")

@@ -1,0 +1,122 @@
+"""Check the durable tier: that it responds, and is the store that this node has been using and its peers use."""
+
+from __future__ import annotations
+
+import contextlib
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+
+import msgspec
+
+from baftd.checkpoint.model.membership import NodeInfo, running_nodes
+from baftd.daemon.durable.persist import persist_newest
+from baftd.daemon.host.watcher import BlockingProbe, probe_write
+from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.runtime.context import DaemonContext
+from baftd.daemon.runtime.state_store import StateStore
+from baftd.display import join_limited
+from baftd.errors import Unreachable
+from baftd.mounts import PathChanged
+from baftd.storage.filesystem.store_id import StoreGuard
+from baftd.telemetry import get_logger
+
+__all__ = ["DirectoryCheck", "load_guard"]
+
+RECORD_FILE = ".durable.json"
+NODES_INTERVAL = 10.0
+"""Seconds between comparisons with the other nodes. Each one reads the whole registry."""
+
+
+class _Record(msgspec.Struct, frozen=True):
+    """The store that `durable_dir` last led to. It lets a restarted daemon notice that the store is not mounted."""
+
+    version: int
+    path: str
+    store: str
+    mount_point: str
+
+
+def load_guard(path: str, node: str, state: StateStore, is_training: Callable[[], bool]) -> StoreGuard:
+    """Create the guard of the durable directory `path`, from what the previous daemon has recorded."""
+    guard, record_path = StoreGuard(path, node, is_training=is_training), state.path / RECORD_FILE
+    if (data := state.cached(record_path)) is not None:
+        try:
+            record = msgspec.json.decode(data, type=_Record)
+        except msgspec.DecodeError as error:
+            get_logger("daemon").warning("state_unreadable", path=record_path, why=str(error))
+        else:
+            if (record.version, record.path) == (1, path):
+                hint = f"If it is gone for good, stop the daemon and delete {record_path}."
+                guard.expect(record.store, record.mount_point, hint=hint)
+    return guard
+
+
+class DirectoryCheck:
+    """Probes `durable_dir`, and keeps this node's registration in step with the store that it leads to."""
+
+    def __init__(
+        self,
+        context: DaemonContext,
+        guard: StoreGuard,
+        jobs: Mapping[str, LocalJob],
+        registered: str,
+        restart: Callable[[], None],
+    ) -> None:
+        """Create the check. It calls `restart`, which registers the node again, if the store is not `registered`."""
+        self.probe = BlockingProbe(self._probe)
+        self._context = context
+        self._guard = guard
+        self._jobs = jobs
+        self._registered = registered
+        self._restart = restart
+        self._nodes: Sequence[NodeInfo] = ()
+        self._nodes_due = 0.0
+        self._recreated = guard.recreated
+
+    async def __call__(self) -> None:
+        """Raise `BaftError` or `OSError` if the directory is not usable, or some nodes lack it."""
+        context, guard = self._context, self._guard
+        await self._read_nodes()
+        await self.probe()
+        record = msgspec.json.encode(_Record(1, guard.root, guard.store, guard.mount_point))
+        if record != context.state.cached(context.state.path / RECORD_FILE):
+            context.state.put(context.state.path / RECORD_FILE, record)
+        if guard.recreated != self._recreated:
+            self._recreated = guard.recreated
+            context.log.warning("durable_dir_recreated", path=guard.root, why="it was removed with its checkpoints")
+            for job in self._jobs.values():
+                if any(client.state == "training" for client in job.clients.of_job(job.name)):
+                    context.tasks.start(self._persist(job), f"durable write of {job.name}")
+        if context.coordinator.is_multi_node and guard.store != self._registered:
+            context.log.warning("durable_dir_changed", path=guard.root, store=guard.store)
+            self._restart()
+        if lacking := _unshared(self._nodes):
+            raise PathChanged(
+                "unshared",
+                f"is shared by other nodes, but leads to a different directory on {join_limited(lacking)}",
+                hint="Mount the shared file system there. If that directory is local on purpose, give it another path.",
+            )
+
+    def _probe(self) -> None:
+        self._guard.check(access="probe")
+        probe_write(self._guard.root)
+
+    async def _persist(self, job: LocalJob) -> None:
+        await persist_newest(self._context, job, timeout=self._context.settings.durable_timeout)
+
+    async def _read_nodes(self) -> None:
+        """Update the list of the nodes that have this `durable_dir`."""
+        context = self._context
+        coordinator, is_due = context.coordinator, context.clock() >= self._nodes_due or context.faults.get("durable")
+        if is_due and coordinator.is_multi_node and coordinator.health().reachable:
+            self._nodes_due = context.clock() + NODES_INTERVAL
+            with contextlib.suppress(Unreachable):  # that is Redis's fault, and the last list serves
+                nodes = running_nodes(await coordinator.nodes())
+                self._nodes = [node for node in nodes if node.store and node.durable_dir == self._guard.root]
+                self._guard.peer_stores = {node.store for node in self._nodes if node.name != context.node}
+
+
+def _unshared(nodes: Sequence[NodeInfo]) -> list[str]:
+    """Return the nodes that have a directory to themselves although others share one."""
+    users = Counter(node.store for node in nodes)
+    return [node.name for node in nodes if users[node.store] == 1] if max(users.values(), default=0) > 1 else []
