@@ -29,10 +29,10 @@ RECREATE_SECONDS = 60.0
 CAUSES = {
     "removed": r"missing|removed|emptied|empty|no such file|does not exist",
     "unmounted": r"mount|missing|no longer|unreachable|refused|cannot (be )?reach|closed|reset",
-    "full": r"no space|\bfull\b|no room|out of memory|maxmemory",
+    "full": r"no space|\bfull\b|no room|not enough|out of memory|maxmemory",
     "read_only": r"read.?only",
     "hung": r"respon[ds]|hung|\bhang|answer|timed? ?out",
-    "failing": r"input/output error|I/O error|MISCONF",
+    "failing": r"input/output error|I/O error|MISCONF|cannot write to its disk",
     "shared": r"already|another|belongs|in use",
     "unshared": r"mount|shar(e|ing)|different|another|other",
 }
@@ -396,7 +396,7 @@ class Scenario:
 
     @contextlib.contextmanager
     def _checking(self, rule: str) -> Iterator[None]:
-        """Record a failed assertion, or a failed request to the daemon's HTTP server, and continue."""
+        """Record a failed assertion, a hung command or a failed HTTP request, and continue."""
         try:
             yield
         except (AssertionError, ConnectionError, TimeoutError) as error:

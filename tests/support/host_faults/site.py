@@ -141,12 +141,16 @@ class Host:
             )
 
     def baftd(self, *arguments: str) -> Result:
-        """Run a command, and fail if it hangs."""
+        """Run a command. Raise TimeoutError if it hangs."""
         stdout = self.site.base / "commands" / f"{next(self.site.serial):03}-{self.name}-{arguments[0]}.out"
         stderr = stdout.with_suffix(".err")
         process = self.spawn("baftd.cli.main", arguments, stdout, stderr)
-        wait_until(lambda: process.poll() is not None, f"`baftd {arguments[0]}` on {self.name}", timeout=TIMEOUT)
-        return Result(process.wait(), stdout.read_text(), stderr.read_text())
+        try:
+            code = process.wait(TIMEOUT)
+        except subprocess.TimeoutExpired:
+            process.kill()
+            raise TimeoutError(f"`baftd {arguments[0]}` on {self.name} hangs") from None
+        return Result(code, stdout.read_text(), stderr.read_text())
 
     def start(self) -> str:
         """Start the daemon. Return an empty string once it runs, or its output if it exits."""
