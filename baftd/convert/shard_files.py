@@ -19,7 +19,7 @@ from baftd.checkpoint.serialization import state_tree
 from baftd.checkpoint.serialization.header import ShardHeader, header_length, parse_shard_header
 from baftd.checkpoint.serialization.shard import CHUNK, DIGEST_BYTES, TensorPlacement, root_digest
 from baftd.convert.consolidate import Consolidator
-from baftd.errors import FormatError, UsageError, VerificationFailed
+from baftd.errors import Degraded, FormatError, UsageError, VerificationFailed
 from baftd.storage.base.interface import Tier
 from baftd.storage.base.os_errors import translating_os_errors
 from baftd.storage.io.atomic_dir import NewDirectory, new_directory, resolve_target
@@ -55,14 +55,15 @@ class ShardLocation:
 def durable_shards(tier: Tier, job: str, checkpoint: CheckpointId) -> list[ShardLocation]:
     """Return the shard locations of a durable checkpoint.
 
-    Raises `UsageError` if it does not exist or has shards on other nodes, and `VerificationFailed` if it is incomplete
-    or damaged.
+    Raises `UsageError` if it does not exist or has shards on other nodes, `VerificationFailed` if it is incomplete or
+    damaged, and `Degraded` if it is unavailable.
     """
     found = tier.describe(job, checkpoint)
     if found is None:
         raise UsageError(f"job {job} has no durable checkpoint {checkpoint}", hint=f"See `baftd list --job {job}`.")
     if found.state != "complete":
-        raise VerificationFailed(f"{found.path} is {found.state}: {found.reason}")
+        error = Degraded if found.state == "unavailable" else VerificationFailed
+        raise error(f"{found.path} is {found.state}: {found.reason}")
     if found.elsewhere:
         rank, node = found.elsewhere[0]
         raise UsageError(

@@ -247,6 +247,10 @@ class InProcessCoordinator:
         """See `Coordinator.source_failed`."""
         await self._apply(job, lambda machine: machine.source_failed(token, bad))
 
+    async def source_verified(self, job: str, bad: BadSource) -> None:
+        """See `Coordinator.source_verified`."""
+        await self._apply(job, lambda machine: machine.source_verified(bad))
+
     async def reparent(self, job: str, token: FencingToken, plan: RestorePlan) -> JobView:
         """See `Coordinator.reparent`."""
         await self._apply(job, lambda machine: machine.reparent(token, plan))

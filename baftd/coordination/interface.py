@@ -212,6 +212,10 @@ class Coordinator(Protocol):
         """Mark one source of a planned shard as bad, so that it is not tried again. May raise `Fenced`."""
         ...
 
+    async def source_verified(self, job: str, bad: BadSource) -> None:
+        """Lift the quarantine of one source, which was read and found intact."""
+        ...
+
     async def reparent(self, job: str, token: FencingToken, plan: RestorePlan) -> JobView:
         """Make the current epoch resume from an older checkpoint. Raise `Fenced`, or `UsageError` if it has trained."""
         ...

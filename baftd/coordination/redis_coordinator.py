@@ -367,6 +367,10 @@ class RedisCoordinator:
         event = ["quarantined", wire.format_checkpoint(bad.checkpoint), bad.reason, [[bad.rank, bad.node]]]
         await self._update_history(job, change, events=[event])
 
+    async def source_verified(self, job: str, bad: BadSource) -> None:
+        """See `Coordinator.source_verified`. Its record replaces that of the failure, so older daemons see it too."""
+        await self._update_history(job, lambda history: history.lift_source(bad))
+
     async def reparent(self, job: str, token: FencingToken, plan: RestorePlan) -> JobView:
         """See `Coordinator.reparent`."""
 

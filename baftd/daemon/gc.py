@@ -159,7 +159,7 @@ class GarbageCollector:
             for name in names:
                 if message.job not in (None, name):
                     continue
-                swept = await workers.urgent(lambda name=name: tier.sweep(name, dry_run=message.dry_run))
+                swept = await workers.query_storage(lambda name=name: tier.sweep(name, dry_run=message.dry_run))
                 lines += [*swept.lines, *swept.problems]
                 total += swept.nbytes
         except (BaftError, OSError) as error:

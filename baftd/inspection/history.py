@@ -7,6 +7,7 @@ from pathlib import Path
 
 from baftd.checkpoint.model.history import History
 from baftd.checkpoint.model.ids import FencingToken
+from baftd.checkpoint.recovery.availability import RestoreRefused, find_unavailable_step
 from baftd.checkpoint.recovery.planner import RestorePlan, plan_restore
 from baftd.memory.journal import read_journal
 from baftd.storage.base.interface import DurableCheckpoint, ShardRecord
@@ -51,7 +52,14 @@ def plan_from_tier(
         known, history = history.find(epoch), History()
         history.merge([known] if known is not None else [])
     inventory = replace(stored, checkpoints=checkpoints, fence=None).inventory(history, "")
-    return plan_restore(history, [inventory], step=step, at_most=at_most)
+    plan = plan_restore(history, [inventory], step=step, at_most=at_most)
+    skipped = find_unavailable_step(history, None, [inventory], plan.checkpoint, at_most=at_most)
+    if step is None and skipped is not None:
+        raise RestoreRefused(
+            f"step {skipped[0].step} is unavailable and may be intact, so it is not skipped: {skipped[1]}",
+            hint=f"Fix the cause and try again, or select step {plan.step} with --step.",
+        )
+    return plan
 
 
 def _with_remote_shards(found: DurableCheckpoint) -> DurableCheckpoint:

@@ -6,6 +6,8 @@ import os
 from collections.abc import Callable
 from functools import partial
 
+from msgspec import structs
+
 from baftd.checkpoint.model.history import History
 from baftd.checkpoint.model.ids import CheckpointId
 from baftd.checkpoint.recovery.planner import RestorePlan, format_ranks
@@ -14,7 +16,7 @@ from baftd.errors import Degraded, NothingRestorable, TryAgain, UsageError
 from baftd.inspection.history import plan_from_tier, reconstruct_history
 from baftd.inspection.locations import CheckpointLocations
 from baftd.inspection.rows import checkpoint_row, pin_names
-from baftd.inspection.verify import bytes_to_verify, durable_lines, verify_durable
+from baftd.inspection.verify import Finding, build_report, bytes_to_verify, durable_findings, verify_durable
 from baftd.settings import Settings
 from baftd.storage.base.interface import DurableCheckpoint, Tier
 from baftd.storage.base.os_errors import translating_os_errors
@@ -118,6 +120,7 @@ class DurableReader:
 
         Raises:
             NothingRestorable: No checkpoint qualifies.
+            RestoreRefused: A newer checkpoint is unavailable.
             UsageError: `step` exists on several abandoned branches.
         """
         stored = self._read(job)
@@ -202,7 +205,7 @@ class DurableReader:
     def _verify(self, chosen: list[DurableCheckpoint], progress: Callable[[int, int], None]) -> VerifyReply | None:
         """Verify `chosen`. Return None if some were deleted meanwhile and none was verified."""
         done, total = 0, sum(map(bytes_to_verify, chosen))
-        lines: list[tuple[bool, str]] = []
+        findings: list[Finding] = []
         deleted = False
 
         def report(before: int, read: int) -> None:
@@ -214,16 +217,15 @@ class DurableReader:
             results = verify_durable(self.tier, found, progress=partial(report, done))
             done += bytes_to_verify(found)
             if results or found.state == "incomplete":
-                lines += durable_lines(found, results)
+                findings += durable_findings(found, results)
             elif self.was_deleted(found.job, found.checkpoint):
                 deleted = True
-        if deleted and not lines:
+        if deleted and not findings:
             return None
-        return VerifyReply(
-            ok=all(ok for ok, _ in lines),
-            lines=[line for _, line in lines],
+        return structs.replace(
+            build_report(findings),
             elsewhere=sorted({f"the durable directory of {node}" for one in chosen for _, node in one.elsewhere}),
-            none_whole=not any(one.state == "complete" for one in chosen),
+            none_whole=not any(one.state in ("complete", "unavailable") for one in chosen),
         )
 
 

@@ -43,6 +43,8 @@ def checkpoint_row(
         state, reason = "quarantined", history.quarantined[checkpoint]
     elif epoch is not None and history.is_abandoned(checkpoint):
         state, reason = "abandoned", "training resumed from an earlier step"
+    elif durable is not None and durable.state == "unavailable":
+        state, reason = "committed" if tiers else "unavailable", durable.reason
     elif bad:
         state = "committed" if tiers else "quarantined"
         reason = "; ".join(f"rank {source.rank} ({source.tier}): {source.reason}" for source in bad)

@@ -52,12 +52,12 @@ class ReplicaFiles:
         self._arena = arena
 
     def load(self) -> list[StoredReplica]:
-        """Return the stored replicas, ordered by rank and buffer, and remove incomplete ones."""
+        """Return the stored replicas, ordered by rank and buffer, and remove incomplete ones. Raise `OSError`."""
         found: list[StoredReplica] = []
         for rank, buffer in self._arena.replicas():
             try:
                 found.append(self._read(rank, buffer))
-            except (OSError, FormatError):
+            except (FileNotFoundError, FormatError):
                 self.remove(rank, buffer)
         return found
 

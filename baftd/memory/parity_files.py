@@ -33,12 +33,12 @@ class ParityFiles:
         self._arena = arena
 
     def load(self) -> dict[int, ParityBlock]:
-        """Return the stored parity by buffer, and remove incomplete buffers."""
+        """Return the stored parity by buffer, and remove incomplete buffers. Raise `OSError` if one cannot be read."""
         found: dict[int, ParityBlock] = {}
         for buffer in range(NUM_BUFFERS):
             try:
                 found[buffer] = self._read(buffer)
-            except (OSError, FormatError):
+            except (FileNotFoundError, FormatError):
                 self.remove(buffer)
         return found
 

@@ -101,9 +101,7 @@ class _Plan(TypedDict):
     highest: Count
 
 
-class _Inventory(TypedDict):
-    """The record of a node's inventory. See `baftd.checkpoint.recovery.codec`."""
-
+class _InventoryFields(TypedDict):
     node: str
     incarnation: str
     shards: list[_StoredShard]
@@ -112,6 +110,12 @@ class _Inventory(TypedDict):
     bad: list[tuple[_Checkpoint, Rank, str]]
     quarantined: list[tuple[_Checkpoint, str]]
     copied: tuple[Epoch, Count, Epoch] | None
+
+
+class _Inventory(_InventoryFields, total=False):
+    """The record of a node's inventory. See `baftd.checkpoint.recovery.codec`."""
+
+    unavailable: list[tuple[_Checkpoint, str]]
 
 
 class _Part(TypedDict):

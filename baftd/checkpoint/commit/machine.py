@@ -439,6 +439,10 @@ class JobCoordinator:
             return Effects()
         return Effects(records, (CheckpointQuarantined(bad.checkpoint, bad.reason, ((bad.rank, bad.node),)),))
 
+    def source_verified(self, bad: BadSource) -> Effects[CoordinatorEvent]:
+        """Lift the quarantine of one source of a shard."""
+        return Effects(self.history.lift_source(bad))
+
     def reparent(self, token: FencingToken, plan: RestorePlan) -> Effects[CoordinatorEvent]:
         """Make the current epoch resume from an older checkpoint than planned.
 

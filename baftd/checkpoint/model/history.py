@@ -32,13 +32,21 @@ class EpochConflict(TryAgain):
 
 @dataclass(frozen=True)
 class BadSource:
-    """A location of one rank's shard that failed verification. It is not retried automatically."""
+    """A location of one rank's shard that failed verification. It is not retried automatically.
+
+    Only the coordinator stores these, so no node can bring one back after it was lifted.
+    """
 
     checkpoint: CheckpointId
     rank: int
     tier: str
     node: str
     reason: str
+
+    def to_record(self, kind: str) -> Record:
+        """Encode as a history record of `kind`."""
+        place = {"rank": self.rank, "tier": self.tier, "node": self.node}
+        return {"k": kind, "checkpoint": checkpoint_record(self.checkpoint), **place, "reason": self.reason}
 
 
 class History:
@@ -227,16 +235,13 @@ class History:
         if key in self._bad:
             return ()
         self._bad[key] = bad
-        return (
-            {
-                "k": "bad_source",
-                "checkpoint": checkpoint_record(bad.checkpoint),
-                "rank": bad.rank,
-                "tier": bad.tier,
-                "node": bad.node,
-                "reason": bad.reason,
-            },
-        )
+        return (bad.to_record("bad_source"),)
+
+    def lift_source(self, bad: BadSource) -> tuple[Record, ...]:
+        """Allow a quarantined location again, because it was read and found intact."""
+        if self._bad.pop((bad.checkpoint, bad.rank, bad.tier, bad.node), None) is None:
+            return ()
+        return (bad.to_record("source_verified"),)
 
     def find_bad_source(self, checkpoint: CheckpointId, rank: int, tier: str, node: str) -> BadSource | None:
         """Return the recorded failure of this shard location, if any."""
@@ -286,17 +291,7 @@ class History:
             {"k": "quarantine", "checkpoint": checkpoint_record(checkpoint), "reason": reason}
             for checkpoint, reason in self._quarantined.items()
         ]
-        records += [
-            {
-                "k": "bad_source",
-                "checkpoint": checkpoint_record(bad.checkpoint),
-                "rank": bad.rank,
-                "tier": bad.tier,
-                "node": bad.node,
-                "reason": bad.reason,
-            }
-            for bad in self._bad.values()
-        ]
+        records += [bad.to_record("bad_source") for bad in self._bad.values()]
         if self._highest:
             records.append({"k": "highest", "step": self._highest})
         return tuple(records)
@@ -320,22 +315,19 @@ class History:
                 self._add(EpochMetadata.from_record(record))
             elif kind == "highest":
                 self._highest = max(self._highest, int(record["step"]))
-            elif kind in ("quarantine", "bad_source"):
+            elif kind in ("quarantine", "bad_source", "source_verified"):
                 checkpoint = checkpoint_from_record(record["checkpoint"])
                 if checkpoint is None:
                     raise FormatError("malformed quarantine record: it has no checkpoint")
                 if kind == "quarantine":
                     self.quarantine(checkpoint, str(record["reason"]))
+                    return
+                place = int(record["rank"]), str(record["tier"]), str(record["node"])
+                source = BadSource(checkpoint, *place, str(record["reason"]))
+                if kind == "bad_source":
+                    self.quarantine_source(source)
                 else:
-                    self.quarantine_source(
-                        BadSource(
-                            checkpoint,
-                            int(record["rank"]),
-                            str(record["tier"]),
-                            str(record["node"]),
-                            str(record["reason"]),
-                        )
-                    )
+                    self.lift_source(source)
         except (KeyError, TypeError, ValueError) as error:
             raise FormatError(f"malformed history record: {error!r}") from error
 

@@ -541,3 +541,5 @@ class ShardInventory:
     quarantined: tuple[tuple[CheckpointId, str], ...] = ()
     copied: ReplicatedCheckpoint | None = None
     """The last replicated checkpoint known to this node. It may have been abandoned since."""
+    unavailable: tuple[tuple[CheckpointId, str], ...] = ()
+    """(checkpoint, reason) for those that could not be read and may be intact, so that a restore does not skip them."""

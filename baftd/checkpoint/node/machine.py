@@ -264,6 +264,12 @@ class NodeStateMachine:
             (),
             tuple(self.history.quarantined.items()),
             self._replication.latest,
+            tuple(
+                (slot.shard.checkpoint, f"node {self.node} cannot read the slot of rank {rank}: {slot.unreadable}")
+                for rank, table in self.tables.items()
+                for slot in table
+                if slot.state is SlotState.SEALED and slot.shard is not None and slot.unreadable
+            ),
         )
 
     def participates_in(self, token: FencingToken) -> bool:
@@ -455,6 +461,14 @@ class NodeStateMachine:
             return self.digest_failed(rank, slot, generation, "its contents do not match the digest in its header")
         self._on_verified(rank, sealed, shard, out)
         return self._reconcile(out)
+
+    def keep_unreadable(self, rank: int, slot: int, generation: int, reason: str) -> bool:
+        """Keep a sealed slot that could not be read. Return False if a trainer needs it and will save newer steps."""
+        sealed = self._sealed_slot(rank, slot, generation)
+        if sealed is None or rank in self._trainers:
+            return False
+        sealed.unreadable = reason
+        return True
 
     def digest_failed(self, rank: int, slot: int, generation: int, reason: str) -> Effects[NodeCommand]:
         """Drop a sealed slot that failed verification and report its step as skipped."""

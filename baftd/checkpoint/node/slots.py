@@ -156,6 +156,8 @@ class Slot:
     """
     suspect: bool = False
     """The bytes may not match their digests, so the trainer must not reuse them in its next snapshot."""
+    unreadable: str = ""
+    """Why a SEALED slot could not be digested yet."""
     retired: bool = False
     """The slot belongs to an older layout. It is no longer granted, and is removed once it is free."""
     dead_writer: WriterId | None = None
@@ -182,7 +184,7 @@ class Slot:
             self.undo
         ) = False
         self.sending = self.preemptible = 0
-        self.suspect = False
+        self.suspect, self.unreadable = False, ""
 
 
 @dataclass

@@ -34,6 +34,7 @@ def inventory_record(inventory: ShardInventory) -> Record:
         "bad": [[checkpoint_record(checkpoint), rank, reason] for checkpoint, rank, reason in inventory.bad],
         "quarantined": [[checkpoint_record(checkpoint), reason] for checkpoint, reason in inventory.quarantined],
         "copied": replicated_record(inventory.copied),
+        "unavailable": [[checkpoint_record(checkpoint), reason] for checkpoint, reason in inventory.unavailable],
     }
 
 
@@ -53,6 +54,9 @@ def inventory_from_record(record: Record) -> ShardInventory:
                 (_require_checkpoint(checkpoint), str(reason)) for checkpoint, reason in record["quarantined"]
             ),
             copied=replicated_from_record(record["copied"]),
+            unavailable=tuple(
+                (_require_checkpoint(checkpoint), str(reason)) for checkpoint, reason in record.get("unavailable", ())
+            ),
         )
     except (KeyError, TypeError, ValueError) as error:
         raise FormatError(f"malformed inventory record: {error!r}") from error

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
 
 from baftd.checkpoint.model.history import History
@@ -45,7 +45,6 @@ def chunk_sources(
     holders: Mapping[int, str],
     inventories: Iterable[ShardInventory],
     history: History,
-    unreachable: Container[str],
 ) -> tuple[StoredShard, ...]:
     """Return every source that can serve chunks of the plan's shards, best first. `holders` have loaded theirs."""
     candidates = [
@@ -60,7 +59,7 @@ def chunk_sources(
             planned is not None
             and shard.root_digest == planned.shard.root_digest
             and "parity" not in source.place
-            and source.node not in unreachable
+            and ParityRebuild.from_source(source) is None
             and history.find_bad_source(shard.checkpoint, shard.rank, source.tier, source.node) is None
         ):
             usable.setdefault((shard.rank, source.tier, source.node), stored)

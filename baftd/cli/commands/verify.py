@@ -1,10 +1,10 @@
 """Read checkpoints back and compare them with their digests.
 
-Exits with 4 if a shard does not match its digest. That checkpoint is quarantined and no longer
-used for restores. Exits with 5 if the durable tier could not be read; checkpoints in memory are
-still verified.
+Exits with 4 if a shard does not match its digest. That shard is quarantined and no longer used
+for restores, until a later verification finds it intact. Exits with 5 if a file or the durable tier
+could not be read; that quarantines nothing, and everything else is still verified.
 
-Without a daemon, the durable tier is read directly and nothing is quarantined: pass --durable-dir or
+Without a daemon, the durable tier is read directly and no quarantine changes: pass --durable-dir or
 --durable-url. While Redis is down, the same happens and the exit code is 5.
 """
 
@@ -50,7 +50,7 @@ def run(arguments: argparse.Namespace) -> int:
     source = CheckpointSource(arguments)
     reply = source.query(partial(_verify_in_daemon, arguments, source), partial(_verify_tier, arguments, source))
     code = 0 if reply.ok else VerificationFailed.exit_code
-    code = code or (Degraded.exit_code if reply.durable_problem else source.exit_code)
+    code = code or (Degraded.exit_code if reply.durable_problem or reply.unavailable else source.exit_code)
     if arguments.json:
         print_json("verification", {**reply_fields(reply), **source.json_fields(reply.durable_problem)})
         return code
@@ -60,19 +60,21 @@ def run(arguments: argparse.Namespace) -> int:
         print_line("Corruption found: see the lines above. Run `baftd list` to see the remaining checkpoints.")
         if source.is_direct:
             print_line("Nothing was quarantined, because the durable tier was read without a daemon.")
+    elif reply.unavailable:
+        print_line("Some data could not be read: see the lines above. It may be intact, and was not quarantined.")
     elif not reply.lines:
         print_line(f"Nothing was verified: this {'tier' if source.is_direct else 'node'} has no complete shard.")
     elif source.is_direct:
         print_line(f"All durable shards in {source.settings.durable_place} verified.")
     else:
         print_line("All in-memory shards verified." if reply.durable_problem else "All verified.")
-    if reply.none_whole and not reply.durable_problem:
+    if reply.none_whole and not reply.durable_problem and not reply.unavailable:
         command = "baftd list" if source.is_direct else "baftd restore --dry-run"
         print_line(f"None of these steps can be restored: shards are missing or damaged. Run `{command}` for details.")
     if reply.elsewhere:
         print_line(f"Not verified: shards in {' and in '.join(reply.elsewhere)}. Run `baftd verify` on those nodes.")
     warn_unreachable_nodes(reply.absent)
-    if reply.durable_problem:
+    if reply.durable_problem and reply.durable_problem not in "\n".join(reply.lines):
         print_stderr(
             f"the durable tier could not be read, so its checkpoints were not verified: {reply.durable_problem}"
         )

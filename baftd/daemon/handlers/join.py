@@ -405,7 +405,7 @@ class JoinHandler:
         images, bad = await self._loader.load(job, replace(plan, sources=whole), on_progress)
         images.update(verified)
         for source in bad:
-            if source.tier == "memory" and source.node == self._context.node:
+            if not source.absent and source.tier == "memory" and source.node == self._context.node:
                 assert plan.checkpoint is not None
                 job.apply(job.machine.damaged(source.rank, plan.checkpoint, source.reason))
         if job.token != token or job.closed:
@@ -571,7 +571,7 @@ class JoinHandler:
             damaged.append(bad.rank)
         if damaged:
             error.hint = (
-                f"The data of {format_ranks(damaged)} was corrupt; the next run will resume from an older step."
+                f"The data of {format_ranks(damaged)} was corrupt; the next run uses another copy or an older step."
             )
         job.log.error("load_failed", rank=client.rank, damaged=damaged, why=reason)
         self._abort(job, client.attempt_id, error)

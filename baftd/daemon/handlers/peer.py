@@ -172,7 +172,7 @@ class PeerHandler:
             if durable is not None and not relocated:
                 found.append(msgpack.packb(inventory_record(durable)))
         problem = "; ".join(problems)[:4000]
-        if not self._is_open(message.job):
+        if not self._is_open(message.job) and not (message.shards and await self._reopen(message.job)):
             return InventoryReply(inventories=found, durable_problem=problem, relocated=relocated)
         job = await self._open_job(message.job)
         if message.report_parent is not None:
@@ -199,6 +199,17 @@ class PeerHandler:
             durable_problem=problem,
             relocated=relocated,
         )
+
+    async def _reopen(self, name: str) -> bool:
+        """Open a job whose files could not be read at startup. Return False if it has none, or raise `Degraded`."""
+        arena = self._context.root.job(name)
+        try:
+            if not arena.slots() and not arena.has_peer_data():
+                return False
+            await self._open_job(name)
+        except OSError as error:  # an empty answer would be trusted
+            raise Degraded(f"node {self._context.node} cannot read its shards of job {name}: {error}.") from error
+        return True
 
     async def _relocation_problem(self, job: str, problems: list[str]) -> str:
         """Check for a renamed or copied job directory. A storage error is added to `problems`."""

@@ -13,6 +13,7 @@ from baftd.daemon.job.divergence import DivergenceMonitor
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.throttle import ThrottledWork
 from baftd.daemon.slots.files import SlotFiles
+from baftd.damage import is_damage
 from baftd.errors import BaftError, Degraded, FormatError
 from baftd.telemetry.counters import Counters
 from baftd.telemetry.spans import Spans
@@ -49,6 +50,7 @@ class SlotVerifier:
         self._running: dict[asyncio.Task[None], ThrottledWork | None] = {}
         self._latest: dict[int, asyncio.Task[None]] = {}
         """Rank -> its most recently started task."""
+        self._unreadable: list[VerifySlot] = []
 
     @property
     def is_busy(self) -> bool:
@@ -86,10 +88,12 @@ class SlotVerifier:
         task.add_done_callback(self._running.pop)
 
     async def flush(self) -> None:
-        """Finish the running digests at full speed.
+        """Finish the running digests at full speed, and retry the slots that could not be read.
 
         Digests that start meanwhile are not awaited, because a live trainer keeps sealing slots.
         """
+        while self._unreadable:
+            self.start(self._unreadable.pop(0), within=None)
         for work in self._running.values():
             if work is not None:
                 work.expedite()
@@ -126,7 +130,11 @@ class SlotVerifier:
         except Degraded:
             return  # the daemon is shutting down; its successor digests the slot
         except (BaftError, OSError) as error:
-            self._apply(self._machine.digest_failed(rank, slot, generation, str(error)))
+            if not is_damage(error) and self._machine.keep_unreadable(rank, slot, generation, str(error)):
+                self._log.warning("slot_unreadable", rank=rank, slot=slot, why=str(error))
+                self._unreadable.append(command)
+            else:
+                self._apply(self._machine.digest_failed(rank, slot, generation, str(error)))
             return
         self._apply(self._machine.digested(rank, slot, generation, shard))
         self.mark_verified(rank, slot, generation)

@@ -109,6 +109,8 @@ class Remover:
         survey = await self._restorer.survey(job, hold=not self._request.dry_run)
         plan = await self._plan(survey)
         if plan is None or plan.checkpoint != checkpoint:
+            if plan is not None and is_current:  # opening its epoch would abandon a newer step that cannot be read
+                await self._restorer.check_nothing_skipped(self._job, survey, plan)
             return plan if is_current else None
         others = tuple(
             replace(one, shards=tuple(held for held in one.shards if held.shard.checkpoint != checkpoint))
@@ -120,6 +122,7 @@ class Remover:
                 f"job {job} resumes from step {checkpoint.step} and has no earlier checkpoint to fall back to.",
                 hint=f"Choose another resume point first with `baftd restore --job {job} --step N`.",
             )
+        await self._restorer.check_nothing_skipped(self._job, survey, fallback, at_most=checkpoint.step - 1)
         return fallback
 
     async def _plan(self, survey: JobSurvey) -> RestorePlan | None:

@@ -13,9 +13,12 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 
 from baftd.checkpoint.model.ids import FencingToken
 from baftd.checkpoint.model.metadata import StoredShard
+from baftd.checkpoint.recovery.availability import RestoreRefused
 from baftd.checkpoint.recovery.parity_sources import ParityRebuild
+from baftd.checkpoint.recovery.planner import RestorePlan
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.recovery.restore import JobSurvey, Restorer, format_searched_tier
+from baftd.daemon.recovery.retry import RetryWindow
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.errors import NothingRestorable, TryAgain
 from baftd.wire.messages import Progress, RestoreReply, RestoreRequest, RestoreSource
@@ -73,28 +76,9 @@ class ManualRestoreHandler:
         if changes and not message.force:  # check first: holding all nodes' slots costs a running job snapshots
             _check_not_training(job.name, await restorer.survey(job.name, shards=False))
         with job.hold_slots():
-            survey = await restorer.survey(job.name, hold=changes)
-            if changes and not message.force:
-                _check_not_training(job.name, survey)
+            survey, plan = await self._select(job, message)
             trainers = list(survey.live_trainers)
             highest_step = max(job.highest_step, survey.highest_step)  # read before the new epoch resets it
-            try:
-                candidates = survey if message.epoch is None else survey.of_epoch(message.epoch)
-                plan = await restorer.plan(job, candidates, world=None, step=message.step, at_most=message.at_most)
-                if plan.checkpoint is None:
-                    raise NothingRestorable(
-                        f"no step of job {job.name} is committed yet: there is nothing to restore.",
-                        hint="Start the job as usual; it begins at step 0.",
-                    )
-            except NothingRestorable as error:
-                head = job.machine.history.head
-                selected = message.step is not None or message.at_most is not None
-                if head is None or len(trainers) < head.world or not job.machine.history.highest_step or selected:
-                    raise
-                raise TryAgain(
-                    f"job {job.name} is training but has no complete step yet: its ranks are at step {highest_step}.",
-                    hint="`baftd status` shows when there is one.",
-                ) from error
             if changes:
                 attempt_id = secrets.token_hex(16)
                 async with self._report_progress(peer, message.id, f"step {plan.step}", lambda: 0, plan.nbytes):
@@ -134,6 +118,42 @@ class ManualRestoreHandler:
         )
         job.log.info("restore_fixed", step=plan.step, dry_run=message.dry_run, lost_steps=lost, node=node)
         self._context.server.send(peer, reply)
+
+    async def _select(self, job: LocalJob, message: RestoreRequest) -> tuple[JobSurvey, RestorePlan]:
+        """Survey the job and plan. Unless it is a dry run, retry for a while if something is unavailable."""
+        retry = RetryWindow(self._context)
+        while True:
+            survey = await self._restorer.survey(job.name, hold=not message.dry_run)
+            if not message.dry_run and not message.force:
+                _check_not_training(job.name, survey)
+            try:
+                return survey, await self._plan(job, survey, message)
+            except (NothingRestorable, RestoreRefused):
+                if message.dry_run or not survey.is_partial or not await retry.wait(survey.unreachable):
+                    raise
+
+    async def _plan(self, job: LocalJob, survey: JobSurvey, message: RestoreRequest) -> RestorePlan:
+        try:
+            candidates = survey if message.epoch is None else survey.of_epoch(message.epoch)
+            plan = await self._restorer.plan(job, candidates, world=None, step=message.step, at_most=message.at_most)
+            if message.step is None:
+                await self._restorer.check_nothing_skipped(job, candidates, plan, at_most=message.at_most)
+            if plan.checkpoint is None:
+                raise NothingRestorable(
+                    f"no step of job {job.name} is committed yet: there is nothing to restore.",
+                    hint="Start the job as usual; it begins at step 0.",
+                )
+        except NothingRestorable as error:
+            head, reached = job.machine.history.head, max(job.highest_step, survey.highest_step)
+            selected = message.step is not None or message.at_most is not None
+            is_training = head is not None and len(survey.live_trainers) >= head.world
+            if not is_training or not job.machine.history.highest_step or selected:
+                raise
+            raise TryAgain(
+                f"job {job.name} is training but has no complete step yet: its ranks are at step {reached}.",
+                hint="`baftd status` shows when there is one.",
+            ) from error
+        return plan
 
     @contextlib.asynccontextmanager
     async def _report_progress(

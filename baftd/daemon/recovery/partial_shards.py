@@ -11,7 +11,8 @@ from __future__ import annotations
 import asyncio
 import os
 import threading
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from itertools import accumulate
 
@@ -19,13 +20,14 @@ from baftd.checkpoint.model.history import BadSource
 from baftd.checkpoint.model.ids import FencingToken
 from baftd.checkpoint.model.metadata import ShardAddress, ShardMetadata, StoredShard
 from baftd.checkpoint.serialization.header import header_length, parse_shard_header
-from baftd.checkpoint.serialization.shard import root_digest
 from baftd.daemon.durable.allocation import allocate
 from baftd.daemon.job.local_job import LocalJob
-from baftd.daemon.recovery.shard_loader import describe_bad_shard, is_locally_readable
+from baftd.daemon.recovery.retry import RetryWindow
+from baftd.daemon.recovery.shard_loader import describe_bad_shard, fetch_from_tier, is_locally_readable
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.slots.fetch import ShardTransfer, run_until_stopped
-from baftd.errors import BaftError, Degraded, FormatError, NoRoom, TryAgain, UsageError, VerificationFailed
+from baftd.damage import is_damage
+from baftd.errors import BaftError, Degraded, NoRoom, TryAgain, UsageError
 from baftd.memory.slot_file import IMAGE_OFFSET, file_size
 from baftd.peers.file_range import FileRange
 from baftd.storage.base.interface import ChunkSelector, ChunkTable, FileSink
@@ -57,9 +59,14 @@ class _NoSource(Degraded):
 
     def __init__(self, job: str, shard: ShardMetadata, failures: Sequence[BadShard]) -> None:
         reasons = " ".join(failure.reason for failure in failures[:3])
+        hint = "Restart the job; it will resume from the newest step that is still available."
+        if any(failure.absent for failure in failures):
+            hint = (
+                "Fix the cause and restart the job. To give that step up, select an older one from `baftd list` with "
+                f"`baftd restore --job {job} --step N`."
+            )
         super().__init__(
-            f"job {job}: no source can supply the shard of rank {shard.rank}, step {shard.step}: {reasons}",
-            hint="Restart the job; it will resume from the newest step that is still available.",
+            f"job {job}: no source can supply the shard of rank {shard.rank}, step {shard.step}: {reasons}", hint=hint
         )
         self.failures = failures
 
@@ -96,6 +103,8 @@ class PartialShards:
                 images[rank] = result
             elif isinstance(result, _NoSource):
                 bad += result.failures
+            elif isinstance(result, OSError):  # the file itself is unusable
+                bad += (describe_bad_shard(rank, stored.source, result) for stored in sources[rank])
             else:
                 raise result
         return images, bad
@@ -115,7 +124,7 @@ class PartialShards:
             if shard is None or max(numbers, default=0) >= len(shard.table):
                 raise UsageError(f"job {self._job.name}: no partial shard of rank {rank} has the requested chunks.")
             requests.append((shard, numbers))
-        fetches = (self._fetch_missing(shard, numbers, on_progress) for shard, numbers in requests)
+        fetches = (self._fetch_with_retry(shard, numbers, on_progress) for shard, numbers in requests)
         for result in await asyncio.gather(*fetches, return_exceptions=True):
             if result is not None:
                 raise result
@@ -160,6 +169,19 @@ class PartialShards:
         self._job.arena.grant_access(path)
         return shard
 
+    async def _fetch_with_retry(
+        self, shard: _PartialShard, numbers: Collection[int], on_progress: Callable[[], None]
+    ) -> None:
+        retry: RetryWindow | None = None
+        while True:
+            try:
+                return await self._fetch_missing(shard, numbers, on_progress)
+            except _NoSource as error:
+                retry = retry or RetryWindow(self._context)
+                on_progress()
+                if not any(failure.absent for failure in error.failures) or not await retry.wait():
+                    raise
+
     async def _fetch_missing(
         self, shard: _PartialShard, numbers: Iterable[int], on_progress: Callable[[], None] = lambda: None
     ) -> None:
@@ -198,7 +220,7 @@ class PartialShards:
                 self._check_open()
                 shard.sources.remove(source)
                 shard.sources.append(source)  # it may recover, but later requests should not wait for it first
-                failures.append(describe_bad_shard(self._context, source.shard.rank, source.source, error))
+                failures.append(describe_bad_shard(source.shard.rank, source.source, error))
                 await self._on_source_failure(shard.metadata, source.source, error)
             else:
                 wanted = select(shard.table)
@@ -210,7 +232,7 @@ class PartialShards:
         self, shard: _PartialShard, source: StoredShard, select: ChunkSelector, on_progress: Callable[[], None]
     ) -> None:
         context, metadata, name = self._context, shard.metadata, self._job.name
-        transfer = ShardTransfer(context, name, source.source.node, metadata)
+        transfer = ShardTransfer(context, name, source.source.node, metadata, tier=source.source.tier)
 
         def from_node(fd: int) -> None:
             offer = transfer.request_offer()  # checks the digests against the root digest
@@ -221,31 +243,29 @@ class PartialShards:
             transfer.receive(offer, target, present=skipped, progress=lambda done: on_progress())
             shard.table, shard.digests = table, offer.digests
 
-        def from_tier(fd: int) -> None:
-            assert context.tier is not None
-            fetched = context.tier.fetch(
-                name,
-                metadata.checkpoint,
-                metadata.rank,
-                FileSink(fd, IMAGE_OFFSET, metadata.image_length),
-                select=select,
-                cancel=transfer.stop,
-                progress=lambda done: on_progress(),
+        if source.source.tier != "durable" or not await is_locally_readable(context, source):
+            await self._run(shard, from_node, transfer.stop)
+            return
+        with self._transferring(shard, transfer.stop) as fd:
+            sink = FileSink(fd, IMAGE_OFFSET, metadata.image_length)
+            fetched = await fetch_from_tier(
+                context, name, metadata, sink, lambda _: on_progress(), select, transfer.stop
             )
-            if root_digest(fetched.digests, fetched.record.nbytes) != metadata.root_digest:
-                raise VerificationFailed(f"{fetched.record.path} is not the shard that the restore was planned with.")
-            shard.table, shard.digests = fetched.chunks, fetched.digests
-
-        is_local = source.source.tier == "durable" and await is_locally_readable(context, source)
-        await self._run(shard, from_tier if is_local else from_node, transfer.stop)
+        shard.table, shard.digests = fetched.chunks, fetched.digests
 
     async def _run(self, shard: _PartialShard, work: Callable[[int], None], stop: threading.Event) -> None:
-        """Call `work` in a thread, with a descriptor of the file that stays valid after `close`."""
+        """Call `work` in a thread, with a descriptor of the file."""
+        with self._transferring(shard, stop) as fd:
+            await run_until_stopped(self._context.workers.urgent, lambda: work(fd), stop)
+
+    @contextmanager
+    def _transferring(self, shard: _PartialShard, stop: threading.Event) -> Iterator[int]:
+        """Yield a descriptor of the file that stays valid after `close`, which sets `stop`."""
         self._check_open()
         fd = os.dup(shard.fd)
         self._transfers.add(stop)
         try:
-            await run_until_stopped(self._context.workers.urgent, lambda: work(fd), stop)
+            yield fd
         finally:
             self._transfers.discard(stop)
             os.close(fd)
@@ -254,7 +274,7 @@ class PartialShards:
         """Log a failed source, and quarantine it if its data is corrupt."""
         job, reason = self._job, str(error)[:4000]
         job.log.warning("source_failed", rank=shard.rank, tier=source.tier, node=source.node, why=reason)
-        if isinstance(error, VerificationFailed | FormatError):
+        if is_damage(error):
             job.counters.add("quarantined")
             bad = BadSource(shard.checkpoint, shard.rank, source.tier, source.node, reason)
             await self._context.coordinator.source_failed(job.name, self._token, bad)

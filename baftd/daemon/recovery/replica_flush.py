@@ -54,7 +54,7 @@ class ReplicaFlusher:
                 job.log.warning("crashed_not_saved", step=newest.step, why=note)
             return
         try:
-            await self._check_can_restore(survey, plan, newest)
+            await self._check_can_restore(job, survey, plan, newest)
             restored = await self._restore(job, token, has_crashed)
             if restored is not None:
                 await self._persist(job, restored)
@@ -85,12 +85,15 @@ class ReplicaFlusher:
             return None
         return plan
 
-    async def _check_can_restore(self, survey: JobSurvey, plan: RestorePlan, newest: CheckpointId | None) -> None:
+    async def _check_can_restore(
+        self, job: LocalJob, survey: JobSurvey, plan: RestorePlan, newest: CheckpointId | None
+    ) -> None:
         """Raise `TryAgain` if a restore would fence running ranks, or abandon a step that is probably intact."""
         if survey.live_trainers:
             raise TryAgain(f"{next(iter(survey.live_trainers))} is still running.")
         if survey.unreachable:
             raise TryAgain(f"node {min(survey.unreachable)} does not respond.")
+        await self._restorer.check_nothing_skipped(job, survey, plan)
         absent = [lease for lease in await self._context.coordinator.nodes() if lease.stopped or not lease.alive]
         last = min(absent, key=lambda lease: lease.silent, default=None)
         if last is not None and last.stopped and newest is not None and newest != plan.checkpoint:
@@ -129,7 +132,7 @@ class ReplicaFlusher:
             plan = await self._plan(job, survey)
             if plan is None or not has_crashed(job):
                 return None
-            await self._check_can_restore(survey, plan, newest_persistable(job))
+            await self._check_can_restore(job, survey, plan, newest_persistable(job))
             job.log.warning("crashed", step=plan.step, note="shards were lost; persisting the step from replicas")
             restored, plan, survey = await restorer.open_epoch(
                 job, secrets.token_hex(16), plan.world, chosen=(survey, plan)

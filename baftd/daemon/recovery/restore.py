@@ -4,6 +4,9 @@ The order matters. The epoch is opened, which fences all older attempts, before 
 fails verification, it is quarantined, the restore is planned again, and the epoch gets an older parent. The ranks
 continue only when every node has all the shards that it needs verified in its slots.
 
+Opening an epoch, or giving it an older parent, abandons all newer steps. Neither happens while a newer step is merely
+unavailable (`baftd.damage`), unless an operator has selected the step. The restore retries and then refuses.
+
 An attempt that may reshard reads from all saved ranks. So does one that resumes from a deduplicated checkpoint, in
 which only one rank saved each byte. In a cluster, each node opens the shards that are not in its slots as partial
 shards (`baftd.daemon.recovery.partial_shards`).
@@ -14,7 +17,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import AsyncIterator, Callable, Collection, Container, Mapping
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping
 from dataclasses import replace
 
 import msgpack
@@ -22,12 +25,15 @@ from msgspec import structs
 
 from baftd.checkpoint.model.history import BadSource, History
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
-from baftd.checkpoint.model.metadata import ShardInventory
+from baftd.checkpoint.model.metadata import ShardInventory, StoredShard
+from baftd.checkpoint.recovery.availability import RestoreRefused, find_unavailable_step, restore_command
 from baftd.checkpoint.recovery.codec import inventory_record, plan_record
 from baftd.checkpoint.recovery.distribution import assign_shards, chunk_sources, split_plan
+from baftd.checkpoint.recovery.parity_sources import ParityRebuild
 from baftd.checkpoint.recovery.planner import RestorePlan, has_newest_commit, restorable
 from baftd.daemon.durable.persist import persist_newest
 from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.recovery.retry import RetryWindow
 from baftd.daemon.recovery.survey import RETRY_DELAY, SURVEY_TIMEOUT, JobSurvey, Surveyor, gather_from_live_nodes
 from baftd.daemon.runtime.wire_convert import wire_token
 from baftd.daemon.slots.verify import NO_INSTANCE_ID
@@ -53,9 +59,6 @@ from baftd.wire.messages.nodes import (
 )
 
 __all__ = ["RETRY_DELAY", "JobSurvey", "Restorer", "format_searched_tier"]
-
-DURABLE_RETRY_TIMEOUT = 5.0
-"""Seconds for which a resume retries an unreadable durable tier when no other tier has a shard."""
 
 RESTORE_LEASE = 30.0
 """Duration in seconds of the exclusive restore lease. It is renewed during a restore, so that a dead daemon does not
@@ -103,8 +106,8 @@ class Restorer(Surveyor):
 
     # ------------------------------------------------------------------ survey
 
-    async def _survey_for_resume(self, name: str, fresh: bool, rank_nodes: Collection[str]) -> JobSurvey:
-        """Survey a job, and repeat that for a short time while only an unreadable durable tier could restore it.
+    async def _survey_for_resume(self, name: str, rank_nodes: Collection[str]) -> JobSurvey:
+        """Survey a job for an attempt whose ranks are on `rank_nodes`.
 
         A silent node is not awaited if it has no rank in the attempt and the others have the newest committed step.
         """
@@ -115,13 +118,7 @@ class Restorer(Surveyor):
                 return False
             return has_newest_commit(await coordinator.history(name), await coordinator.view(name), survey.inventories)
 
-        until = self._context.clock() + DURABLE_RETRY_TIMEOUT
-        while True:
-            survey = await self.survey(name, is_sufficient=is_sufficient)
-            has_shards = any(inventory.shards for inventory in survey.inventories)
-            if fresh or has_shards or not survey.durable_problems or self._context.clock() >= until:
-                return survey
-            await asyncio.sleep(2 * RETRY_DELAY)
+        return await self.survey(name, is_sufficient=is_sufficient)
 
     # ------------------------------------------------------------------ planning
 
@@ -162,26 +159,24 @@ class Restorer(Surveyor):
             missing = await self._format_missing_nodes(survey)
             history = await self._context.coordinator.history(job.name)
             await self._check_same_store(job.name, survey)
-            if (
-                step is None
-                and at_most is None
-                and not durable_errors
-                and _never_committed(history, survey, bool(missing))
-            ):
+            unreadable = [*survey.durable_problems, *(why for one in survey.inventories for _, why in one.unavailable)]
+            is_automatic = step is None and at_most is None
+            if is_automatic and not durable_errors and _never_committed(history, survey, bool(missing)):
                 warning = "the previous run ended before it committed a checkpoint, so training restarts from step 0"
                 return RestorePlan(None, None, 0, world or 0, {}, (warning,), history.highest_step)
             message = f"{error.message} Missing nodes: {missing}." if missing else error.message
-            if durable_errors:  # the checkpoint may be intact there, so do not suggest starting over
-                raise _unreadable_tier_error(message, survey.durable_problems[0]) from error
+            alternative = ""
+            if is_automatic and (candidates := restorable(history, survey.inventories)):
+                alternative = f"To resume from one of these anyway, run `{restore_command(job.name, candidates[-1])}`."
+            if unreadable:  # the checkpoint may be intact there, so do not suggest starting over
+                raise _unreadable_tier_error(message, unreadable[0], alternative) from error
             message = f"{message} {format_searched_tier(self._context.settings)}"
-            if missing or step is not None or at_most is not None:
+            if missing or not is_automatic:
                 raise NothingRestorable(message, hint=error.hint) from error
             hint = "No node is missing. To train from step 0 and keep what is stored, use a new job name."
-            if candidates := restorable(history, survey.inventories):
-                hint = f"To resume from one of these anyway, run `{_restore_command(job, candidates[-1])}`."
-            elif not any(held.source.tier == "durable" for one in survey.inventories for held in one.shards):
+            if not any(held.source.tier == "durable" for one in survey.inventories for held in one.shards):
                 hint = f"{_MISSING_TIER_HINT} {hint}"
-            raise NothingRestorable(message, hint=hint) from error
+            raise NothingRestorable(message, hint=alternative or hint) from error
         await self._check_same_store(job.name, survey)
         if fresh:
             return plan
@@ -199,6 +194,30 @@ class Restorer(Surveyor):
                 "these machines are up"
             )
         return replace(plan, passed_over=(*plan.passed_over, *notes, *durable_errors))
+
+    async def check_nothing_skipped(
+        self, job: LocalJob, survey: JobSurvey, plan: RestorePlan, *, at_most: int | None = None
+    ) -> None:
+        """Raise `RestoreRefused` if `plan` may skip a step up to `at_most` only because something is unavailable.
+
+        A node whose lease has expired is lost, and is no reason to refuse.
+        """
+        if not survey.is_partial:
+            return
+        coordinator = self._context.coordinator
+        alive = {lease.info.name for lease in await coordinator.nodes(sure=True) if lease.alive}
+        silent = [f"node {node} cannot be asked: {why}" for node, why in survey.unreachable.items() if node in alive]
+        found = find_unavailable_step(
+            await coordinator.history(job.name),
+            await coordinator.view(job.name),
+            survey.inventories,
+            plan.checkpoint,
+            at_most=at_most,
+            node_problem=join_limited(silent, 3, " "),
+            tier_problem=next((f"the durable tier could not be read: {why}" for why in survey.durable_problems), ""),
+        )
+        if found is not None:
+            raise RestoreRefused.of(job.name, *found, plan.checkpoint)
 
     async def _format_missing_nodes(self, survey: JobSurvey) -> str:
         return join_limited(await self.unreachable_nodes(survey, include_expired=True))
@@ -234,18 +253,24 @@ class Restorer(Surveyor):
 
         Raises:
             NothingRestorable: No checkpoint can be restored.
+            RestoreRefused: The newest checkpoint is unavailable.
             EpochConflict: Another attempt opened an epoch meanwhile.
             UsageError: The attempt has already trained, or its world size differs from the newest checkpoint's and
                 `reshard` is False.
         """
         # Hold local slots until the epoch retains the chosen checkpoint. Other nodes hold theirs for a few seconds.
         with job.hold_slots():
-            nodes = set((rank_nodes or {}).values())
-            survey, plan = chosen or (await self._survey_for_resume(job.name, fresh, nodes), None)
-            token, plan = await self._open_epoch(
-                job, attempt_id, world, fresh, reshard, rank_nodes, survey, plan, partially_loaded
-            )
-        return token, plan, survey
+            nodes, retry = set((rank_nodes or {}).values()), RetryWindow(self._context)
+            while True:
+                survey, plan = chosen or (await self._survey_for_resume(job.name, nodes), None)
+                try:
+                    token, plan = await self._open_epoch(
+                        job, attempt_id, world, fresh, reshard, rank_nodes, survey, plan, partially_loaded
+                    )
+                    return token, plan, survey
+                except (NothingRestorable, RestoreRefused):
+                    if not survey.is_partial or not await retry.wait(survey.unreachable):
+                        raise
 
     async def _open_epoch(
         self,
@@ -275,11 +300,14 @@ class Restorer(Surveyor):
             at_most = head.parent.step
             plan = await self.plan(job, survey, world=world, at_most=at_most, reshard=reshard, rank_nodes=rank_nodes)
             if plan.checkpoint != head.parent:  # the checkpoint chosen earlier is no longer available
+                await self.check_nothing_skipped(job, survey, plan, at_most=at_most)
                 await self._reparent(job, head.token, plan, head.parent, partially_loaded)
             return head.token, plan
         rollback = plan is not None  # An operator chose it.
         if plan is None:
             plan = await self.plan(job, survey, world=world, fresh=fresh, reshard=reshard, rank_nodes=rank_nodes)
+            if not fresh:
+                await self.check_nothing_skipped(job, survey, plan)
         if fresh or rollback:
             plan = replace(plan, passed_over=(*plan.passed_over, *await self._preserve_newest(job, survey, plan)))
             await self._check_same_store(job.name, survey)
@@ -313,7 +341,9 @@ class Restorer(Surveyor):
             if durable
             else "is only in memory, where the next snapshots replace it"
         )
-        return [f"step {newest.step} (epoch {newest.epoch}) {kept}; to return to it: `{_restore_command(job, newest)}`"]
+        return [
+            f"step {newest.step} (epoch {newest.epoch}) {kept}; to return to it: `{restore_command(job.name, newest)}`"
+        ]
 
     async def _reparent(
         self, job: LocalJob, token: FencingToken, plan: RestorePlan, before: CheckpointId | None, partially_loaded: bool
@@ -394,7 +424,7 @@ class Restorer(Surveyor):
         on_progress: Callable[[int], None] = lambda nbytes: None,
         partially_loaded: bool = False,
     ) -> RestorePlan:
-        """Have every node load its ranks' shards into slots, falling back to older checkpoints if a shard is bad.
+        """Have every node load its ranks' shards into slots, falling back to older checkpoints if one is damaged.
 
         `rank_nodes` maps each rank to its node; with None, no rank has started and shards stay where they are.
         `on_progress` receives the byte count of each node that finishes. On return, older tokens are fenced in the
@@ -405,6 +435,7 @@ class Restorer(Surveyor):
 
         Raises:
             NothingRestorable: No checkpoint is left.
+            RestoreRefused: The checkpoint is unavailable. It remains the epoch's parent.
             NoRoom: The shards do not fit in a node's memory.
             UsageError: The next older checkpoint has a different world size.
             Fenced: The durable tier has a newer token than `token`.
@@ -438,37 +469,80 @@ class Restorer(Surveyor):
         on_progress: Callable[[int], None],
         partially_loaded: bool,
     ) -> RestorePlan:
-        """Load `plan`, or else the newest older checkpoint that has no bad shard."""
+        """Load `plan` from any of its sources, or else the newest older checkpoint if it is damaged or lost."""
         notes: list[str] = list(plan.passed_over)
-        unreachable: dict[str, str] = {}
-        while True:
-            bad = await self._load_plan(job, token, plan, survey, unreachable, rank_nodes, reshard, on_progress)
-            if not bad:
-                return replace(plan, passed_over=tuple(dict.fromkeys(notes)))
-            assert plan.checkpoint is not None
-            for node, shard in bad:
-                if shard.absent:
-                    unreachable[shard.node] = shard.reason
-                    where = f"rank {shard.rank} could not be fetched from node {shard.node}"
-                    notes.append(f"step {plan.step}: {where}: {shard.reason}")
-                    continue
-                job.counters.add("quarantined")
-                job.log.error(
-                    "bad_source", rank=shard.rank, step=plan.step, tier=shard.tier, node=node, why=shard.reason
+        unavailable: dict[tuple[int, str, str], str] = {}
+        retry: RetryWindow | None = None
+
+        def is_unavailable(held: StoredShard) -> bool:
+            source = (held.shard.rank, held.source.tier, held.source.node)
+            return held.shard.checkpoint == plan.checkpoint and source in unavailable
+
+        async def plan_again(checkpoint: CheckpointId) -> tuple[JobSurvey, RestorePlan]:
+            usable = survey.filter_sources(lambda held: not is_unavailable(held))
+            history = await self._context.coordinator.history(job.name)
+            left = restorable(history, usable.inventories)
+            if checkpoint not in left and checkpoint in restorable(history, survey.inventories):
+                older = (one for one in left if history.valid(one) and one.step < checkpoint.step)
+                fallback = max((one for one in older if not history.divergence(one)), default=None)
+                raise RestoreRefused.of(
+                    job.name, checkpoint, join_limited(sorted({*unavailable.values()}), 3, " "), fallback
                 )
-                source = BadSource(plan.checkpoint, shard.rank, shard.tier, shard.node, shard.reason)
-                await self._context.coordinator.source_failed(job.name, token, source)
+            step = checkpoint.step
+            other = await self.plan(job, usable, world=world, at_most=step, reshard=reshard, rank_nodes=rank_nodes)
+            await self.check_nothing_skipped(job, usable, other, at_most=step)
+            return usable, other
+
+        usable = survey
+        while bad := await self._load_plan(job, token, plan, usable, rank_nodes, reshard, on_progress):
             before = plan.checkpoint
-            plan = await self.plan(
-                job,
-                survey.without_nodes(unreachable),
-                world=world,
-                at_most=plan.step,
-                reshard=reshard,
-                rank_nodes=rank_nodes,
-            )
+            assert before is not None
+            unavailable.update(await self._record_failures(job, token, plan, bad))
+            causes = [f"step {before.step}: {cause}" for cause in unavailable.values()]
+            retry = retry or RetryWindow(self._context)
+            while True:
+                try:
+                    usable, plan = await plan_again(before)
+                    break
+                except (NothingRestorable, RestoreRefused):
+                    if not (unavailable or survey.is_partial) or not await retry.wait(survey.unreachable):
+                        raise
+                # A directory that has vanished lists nothing, so keep the shared files that could not be read.
+                unread = survey.filter_sources(lambda held: is_unavailable(held) and not held.source.node)
+                survey = await self._survey_for_resume(job.name, set((rank_nodes or {}).values()))
+                kept = (ShardInventory(one.node, one.incarnation, one.shards) for one in unread.inventories)
+                survey = replace(survey, inventories=(*survey.inventories, *kept))
+                unavailable.clear()
+            if plan.checkpoint != before:
+                notes += causes
+                unavailable.clear()
+                retry = None
             notes += plan.passed_over
             await self._reparent(job, token, plan, before, partially_loaded)
+        return replace(plan, passed_over=tuple(dict.fromkeys(notes)))
+
+    async def _record_failures(
+        self, job: LocalJob, token: FencingToken, plan: RestorePlan, bad: Iterable[tuple[str, BadShard]]
+    ) -> dict[tuple[int, str, str], str]:
+        """Quarantine the damaged sources. Return the cause for each unavailable one, by (rank, tier, node)."""
+        assert plan.checkpoint is not None
+        unavailable: dict[tuple[int, str, str], str] = {}
+        for node, shard in bad:
+            fields = {"rank": shard.rank, "step": plan.step, "tier": shard.tier, "node": node, "why": shard.reason}
+            if not shard.absent:
+                job.counters.add("quarantined")
+                job.log.error("bad_source", **fields)
+                source = BadSource(plan.checkpoint, shard.rank, shard.tier, shard.node, shard.reason)
+                await self._context.coordinator.source_failed(job.name, token, source)
+                continue
+            job.log.warning("source_failed", **fields)
+            planned = plan.sources[shard.rank].source
+            # For a rebuild from parity, daemons of 0.2.0 name the member that failed.
+            holder = planned.node if shard.tier == "peer" and ParityRebuild.from_source(planned) else shard.node
+            origin = f"node {shard.node}" if shard.node else "the durable tier"
+            cause = f"node {node} could not load rank {shard.rank} from {origin}: {shard.reason}"
+            unavailable[shard.rank, shard.tier, shard.node] = unavailable[shard.rank, shard.tier, holder] = cause
+        return unavailable
 
     async def _load_plan(
         self,
@@ -476,7 +550,6 @@ class Restorer(Surveyor):
         token: FencingToken,
         plan: RestorePlan,
         survey: JobSurvey,
-        unreachable: Container[str],
         rank_nodes: Mapping[int, str] | None,
         reshard: bool,
         on_progress: Callable[[int], None],
@@ -494,7 +567,7 @@ class Restorer(Surveyor):
             if moving and (bad := await self._load_parts(job, request, split_plan(plan, moving), on_progress)):
                 return bad
             history = await context.coordinator.history(job.name)
-            sources = chunk_sources(plan, holders, survey.inventories, history, unreachable)
+            sources = chunk_sources(plan, holders, survey.inventories, history)
             request.chunk_sources = msgpack.packb(
                 inventory_record(ShardInventory(context.node, NO_INSTANCE_ID, sources))
             )
@@ -539,13 +612,11 @@ def format_searched_tier(settings: Settings) -> str:
     return f"The durable tier that was searched is {place}." if place else "No durable tier is configured."
 
 
-def _unreadable_tier_error(message: str, problem: str) -> NothingRestorable:
+def _unreadable_tier_error(message: str, problem: str, alternative: str = "") -> NothingRestorable:
     hint = "Restart the job when the tier is readable: resume(fresh=True) would abandon the checkpoints stored there."
-    return NothingRestorable(f"{message} The durable tier could not be read: {problem}", hint=hint)
-
-
-def _restore_command(job: LocalJob, checkpoint: CheckpointId) -> str:
-    return f"baftd restore --job {job.name} --step {checkpoint.step} --epoch {checkpoint.epoch}"
+    return NothingRestorable(
+        f"{message} The durable tier could not be read: {problem}", hint=f"{hint} {alternative}".rstrip()
+    )
 
 
 def _never_committed(history: History, survey: JobSurvey, nodes_missing: bool) -> bool:

@@ -1,15 +1,18 @@
 """Loading verified shards into this node's slots, from its own slots, other nodes or the durable tier.
 
-A shard that fails verification is reported together with its source, and nothing else is discarded. The restore's
-leader then plans again without that source.
+A source that fails is reported as damaged or as unavailable (`baftd.damage`), and nothing else is discarded. The
+restore's leader then plans again without that source.
 """
 
 from __future__ import annotations
 
 import asyncio
 import os
+import threading
 from collections.abc import Callable
+from contextlib import closing
 from dataclasses import dataclass, field
+from functools import partial
 
 from baftd.checkpoint.model.history import BadSource
 from baftd.checkpoint.model.ids import FencingToken
@@ -19,20 +22,28 @@ from baftd.checkpoint.node.commands import ReceiveSlot, RefuseGrant
 from baftd.checkpoint.node.slots import DAEMON
 from baftd.checkpoint.recovery.parity_sources import ParityRebuild
 from baftd.checkpoint.recovery.planner import RestorePlan
-from baftd.checkpoint.serialization.shard import aux_capacity_for
+from baftd.checkpoint.serialization.shard import aux_capacity_for, root_digest
 from baftd.daemon.durable.allocation import allocate
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.replication.parity_decoder import PartUnavailable, fetch_from_parity
 from baftd.daemon.runtime.context import DaemonContext
-from baftd.daemon.slots.fetch import fetch_shard
+from baftd.daemon.slots.fetch import fetch_shard, finish_fetch
 from baftd.daemon.slots.verify import verify_slot
-from baftd.errors import BaftError, Degraded, NoRoom, Unreachable, UsageError, VerificationFailed
+from baftd.damage import is_damage, using_destination
+from baftd.errors import BaftError, NoRoom, UsageError, VerificationFailed
 from baftd.memory.slot_file import IMAGE_OFFSET, file_size
-from baftd.storage.base.interface import FileSink
+from baftd.storage.base.interface import ChunkSelector, FetchedShard, FileSink
 from baftd.wire.messages import RankShard, SlotShard
 from baftd.wire.messages.nodes import BadShard
 
-__all__ = ["LoadResult", "ProgressCallback", "ShardLoader", "describe_bad_shard", "is_locally_readable"]
+__all__ = [
+    "LoadResult",
+    "ProgressCallback",
+    "ShardLoader",
+    "describe_bad_shard",
+    "fetch_from_tier",
+    "is_locally_readable",
+]
 
 ProgressCallback = Callable[[str, int, int], None]
 """Called with (description, bytes done, total bytes)."""
@@ -101,16 +112,39 @@ def _recycle_slot(job: LocalJob, rank: int, index: int, held: StoredShard) -> bo
     return False
 
 
-def describe_bad_shard(
-    context: DaemonContext, rank: int, source: ShardAddress, error: BaftError | OSError, node: str = ""
-) -> BadShard:
-    """Describe a failed shard. One that another node failed to send is absent, not corrupt.
+def describe_bad_shard(rank: int, source: ShardAddress, error: BaftError | OSError) -> BadShard:
+    """Describe a failed source. It is `absent` unless its bytes were read and are wrong."""
+    return BadShard(
+        rank=rank, tier=source.tier, node=source.node, reason=str(error)[:4000], absent=not is_damage(error)
+    )
 
-    `node` is the node that failed, if several held parts of the shard.
+
+async def fetch_from_tier(
+    context: DaemonContext,
+    job: str,
+    shard: ShardMetadata,
+    sink: FileSink,
+    progress: Callable[[int], None],
+    select: ChunkSelector | None = None,
+    stop: threading.Event | None = None,
+) -> FetchedShard:
+    """Read a shard, or its selected chunks, from the durable tier, and close `sink`.
+
+    Raises as `Tier.fetch` and `StorageReads.run`.
     """
-    absent = isinstance(error, Unreachable | Degraded) and (node or source.node) not in ("", context.node)
-    where = node if absent and node else source.node
-    return BadShard(rank=rank, tier=source.tier, node=where, reason=str(error)[:4000], absent=absent)
+    tier, cancel = context.tier, stop or context.workers.cancel
+    assert tier is not None
+
+    def read(on_progress: Callable[[int], None]) -> FetchedShard:
+        fetched = tier.fetch(
+            job, shard.checkpoint, shard.rank, sink, select=select, cancel=cancel, progress=on_progress
+        )
+        if root_digest(fetched.digests, fetched.record.nbytes) != shard.root_digest:
+            raise VerificationFailed(f"{fetched.record.path} is not the shard that the restore was planned with.")
+        return fetched
+
+    with closing(sink):
+        return await context.workers.storage_reads.run((job, shard.checkpoint), read, progress)
 
 
 async def is_locally_readable(context: DaemonContext, held: StoredShard) -> bool:
@@ -128,7 +162,10 @@ class ShardLoader:
         self._context = context
 
     async def reverify(self, job: LocalJob, result: LoadResult, rank: int) -> list[BadSource]:
-        """Reread the shards that `rank` was given, and return the sources of those that no longer verify."""
+        """Reread the shards that `rank` was given, and return the slots that are damaged.
+
+        A slot that was fetched says nothing about its source, whose bytes were verified on arrival.
+        """
         checkpoint = result.plan.checkpoint
         images = (
             result.images if result.needs_all_shards else {rank: result.images[rank]} if rank in result.images else {}
@@ -138,16 +175,15 @@ class ShardLoader:
         workers = self._context.workers
 
         async def check(owner: int, image: SlotShard) -> BadSource | None:
-            source = result.plan.sources[owner].source
             slot = int(image.path.rsplit("-", 1)[1])
             try:
                 found = await workers.urgent(job.files.verify, owner, slot, workers.cancel)
                 if found.root_digest != image.digest:
                     raise VerificationFailed(f"{image.path} no longer holds the data that was loaded into it.")
-            except Degraded:  # the daemon is shutting down, so the result is unknown
-                return None
-            except (BaftError, OSError) as damage:
-                return BadSource(checkpoint, owner, source.tier, source.node, str(damage))
+            except (BaftError, OSError) as error:
+                if is_damage(error):
+                    return BadSource(checkpoint, owner, "memory", self._context.node, str(error))
+                job.log.warning("source_failed", rank=owner, tier="memory", node=self._context.node, why=str(error))
             return None
 
         found = await asyncio.gather(
@@ -171,8 +207,11 @@ class ShardLoader:
             done[rank] = count
             on_progress(f"step {plan.step}", sum(done.values()), total)
 
-        await allocate(self._context, job, lambda: self._check_free_space(job, plan))
         ranks = sorted(plan.sources)
+        try:
+            await allocate(self._context, job, lambda: self._check_free_space(job, plan))
+        except OSError as error:
+            return {}, [describe_bad_shard(rank, plan.sources[rank].source, error) for rank in ranks]
         results = await asyncio.gather(
             *(self._load_shard(job, rank, plan.sources[rank], progress) for rank in ranks), return_exceptions=True
         )
@@ -182,13 +221,11 @@ class ShardLoader:
             if isinstance(result, SlotShard):
                 images[rank] = result
             elif isinstance(result, PartUnavailable):
-                bad.append(
-                    describe_bad_shard(self._context, rank, plan.sources[rank].source, result.error, result.node)
-                )
+                bad.append(describe_bad_shard(rank, plan.sources[rank].source, result.error))
             elif isinstance(result, NoRoom) or not isinstance(result, BaftError | OSError):
                 raise result
             else:
-                bad.append(describe_bad_shard(self._context, rank, plan.sources[rank].source, result))
+                bad.append(describe_bad_shard(rank, plan.sources[rank].source, result))
         return images, bad
 
     async def _check_free_space(self, job: LocalJob, plan: RestorePlan) -> None:
@@ -196,8 +233,8 @@ class ShardLoader:
         held = fetched = 0
         for rank, source in plan.sources.items():
             known = job.machine.find_slot(rank, source.shard.checkpoint)
-            if known is not None:
-                held += job.files.get(rank, known.index).size
+            if known is not None and (capacity := job.files.find(rank).get(known.index)):
+                held += file_size(capacity)
             elif not self._usable_slots(job, rank, source.shard.image_length):
                 fetched += file_size(_slot_capacity(source))
         if not fetched:
@@ -236,11 +273,12 @@ class ShardLoader:
             return job.files.image(rank, slot, found)
         known = job.machine.find_slot(rank, held.shard.checkpoint)
         if known is not None and known.shard is not None and known.shard.root_digest == held.shard.root_digest:
-            # An earlier try has already fetched it. If it is damaged, that says nothing about the plan's source.
+            # An earlier try has already fetched it. If it fails, that says nothing about the plan's source.
             try:
                 found = await self._verify(job, rank, known.index)
-            except VerificationFailed as error:
-                job.apply(job.machine.damaged(rank, held.shard.checkpoint, str(error)))
+            except (BaftError, OSError) as error:
+                if is_damage(error):
+                    job.apply(job.machine.damaged(rank, held.shard.checkpoint, str(error)))
             else:
                 if found.root_digest == held.shard.root_digest:
                     return job.files.image(rank, known.index, found)
@@ -256,16 +294,17 @@ class ShardLoader:
         self, job: LocalJob, rank: int, held: StoredShard, progress: Callable[[int, int], None]
     ) -> SlotShard:
         """Fetch a shard from the durable tier or another node into a slot, verifying each chunk."""
-        workers, decode_plan = self._context.workers, ParityRebuild.from_source(held.source)
+        decode_plan = ParityRebuild.from_source(held.source)
 
         async def receive() -> ReceiveSlot:
             async with self._context.allocation_lock:
-                return await self._reserve_slot(job, rank, held)
+                with using_destination():
+                    return await self._reserve_slot(job, rank, held)
 
         command = await allocate(self._context, job, receive)
         try:
             if held.source.tier == "durable" and await is_locally_readable(self._context, held):
-                shard = await workers.urgent(self._fetch_from_tier, job, command, held, progress)
+                shard = await self._fetch_from_tier(job, command, held, progress)
             elif decode_plan is not None:
                 shard = await fetch_from_parity(self._context, job, command, held, decode_plan, progress)
             else:
@@ -273,6 +312,9 @@ class ShardLoader:
         except BaseException:
             job.apply(job.machine.receive_failed(rank, command.slot, command.generation))
             raise
+        # A slot that holds the same step but could not be read has been kept until now.
+        if job.machine.find_slot(rank, shard.checkpoint) is not None:
+            job.apply(job.machine.damaged(rank, shard.checkpoint, "it was unreadable and has been fetched again"))
         job.apply(job.machine.received(rank, command.slot, command.generation, shard))
         if job.machine.find_slot(rank, shard.checkpoint) is None:
             raise UsageError(f"job {job.name}: another run took over while step {shard.step} was being fetched.")
@@ -300,18 +342,11 @@ class ShardLoader:
                     reason = command.reason
         raise NoRoom(f"job {job.name}: no slot for the shard of rank {rank}: {reason}.")
 
-    def _fetch_from_tier(
+    async def _fetch_from_tier(
         self, job: LocalJob, command: ReceiveSlot, held: StoredShard, progress: Callable[[int, int], None]
     ) -> ShardMetadata:
-        tier = self._context.tier
-        assert tier is not None
-        file = job.files.get(command.rank, command.slot)
-        fetched = tier.fetch(
-            job.name,
-            held.shard.checkpoint,
-            command.rank,
-            FileSink(file.fd, IMAGE_OFFSET, file.capacity),
-            cancel=self._context.workers.cancel,
-            progress=lambda count: progress(command.rank, count),
-        )
-        return job.files.finish_fetch(command.slot, command.generation, held.shard, fetched.digests)
+        with using_destination():
+            file = job.files.get(command.rank, command.slot)
+        sink = FileSink(file.fd, IMAGE_OFFSET, file.capacity)
+        fetched = await fetch_from_tier(self._context, job.name, held.shard, sink, partial(progress, command.rank))
+        return await self._context.workers.urgent(finish_fetch, job, command, held.shard, fetched.digests)

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping
 from dataclasses import dataclass, replace
 from typing import TypeVar
 
 from msgspec import structs
 
 from baftd.checkpoint.model.membership import NodeLease
-from baftd.checkpoint.model.metadata import ShardInventory
+from baftd.checkpoint.model.metadata import ShardInventory, StoredShard
+from baftd.checkpoint.recovery.parity_sources import resolve_parity
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.slots.verify import NO_INSTANCE_ID
 from baftd.errors import BaftError, ProtocolError, Unreachable
@@ -70,14 +71,15 @@ class JobSurvey:
             for process in holdings.living
         }
 
-    def without_nodes(self, nodes: Iterable[str]) -> JobSurvey:
-        """Return a copy without the shards stored on `nodes`."""
-        gone = set(nodes)
-        kept = tuple(
-            replace(one, shards=tuple(held for held in one.shards if held.source.node not in gone))
-            for one in self.inventories
-        )
-        return replace(self, inventories=kept)
+    @property
+    def is_partial(self) -> bool:
+        """Return True if a node, the durable tier or a checkpoint was unavailable."""
+        return bool(self.unreachable or self.durable_problems or any(one.unavailable for one in self.inventories))
+
+    def filter_sources(self, keep: Callable[[StoredShard], bool]) -> JobSurvey:
+        """Return a copy with only the sources that `keep` accepts. A rebuild from parity counts as one source."""
+        kept = (replace(one, shards=tuple(filter(keep, one.shards))) for one in resolve_parity(self.inventories))
+        return replace(self, inventories=tuple(kept))
 
     def of_epoch(self, epoch: int) -> JobSurvey:
         """Return only what one epoch has saved."""
@@ -86,6 +88,7 @@ class JobSurvey:
                 one,
                 shards=tuple(held for held in one.shards if held.shard.token.epoch == epoch),
                 bad=tuple(entry for entry in one.bad if entry[0].epoch == epoch),
+                unavailable=tuple(entry for entry in one.unavailable if entry[0].epoch == epoch),
             )
             for one in self.inventories
         )

@@ -21,15 +21,16 @@ from baftd.checkpoint.model.metadata import ShardMetadata, StoredShard
 from baftd.checkpoint.node.commands import ReceiveSlot
 from baftd.checkpoint.recovery.parity_sources import ParityRebuild
 from baftd.checkpoint.redundancy.parity import ChunkRun, ParityBlock
-from baftd.checkpoint.serialization.shard import DIGEST_BYTES
+from baftd.checkpoint.serialization.shard import DIGEST_BYTES, root_digest
 from baftd.daemon.durable.allocation import allocate
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.replication.parity_encoder import chunks_outside
 from baftd.daemon.replication.receiver import LONG_POLL_TIMEOUT
 from baftd.daemon.replication.replicator import poll_until_done
 from baftd.daemon.runtime.context import DaemonContext, start_optional_task
-from baftd.daemon.slots.fetch import ShardTransfer, client_tls_context, run_until_stopped
+from baftd.daemon.slots.fetch import ShardTransfer, client_tls_context, finish_fetch, run_until_stopped
 from baftd.daemon.slots.parity_store import DECODE_BATCH_BYTES, ScratchBuffer
+from baftd.damage import using_destination
 from baftd.errors import BaftError, Degraded, Unreachable, VerificationFailed
 from baftd.memory.slot_file import IMAGE_OFFSET
 from baftd.peers.fetch import Peer, fetch
@@ -205,7 +206,8 @@ async def fetch_from_parity(
     Raises `PartUnavailable`, or `VerificationFailed` if the parts do not add up to the expected shard.
     """
     shard, stop = held.shard, threading.Event()
-    target = job.files.get(command.rank, command.slot)
+    with using_destination():
+        target = job.files.get(command.rank, command.slot)
     done: dict[str, int] = {}
     portions: dict[int, RebuildOffer] = {}
 
@@ -267,11 +269,13 @@ async def fetch_from_parity(
             raise result
     try:
         digests = _join_digests([portion for _, portion in sorted(portions.items())])
-        return await context.workers.urgent(job.files.finish_fetch, command.slot, command.generation, shard, digests)
+        if root_digest(digests, shard.image_length) != shard.root_digest:
+            raise VerificationFailed("digest mismatch.")
     except VerificationFailed as error:
         raise VerificationFailed(
             f"the parity on {', '.join(decode_plan.holders)} decodes to a different shard: {error}"
         ) from error
+    return await context.workers.urgent(finish_fetch, job, command, shard, digests)
 
 
 def _join_digests(portions: Sequence[RebuildOffer]) -> bytes:

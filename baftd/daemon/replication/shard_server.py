@@ -58,7 +58,8 @@ async def open_bulk(
 async def offer_shard(context: DaemonContext, job: LocalJob, request: FetchRequest) -> FetchOffer:
     """Hold a verified shard and offer it to the requesting node. Raises `Degraded` if it is gone.
 
-    The shard comes from a slot if possible, else from a replica, else from the durable directory.
+    The shard comes from a slot if possible, else from a replica, else from the durable directory. Tiers that are
+    nearer than the requested one are skipped, so that a damaged slot is not blamed on an intact file.
     """
     rank, checkpoint = request.rank, CheckpointId(request.epoch, request.step)
     bulk = context.bulk
@@ -66,10 +67,10 @@ async def offer_shard(context: DaemonContext, job: LocalJob, request: FetchReque
         raise Degraded(f"node {context.node} does not serve shards to other nodes.")
     if request.patches is not None:
         return await offer_patches(context, bulk, job, request)
-    slot = job.machine.send(rank, checkpoint, preemptible=request.yields)
+    slot = job.machine.send(rank, checkpoint, preemptible=request.yields) if request.tier == "memory" else None
     if slot is None or slot.shard is None:
         replica = job.replicas.find(rank, checkpoint, request.root)
-        if replica is not None:
+        if replica is not None and request.tier != "durable":
             return await offer_replica(context, bulk, job, request, replica)
         return await asyncio.to_thread(_offer_durable, context, bulk, job, request)
     index, generation, shard = slot.index, slot.generation, slot.shard
@@ -114,6 +115,8 @@ def _offer_durable(context: DaemonContext, bulk: BulkServer, job: LocalJob, requ
     checkpoint = CheckpointId(request.epoch, request.step)
     found = context.tier.describe(job.name, checkpoint) if context.tier is not None else None
     known = {part.rank: part.root_digest for part in found.parts} if found is not None else {}
+    if found is not None and found.state == "unavailable" and request.rank not in known:
+        raise Degraded(f"node {context.node} cannot read step {request.step}: {found.reason}")
     if context.tier is None or known.get(request.rank) != request.root:
         raise Degraded(f"node {context.node} no longer holds {what}.")
 

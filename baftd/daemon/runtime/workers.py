@@ -19,6 +19,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any, TypeVar
 
 from baftd.daemon.runtime.priority import ThreadPriorities
+from baftd.daemon.runtime.storage_reads import MAX_READ_THREADS, StorageReads
 from baftd.daemon.runtime.throttle import ThrottledWork
 from baftd.daemon.runtime.write_progress import WriteProgress
 from baftd.errors import Degraded
@@ -81,6 +82,10 @@ class WorkerPools:
         self._urgent = ThreadPoolExecutor(urgent, thread_name_prefix="baftd-urgent")
         # Storage queries have their own pool: a hung file system blocks threads that urgent work would need.
         self._query_pool = ThreadPoolExecutor(urgent, thread_name_prefix="baftd-ask")
+        self._read_pool = ThreadPoolExecutor(MAX_READ_THREADS, thread_name_prefix="baftd-read")
+        self.storage_reads = StorageReads(
+            lambda work: self._submit(self._read_pool, work), limit=urgent, timeout=storage_timeout, clock=clock
+        )
         self._background = ThreadPoolExecutor(background, thread_name_prefix="baftd-digest", initializer=lower)
         # This pool is never lowered, because an unprivileged daemon could not raise its threads again.
         cores = len(os.sched_getaffinity(0))
@@ -98,6 +103,7 @@ class WorkerPools:
     def record_storage_response(self) -> None:
         """Record that the durable directory has responded. Thread-safe."""
         self._last_storage_response = self._clock()
+        self.storage_reads.record_response()
 
     async def query_storage(self, work: Callable[..., T], *args: Any) -> T:
         """Run `work(*args)`, a small query to the durable tier, at the daemon's priority.
@@ -252,6 +258,7 @@ class WorkerPools:
         pools = (
             self._urgent,
             self._query_pool,
+            self._read_pool,
             self._background,
             self._device_pool,
             self._durable,

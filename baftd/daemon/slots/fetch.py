@@ -10,11 +10,12 @@ from collections.abc import Awaitable, Callable, Container
 from concurrent.futures import wait
 from typing import Protocol, TypeVar
 
-from baftd.checkpoint.model.metadata import ShardMetadata, StoredShard
+from baftd.checkpoint.model.metadata import ShardMetadata, StoredShard, TierName
 from baftd.checkpoint.node.commands import ReceiveSlot
 from baftd.checkpoint.serialization.shard import root_digest
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.slots.files import SlotFiles
+from baftd.damage import using_destination
 from baftd.errors import Degraded, ProtocolError, Unreachable, VerificationFailed
 from baftd.memory.slot_file import IMAGE_OFFSET
 from baftd.peers.fetch import ChunkSink, Peer, fetch
@@ -24,7 +25,15 @@ from baftd.peers.tls import context as tls_context
 from baftd.telemetry.spans import Spans
 from baftd.wire.messages.nodes import FetchOffer, FetchRequest, PatchRequest
 
-__all__ = ["FetchingJob", "ShardTransfer", "client_tls_context", "fetch_chunks", "fetch_shard", "run_until_stopped"]
+__all__ = [
+    "FetchingJob",
+    "ShardTransfer",
+    "client_tls_context",
+    "fetch_chunks",
+    "fetch_shard",
+    "finish_fetch",
+    "run_until_stopped",
+]
 
 T = TypeVar("T")
 
@@ -55,18 +64,25 @@ async def fetch_shard(
     slot, and the caller must report `received` or `receive_failed`. Raises as `ShardTransfer`.
     """
     shard, rank = shard_copy.shard, command.rank
-    transfer = ShardTransfer(context, job.name, shard_copy.source.node, shard)
+    transfer = ShardTransfer(context, job.name, shard_copy.source.node, shard, tier=shard_copy.source.tier)
 
     def run() -> ShardMetadata:
         with job.spans.span("fetch", rank=rank, step=shard.step, bytes=shard.image_length):
-            file = job.files.get(rank, command.slot)
+            with using_destination():
+                file = job.files.get(rank, command.slot)
             target = FileRange(file.fd, IMAGE_OFFSET, file.capacity)
             digests = transfer.receive(
                 transfer.request_offer(), target, progress=lambda done: progress(rank, done)
             ).digests
-            return job.files.finish_fetch(command.slot, command.generation, shard, digests)
+            return finish_fetch(job, command, shard, digests)
 
     return await run_until_stopped(context.workers.urgent, run, transfer.stop)
+
+
+def finish_fetch(job: FetchingJob, command: ReceiveSlot, shard: ShardMetadata, digests: bytes) -> ShardMetadata:
+    """Mark a slot VERIFIED once all chunks of `shard` have arrived intact. Blocks. Raises `Degraded`."""
+    with using_destination():
+        return job.files.finish_fetch(command.slot, command.generation, shard, digests)
 
 
 async def fetch_chunks(
@@ -128,15 +144,23 @@ class ShardTransfer:
     """
 
     def __init__(
-        self, context: DaemonContext, job: str, node: str, shard: ShardMetadata, *, background: bool = False
+        self,
+        context: DaemonContext,
+        job: str,
+        node: str,
+        shard: ShardMetadata,
+        *,
+        background: bool = False,
+        tier: TierName = "memory",
     ) -> None:
-        """Create the transfer. With `background`, the other node sends at the lowest priority."""
+        """Create the transfer from `tier` or a more distant one. With `background`, it has the lowest priority."""
         self.stop = threading.Event()
         self._context = context
         self._job = job
         self._node = node
         self._shard = shard
         self._background = background
+        self._tier = tier
         self._patches: PatchRequest | None = None
 
     def for_patches(self, patches: PatchRequest) -> ShardTransfer:
@@ -161,6 +185,7 @@ class ShardTransfer:
             yields=self._background,
             certificate=context.bulk.public if context.bulk is not None else b"",
             patches=self._patches,
+            tier=self._tier,
         )
         future = asyncio.run_coroutine_threadsafe(context.ask(node, request, timeout=REQUEST_TIMEOUT), context.loop)
         while not wait({future}, timeout=CANCEL_POLL_INTERVAL).done:

@@ -109,14 +109,14 @@ class SlotFiles:
     # ------------------------------------------------------------------ headers
 
     def header(self, rank: int, slot: int, *, mutation_checked: bool = False) -> SlotHeaderInfo | None:
-        """Return a slot's header, or None if it is unreadable. See `headers` for `mutation_checked`."""
+        """Return a slot's header, or None if it is damaged or gone. Raises `OSError` if it is unavailable."""
         try:
             file = self.get(rank, slot)
             header = file.read_header()
             if header is None:
                 state, generation = file.read_state()
                 return SlotHeaderInfo(SlotState(int(state)), generation)
-        except (FormatError, OSError):
+        except (FormatError, FileNotFoundError, IsADirectoryError):
             return None
         if header.job != self.arena.job or header.rank != rank:
             return None
@@ -144,10 +144,18 @@ class SlotFiles:
 
         `mutation_checked` means that the dead writer had sealed the snapshot before the one it was filling, so its
         tensors are known to change only after the staging barrier.
+
+        Without `only`, an unavailable slot raises `OSError`: it may hold a checkpoint, and None would get it reused.
         """
         if only is None:
-            only = [(ref.rank, ref.index) for ref in self.arena.slots()]
-        return {(rank, slot): self.header(rank, slot, mutation_checked=mutation_checked) for rank, slot in only}
+            return {(ref.rank, ref.index): self.header(ref.rank, ref.index) for ref in self.arena.slots()}
+        found: dict[tuple[int, int], SlotHeaderInfo | None] = {}
+        for rank, slot in only:
+            try:
+                found[rank, slot] = self.header(rank, slot, mutation_checked=mutation_checked)
+            except OSError:  # it was still being filled
+                found[rank, slot] = None
+        return found
 
     def free(self, rank: int, slot: int, generation: int) -> None:
         """Write FREE into the header."""

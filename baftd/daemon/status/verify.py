@@ -6,20 +6,23 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 
+from msgspec import structs
+
 from baftd.checkpoint.model.history import BadSource
 from baftd.checkpoint.model.ids import CheckpointId
 from baftd.checkpoint.node.slots import Slot
+from baftd.checkpoint.recovery.availability import restore_command
 from baftd.daemon.durable.inventory import private_store_id
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.runtime.context import DaemonContext, start_optional_task
 from baftd.daemon.status.listing import CheckpointLister
 from baftd.daemon.status.verify_replicas import verify_replicas
 from baftd.display import join_limited
-from baftd.errors import BaftError, Degraded, UsageError
+from baftd.errors import BaftError, Degraded, UsageError, VerificationFailed
 from baftd.inspection.locations import CheckpointLocations
 from baftd.inspection.rows import checkpoint_row
-from baftd.inspection.verify import bytes_to_verify, durable_lines, verify_durable
-from baftd.storage.base.interface import VerifyResult
+from baftd.inspection.verify import Finding, build_report, bytes_to_verify, durable_findings, verify_durable
+from baftd.storage.base.interface import DurableCheckpoint
 from baftd.wire.messages import Progress, VerifyReply, VerifyRequest
 from baftd.wire.server import Peer
 
@@ -40,7 +43,7 @@ class CheckpointVerifier:
         """Verify the requested checkpoints, and send progress to `peer`."""
         durable_errors: list[str] = []
         unreachable: dict[str, None] = {}
-        found, history, view = await self._lister.locate(message.job, durable_errors, unreachable)
+        found, _, view = await self._lister.locate(message.job, durable_errors, unreachable)
         chosen = sorted(
             checkpoint
             for checkpoint in found
@@ -55,8 +58,7 @@ class CheckpointVerifier:
             raise UsageError(
                 f"no checkpoint was found for {subject}.", hint="`baftd list` shows the available checkpoints."
             )
-        lines: list[str] = []
-        good = True
+        findings: list[Finding] = []
         elsewhere: set[str] = set()
         for checkpoint in chosen:
             local_ranks = {
@@ -85,15 +87,12 @@ class CheckpointVerifier:
             finally:
                 task.cancel()
             done += bytes_to_verify(found[checkpoint].durable)
-            for ok, line in task.result():
-                good = good and ok
-                lines.append(line)
-        return VerifyReply(
+            findings += task.result()
+        history = await self._context.coordinator.history(message.job)  # with the quarantines as they are now
+        return structs.replace(
+            build_report(findings, durable_errors[0] if durable_errors else ""),
             id=message.id,
-            ok=good,
-            lines=lines,
             elsewhere=sorted(elsewhere),
-            durable_problem=durable_errors[0][:4000] if durable_errors else "",
             none_whole=not any(checkpoint_row(message.job, one, found[one], history, view).tiers for one in chosen),
             absent=join_limited(list(unreachable))[:4000],
         )
@@ -109,55 +108,87 @@ class CheckpointVerifier:
         locations: CheckpointLocations,
         durable_errors: list[str],
         progress: Callable[[int], None],
-    ) -> list[tuple[bool, str]]:
-        """Return (is intact, report line) for each shard on this node."""
-        workers, job = self._context.workers, self._jobs.get(name)
-        lines: list[tuple[bool, str]] = []
-        bad: list[BadSource] = []
-        for rank in sorted(locations.memory):
-            slot = self._local_slot(name, rank, checkpoint)
-            if job is None or slot is None or slot.shard is None:
-                continue
-            shard = slot.shard  # the inventories that nodes exchange have no chunk digests
-            where = f"{checkpoint} rank {rank} memory {job.arena.slot_path(rank, slot.index)}"
-            generation = slot.generation
+    ) -> list[Finding]:
+        """Verify the checkpoint's shards on this node. An error of the whole tier goes to `durable_errors`."""
+        findings: list[Finding] = []
+        if (job := self._jobs.get(name)) is not None:
+            findings += await self._verify_slots(job, checkpoint, locations)
+            findings += await verify_replicas(self._context, job, checkpoint, locations)
+        if locations.durable is not None and not durable_errors:
             try:
-                verified = await workers.urgent(job.files.verify, rank, slot.index, workers.cancel)
-                problem = "" if verified.root_digest == shard.root_digest else "its data does not match its digest"
-            except Degraded:
-                raise
-            except (BaftError, OSError) as error:
-                problem = str(error)
-            if slot.generation != generation or slot.shard != shard:
-                continue  # the slot was reused while it was being read, so the step is superseded
-            lines.append(
-                (not problem, f"{'BAD  ' if problem else 'ok   '} {where} {problem or f'{shard.image_length} bytes'}")
-            )
-            if problem:
-                bad.append(BadSource(checkpoint, rank, "memory", self._context.node, problem))
-        if job is not None:
-            lines += await verify_replicas(self._context, job, checkpoint, locations)
-        durable: Sequence[VerifyResult] = ()
-        tier, stored = self._context.tier, locations.durable
-        if tier is not None and stored is not None and not durable_errors:
-            try:
-                durable = await workers.urgent(
-                    lambda: verify_durable(tier, stored, cancel=workers.cancel, progress=progress)
-                )
+                findings += await self._verify_durable(locations.durable, progress)
             except Degraded as error:
-                if workers.cancel.is_set():
+                if self._context.workers.cancel.is_set():
                     raise
                 durable_errors.append(str(error))  # still verify the checkpoints in memory
-        source_node = self._context.node if durable and await private_store_id(self._context) else ""
-        for line in durable:
-            if not line.ok and line.rank is not None:
-                bad.append(BadSource(checkpoint, line.rank, "durable", source_node, line.text))
-        if stored is not None:
-            lines += durable_lines(stored, durable)
-        token = (await self._context.coordinator.view(name)).token
-        for source in bad:
-            if token is not None:
-                await self._context.coordinator.source_failed(name, token, source)
-            if job is not None and source.tier == "memory":
-                job.apply(job.machine.damaged(source.rank, checkpoint, source.reason))
-        return lines
+        await self._quarantine(name, checkpoint, findings)
+        return findings + await self._lift_quarantine(name, checkpoint, findings)
+
+    async def _verify_slots(
+        self, job: LocalJob, checkpoint: CheckpointId, locations: CheckpointLocations
+    ) -> list[Finding]:
+        workers, findings = self._context.workers, []
+        for rank in sorted(locations.memory):
+            slot = job.machine.find_slot(rank, checkpoint)
+            if slot is None or slot.shard is None:
+                continue
+            shard, generation = slot.shard, slot.generation
+            where = f"{checkpoint} rank {rank} memory {job.arena.slot_path(rank, slot.index)}"
+            try:
+                verified = await workers.urgent(job.files.verify, rank, slot.index, workers.cancel)
+                if verified.root_digest != shard.root_digest:
+                    raise VerificationFailed("its data does not match its digest")
+                finding = Finding("ok", f"{where} {shard.image_length} bytes", rank, "memory")
+            except (BaftError, OSError) as error:
+                finding = Finding.of_error(where, error, rank, "memory")
+            if slot.generation == generation and slot.shard == shard:  # otherwise it was reused during the read
+                findings.append(finding)
+        return findings
+
+    async def _verify_durable(self, stored: DurableCheckpoint, progress: Callable[[int], None]) -> list[Finding]:
+        tier, workers = self._context.tier, self._context.workers
+        assert tier is not None
+        results = await workers.storage_reads.run(
+            (stored.job, stored.checkpoint),
+            lambda on_progress: verify_durable(tier, stored, cancel=workers.cancel, progress=on_progress),
+            progress,
+        )
+        return durable_findings(stored, results)
+
+    async def _quarantine(self, name: str, checkpoint: CheckpointId, findings: Sequence[Finding]) -> None:
+        """Quarantine the sources that were found damaged."""
+        context = self._context
+        for finding in findings:
+            if finding.verdict != "BAD" or finding.rank is None:
+                continue
+            is_shared = finding.tier == "durable" and not await private_store_id(context)
+            reason = finding.text.removeprefix(f"{checkpoint} ").removeprefix("durable ")
+            source = BadSource(checkpoint, finding.rank, finding.tier, "" if is_shared else context.node, reason)
+            if (token := (await context.coordinator.view(name)).token) is not None:
+                await context.coordinator.source_failed(name, token, source)
+            if finding.tier == "memory" and (job := self._jobs.get(name)) is not None:
+                job.apply(job.machine.damaged(finding.rank, checkpoint, reason))
+
+    async def _lift_quarantine(self, name: str, checkpoint: CheckpointId, findings: Sequence[Finding]) -> list[Finding]:
+        """Lift the quarantine of the sources that were found intact, and return notes about that.
+
+        A quarantine of the whole step stays. It means that ranks saved different bytes, which no digest reveals.
+        """
+        context = self._context
+        intact = {(finding.rank, finding.tier) for finding in findings if finding.verdict == "ok"}
+        history = await context.coordinator.history(name)
+        notes: list[str] = []
+        for source in history.bad_sources:
+            # A durable shard has one location, although the node that it is attributed to changes with the cluster.
+            was_read = source.checkpoint == checkpoint and (source.tier == "durable" or source.node == context.node)
+            if was_read and (source.rank, source.tier) in intact:
+                await context.coordinator.source_verified(name, source)
+                context.log.info(
+                    "quarantine_lifted", job=name, step=checkpoint.step, rank=source.rank, tier=source.tier
+                )
+                notes.append(f"rank {source.rank} {source.tier} is intact, and its quarantine was lifted")
+        if intact and checkpoint in history.quarantined:
+            notes.append(f"stays quarantined: {history.quarantined[checkpoint]}")
+        elif notes and history.is_abandoned(checkpoint):
+            notes.append(f"was abandoned meanwhile; to resume from it, run `{restore_command(name, checkpoint)}`")
+        return [Finding("note", f"{checkpoint} {note}") for note in notes]

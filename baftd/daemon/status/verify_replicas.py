@@ -17,8 +17,10 @@ from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.replication.replicator import replication_request
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.slots.replica_store import LocalShard
+from baftd.damage import is_damage
 from baftd.errors import BaftError, Degraded, Unreachable
 from baftd.inspection.locations import CheckpointLocations
+from baftd.inspection.verify import Finding
 from baftd.memory.copy_files import StoredReplica
 from baftd.wire.messages.nodes import ReplicateReply
 
@@ -27,9 +29,9 @@ __all__ = ["verify_replicas"]
 
 async def verify_replicas(
     context: DaemonContext, job: LocalJob, checkpoint: CheckpointId, locations: CheckpointLocations
-) -> list[tuple[bool, str]]:
-    """Verify this node's replicas of a checkpoint. Return (is intact, report line) for each."""
-    lines: list[tuple[bool, str]] = []
+) -> list[Finding]:
+    """Verify this node's replicas of a checkpoint."""
+    findings: list[Finding] = []
     for replica in sorted(job.replicas, key=lambda one: one.shard.rank):
         if replica.shard.checkpoint != checkpoint:
             continue
@@ -42,15 +44,19 @@ async def verify_replicas(
         except Degraded:
             raise
         except (BaftError, OSError) as error:
+            if not is_damage(error):
+                findings.append(Finding.of_error(where, error, rank, "peer"))
+                continue
             nbytes, problem = 0, str(error)
         finally:
             job.replicas.remove_reader(replica)
         if not problem:
-            lines.append((True, f"ok    {where} {nbytes} bytes"))
+            findings.append(Finding("ok", f"{where} {nbytes} bytes", rank, "peer"))
         elif job.replicas.drop(replica):  # otherwise it has already been replaced
             job.log.error("bad_copy", rank=rank, step=checkpoint.step, why=problem)
-            lines.append((False, f"BAD   {where} {problem}; {await _refetch(context, job, replica, locations)}"))
-    return lines
+            # It has no source to quarantine any more.
+            findings.append(Finding("BAD", f"{where} {problem}; {await _refetch(context, job, replica, locations)}"))
+    return findings
 
 
 def _verify_chunks(

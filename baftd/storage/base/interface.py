@@ -11,13 +11,14 @@ from __future__ import annotations
 
 import ctypes
 import os
+import threading
 from collections.abc import Callable, Collection, Container, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from typing import Any, Literal, Protocol
 
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
-from baftd.errors import FormatError, NoRoom, UsageError
+from baftd.errors import Degraded, FormatError, NoRoom, UsageError
 from baftd.storage.base.tags import Tag
 
 __all__ = [
@@ -171,10 +172,11 @@ class DurableCheckpoint:
 
     job: str
     checkpoint: CheckpointId
-    state: Literal["complete", "incomplete", "damaged"]
+    state: Literal["complete", "incomplete", "damaged", "unavailable"]
+    """The state is "unavailable" if a read failed, so it may be complete. See `baftd.damage`."""
     path: str
     reason: str = ""
-    """What is missing or damaged, if the checkpoint is not complete."""
+    """What is missing, damaged or unreadable, if the checkpoint is not complete."""
     token: FencingToken | None = None
     parent: CheckpointId | None = None
     """The checkpoint that this epoch resumed from. None for the job's first epoch, or if unknown."""
@@ -205,6 +207,8 @@ class VerifyResult:
     chunk: int | None = None
     """Index of the first damaged chunk."""
     nbytes: int = 0
+    unavailable: bool = False
+    """A read failed, so it is not `ok`, but not known to be damaged either."""
 
 
 @dataclass(frozen=True)
@@ -263,12 +267,30 @@ class FileSink:
         self._fd = fd
         self._offset = offset
         self.capacity = capacity
+        self._changed = threading.Condition()
+        self._writers = 0
+        self._closed = False
 
     def write(self, offset: int, data: memoryview) -> None:
         """Write all of `data`. File system errors such as ENOSPC propagate as `OSError`."""
-        done = 0
-        while done < len(data):
-            done += os.pwrite(self._fd, data[done:], self._offset + offset + done)
+        with self._changed:
+            if self._closed:
+                raise Degraded("the fetch was canceled.")
+            self._writers += 1
+        try:
+            done = 0
+            while done < len(data):
+                done += os.pwrite(self._fd, data[done:], self._offset + offset + done)
+        finally:
+            with self._changed:
+                self._writers -= 1
+                self._changed.notify_all()
+
+    def close(self) -> None:
+        """Wait for running writes and refuse later ones, so that a hung fetch cannot touch the file when it wakes."""
+        with self._changed:
+            self._closed = True
+            self._changed.wait_for(lambda: not self._writers)
 
 
 class BufferSink:
@@ -415,14 +437,15 @@ class Tier(Protocol):
         The sink's contents are valid only after the call returns. `saved_as` is the job name to expect in the manifests
         of a renamed or copied directory. With `select`, only the selected chunks are read and written to the sink.
 
-        Raises `VerificationFailed` if the shard is missing or damaged, and `NoRoom` if it does not fit in the sink.
+        Raises `VerificationFailed` if the shard is lost or damaged, `NoRoom` if it does not fit in the sink, and
+        `Degraded` for any other failure.
         """
         ...
 
     def open_shard(self, job: str, checkpoint: CheckpointId, rank: int) -> AbstractContextManager[OpenShard]:
         """Open a shard of a complete checkpoint to serve it to another node, which verifies the data.
 
-        Raises `VerificationFailed` if the shard is not stored here.
+        Raises `VerificationFailed` if the shard is lost, and `Degraded` if it is not stored here or is unavailable.
         """
         ...
 

@@ -8,7 +8,7 @@ from dataclasses import replace
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.serialization.framing import HEADER_BYTES, MAX_RECORD
 from baftd.display import join_limited
-from baftd.errors import FormatError, UsageError, VerificationFailed
+from baftd.errors import Degraded, FormatError, UsageError, VerificationFailed
 from baftd.storage.base.interface import DurableCheckpoint, ShardRecord
 from baftd.storage.base.manifests import CheckpointManifest, ShardManifest
 from baftd.storage.base.paths import CHECKPOINT_MANIFEST
@@ -23,6 +23,7 @@ __all__ = [
     "decode_shard_manifest",
     "describe_committed",
     "describe_uncommitted",
+    "missing_manifest_error",
 ]
 
 MANIFEST_LIMIT = HEADER_BYTES + MAX_RECORD
@@ -49,14 +50,23 @@ def decode_shard_manifest(data: bytes, path: str, job: str, checkpoint: Checkpoi
     return manifest
 
 
+def missing_manifest_error(path: str) -> Degraded:
+    """Build the error for a checkpoint that is to be read and has no `MANIFEST`."""
+    return Degraded(f"{path} has no {CHECKPOINT_MANIFEST}: it is incomplete, was deleted, or is no longer mounted.")
+
+
 def describe_committed(
-    found: DurableCheckpoint, manifest: CheckpointManifest, records: Sequence[ShardRecord], problems: Sequence[str]
+    found: DurableCheckpoint,
+    manifest: CheckpointManifest,
+    records: Sequence[ShardRecord],
+    damage: Sequence[str],
+    failed_reads: Sequence[str] = (),
 ) -> DurableCheckpoint:
-    """Fill in `found` from its manifest. Any problem with a shard marks the checkpoint as damaged."""
+    """Fill in `found` from its manifest and from the problems with its shards."""
     return replace(
         found,
-        state="damaged" if problems else "complete",
-        reason=join_limited(problems, 3, "; "),
+        state="damaged" if damage else "unavailable" if failed_reads else "complete",
+        reason=join_limited([*damage, *failed_reads], 3, "; "),
         token=FencingToken(manifest.epoch, manifest.incarnation),
         parent=CheckpointId(*manifest.parent) if manifest.parent else None,
         updates=manifest.updates,

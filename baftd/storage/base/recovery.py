@@ -79,13 +79,16 @@ def _with_marks(epoch: EpochMetadata, tags: list[Tag]) -> EpochMetadata:
 def assume_epoch(
     token: FencingToken, checkpoints: Iterable[DurableCheckpoint], is_ancestor: Callable[[CheckpointId], bool] | None
 ) -> EpochMetadata:
-    """Describe an epoch without a manifest, assuming that it started from the newest complete ancestor before it."""
-    complete = [c for c in checkpoints if c.state == "complete" and c.token is not None and c.token.epoch < token.epoch]
+    """Describe an epoch without a manifest, assuming that it started from the newest complete ancestor before it.
+
+    An unavailable checkpoint counts as complete. Otherwise the assumption would abandon it.
+    """
+    complete = [c for c in checkpoints if c.state in ("complete", "unavailable") and c.checkpoint.epoch < token.epoch]
     if is_ancestor is not None:
         complete = [c for c in complete if is_ancestor(c.checkpoint)]
     newest = max(complete, key=lambda c: c.checkpoint, default=None)
     parent = newest.checkpoint if newest is not None else None
-    return EpochMetadata(token, newest.world if newest is not None else 1, parent, revision=-1)
+    return EpochMetadata(token, max(1, newest.world) if newest is not None else 1, parent, revision=-1)
 
 
 def durable_inventory(
@@ -134,4 +137,7 @@ def durable_inventory(
             shards.append(StoredShard(shard, ShardAddress("durable", node if store else "", location)))
     if fence is not None and fence.epoch not in epochs:
         epochs[fence.epoch] = assume_epoch(fence, checkpoints, is_ancestor)
-    return ShardInventory(node, NO_INSTANCE_ID, tuple(shards), tuple(epochs.values()), highest, tuple(bad))
+    unavailable = tuple((one.checkpoint, one.reason) for one in checkpoints if one.state == "unavailable")
+    return ShardInventory(
+        node, NO_INSTANCE_ID, tuple(shards), tuple(epochs.values()), highest, tuple(bad), unavailable=unavailable
+    )

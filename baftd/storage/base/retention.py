@@ -29,8 +29,8 @@ def to_delete(
     Abandoned, quarantined, damaged and incomplete checkpoints do not count toward `keep_last`. Abandoned ones are
     deleted once the current epoch has a finite checkpoint of its own, except for multiples of `keep_every` (the caller
     pins them during their grace period). Quarantined and damaged ones are deleted once `keep_last` newer finite ones
-    exist, and incomplete ones once a newer complete one exists. Nothing is deleted unless the lineage has a complete
-    checkpoint.
+    exist, and incomplete ones once a newer complete one exists. Unavailable ones neither count nor are deleted. Nothing
+    is deleted unless the lineage has a complete checkpoint.
 
     Args:
         keep_last: Number of complete checkpoints to keep, at least 1.
@@ -47,7 +47,7 @@ def to_delete(
         raise UsageError(f"durable retention must keep at least 1 checkpoint, not {keep_last}")
     if keep_every < 0:
         raise UsageError(f"durable retention step multiple must not be negative, got {keep_every}; 0 disables it")
-    protected = set(pinned) | set(busy) | {c.checkpoint for c in checkpoints if c.in_use}
+    protected = set(pinned) | set(busy) | {c.checkpoint for c in checkpoints if c.in_use or c.state == "unavailable"}
     bad = set(quarantined)
     complete = sorted(c.checkpoint for c in checkpoints if c.state == "complete" and c.checkpoint not in bad)
     lineage = [c for c in complete if not abandoned(c)]

@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from baftd.checkpoint.serialization.header import parse_shard_header
-from baftd.errors import FormatError
+from baftd.damage import is_damage
+from baftd.errors import BaftError, FormatError
 from baftd.storage.base.interface import DurableCheckpoint, ShardRecord, VerifyResult
 from baftd.storage.base.manifests import ShardManifest
 from baftd.storage.base.relocated import check_verifiable
 
-__all__ = ["format_affected_tensors", "shard_result", "verify_checkpoint"]
+__all__ = ["failed_result", "format_affected_tensors", "shard_result", "verify_checkpoint"]
 
 _Progress = Callable[[int], None]
 
@@ -32,7 +33,8 @@ def verify_checkpoint(
     check_verifiable(found)
     lines = []
     if found.state != "complete":
-        lines.append(VerifyResult(False, f"{found.path} is {found.state}: {found.reason}"))
+        text = f"{found.path} is {found.state}: {found.reason}"
+        lines.append(VerifyResult(False, text, unavailable=found.state == "unavailable"))
     done = 0
     for record in found.parts:
         if ranks is not None and record.rank not in ranks:
@@ -41,6 +43,12 @@ def verify_checkpoint(
         lines.append(verify_shard(record, on_progress))
         done += record.nbytes
     return lines
+
+
+def failed_result(what: str, record: ShardRecord, error: BaftError | OSError) -> VerifyResult:
+    """Build the result for a shard whose verification raised `error`."""
+    reason = error.message if isinstance(error, BaftError) else error.strerror
+    return VerifyResult(False, f"{what}: {reason}", record.rank, nbytes=record.nbytes, unavailable=not is_damage(error))
 
 
 def shard_result(

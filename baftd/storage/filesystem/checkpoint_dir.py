@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, replace
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken, step_directory
 from baftd.errors import BaftError, Fenced, FormatError, UsageError, VerificationFailed
 from baftd.storage.base.interface import ShardRecord
-from baftd.storage.base.inventory import check_same_commit, check_stored_shard
+from baftd.storage.base.inventory import check_same_commit, check_stored_shard, missing_manifest_error
 from baftd.storage.base.manifests import CheckpointManifest, ShardManifest
 from baftd.storage.base.os_errors import translate_os_error
 from baftd.storage.base.paths import (
@@ -79,7 +79,7 @@ class CheckpointDir:
     def reading(self, clock: Callable[[], float]) -> Iterator[tuple[CheckpointManifest, ReadLease]]:
         """Take a read lease and yield the checkpoint manifest with it.
 
-        No node deletes the checkpoint while the lease is renewed. Raises `VerificationFailed` if the manifest is
+        No node deletes the checkpoint while the lease is renewed. Raises `Degraded` if the manifest is
         missing, and `FormatError` if it is damaged.
         """
         deadline = clock() + _DELETION_BACKOFF_TIMEOUT
@@ -90,8 +90,7 @@ class CheckpointDir:
                     break
                 except FileNotFoundError as error:
                     if clock() >= deadline or not self._may_manifest_reappear():
-                        text = f"{self.path} is incomplete: it has no {CHECKPOINT_MANIFEST}."
-                        raise VerificationFailed(text) from error
+                        raise missing_manifest_error(self.path) from error
                 time.sleep(_POLL_INTERVAL)
             yield manifest, reading
 

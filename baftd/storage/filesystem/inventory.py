@@ -5,10 +5,11 @@ from __future__ import annotations
 import os
 import stat
 from collections.abc import Collection, Iterable
+from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from baftd.checkpoint.model.ids import CheckpointId
-from baftd.errors import FormatError, UsageError, VerificationFailed
+from baftd.errors import Degraded, FormatError, UsageError, VerificationFailed
 from baftd.storage.base.interface import DurableCheckpoint, ShardRecord
 from baftd.storage.base.inventory import (
     CHECKPOINT_LIMIT,
@@ -47,15 +48,22 @@ class Inventory:
     def describe(self) -> DurableCheckpoint | None:
         """Describe the checkpoint, or return None if its directory does not exist.
 
-        An unreadable checkpoint is reported as damaged and does not raise, so that it cannot hide the others in a
-        listing.
+        A failed read makes it "unavailable" and does not raise, so that it cannot hide the others in a listing.
         """
         found = DurableCheckpoint(job=self.job, checkpoint=self.checkpoint, state="incomplete", path=self.path)
+        try:
+            with suppress(FileNotFoundError):  # it may be being deleted, which a second look shows
+                return self._describe(found)
+            return self._describe(found)
+        except OSError as error:
+            return replace(found, state="unavailable", reason=f"{error.filename or self.path}: {error.strerror}")
+
+    def _describe(self, found: DurableCheckpoint) -> DurableCheckpoint | None:
         try:
             names = self.ops.listdir(self.path)
         except FileNotFoundError:
             return None
-        except OSError as error:
+        except NotADirectoryError as error:
             return replace(found, state="damaged", reason=f"{self.path}: {error.strerror}")
         in_use = any(self.writer.is_live(name) for name in names if is_temporary(name))
         found = replace(found, in_use=in_use)
@@ -66,12 +74,10 @@ class Inventory:
         except FormatError as error:
             saved_as = error.saved_as if isinstance(error, JobNameMismatch) else ""
             return replace(found, state="damaged", reason=error.message, nbytes=self._size_of(names), saved_as=saved_as)
-        except OSError as error:
-            return replace(found, state="damaged", reason=f"{self.path}/{CHECKPOINT_MANIFEST}: {error.strerror}")
         try:
             return self._complete(found, manifest, set(names))
-        except (FormatError, OSError) as error:  # the store ID file is unreadable
-            return replace(found, state="damaged", reason=str(error))
+        except FormatError as error:  # the store ID is malformed, which says nothing about this checkpoint
+            return replace(found, state="unavailable", reason=str(error))
 
     def checkpoint_manifest(self) -> CheckpointManifest:
         """Read `MANIFEST`. Raise `FormatError` if it is damaged or belongs to another checkpoint, or `OSError`."""
@@ -101,8 +107,8 @@ class Inventory:
     def committed_shard(self, committed: CheckpointManifest, rank: int) -> tuple[ShardManifest, ShardRecord]:
         """Return the manifest and record of a shard of a complete checkpoint.
 
-        Raises `VerificationFailed` if the shard is missing or on another node, and `UsageError` if `rank` is out of
-        range.
+        Raises `VerificationFailed` if the shard is damaged or lost, `Degraded` if it is on another node, `UsageError`
+        if `rank` is out of range, and `OSError`.
         """
         if rank >= committed.world:
             raise UsageError(f"{self.path} has shards of {committed.world} ranks, so rank {rank} is out of range")
@@ -110,14 +116,28 @@ class Inventory:
             return self.shard(rank, committed.parts[rank].manifest_digest)
         except FileNotFoundError as error:
             node = self.remote_shards(committed).get(rank)
-            where = "is missing" if node is None else f"is stored on node {node}"
-            raise VerificationFailed(f"rank {rank}: {error.filename} {where}.") from error
+            if node is not None:
+                raise Degraded(f"rank {rank}: {error.filename} is stored on node {node}.") from error
+            if self._is_lost(error):
+                raise VerificationFailed(f"rank {rank}: {error.filename} is missing.") from error
+            raise
+
+    def _is_lost(self, error: OSError) -> bool:
+        """Return True if a new listing proves that the committed checkpoint lacks the file that `error` is about.
+
+        ENOENT alone does not: a mount or a directory may have vanished.
+        """
+        if not isinstance(error, FileNotFoundError) or not error.filename:
+            return False
+        names = self.ops.listdir(self.path)
+        return CHECKPOINT_MANIFEST in names and os.path.basename(error.filename) not in names
 
     def _complete(
         self, found: DurableCheckpoint, manifest: CheckpointManifest, names: Collection[str]
     ) -> DurableCheckpoint:
         records = []
-        problems = []
+        damage: list[str] = []
+        failed_reads: list[str] = []
         elsewhere = []
         others = self.remote_shards(manifest)
         for part in manifest.parts:
@@ -127,12 +147,13 @@ class Inventory:
             try:
                 _, record = self.shard(part.rank, part.manifest_digest)
             except FormatError as error:
-                problems.append(f"rank {part.rank}: {error.message}")
+                damage.append(f"rank {part.rank}: {error.message}")
             except OSError as error:
+                problems = damage if self._is_lost(error) else failed_reads
                 problems.append(f"rank {part.rank}: {error.filename or self.path}: {error.strerror}.")
             else:
                 records.append(replace(record, store=part.store))
-        return replace(describe_committed(found, manifest, records, problems), elsewhere=tuple(elsewhere))
+        return replace(describe_committed(found, manifest, records, damage, failed_reads), elsewhere=tuple(elsewhere))
 
     def remote_shards(self, manifest: CheckpointManifest) -> dict[int, str]:
         """Map each rank whose shard was written to another node's directory to that node.

@@ -10,7 +10,7 @@ from functools import partial
 from baftd.errors import BaftError, Degraded, FormatError
 from baftd.storage.base.interface import ShardRecord, VerifyResult
 from baftd.storage.base.paths import checkpoint_of
-from baftd.storage.base.verify import format_affected_tensors, shard_result
+from baftd.storage.base.verify import failed_result, format_affected_tensors, shard_result
 from baftd.storage.filesystem.inventory import Inventory
 from baftd.storage.filesystem.shard_data import ShardData
 from baftd.storage.io.file_ops import FileOps
@@ -34,10 +34,8 @@ def verify_shard(
             affected += f"; the damaged data is shared with {', '.join(others)}"
     except Degraded:
         raise
-    except BaftError as error:
-        return VerifyResult(False, f"{what}: {error.message}", record.rank, nbytes=record.nbytes)
-    except OSError as error:
-        return VerifyResult(False, f"{what}: {error.strerror}", record.rank, nbytes=record.nbytes)
+    except (BaftError, OSError) as error:
+        return failed_result(what, record, error)
     describe = partial(describe_damage, what, manifest.chunks())
     return shard_result(what, record.rank, manifest.nbytes, bad, describe, affected)
 
@@ -53,5 +51,5 @@ def _also_damaged(inventory: Inventory, data: ShardData, bad: Sequence[int]) -> 
             manifest, _ = other.shard(data.manifest.rank)
             if ShardData(data.ops, other.path, manifest).shares_damage(data, bad):
                 yield str(checkpoint)
-        except (FormatError, FileNotFoundError):
-            continue  # it has no such shard here, or `list` already shows it as damaged
+        except (FormatError, OSError):
+            continue  # it has no such shard here, or its own verification reports the problem

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Container
 from dataclasses import dataclass, field
 
-from baftd.errors import VerificationFailed
+from baftd.errors import Degraded, VerificationFailed
 from baftd.storage.base.interface import ChunkTable, Sink
 from baftd.storage.io.reader import chunk_runs, describe_damage, find_damaged_chunks
 from baftd.storage.io.writer import TransferControl
@@ -43,8 +43,7 @@ class Download:
     def run(self, name: str) -> list[int]:
         """Read the object and return the sorted indices of its damaged chunks.
 
-        Raises `VerificationFailed` for damage, or if the object is deleted during the read, and `Degraded`. Errors from
-        the sink propagate.
+        Raises `VerificationFailed` for damage, and otherwise `Degraded`. Errors from the sink propagate.
         """
         watchdog = TransferWatchdog(f"reading {self.label}", self.bounds, self.stall_timeout)
         runs = iter(chunk_runs(self.table, self.only))
@@ -82,7 +81,7 @@ class Download:
             raise
         except Exception as error:  # obstore's exceptions have no common base class
             if is_missing(error):
-                raise VerificationFailed(f"{self.label} was deleted while it was being read.") from error
+                raise Degraded(f"{self.label} was deleted while it was being read.") from error
             if is_invalid_range(error):
                 return memoryview(b"")  # the object is truncated, so these chunks count as damaged
             raise translate_store_error(error, self.store.operation, f"{self.store.url}/{name}") from error

@@ -5,11 +5,12 @@ Describing a complete checkpoint reads only its `MANIFEST`. Shard manifests are 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from baftd.checkpoint.model.ids import CheckpointId, step_directory
-from baftd.errors import FormatError, UsageError, VerificationFailed
+from baftd.errors import Degraded, FormatError, UsageError, VerificationFailed
 from baftd.storage.base.interface import DurableCheckpoint, ShardRecord
 from baftd.storage.base.inventory import (
     CHECKPOINT_LIMIT,
@@ -32,6 +33,9 @@ from baftd.storage.base.relocated import JobNameMismatch
 from baftd.storage.objectstore.client import ObjectInfo, ObjectStoreClient
 
 __all__ = ["ObjectInventory"]
+
+_MAX_FAILED_READS = 3
+"""Number of unreadable manifests at which the whole store counts as unreadable."""
 
 Objects = Mapping[str, ObjectInfo]
 """The objects of one checkpoint, by relative name."""
@@ -71,7 +75,7 @@ class ObjectInventory:
             for checkpoint, objects in found.items()
             if CHECKPOINT_MANIFEST in objects
         }
-        read = self.store.read_all(list(manifests.values()), CHECKPOINT_LIMIT)
+        read = self._read_manifests(list(manifests.values()))
         rows = []
         for checkpoint, objects in found.items():
             row = DurableCheckpoint(
@@ -86,12 +90,31 @@ class ObjectInventory:
             if data is None or isinstance(data, FileNotFoundError):  # never written, or deleted meanwhile
                 rows.append(self._incomplete(row, objects))
                 continue
+            if isinstance(data, Degraded):
+                rows.append(replace(row, state="unavailable", reason=f"{row.path}: {data.message}"))
+                continue
             try:
                 rows.append(self._complete(row, self._decode(checkpoint, data), objects))
             except FormatError as error:
                 saved_as = error.saved_as if isinstance(error, JobNameMismatch) else ""
                 rows.append(replace(row, state="damaged", reason=error.message, saved_as=saved_as))
         return rows
+
+    def _read_manifests(self, names: Sequence[str]) -> Mapping[str, bytes | Exception]:
+        """Read `MANIFEST` objects. One that the store refuses maps to its error, so that it cannot hide the others."""
+        with suppress(Degraded):  # find out below which ones failed
+            return self.store.read_all(names, CHECKPOINT_LIMIT)
+        read: dict[str, bytes | Exception] = {}
+        failures = 0
+        for name in names:
+            try:
+                read.update(self.store.read_all([name], CHECKPOINT_LIMIT))
+            except Degraded as error:
+                read[name] = error
+                failures += 1
+                if failures == min(len(names), _MAX_FAILED_READS):
+                    raise
+        return read
 
     def committed(self, checkpoint: CheckpointId) -> CheckpointManifest:
         """Read `MANIFEST`. Raise `FileNotFoundError` if it is missing, and `FormatError` if it is damaged."""

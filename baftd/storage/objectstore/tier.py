@@ -39,7 +39,7 @@ from baftd.storage.base.interface import (
     SweepResult,
     VerifyResult,
 )
-from baftd.storage.base.inventory import check_same_commit, check_stored_shard
+from baftd.storage.base.inventory import check_same_commit, check_stored_shard, missing_manifest_error
 from baftd.storage.base.manifests import (
     CheckpointManifest,
     ShardManifest,
@@ -67,7 +67,7 @@ from baftd.storage.base.tags import (
     tag_file_name,
     tags_of,
 )
-from baftd.storage.base.verify import format_affected_tensors, shard_result, verify_checkpoint
+from baftd.storage.base.verify import failed_result, format_affected_tensors, shard_result, verify_checkpoint
 from baftd.storage.io.writer import TransferControl
 from baftd.storage.objectstore.client import REQUEST_TIMEOUT, ObjectStoreClient
 from baftd.storage.objectstore.download import Download
@@ -386,10 +386,8 @@ class ObjectTier:
             tensors = format_affected_tensors(lambda: self._header(name), manifest, bad)
         except Degraded:
             raise
-        except BaftError as error:
-            return VerifyResult(False, f"{label}: {error.message}", record.rank, nbytes=record.nbytes)
-        except FileNotFoundError as error:
-            return VerifyResult(False, f"{label}: {error.filename} is missing.", record.rank, nbytes=record.nbytes)
+        except (BaftError, FileNotFoundError) as error:
+            return failed_result(label, record, error)
         return shard_result(label, record.rank, manifest.nbytes, bad, download.describe, tensors)
 
     def _header(self, name: str) -> bytes:
@@ -417,8 +415,7 @@ class ObjectTier:
         try:
             committed = inventory.committed(checkpoint)
         except FileNotFoundError as error:
-            text = f"{self.url}/{prefix} is incomplete: it has no {CHECKPOINT_MANIFEST}."
-            raise VerificationFailed(text) from error
+            raise missing_manifest_error(f"{self.url}/{prefix}") from error
         manifest, record = inventory.committed_shard(committed, rank)
         name = f"{prefix}/{shard_name(rank)}"
         label = f"rank {rank}: {self.url}/{name}"
@@ -434,8 +431,8 @@ class ObjectTier:
 
     @contextmanager
     def open_shard(self, job: str, checkpoint: CheckpointId, rank: int) -> Iterator[OpenShard]:
-        """Raise `VerificationFailed`: every node reads from the object store directly."""
-        raise VerificationFailed(
+        """Raise `Degraded`: every node reads from the object store directly."""
+        raise Degraded(
             f"rank {rank}: {checkpoint} of job {job} is stored in {self.url}, and this node does not serve shards "
             "from an object store.",
             hint="Give all nodes the same durable_url.",

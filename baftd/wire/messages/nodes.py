@@ -215,7 +215,7 @@ class BadShard(Struct, frozen=True, kw_only=True):
     """The node that stores the shard."""
     reason: Text
     absent: bool = False
-    """The shard is not known to be corrupt; its node is unreachable."""
+    """The shard is unavailable, and not known to be corrupt."""
 
 
 class LoadShardsReply(Message, tag="bring_reply"):
@@ -389,6 +389,8 @@ class FetchRequest(NodeMessage, tag="fetch_request"):
     """The fetcher's TLS certificate. Empty for an unencrypted transfer."""
     patches: PatchRequest | None = None
     """Offer patches instead of the shard."""
+    tier: Tier = "memory"
+    """The nearest tier to send from."""
 
 
 class FetchOffer(Message, tag="fetch_offer"):

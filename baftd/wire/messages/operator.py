@@ -323,7 +323,7 @@ class CheckpointRow(Struct):
     world: Count
     bytes: Count
     state: Text
-    """committed, incomplete, abandoned, dead, quarantined, relocated"""
+    """committed, incomplete, abandoned, dead, quarantined, relocated, unavailable"""
     pinned: bool = False
     path: Text = ""
     reason: Text = ""
@@ -409,6 +409,8 @@ class VerifyReply(Message, tag="verify_reply"):
     """None of these steps has all of its shards on any set of nodes, so none can be restored."""
     absent: Text = ""
     """Nodes whose memory could not be checked, and why."""
+    unavailable: Count = 0
+    """Number of lines for data that could not be read. They do not affect `ok`."""
 
 
 class RestoreSource(Struct):

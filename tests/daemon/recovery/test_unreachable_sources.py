@@ -13,7 +13,7 @@ import msgpack
 
 from baftd.checkpoint.model.membership import NodeInfo, NodeLease
 from baftd.checkpoint.model.metadata import ShardAddress
-from baftd.checkpoint.recovery.codec import plan_from_record
+from baftd.checkpoint.recovery.codec import inventory_record, plan_from_record
 from baftd.checkpoint.recovery.planner import RestorePlan
 from baftd.daemon.recovery.restore import JobSurvey, Restorer
 from baftd.daemon.recovery.shard_loader import ShardLoader
@@ -22,6 +22,7 @@ from baftd.telemetry import get_logger
 from baftd.wire.messages.nodes import (
     BadShard,
     InventoryReply,
+    InventoryRequest,
     LoadShardsReply,
     LoadShardsRequest,
     NodeReply,
@@ -53,6 +54,10 @@ def test_a_node_dies_while_another_one_fetches_from_it(shm_path: Path) -> None:
                     sending.close()
 
             async def answer(node: str, message: NodeRequest) -> NodeReply:
+                if isinstance(message, InventoryRequest):  # node-a has no lease any more, so it is not asked
+                    return InventoryReply(
+                        inventories=[msgpack.packb(inventory_record(replace(inventory, shards=(older,))))]
+                    )
                 assert isinstance(message, LoadShardsRequest)
                 asked.append(plan_from_record(msgpack.unpackb(message.plan)))
                 if len(asked) == 1:
@@ -69,7 +74,7 @@ def test_a_node_dies_while_another_one_fetches_from_it(shm_path: Path) -> None:
             assert [(one.node, one.absent) for one in bad] == [("node-a", True)]
             assert "node-a" not in links.nodes, "it was fetched from"
             assert (done.step, [one.step for one in asked]) == (4, [held.shard.step, 4])
-            assert "rank 0 could not be fetched from node node-a" in done.passed_over[0]
+            assert "could not load rank 0 from node node-a" in done.passed_over[0]
             history = await coordinator.history(JOB)
             assert history.find_bad_source(held.shard.checkpoint, 0, "memory", "node-a") is None
             assert not history.quarantined

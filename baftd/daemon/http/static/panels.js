@@ -11,6 +11,7 @@ const TONES = {
   stopped: "warning",
   diverged: "warning",
   unknown: "warning",
+  unavailable: "warning",
   degraded: "bad",
   failed: "bad",
   dead: "bad",
