@@ -125,6 +125,16 @@ def test_the_example_job_reaches_the_daemon_of_its_node() -> None:
     assert parse_command(job["containers"][0]["command"][1:]).no_start_daemon
 
 
+def test_a_quota_admits_the_priority_class_of_the_daemons() -> None:
+    resources = yaml.safe_load((KUBERNETES / "kustomization.yaml").read_text())["resources"]
+    documents = [one for file in resources for one in yaml.safe_load_all((KUBERNETES / file).read_text())]
+    [quota] = [one["spec"] for one in documents if one["kind"] == "ResourceQuota"]
+    priority = load_pod("daemonset.yaml", "DaemonSet")["priorityClassName"]
+    [scope] = quota["scopeSelector"]["matchExpressions"]
+    assert scope == {"scopeName": "PriorityClass", "operator": "In", "values": [priority]}
+    assert list(quota["hard"]) == ["pods"]  # a quota on CPU or memory would require limits on every container
+
+
 @pytest.mark.full
 def test_kustomize_builds_the_manifests() -> None:
     command = [find_tool("kubectl"), "kustomize", str(KUBERNETES)]

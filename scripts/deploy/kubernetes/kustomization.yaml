@@ -4,6 +4,7 @@ kind: Kustomization
 namespace: baftd
 resources:
   - namespace.yaml
+  - resource-quota.yaml
   - daemonset.yaml
   - redis.yaml
   - checkpoints.yaml
