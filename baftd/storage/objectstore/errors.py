@@ -8,6 +8,7 @@ from __future__ import annotations
 import re
 
 from baftd.errors import BaftError, Degraded, NoRoom
+from baftd.storage.objectstore.credentials import find_region
 
 __all__ = ["is_invalid_range", "is_missing", "is_server_response", "is_timeout", "translate_store_error"]
 
@@ -15,6 +16,11 @@ _CODE = re.compile(r"<Code>([^<]{1,100})</Code>")
 _STATUS = re.compile(r"status code: ([0-9]{3} [A-Za-z ]{1,40})")
 _NO_BUCKET = re.compile(r"NoSuchBucket|ContainerNotFound|specified bucket does not exist")
 _FULL = re.compile(r"StorageFull|QuotaExceeded|InsufficientStorage|507 Insufficient|No space left")
+_REDIRECT = re.compile(r"redirect without LOCATION|BareRedirect|status code: 301\b", re.I)
+"""S3 answers a request to the wrong region with a 301 that obstore cannot follow."""
+_WRONG_REGION = re.compile(
+    rf"{_REDIRECT.pattern}|PermanentRedirect|IllegalLocationConstraint|the region '.{{1,40}}' is wrong", re.I
+)
 _NO_KEYS = re.compile(
     r"169\.254\.|/latest/api/token|metadata\.google|MissingAccount|missing.{0,20}credential|InstanceCredential", re.I
 )
@@ -50,6 +56,7 @@ def is_server_response(error: Exception) -> bool:
         or type(error).__name__ in _AUTH_ERRORS
         or _CODE.search(str(error)) is not None
         or _STATUS.search(str(error)) is not None
+        or _REDIRECT.search(str(error)) is not None
     )
 
 
@@ -61,6 +68,11 @@ def translate_store_error(error: Exception, what: str, url: str) -> BaftError:
     failed = f"{what} failed: {url}"
     if _NO_BUCKET.search(text):
         return Degraded(f"{failed}: the bucket does not exist.", hint="Create it, or set another durable_url.")
+    if scheme == "s3" and _WRONG_REGION.search(text):
+        return Degraded(
+            f"{failed}: the bucket is not in the region in use, {find_region()}.",
+            hint="Set AWS_REGION to the bucket's region in the daemon's environment, and restart the daemon.",
+        )
     if _FULL.search(text):
         return NoRoom(f"{failed}: the store is full.", hint="Free space there, or lower durable_keep.")
     if _NO_KEYS.search(text):
