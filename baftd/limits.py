@@ -33,7 +33,7 @@ MAX_PICKLE_REPEATS = 1 << 24
 """Values that a pickle may repeat by reference, in addition to four for each of its bytes."""
 MAX_DIMENSIONS = 64
 """Dimensions of a tensor, and axes of a mesh."""
-MAX_TENSORS = 2_000_000
-"""Tensors that a layout file declares. Optimizer states and the copies of private tensors may add as many again."""
+MAX_TENSORS = 4_000_000
+"""Tensors in a layout file, including optimizer states and each rank's copy of a private tensor."""
 MAX_RANGES = 1 << 23
-"""Ranges in the distinct shardings of a layout file."""
+"""Ranges in the distinct shardings of a layout file. Replicas of a range count once."""

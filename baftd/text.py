@@ -100,7 +100,7 @@ def parse_toml(text: str, source: str, error_type: type[BaftError] = UsageError)
         raise _too_deep(source, error_type)
     if b"a" * (MAX_TOKEN_LENGTH + 1) in bare.translate(bytes.maketrans(_WORD, b"a" * len(_WORD))):
         raise _too_long(source, error_type)
-    tree = tomllib.loads(text)
+    tree: dict[str, Any] = tomllib.loads(text)
     level: list[Any] = [tree]  # headers, dotted keys and brackets add up
     for _ in range(MAX_NESTING):
         values = (value for each in level for value in (each.values() if isinstance(each, dict) else each))
@@ -150,12 +150,12 @@ def _has_deep_brackets(bare: bytes) -> bool:
 
 
 def _too_deep(source: str, error_type: type[BaftError]) -> BaftError:
-    problem = f"{source} is nested too deeply: the limit is {MAX_NESTING} levels."
+    problem = f"{source}: the file is nested too deeply; the limit is {MAX_NESTING} levels."
     return error_type(problem, hint="Check its brackets and dotted keys.")
 
 
 def _too_long(source: str, error_type: type[BaftError]) -> BaftError:
-    problem = f"{source} has a number or key that is too long: the limit is {MAX_TOKEN_LENGTH:,} characters."
+    problem = f"{source}: a number or key is too long; the limit is {MAX_TOKEN_LENGTH:,} characters."
     return error_type(problem, hint="Shorten it.")
 
 

@@ -112,7 +112,9 @@ class CapacityPlan:
             deduplicate=deduplicate,
             device=device,
         )
-        divided = assign_deduplicated(layout, windows)
+        assignments = (estimate.assignment for estimate in choice.estimates)
+        divided = next((one for one in assignments if one.mode == "divided"), None)
+        divided = divided or assign_deduplicated(layout, windows)
         chosen = choice.selected.assignment
         return CapacityPlan(
             source=source,

@@ -6,6 +6,7 @@ import statistics
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from itertools import combinations
+from math import prod
 from typing import TYPE_CHECKING
 
 from baftd.display import format_bytes
@@ -97,8 +98,9 @@ def saver_rows(layout: Layout, assignment: Assignment) -> list[SaverRow]:
     places = [layout.place(rank) for rank in range(layout.world)]
     coordinates = [place.coordinates if place is not None else {} for place in places]
     groups: dict[tuple[tuple[tuple[int, ...], ...], tuple[str, ...], int], tuple[int, dict[int, int]]] = {}
+    stage_sets = [tuple(sorted(stages_of(layout, rank))) for rank in range(layout.world)]
     for one in assignment.classes:
-        stages = tuple(sorted({tuple(sorted(stages_of(layout, rank))) for rank in one.holders}))
+        stages = tuple(sorted({stage_sets[rank] for rank in one.holders}))
         key = stages, _replication_axes(one.holders, coordinates), len(one.holders)
         unique_bytes, bytes_by_rank = groups.setdefault(key, (0, {}))
         for rank, nbytes in one.taken.items():
@@ -131,12 +133,11 @@ def _replication_axes(holders: Sequence[int], coordinates: Sequence[Mapping[str,
         return ()
     # The expert axes are a second view of the same ranks. Use them only if the regular axes are not enough.
     candidates = sorted(coordinates[holders[0]], key=lambda axis: (axis in ("ep", "etp", "edp"), axis))
-    varying = [axis for axis in candidates if len({coordinates[rank].get(axis) for rank in holders}) > 1]
+    values = {axis: len({coordinates[rank].get(axis) for rank in holders}) for axis in candidates}
+    varying = [axis for axis in candidates if values[axis] > 1]
     for count in range(1, len(varying) + 1):
         for axes in combinations(varying, count):
-            sizes = 1
-            for axis in axes:
-                sizes *= len({coordinates[rank].get(axis) for rank in holders})
+            sizes = prod(values[axis] for axis in axes)
             if sizes == len(holders) == len({tuple(coordinates[rank].get(axis) for axis in axes) for rank in holders}):
                 return axes
     return ()

@@ -21,14 +21,17 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from itertools import accumulate
 from math import lcm, prod
 from typing import TypeAlias
 
 from baftd.checkpoint.sharding.layout import Layout, LayoutBuilder, RankPosition, ShardingSpec
-from baftd.checkpoint.sharding.mesh import ParallelDescription
+from baftd.checkpoint.sharding.mesh import Mesh, ParallelDescription
 from baftd.checkpoint.sharding.ranges import Box, flat_boxes, volume
+from baftd.checkpoint.sharding.tensor_layout import RankSet
 from baftd.errors import UsageError
 from baftd.formats.transformer import Parameter, TransformerShape
+from baftd.limits import MAX_RANGES
 
 __all__ = ["ADAM", "VOCABULARY_MULTIPLE", "flat_parts", "megatron_layout", "stage_runs"]
 
@@ -42,8 +45,8 @@ _BUCKET_MULTIPLE = 128
 
 _Groups: TypeAlias = "tuple[tuple[tuple[Box, ...], tuple[int, ...]], ...]"
 """Pairs of boxes and the ranks that hold them."""
-_Flat: TypeAlias = "tuple[tuple[int, int], ...]"
-"""The (start, stop) that each data-parallel rank owns of a parameter's local shard. Equal bounds mean nothing."""
+_Flat: TypeAlias = "tuple[tuple[int, int, int], ...]"
+"""(data-parallel rank, start, stop) for each rank that owns a part of a parameter's local shard."""
 
 
 def megatron_layout(
@@ -72,9 +75,11 @@ def megatron_layout(
     """
     _check(shape, parallel)
     padded = -(-shape.vocab // (vocabulary_multiple * parallel.tp)) * vocabulary_multiple * parallel.tp
-    chunks = [_Chunk(parallel, stage, bucket) for stage in range(parallel.virtual_stages)]
+    runs = stage_runs(shape.layers, parallel.virtual_stages, stage_layers)
+    grids = _grids(parallel)
+    chunks = [_Chunk(*grids[stage % parallel.pp], len(runs) > 1, bucket) for stage in range(len(runs))]
     order: dict[str, tuple[Parameter, list[_Chunk]]] = {}
-    for parameter, stages in _placed(shape, stage_runs(shape.layers, parallel.virtual_stages, stage_layers)):
+    for parameter, stages in _placed(shape, runs):
         if parameter.vocabulary:
             parameter = replace(parameter, shape=(padded, *parameter.shape[1:]))
         order[parameter.name] = parameter, [chunks[stage] for stage in stages]
@@ -113,7 +118,7 @@ def stage_runs(layers: int, stages: int, stage_layers: Sequence[int] = ()) -> tu
         raise UsageError(f"layers are given for {len(stage_layers)} stages, but there are {stages} (pp x vpp).")
     if sum(stage_layers) != layers or min(stage_layers) < 0:
         raise UsageError(f"the stages have {sum(stage_layers)} layers in total, but the model has {layers}.")
-    ends = [sum(stage_layers[: number + 1]) for number in range(stages)]
+    ends = accumulate(stage_layers)
     return tuple(range(end - count, end) for end, count in zip(ends, stage_layers, strict=True))
 
 
@@ -128,6 +133,8 @@ def _suggestion(layers: int, stages: int) -> str:
 
 def _check(shape: TransformerShape, parallel: ParallelDescription) -> None:
     """Raise UsageError for a configuration that Megatron would reject."""
+    if parallel.world * parallel.vpp > MAX_RANGES:
+        raise UsageError(f"{parallel.world} ranks x vpp {parallel.vpp} exceed the limit of {MAX_RANGES:,} chunks.")
     for value, label in ((shape.heads, "heads"), (shape.key_heads, "key-value heads")):
         if value % parallel.tp:
             raise UsageError(f"{value} {label} do not divide among tp = {parallel.tp} ranks.")
@@ -189,21 +196,31 @@ class _Grid:
         return len(self.blocks[0])
 
 
+def _grids(parallel: ParallelDescription) -> list[tuple[_Grid, _Grid]]:
+    """Return the dense and the expert grid of each pipeline rank."""
+
+    def by_stage(mesh: Mesh, groups: Sequence[tuple[int, ...]], axis: str, size: int, ep: int) -> Iterator[_Grid]:
+        blocks: list[list[tuple[tuple[int, ...], int, int]]] = [[] for _ in range(parallel.pp)]
+        for group in groups:
+            at = mesh.coordinates(group[0])
+            blocks[parallel.dense.coordinates(group[0])["pp"]].append((RankSet.of(group), at[axis], at.get("ep", 0)))
+        for stage in blocks:
+            ranks, tensor, expert = zip(*stage, strict=True)
+            yield _Grid(ranks, tensor, expert, size, ep)
+
+    dense = list(by_stage(parallel.dense, parallel.data_parallel_groups(), "tp", parallel.tp, 1))
+    expert = by_stage(parallel.expert, parallel.expert_data_parallel_groups(), "etp", parallel.expert_tp, parallel.ep)
+    return list(zip(dense, expert, strict=True))
+
+
 class _Chunk:
     """One model chunk: the parameters of a virtual stage, the ranks that hold it, and its flat buffers."""
 
-    def __init__(self, parallel: ParallelDescription, stage: int, bucket: int) -> None:
+    def __init__(self, dense: _Grid, expert: _Grid, has_multiple_stages: bool, bucket: int) -> None:
         self.parameters: list[Parameter] = []
+        self._dense, self._expert = dense, expert
         self._bucket = bucket
-        self._has_multiple_stages = parallel.virtual_stages > 1
-        ranks = frozenset(parallel.ranks_of_stage(stage))
-        dense = [group for group in parallel.data_parallel_groups() if group[0] in ranks]
-        at = [parallel.dense.coordinates(group[0]) for group in dense]
-        self._dense = _Grid(tuple(dense), tuple(c["tp"] for c in at), (0,) * len(at), parallel.tp, 1)
-        groups = [group for group in parallel.expert_data_parallel_groups() if group[0] in ranks]
-        at = [parallel.expert.coordinates(group[0]) for group in groups]
-        places = tuple(c["etp"] for c in at), tuple(c["ep"] for c in at)
-        self._expert = _Grid(tuple(groups), *places, parallel.expert_tp, parallel.ep)
+        self._has_multiple_stages = has_multiple_stages
         self._owned: dict[str, _Flat] | None = None
 
     def replicated(self, parameter: Parameter) -> _Groups:
@@ -216,11 +233,10 @@ class _Chunk:
             self._owned = {}
             for expert in (False, True):
                 self._owned.update(self._buffer([p for p in self.parameters if p.expert == expert]))
-        owned = [(index, part) for index, part in enumerate(self._owned[parameter.name]) if part[0] < part[1]]
         return tuple(
-            (flat_parts(boxes, *part), (block[index],))
+            (flat_parts(boxes, start, stop), (block[index],))
             for boxes, block in zip(self._boxes(parameter), self._grid(parameter).blocks, strict=True)
-            for index, part in owned
+            for index, start, stop in self._owned[parameter.name]
         )
 
     def _grid(self, parameter: Parameter) -> _Grid:
@@ -260,8 +276,10 @@ class _Chunk:
         for name, start, stop, number in placed:
             first, end = buckets[number]
             part = (end - first) // grid.replicas
-            parts = [(max(low, start) - start, min(low + part, stop) - start) for low in range(first, end, part)]
-            owned[name] = tuple((low, high) if low < high else (0, 0) for low, high in parts)
+            owned[name] = tuple(
+                (index, max(first + index * part, start) - start, min(first + (index + 1) * part, stop) - start)
+                for index in range((start - first) // part, -(-(stop - first) // part))
+            )
         return owned
 
 

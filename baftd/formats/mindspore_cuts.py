@@ -15,6 +15,7 @@ of MindSpore 2.10. `tests/data/mindspore` has slices that MindSpore itself produ
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
+from itertools import accumulate
 from math import prod
 from typing import TYPE_CHECKING, NoReturn
 
@@ -23,7 +24,7 @@ from baftd.errors import LayoutError
 from baftd.formats.mindspore_strategy import TensorStrategy
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
+    from collections.abc import Iterable, Iterator, Sequence
 
     from baftd.checkpoint.sharding.ranges import Box
 
@@ -158,33 +159,34 @@ class Cut:
         Raises:
             LayoutError: `problem` reports that the sharding is invalid.
         """
+        return next(self._boxes((device,), tensor, rank, source))
+
+    def _boxes(self, devices: Iterable[int], tensor: str, rank: int, source: str) -> Iterator[Box]:
         problem = self.problem()
         if problem:
             self._fail(problem, tensor, rank, source)
-        shape = self._global_shape()
-        at = coordinates(self.dev_matrix, device)
-        box = []
-        for dimension, (size, parts) in enumerate(zip(shape, self.parts, strict=True)):
-            index = self._index(dimension, at)
-            if dimension == 0 and self.split_shape:
-                start = sum(self.split_shape[:index])
-                box.append((start, start + self.split_shape[index]))
-                continue
-            box.append((index * (size // parts), (index + 1) * (size // parts)))
-        if self.shards == 1:
-            return tuple(box)
-        replica = 0
-        for axis in self.replica_axes:
-            replica = replica * self.dev_matrix[axis] + at[axis]
-        start, stop = box[0]
-        rows = (stop - start) // self.shards
-        start += replica % self.shards * rows
-        box[0] = (start, start + rows)
-        return tuple(box)
+        lengths = [size // parts for size, parts in zip(self._global_shape(), self.parts, strict=True)]
+        starts = list(accumulate(self.split_shape, initial=0))
+        shards, replica_axes = self.shards, self.replica_axes
+        for device in devices:
+            at = coordinates(self.dev_matrix, device)
+            box = []
+            for dimension, length in enumerate(lengths):
+                index = self._index(dimension, at)
+                is_manual = dimension == 0 and self.split_shape
+                box.append((starts[index], starts[index + 1]) if is_manual else (index * length, (index + 1) * length))
+            if shards > 1:
+                replica = 0
+                for axis in replica_axes:
+                    replica = replica * self.dev_matrix[axis] + at[axis]
+                rows = lengths[0] // shards
+                start = box[0][0] + replica % shards * rows
+                box[0] = (start, start + rows)
+            yield tuple(box)
 
     def strategy(self, name: str) -> TensorStrategy:
         """Return this sharding as the strategy file entry for parameter `name`."""
-        offsets = tuple(sum(self.split_shape[:part]) for part in range(len(self.split_shape)))
+        offsets = tuple(accumulate(self.split_shape, initial=0))[:-1]
         step = self.shard_step
         if step is None:
             step = self._step() if self.shards > 1 else 0
@@ -206,8 +208,7 @@ class Cut:
 
     def boxes(self, *, tensor: str, rank: int, source: str = "") -> tuple[Box, ...]:
         """Return the block of each device in the stage that starts at `rank`. Raise LayoutError like `box`."""
-        devices = range(self.devices)
-        return tuple(self.box(device, tensor=tensor, rank=rank + device, source=source) for device in devices)
+        return tuple(self._boxes(range(self.devices), tensor, rank, source))
 
     def problem(self) -> str:
         """Return why this sharding is invalid, or an empty string if it is valid."""
@@ -293,11 +294,16 @@ def cuts_of_tensors(tensors: Iterable[TensorStrategy]) -> dict[str, Cut]:
         )
         for tensor in tensors
     }
-    for name in [name for name, cut in cuts.items() if cut.split_shape]:
+    related = {name: [name] for name, cut in cuts.items() if cut.split_shape}
+    for other in cuts if related else ():
+        for suffix in (other[at + 1 :] for at, character in enumerate(other) if character == "."):
+            related.get(suffix, []).append(other)
+    for name, others in related.items():
         manual = cuts[name]
-        for other, cut in cuts.items():
+        for other in others:
+            cut = cuts[other]
             same_layout = (cut.dev_matrix, cut.tensor_map) == (manual.dev_matrix, manual.tensor_map)
-            if other == name or (other.endswith(f".{name}") and same_layout and not cut.split_shape):
+            if other == name or (same_layout and not cut.split_shape):
                 cuts[other] = cut.with_rows(manual.split_shape)
     return cuts
 

@@ -24,6 +24,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, NoReturn
 
+from baftd.checkpoint.model.ids import MAX_WORLD
 from baftd.checkpoint.sharding.layout import Layout, LayoutBuilder
 from baftd.checkpoint.sharding.ranges import format_boxes
 from baftd.checkpoint.sharding.tensor_layout import RankPosition, ShardingSpec
@@ -34,6 +35,7 @@ from baftd.formats.mindspore_job import JobCuts
 from baftd.formats.mindspore_parameters import cuts_of_parameter_layouts
 from baftd.formats.mindspore_strategy import StrategyFile, TensorStrategy, parse_strategy
 from baftd.formats.mindspore_types import tag_of
+from baftd.limits import MAX_RANGES
 
 if TYPE_CHECKING:
     from baftd.checkpoint.sharding.ranges import Box
@@ -65,6 +67,10 @@ def devices_of_stage(world: int, stages: int) -> int:
         raise LayoutError(
             f"{world} ranks cannot be divided into {stages} equal pipeline stages.",
             hint="Specify the number of ranks or stages of the whole job (baftd plan: --world, --pp).",
+        )
+    if world > MAX_WORLD:
+        raise LayoutError(
+            f"the job has {world:,} ranks, but the limit is {MAX_WORLD:,}.", hint="Check dev_matrix and the stages."
         )
     return world // stages
 
@@ -233,27 +239,29 @@ class Job:
         self.devices = devices_of_stage(world, stages)
         self.stages = [_Stage(stage * self.devices) for stage in range(stages)]
         self.leave_out = tuple(leave_out)
-        self._cuts_by_file: dict[int, dict[str, Cut]] = {}
+        self._cuts_by_file: dict[int, tuple[bool, tuple[int, ...], dict[str, Cut]]] = {}
+        self._replicas: dict[int, list[set[int]]] = {}
 
     def take_file(self, rank: int, file: StrategyFile, source: str) -> None:
         """Add one rank's strategy file."""
-        if file.merged:
+        if id(file) not in self._cuts_by_file:  # thousands of ranks share a file
+            self._cuts_by_file[id(file)] = file.merged, file.stages, cuts_of_tensors(file.tensors.values())
+        merged, file_stages, cuts = self._cuts_by_file[id(file)]
+        if merged:
             raise LayoutError(
                 f"{source}: expected the strategy file of rank {rank}, got a merged strategy file.",
                 hint="Pass it as the merged file of the whole job.",
                 rank=rank,
             )
         stage = rank // self.devices
-        other = [file_stage for file_stage in file.stages if file_stage != stage]
+        other = [file_stage for file_stage in file_stages if file_stage != stage]
         if other:
             raise LayoutError(
                 f"{source}: the file is for pipeline stage {other[0]}, but with {self.world} ranks in "
                 f"{len(self.stages)} stages rank {rank} is in stage {stage}: it is from another rank or job.",
                 rank=rank,
             )
-        if id(file) not in self._cuts_by_file:
-            self._cuts_by_file[id(file)] = cuts_of_tensors(file.tensors.values())
-        self.take(rank, self._cuts_by_file[id(file)], source)
+        self.take(rank, cuts, source)
 
     def take_merged(self, file: StrategyFile) -> None:
         """Add the merged strategy file of all ranks."""
@@ -417,6 +425,11 @@ class Job:
         """Shard every tensor, check the group files, and build the layout."""
         boxes: dict[tuple[int, Cut], tuple[Box, ...]] = {}
         by_tensor: dict[str, list[tuple[int, Cut]]] = {}
+        if (total := self.devices * sum(len(set(self._cuts(stage).values())) for stage in self.stages)) > MAX_RANGES:
+            raise LayoutError(
+                f"{self.stages[0].source}: too many ranges: {total}, and the limit is {MAX_RANGES}.",
+                hint="Check dev_matrix. Each distinct shape and sharding has a range on every rank of its stage.",
+            )
         for number, stage in enumerate(self.stages):
             for name, cut in self._cuts(stage).items():
                 key = (number, cut)
@@ -482,13 +495,23 @@ class Job:
         if rank not in file.restore_ranks:
             why = f"rank {rank} is not among its own replica ranks {list(file.restore_ranks)}"
             raise LayoutError(f"{source}: {why}: the file is from another rank.", rank=rank)
-        for other in range(self.devices):
-            member = number * self.devices + other
+        if number not in self._replicas:
+            columns = [boxes[number, cut] for cut in set(cuts.values())]
+            by_blocks: dict[tuple[Box, ...], set[int]] = {}
+            self._replicas[number] = []
+            for other in range(self.devices):
+                equal = by_blocks.setdefault(tuple(column[other] for column in columns), set())
+                equal.add(number * self.devices + other)
+                self._replicas[number].append(equal)
+        replicas = self._replicas[number][device]
+        claimed = {member for member in file.restore_ranks if member // self.devices == number}
+        wrong = claimed ^ replicas if complete else claimed - replicas
+        if wrong:
+            member = min(wrong)
+            other = member % self.devices
             differs = next(
                 (name for name, cut in cuts.items() if boxes[number, cut][device] != boxes[number, cut][other]), None
             )
-            if (differs is None) == (member in file.restore_ranks) or (differs is None and not complete):
-                continue
             name = differs or min(cuts, default="")
             mine, theirs = (
                 format_boxes([boxes[number, cuts[name]][at]]) if name else "nothing" for at in (device, other)

@@ -306,7 +306,7 @@ def test_ranges_that_make_no_layout(tensor: dict[str, Any], rank: int | None, wo
         ("world = ", "toml", "f is not valid TOML: Invalid value (at"),
         ("{", "json", "f is not valid JSON: Expecting"),
         ('{"world": 1, "world": 2}', "json", "f: duplicate key 'world'"),
-        ("[" * 100_000, "json", "f is nested too deep"),
+        ("[" * 100_000, "json", "f: the file is nested too deep"),
         ("[]", "json", "f is not a layout file: the top level must be a table"),
     ],
 )

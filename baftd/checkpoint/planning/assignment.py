@@ -13,6 +13,9 @@ too large for this bound. Loads count only tensors, not the auxiliary state that
 Tensors can be exempt from splitting (`unsplit`: one rank saves each whole range) or from deduplication (`no_dedup`:
 every holder saves its range).
 
+Classes and nodes that differ only in their ranks are solved once, and a rank's ranges are listed on demand, so the
+cost does not grow with tensors times ranks.
+
 The result is deterministic across machines, so nodes exchange its digest instead of the assignment.
 """
 
@@ -22,17 +25,17 @@ import hashlib
 import heapq
 import json
 from collections import defaultdict
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import cached_property
+from functools import cache, cached_property
 from math import prod
-from typing import TYPE_CHECKING, Literal, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Literal, NamedTuple, TypeAlias, TypeVar
 
 import numpy as np
 
 from baftd.checkpoint.planning.balance import balance_loads
 from baftd.checkpoint.planning.node_dedup import choose_savers
-from baftd.checkpoint.sharding.ranges import Box, Cell, flat_boxes, format_box, volume
+from baftd.checkpoint.sharding.ranges import Box, Cell, flat_boxes, format_box, full_box, volume
 from baftd.errors import UsageError
 
 if TYPE_CHECKING:
@@ -55,6 +58,8 @@ __all__ = [
 ]
 
 AssignmentMode: TypeAlias = Literal["divided", "node", "all"]
+
+_T = TypeVar("_T")
 
 SLACK = 64
 """A rank may exceed its exact quota by 1 / SLACK of its load, so that splits can fall between rows."""
@@ -121,6 +126,35 @@ class _TensorGroup(NamedTuple):
     """True if their cells must not be split."""
 
 
+class _OnDemand(Mapping[int, _T]):
+    """A value for each of some ranks, computed on first use."""
+
+    def __init__(self, ranks: Iterable[int], compute: Callable[[int], _T]) -> None:
+        self._ranks = dict.fromkeys(sorted(ranks))
+        self._compute = cache(compute)
+
+    def __getitem__(self, rank: int) -> _T:
+        if rank not in self._ranks:
+            raise KeyError(rank)
+        return self._compute(rank)
+
+    def __iter__(self) -> Iterator[int]:
+        return iter(self._ranks)
+
+    def __len__(self) -> int:
+        return len(self._ranks)
+
+
+@dataclass
+class _Share:
+    """What one rank saves of the ranges that it holds with others. The `cell` of a piece indexes those ranges."""
+
+    nbytes: int = 0
+    entries: int = 0
+    name_bytes: int = 0
+    pieces: list[CellPiece] = field(default_factory=list)
+
+
 @dataclass(frozen=True, eq=False)
 class Assignment:
     """The ranges of a layout that each rank saves. Create it with one of the `assign_` functions.
@@ -146,23 +180,21 @@ class Assignment:
     """The lowest possible peak `fill` among ranks with a window if elements were divisible, or 0 if no rank has one."""
     _groups: tuple[_TensorGroup, ...]
     _pieces: Mapping[int, tuple[CellPiece, ...]]
-    _shared_in_node: Collection[tuple[int, int]] = frozenset()
-    """(group, rank) for the ranges that the rank shares with others on a node that deduplicates."""
+    _shared_in_node: Mapping[int, Collection[tuple[int, ...]]] = field(default_factory=dict)
+    """For each rank, the holders of the ranges that it shares with others on a node that deduplicates."""
     _saved_for_node: Mapping[int, Sequence[SavedRange]] = field(default_factory=dict)
     """Those of these ranges that each rank saves."""
 
     def ranges_of(self, rank: int) -> tuple[SavedRange, ...]:
         """Return the ranges that a rank saves, sorted by tensor and box. The result is not cached."""
         ranges = list(self._saved_for_node.get(rank, ()))
-        for index in self._groups_of.get(rank, ()):
-            group = self._groups[index]
-            if (index, rank) in self._shared_in_node:
-                continue
-            if self.mode != "divided" or not group.replicated:
-                boxes: Sequence[Box] = group.holding.held[rank]
-            else:
-                boxes = self._sole[index].get(rank, ())
-            ranges += [SavedRange(tensor, box) for tensor in group.tensors for box in boxes]
+        for holders in self._holders_with.get(rank, ()):
+            for index, held in self._parts[holders]:
+                group = self._groups[index]
+                if group.replicated and holders in self._shared_in_node.get(rank, ()):
+                    continue
+                boxes = self._sole[index].get(rank, ()) if self.mode == "divided" and group.replicated else held
+                ranges += [SavedRange(tensor, box) for box in boxes for tensor in group.tensors]
         for piece in self._pieces.get(rank, ()):
             cell = self.layout.tensors[piece.tensor].cells()[piece.cell]
             ranges += [SavedRange(piece.tensor, box) for box in _boxes(cell.box, piece.start, piece.stop)]
@@ -239,9 +271,7 @@ class Assignment:
     @cached_property
     def held(self) -> tuple[tuple[int, int], ...]:
         """The number of ranges that each rank holds (saved or not), and the size of their names."""
-        entries, names = [0] * len(self.loads), [0] * len(self.loads)
-        for group in self._groups:
-            _add_held(group, [0] * len(self.loads), entries, names)
+        _, entries, names = _held_totals(self._groups, len(self.loads))
         return tuple(zip(entries, names, strict=True))
 
     @cached_property
@@ -249,11 +279,21 @@ class Assignment:
         return frozenset(rank for rank in range(len(self.loads)) if self.fill(rank) is None)
 
     @cached_property
-    def _groups_of(self) -> Mapping[int, list[int]]:
-        by_rank: dict[int, list[int]] = defaultdict(list)
+    def _parts(self) -> Mapping[tuple[int, ...], list[tuple[int, tuple[Box, ...]]]]:
+        """For each set of ranks, the (group, boxes) that exactly these hold."""
+        parts: dict[tuple[int, ...], list[tuple[int, tuple[Box, ...]]]] = defaultdict(list)
         for index, group in enumerate(self._groups):
-            for rank in group.holding.rank_array.tolist():
-                by_rank[rank].append(index)
+            for ranks, boxes in zip(group.holding.ranks, group.holding.pattern.parts, strict=True):
+                parts[ranks].append((index, boxes))
+        return parts
+
+    @cached_property
+    def _holders_with(self) -> Mapping[int, list[tuple[int, ...]]]:
+        """For each rank, the keys of `_parts` that include it."""
+        by_rank: dict[int, list[tuple[int, ...]]] = defaultdict(list)
+        for ranks in self._parts:
+            for rank in ranks:
+                by_rank[rank].append(ranks)
         return by_rank
 
     @cached_property
@@ -282,11 +322,10 @@ def assign_deduplicated(
     """
     capacities = None if capacity is None else _validate_capacity(layout.world, capacity)
     groups = _group_tensors(layout, frozenset(unsplit), frozenset(no_dedup))
-    loads, entries, names = ([0] * layout.world for _ in range(3))
+    loads, entries, names = _held_totals((group for group in groups if not group.replicated), layout.world)
     members: dict[tuple[int, ...], list[tuple[int, int, int]]] = defaultdict(list)  # holders -> (bytes, group, cell)
     for group_index, group in enumerate(groups):
         if not group.replicated:
-            _add_held(group, loads, entries, names)
             continue
         count = len(group.tensors)
         for index, (box, holders) in enumerate(group.holding.cells):
@@ -311,19 +350,29 @@ def assign_deduplicated(
             quota[rank] += part
             classes_of[rank] += 1
     slack = [quota[rank] // (SLACK * max(1, classes_of[rank])) for rank in range(layout.world)]
-    pieces: dict[int, list[CellPiece]] = defaultdict(list)
+    solve = cache(lambda cells, targets: _assign_cells(layout, groups, cells, targets))
+    shares: dict[int, list[tuple[_Share, list[tuple[int, int, int]]]]] = defaultdict(list)
     for holders, size, parts in zip(shared, sizes, quotas, strict=True):
-        assigned = _assign_cells(members[holders], groups, parts, slack, pieces)
+        ordered = sorted(members[holders], key=lambda member: (-member[0], member[1], member[2]))
+        cells = tuple((group, _sides(groups[group].holding.cells[index].box)) for _, group, index in ordered)
+        ranks = sorted(parts)
+        assigned = {}
+        for rank, share in zip(ranks, solve(cells, tuple((parts[one], slack[one]) for one in ranks)), strict=True):
+            if share.pieces:
+                shares[rank].append((share, ordered))
+                assigned[rank] = share.nbytes
+                loads[rank] += share.nbytes
+                entries[rank] += share.entries
+                names[rank] += share.name_bytes
         classes.append(ReplicaClass(holders, size, assigned))
-        for rank, nbytes in assigned.items():
-            loads[rank] += nbytes
-    for rank, rank_pieces in pieces.items():
-        for piece in rank_pieces:
-            tensor = layout.tensors[piece.tensor]
-            # A piece that begins or ends within a row is several boxes.
-            boxes = len(_boxes(tensor.cells()[piece.cell].box, piece.start, piece.stop))
-            entries[rank] += boxes
-            names[rank] += boxes * header_name_bytes(tensor.name)
+
+    def pieces_of(rank: int) -> tuple[CellPiece, ...]:
+        return tuple(
+            CellPiece(tensor, ordered[cell][2], start, stop)
+            for share, ordered in shares[rank]
+            for tensor, cell, start, stop in share.pieces
+        )
+
     fills = (quota[rank] / weights[rank] for rank in range(layout.world) if weights[rank])
     return Assignment(
         layout=layout,
@@ -335,7 +384,7 @@ def assign_deduplicated(
         classes=tuple(sorted(classes, key=lambda replica_class: replica_class.holders)),
         optimum=max(fills, default=0.0),
         _groups=groups,
-        _pieces={rank: tuple(rank_pieces) for rank, rank_pieces in sorted(pieces.items())},
+        _pieces=_OnDemand(shares, pieces_of),
     )
 
 
@@ -343,12 +392,11 @@ def assign_to_all_holders(layout: Layout, capacity: Mapping[int, int] | None = N
     """Assign every range to all of its holders. `capacity` only affects `Assignment.fill`."""
     capacities = None if capacity is None else _validate_capacity(layout.world, capacity)
     groups = _group_tensors(layout)
-    loads, entries, names, unique = ([0] * layout.world for _ in range(4))
+    loads, entries, names = _held_totals(groups, layout.world)
+    unique, _, _ = _held_totals((group for group in groups if not group.replicated), layout.world)
     sizes: dict[tuple[int, ...], int] = defaultdict(int)
     for group in groups:
-        _add_held(group, loads, entries, names)
         if not group.replicated:
-            _add_held(group, unique)
             continue
         for box, holders in group.holding.cells:
             sizes[holders] += volume(box) * group.itemsize * len(group.tensors)
@@ -379,46 +427,73 @@ def assign_per_node(
     `capacity` only affects `Assignment.fill`.
     """
     full = assign_to_all_holders(layout, capacity)
-    loads, entries, names = dict(enumerate(full.loads)), list(full.entries), list(full.name_bytes)
+    groups = full._groups
+    loads, entries, names = list(full.loads), list(full.entries), list(full.name_bytes)
     sizes: dict[tuple[int, ...], int] = defaultdict(int)
     taken: dict[tuple[int, ...], dict[int, int]] = defaultdict(lambda: defaultdict(int))
-    shared: set[tuple[int, int]] = set()
-    items: list[tuple[int, SavedRange, list[int], tuple[int, ...]]] = []  # bytes, range, local holders, all holders
-    for index, group in enumerate(full._groups):
-        pattern = group.holding.pattern
-        for ranks, boxes, elements in zip(group.holding.ranks, pattern.parts, pattern.elements, strict=True):
-            nbytes = elements * group.itemsize * len(group.tensors)
-            for holders in [ranks] if group.replicated else [(rank,) for rank in ranks]:
-                sizes[holders] += nbytes
-                by_node: dict[str, list[int]] = defaultdict(list)
-                for rank in holders:
-                    by_node[node_of_rank[rank]].append(rank)
-                for node, local in by_node.items():
-                    if len(local) == 1 or node not in nodes:
-                        for rank in local:
-                            taken[holders][rank] += nbytes
-                        continue
-                    for rank in local:
-                        shared.add((index, rank))
-                        loads[rank] -= nbytes
-                        entries[rank] -= len(boxes) * len(group.tensors)
-                        names[rank] -= len(boxes) * group.name_bytes
-                    for box in boxes:
-                        size = volume(box) * group.itemsize
-                        items += [(size, SavedRange(tensor, box), local, holders) for tensor in group.tensors]
-    items.sort(key=lambda item: (-item[0], item[1]))
-    savers = choose_savers(((size, local) for size, _, local, _ in items), loads)
-    saved: dict[int, list[SavedRange]] = defaultdict(list)
-    for (size, saved_range, _, holders), rank in zip(items, savers, strict=True):
-        saved[rank].append(saved_range)
-        taken[holders][rank] += size
-        entries[rank] += 1
-        names[rank] += header_name_bytes(layout.tensors[saved_range.tensor].name)
+    shared: dict[int, set[tuple[int, ...]]] = defaultdict(set)
+    sharing: dict[str, dict[tuple[int, ...], list[int]]] = defaultdict(dict)  # node -> all holders -> local ones
+    for holders, parts in full._parts.items():
+        replicated = _totals((groups[index], boxes) for index, boxes in parts if groups[index].replicated)
+        volatile = _totals((groups[index], boxes) for index, boxes in parts)[0] - replicated[0]
+        sizes[holders] += replicated[0]
+        by_node: dict[str, list[int]] = defaultdict(list)
+        for rank in holders:
+            by_node[node_of_rank[rank]].append(rank)
+            if volatile:
+                sizes[rank,] += volatile
+                taken[rank,][rank] += volatile
+        for node, local in by_node.items() if replicated[0] else ():
+            if len(local) == 1 or node not in nodes:
+                for rank in local:
+                    taken[holders][rank] += replicated[0]
+                continue
+            sharing[node][holders] = local
+            for rank in local:
+                shared[rank].add(holders)
+                loads[rank] -= replicated[0]
+                entries[rank] -= replicated[1]
+                names[rank] -= replicated[2]
+
+    solve_ranges = cache(lambda ranges, savers, base: _assign_whole(layout, groups, ranges, savers, base))
+
+    @cache
+    def solve(
+        sets: tuple[tuple[int, ...], ...], savers: tuple[tuple[int, ...], ...], base: tuple[int, ...]
+    ) -> tuple[list[Box], dict[tuple[int, int], _Share]]:
+        ranges = sorted(
+            (index, box, number)
+            for number, holders in enumerate(sets)
+            for index, boxes in full._parts[holders]
+            if groups[index].replicated
+            for box in boxes
+        )
+        shapes = tuple((index, volume(box), number) for index, box, number in ranges)
+        return [box for _, box, _ in ranges], solve_ranges(shapes, savers, base)
+
+    shares: dict[int, list[tuple[_Share, list[Box]]]] = defaultdict(list)
+    for local_of in sharing.values():
+        ranks = sorted({rank for local in local_of.values() for rank in local})
+        position = {rank: number for number, rank in enumerate(ranks)}
+        sets = tuple(local_of)
+        savers = tuple(tuple(position[rank] for rank in local) for local in local_of.values())
+        node_boxes, solution = solve(sets, savers, tuple(loads[rank] for rank in ranks))
+        for (number, saver), share in solution.items():
+            rank = ranks[saver]
+            shares[rank].append((share, node_boxes))
+            taken[sets[number]][rank] += share.nbytes
+            loads[rank] += share.nbytes
+            entries[rank] += share.entries
+            names[rank] += share.name_bytes
+
+    def saved_by(rank: int) -> list[SavedRange]:
+        return [SavedRange(piece.tensor, boxes[piece.cell]) for share, boxes in shares[rank] for piece in share.pieces]
+
     assignment = Assignment(
         layout=layout,
         mode="node",
         capacity=full.capacity,
-        loads=tuple(loads.values()),
+        loads=tuple(loads),
         entries=tuple(entries),
         name_bytes=tuple(names),
         classes=tuple(ReplicaClass(key, sizes[key], dict(taken[key])) for key in sorted(sizes) if sizes[key]),
@@ -426,7 +501,7 @@ def assign_per_node(
         _groups=full._groups,
         _pieces={},
         _shared_in_node=shared,
-        _saved_for_node=saved,
+        _saved_for_node=_OnDemand(shares, saved_by),
     )
     object.__setattr__(assignment, "optimum", assignment.peak)  # The plan ignores the capacities.
     return assignment
@@ -550,18 +625,33 @@ def _group_tensors(
     )
 
 
-def _add_held(
-    group: _TensorGroup, loads: list[int], entries: list[int] | None = None, names: list[int] | None = None
-) -> None:
-    """Add a group that every holder saves in full to the per-rank totals."""
-    count = len(group.tensors)
-    pattern = group.holding.pattern
-    for ranks, boxes, elements in zip(group.holding.ranks, pattern.parts, pattern.elements, strict=True):
+def _totals(parts: Iterable[tuple[_TensorGroup, Sequence[Box]]]) -> tuple[int, int, int]:
+    """Return the bytes, the number of ranges and the size of their names, for these boxes of each group's tensors."""
+    nbytes = entries = names = 0
+    for group, boxes in parts:
+        nbytes += sum(map(volume, boxes)) * group.itemsize * len(group.tensors)
+        entries += len(boxes) * len(group.tensors)
+        names += len(boxes) * group.name_bytes
+    return nbytes, entries, names
+
+
+def _held_totals(groups: Iterable[_TensorGroup], world: int) -> tuple[list[int], list[int], list[int]]:
+    """Return the `_totals` of what each rank holds of the groups."""
+    by_holders: dict[tuple[int, ...], list[int]] = defaultdict(lambda: [0, 0, 0])
+    for group in groups:
+        count, pattern = len(group.tensors), group.holding.pattern
+        for ranks, boxes, elements in zip(group.holding.ranks, pattern.parts, pattern.elements, strict=True):
+            totals = by_holders[ranks]
+            totals[0] += elements * group.itemsize * count
+            totals[1] += len(boxes) * count
+            totals[2] += len(boxes) * group.name_bytes
+    loads, entries, names = ([0] * world for _ in range(3))
+    for ranks, (nbytes, ranges, name_bytes) in by_holders.items():
         for rank in ranks:
-            loads[rank] += elements * group.itemsize * count
-            if entries is not None and names is not None:
-                entries[rank] += len(boxes) * count
-                names[rank] += len(boxes) * group.name_bytes
+            loads[rank] += nbytes
+            entries[rank] += ranges
+            names[rank] += name_bytes
+    return loads, entries, names
 
 
 def _sole_boxes(cells: Sequence[Cell]) -> Mapping[int, list[Box]]:
@@ -572,57 +662,100 @@ def _sole_boxes(cells: Sequence[Cell]) -> Mapping[int, list[Box]]:
     return by_rank
 
 
-def _assign_cells(
-    members: Sequence[tuple[int, int, int]],
+def _assign_whole(
+    layout: Layout,
     groups: Sequence[_TensorGroup],
-    quota: Mapping[int, int],
-    slack: Sequence[int],
-    pieces: dict[int, list[CellPiece]],
-) -> dict[int, int]:
+    ranges: Sequence[tuple[int, int, int]],
+    savers: Sequence[Sequence[int]],
+    base: Sequence[int],
+) -> dict[tuple[int, int], _Share]:
+    """Assign the shared ranges of one node without splitting them, as `plan_node_dedup` does.
+
+    Args:
+        ranges: (group index, elements, index into `savers`) for each range, sorted by group and box.
+        savers: Sets of the node's ranks, as indices into `base`.
+        base: The bytes that each rank saves anyway.
+
+    Returns:
+        The shares by (index into `savers`, index into `base`).
+    """
+    items = sorted(
+        (-elements * groups[group].itemsize, tensor, index)
+        for index, (group, elements, _) in enumerate(ranges)
+        for tensor in groups[group].tensors
+    )
+    chosen = choose_savers(((-size, savers[ranges[index][2]]) for size, _, index in items), dict(enumerate(base)))
+    shares: dict[tuple[int, int], _Share] = defaultdict(_Share)
+    for (size, tensor, index), saver in zip(items, chosen, strict=True):
+        _, elements, number = ranges[index]
+        share = shares[number, saver]
+        share.pieces.append(CellPiece(tensor, index, 0, elements))
+        share.nbytes -= size
+        share.entries += 1
+        share.name_bytes += header_name_bytes(layout.tensors[tensor].name)
+    return shares
+
+
+def _assign_cells(
+    layout: Layout,
+    groups: Sequence[_TensorGroup],
+    cells: Sequence[tuple[int, tuple[int, ...]]],
+    targets: Sequence[tuple[int, int]],
+) -> list[_Share]:
     """Assign the cells of one class, largest first, each to the rank with the largest remaining quota.
 
     The remaining quotas always sum to the unassigned bytes, so some rank can always accept more. A rank exceeds its
     quota at most once, by its slack or by one element.
 
     Args:
-        members: (bytes, group index, cell index) for each cell.
-        quota: The bytes of this class that each rank should save.
+        cells: (group index, shape) for each cell, largest first.
+        targets: (quota, slack) in bytes for each rank, in ascending order of rank.
 
     Returns:
-        The bytes assigned to each rank.
+        The share of each rank.
     """
-    heap = [(-nbytes, rank) for rank, nbytes in quota.items()]
+    heap = [(-quota, saver) for saver, (quota, _) in enumerate(targets)]
     heapq.heapify(heap)
-    assigned: dict[int, int] = defaultdict(int)
-    ordered = sorted(members, key=lambda member: (-member[0], member[1], member[2]))
-    for _, group_index, index in ordered:
+    shares = [_Share() for _ in targets]
+    for index, (group_index, shape) in enumerate(cells):
         group = groups[group_index]
-        box, itemsize = group.holding.cells[index].box, group.itemsize
-        size = volume(box)
+        size, itemsize = prod(shape), group.itemsize
         for tensor in group.tensors:
             offset = 0
             while offset < size:
-                remaining, rank = -heap[0][0], heap[0][1]
-                if group.unsplit or (size - offset) * itemsize <= remaining + slack[rank]:
+                remaining, saver = -heap[0][0], heap[0][1]
+                slack = targets[saver][1]
+                if group.unsplit or (size - offset) * itemsize <= remaining + slack:
                     end = size
                 else:
-                    unit = _split_unit(box, slack[rank] // itemsize)
+                    unit = _split_unit(full_box(shape), slack // itemsize)
                     end = (offset + remaining // itemsize) // unit * unit
                     if end <= offset:
                         end = min(size, offset - offset % unit + unit)
-                rank_pieces = pieces[rank]
-                if offset and rank_pieces and rank_pieces[-1][:2] == (tensor, index) and rank_pieces[-1].stop == offset:
-                    rank_pieces[-1] = rank_pieces[-1]._replace(stop=end)
+                pieces = shares[saver].pieces
+                if offset and pieces and pieces[-1][:2] == (tensor, index) and pieces[-1].stop == offset:
+                    pieces[-1] = pieces[-1]._replace(stop=end)
                 else:
-                    rank_pieces.append(CellPiece(tensor, index, offset, end))
+                    pieces.append(CellPiece(tensor, index, offset, end))
                 added = (end - offset) * itemsize
-                assigned[rank] += added
+                shares[saver].nbytes += added
                 if added < remaining:
-                    heapq.heapreplace(heap, (added - remaining, rank))
+                    heapq.heapreplace(heap, (added - remaining, saver))
                 else:
                     heapq.heappop(heap)
                 offset = end
-    return dict(sorted(assigned.items()))
+    for share in shares:
+        for tensor, index, start, stop in share.pieces:
+            shape = cells[index][1]
+            # A piece that begins or ends within a row is several boxes.
+            boxes = 1 if stop - start == prod(shape) else len(flat_boxes(shape, start, stop))
+            share.entries += boxes
+            share.name_bytes += boxes * header_name_bytes(layout.tensors[tensor].name)
+    return shares
+
+
+def _sides(box: Box) -> tuple[int, ...]:
+    return tuple(stop - start for start, stop in box)
 
 
 def _split_unit(box: Box, limit: int) -> int:
@@ -643,5 +776,5 @@ def _boxes(box: Box, start: int, stop: int) -> list[Box]:
     """Convert elements `[start, stop)` of a box, in row-major order, to boxes in global coordinates."""
     if stop - start == volume(box):
         return [box]
-    local = flat_boxes(tuple(high - low for low, high in box), start, stop)
+    local = flat_boxes(_sides(box), start, stop)
     return [tuple((low + a, low + b) for (a, b), (low, _) in zip(part, box, strict=True)) for part in local]

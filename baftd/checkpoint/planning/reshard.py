@@ -11,7 +11,7 @@ Tensors are matched by name, so optimizer moments follow their parameters. Only 
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import product
 from math import prod
@@ -43,7 +43,7 @@ from baftd.checkpoint.sharding.ranges import (
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from baftd.checkpoint.planning.assignment import Assignment
+    from baftd.checkpoint.planning.assignment import Assignment, SavedRange
     from baftd.checkpoint.sharding.layout import Layout
 
 __all__ = [
@@ -203,7 +203,7 @@ def _plan_read(saved: SavedSet, request: ReadRequest, rank: int | None, load: di
     reads: list[RangeRead] = []
     last: int | None = None
     for box, part in sorted(cells, key=lambda cell: cell[0]):
-        source = _choose_replica(part.holders, rank, last, load)
+        source = _choose_replica(part, rank, last, load)
         last = source.rank
         load[last] = load.get(last, 0) + volume(box) * request.itemsize
         reads.append(RangeRead(source, box))
@@ -217,7 +217,7 @@ def _cover(parts: Sequence[SavedPart], box: Box, rank: int | None) -> tuple[list
         return common, []
     if len(common) > 1:
         # Among overlapping parts, prefer the reader's own, then the largest.
-        common.sort(key=lambda cell: (not _is_held_by(cell[1], rank), -volume(cell[0]), cell[0]))
+        common.sort(key=lambda cell: (cell[1].saved_by(rank) is None, -volume(cell[0]), cell[0]))
     cells: list[tuple[Box, SavedPart]] = []
     uncovered: list[Box] = [box]
     for overlap, part in common:
@@ -235,23 +235,22 @@ def _cover(parts: Sequence[SavedPart], box: Box, rank: int | None) -> tuple[list
     return cells, sorted(uncovered)
 
 
-def _is_held_by(part: SavedPart, rank: int | None) -> bool:
-    return any(tensor.rank == rank for tensor in part.holders)
-
-
-def _choose_replica(
-    holders: Sequence[SavedTensor], rank: int | None, last: int | None, load: Mapping[int, int]
-) -> SavedTensor:
+def _choose_replica(part: SavedPart, rank: int | None, last: int | None, load: Mapping[int, int]) -> SavedTensor:
+    holders = part.holders
     if len(holders) == 1:
         return holders[0]
-    for preferred in (rank, last):
-        for tensor in holders:
-            if tensor.rank == preferred:
-                return tensor
+    preferred = part.saved_by(rank) or part.saved_by(last)
+    if preferred is not None:
+        return preferred
     # Start independent readers at different shards.
     turn = (rank or 0) % len(holders)
-    order = [*holders[turn:], *holders[:turn]]
-    return min(order, key=lambda tensor: load.get(tensor.rank, 0))
+    best, least = holders[turn], load.get(holders[turn].rank, 0)
+    for index in range(turn + 1 - len(holders), turn):
+        if not least:
+            break
+        if (nbytes := load.get(holders[index].rank, 0)) < least:
+            best, least = holders[index], nbytes
+    return best
 
 
 def plan_reshard(
@@ -272,10 +271,16 @@ def plan_reshard(
     Raises:
         LayoutError: As in `plan_reads`, for all ranks together.
     """
+    saved = SavedSet.of(saved_entries(old, map(savers.ranges_of, range(old.world))), same_bytes, base=base, exact=exact)
+    return dict(enumerate(reads_by_rank(saved, new, load={})))
+
+
+def saved_entries(old: Layout, ranges: Iterable[Iterable[SavedRange]]) -> dict[int, list[tuple[str, TensorEntry]]]:
+    """Return the header entries of the shards that hold each rank's `ranges`, for `SavedSet.of`."""
     saved: dict[int, list[tuple[str, TensorEntry]]] = {}
-    for rank in range(old.world):
+    for rank, rank_ranges in enumerate(ranges):
         saved[rank] = []
-        for index, box in savers.ranges_of(rank):
+        for index, box in rank_ranges:
             tensor = old.tensors[index]
             part = tuple(stop - start for start, stop in box)
             is_sharded = tensor.owner is None
@@ -290,22 +295,24 @@ def plan_reshard(
                 aliases=tensor.aliases,
             )
             saved[rank].append((f"{tensor.name}@{format_box(box)}", entry))
-    saved_set = SavedSet.of(saved, same_bytes, base=base, exact=exact)
+    return saved
+
+
+def reads_by_rank(saved: SavedSet, new: Layout, load: dict[int, int] | None) -> Iterator[tuple[ReadPlan, ...]]:
+    """Yield the plans of each rank of `new`, then raise any `LayoutError`. `load` is as in `plan_reads`."""
     requests: dict[int, list[ReadRequest]] = {rank: [] for rank in range(new.world)}
     for tensor in new.tensors:
         for rank, boxes in tensor.held.items():
             requests[rank] += [
                 ReadRequest(tensor.name, tensor.dtype, tensor.shape, box, tensor.itemsize) for box in boxes
             ]
-    plans: dict[int, tuple[ReadPlan, ...]] = {}
     problems: list[Problem] = []
-    load: dict[int, int] = {}
     for rank, rank_requests in requests.items():
-        plans[rank], more = find_reads(saved_set, rank_requests, rank=rank, load=load)
+        plans, more = find_reads(saved, rank_requests, rank=rank, load=load)
         problems += more
+        yield plans
     if problems:
         raise to_layout_error(problems)
-    return plans
 
 
 # ---------------------------------------------------------------------------------------------- byte offsets

@@ -6,9 +6,12 @@ rank-local. It can be loaded only if a single rank saved it, or if all ranks sav
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import cached_property
 from math import prod
+from operator import attrgetter
 
 import numpy as np
 import numpy.typing as npt
@@ -84,6 +87,11 @@ class SavedPart:
     box: Box
     holders: tuple[SavedTensor, ...]
 
+    def saved_by(self, rank: int | None) -> SavedTensor | None:
+        """Return the first holder that `rank` saved, if any."""
+        index = bisect_left(self.holders, rank or 0, key=attrgetter("rank"))
+        return self.holders[index] if index < len(self.holders) and self.holders[index].rank == rank else None
+
 
 @dataclass(frozen=True)
 class GlobalTensor:
@@ -105,8 +113,19 @@ class GlobalTensor:
             return self.parts
         low = np.array([start for start, _ in box], dtype=np.int64)
         high = np.array([stop for _, stop in box], dtype=np.int64)
-        hit = ((self._bounds[0] < high) & (self._bounds[1] > low)).all(axis=1)
-        return [self.parts[i] for i in np.nonzero(hit)[0]]
+        axis, order, starts, reach = self._sweep
+        rows = order[reach.searchsorted(low[axis], "right") : starts.searchsorted(high[axis])]
+        hit = ((self._bounds[0][rows] < high) & (self._bounds[1][rows] > low)).all(axis=1)
+        return [self.parts[i] for i in sorted(rows[hit].tolist())]
+
+    @cached_property
+    def _sweep(self) -> tuple[int, npt.NDArray[np.intp], npt.NDArray[np.int64], npt.NDArray[np.int64]]:
+        """The most finely split axis, the order of the parts along it, their starts, and the furthest stop so far."""
+        assert self._bounds is not None
+        starts, stops = self._bounds
+        axis = max(range(len(self.shape)), key=lambda axis: len(set(starts[:, axis].tolist())))
+        order = np.argsort(starts[:, axis], kind="stable")
+        return axis, order, starts[order, axis], np.maximum.accumulate(stops[order, axis])
 
 
 @dataclass
@@ -126,6 +145,7 @@ class SavedSet:
     compare_stable: bool = False
     """Compare the replicas of stable tensors too. By default only volatile replicas are compared."""
     _by_base: dict[str, list[tuple[str, SavedTensor]]] = field(default_factory=dict, repr=False)
+    _exact_names: set[str] = field(default_factory=set, repr=False)
     _found: dict[tuple[str, int | None], GlobalTensor | Problem] = field(default_factory=dict, repr=False)
 
     @classmethod
@@ -148,6 +168,7 @@ class SavedSet:
                 tensor = SavedTensor(rank, stored_name, entry)
                 for name in (entry.name, *entry.aliases):
                     found._by_base.setdefault(base(name), []).append((name, tensor))
+                    found._exact_names.add(name)
         return found
 
     def names(self) -> tuple[str, ...]:
@@ -173,7 +194,7 @@ class SavedSet:
         """Look up a tensor like `find`, but return a `Problem` instead of raising."""
         base = self.base(name)
         saved = self._by_base.get(base, [])
-        key = name if self.exact and any(exact == name for exact, _ in saved) else base
+        key = name if self.exact and name in self._exact_names else base
         known = self._found.get((key, from_rank))
         if known is None:
             if from_rank is not None:

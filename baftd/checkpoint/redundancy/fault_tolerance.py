@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass
+from functools import cached_property
 from itertools import combinations
 from typing import TypeAlias
 
@@ -40,13 +41,17 @@ class FaultTolerance:
     durable: bool
     fatal_sets: tuple[NodeSet, ...]
 
+    @cached_property
+    def _node_set(self) -> NodeSet:
+        return frozenset(self.nodes)
+
     def tier(self, lost: Collection[str]) -> TierName | None:
         """Return the slowest tier needed to recover after losing the nodes `lost`, or None if recovery is impossible.
 
         "peer" means replicas or parity on other nodes. "durable" means a step that may be older by the durable
         interval.
         """
-        failed = frozenset(lost).intersection(self.nodes)
+        failed = self._node_set.intersection(lost)
         if any(fatal <= failed for node in failed for fatal in _fatal_sets(node, self.replica_plan)):
             return "durable" if self.durable else None
         return "peer" if failed else "memory"

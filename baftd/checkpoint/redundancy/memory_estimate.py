@@ -81,7 +81,11 @@ class NodeMemory:
 
 def slot_bytes(assignment: Assignment, rank: int, aux_capacity: int) -> int:
     """Return the size of one slot file of the rank, with `aux_capacity` bytes for auxiliary state."""
-    return PAGE + _round_to_pages(_header_bytes(assignment, rank) + assignment.loads[rank] + aux_capacity)
+    return _slot_bytes(_header_bytes(assignment, rank) + assignment.loads[rank] + aux_capacity)
+
+
+def _slot_bytes(contents: int) -> int:
+    return PAGE + _round_to_pages(contents)
 
 
 def _header_bytes(assignment: Assignment, rank: int) -> int:
@@ -116,8 +120,9 @@ def memory_per_node(
     unique: dict[str, int] = defaultdict(int)
     """The bytes of a node's shards that no other node can have: headers and auxiliary state."""
     for rank in range(assignment.layout.world):
-        shard[node_of_rank[rank]] += slot_bytes(assignment, rank, aux_capacity)
-        unique[node_of_rank[rank]] += _header_bytes(assignment, rank) + _round_to_pages(aux_capacity)
+        node, header = node_of_rank[rank], _header_bytes(assignment, rank)
+        shard[node] += _slot_bytes(header + assignment.loads[rank] + aux_capacity)
+        unique[node] += header + _round_to_pages(aux_capacity)
     received: dict[str, int] = defaultdict(int)
     for node, holders in replica_plan.peers.items():
         for holder, nbytes in holders.items():

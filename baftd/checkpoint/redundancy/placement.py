@@ -13,13 +13,14 @@ Parity groups are assigned round-robin, one domain after another, which spreads 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import pairwise, zip_longest
 
 from baftd.errors import UsageError
 
 __all__ = [
+    "HolderRing",
     "PlacementCandidate",
     "assign_parity_groups",
     "interleave_domains",
@@ -54,14 +55,49 @@ def interleave_domains(candidates: Iterable[PlacementCandidate]) -> tuple[str, .
 
 def place_replicas(nodes: Sequence[str], copies: int) -> dict[str, tuple[str, ...]]:
     """Return `copies` replica holders for each node, or all other nodes if there are fewer."""
-    size, count = copies + 1, len(nodes)
-    use_groups = count > 0 and count % size == 0
-    holders: dict[str, tuple[str, ...]] = {}
-    for index, node in enumerate(nodes):
-        first = index - index % size
-        ring = (nodes[(index + step) % count] for step in range(1, min(size, count)))
-        holders[node] = tuple(n for n in nodes[first : first + size] if n != node) if use_groups else tuple(ring)
-    return holders
+    return {
+        node: tuple(nodes[holder] for holder in _holder_indices(index, len(nodes), copies))
+        for index, node in enumerate(nodes)
+    }
+
+
+def _holder_indices(index: int, count: int, copies: int) -> list[int]:
+    size = copies + 1
+    if count % size:
+        return [(index + step) % count for step in range(1, min(size, count))]
+    first = index - index % size
+    return [other for other in range(first, first + size) if other != index]
+
+
+class HolderRing:
+    """Nodes that are equally suitable as each other's replica holders, in the order of `interleave_domains`."""
+
+    def __init__(self, members: Sequence[PlacementCandidate]) -> None:
+        self._order = interleave_domains(members)
+        self._index = {node: index for index, node in enumerate(self._order)}
+        domain_of = {member.node: member.domain for member in members}
+        self._domains = [domain_of[node] for node in self._order]
+        self._run_end = list(range(1, len(self._order) + 1))
+        """For each index, the next one with another domain."""
+        for index in reversed(range(len(self._order) - 1)):
+            if self._domains[index] == self._domains[index + 1]:
+                self._run_end[index] = self._run_end[index + 1]
+
+    def holders(self, node: str, copies: int) -> Iterator[str]:
+        """Yield the other members, best first: by domain, then the choice of `place_replicas`, then ring order."""
+        own, count = self._index[node], len(self._order)
+        domain = self._domains[own] or None
+        chosen = dict.fromkeys(_holder_indices(own, count, copies))
+        for in_domain in (False, True):
+            yield from (self._order[index] for index in chosen if (self._domains[index] == domain) == in_domain)
+            for index, stop in ((own + 1, count), (0, own)):
+                while index < stop:
+                    if (self._domains[index] == domain) != in_domain:
+                        index = self._run_end[index]
+                        continue
+                    if index not in chosen:
+                        yield self._order[index]
+                    index += 1
 
 
 def rank_holders(own: PlacementCandidate, others: Iterable[PlacementCandidate], copies: int) -> tuple[str, ...]:
@@ -73,11 +109,7 @@ def rank_holders(own: PlacementCandidate, others: Iterable[PlacementCandidate], 
     candidates = {candidate.node: candidate for candidate in others if candidate.node != own.node}
     max_overlap = max((candidate.overlap for candidate in candidates.values()), default=0)
     best = [candidate for candidate in candidates.values() if candidate.overlap == max_overlap]
-    order = interleave_domains([own, *best])
-    index = order.index(own.node)
-    chosen = place_replicas(order, copies)[own.node]
-    ring = [*chosen, *(node for node in order[index + 1 :] + order[:index] if node not in chosen)]
-    ring.sort(key=lambda node: bool(own.domain) and candidates[node].domain == own.domain)
+    ring = HolderRing([own, *best]).holders(own.node, copies)
     rest = sorted(
         (candidate for candidate in candidates.values() if candidate.overlap < max_overlap),
         key=lambda candidate: (-candidate.overlap, candidate.node),

@@ -9,14 +9,18 @@ none       no redundancy
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
-from collections.abc import Collection, Mapping
+from bisect import bisect_left
+from collections import defaultdict
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import cached_property
+from functools import cache, cached_property
+from itertools import islice
 from typing import Literal, TypeAlias
 
+import numpy as np
+
 from baftd.checkpoint.planning.assignment import Assignment
-from baftd.checkpoint.redundancy.placement import PlacementCandidate, assign_parity_groups, rank_holders
+from baftd.checkpoint.redundancy.placement import HolderRing, PlacementCandidate, assign_parity_groups
 
 __all__ = ["NodeRanges", "Redundancy", "ReplicaPlan"]
 
@@ -40,36 +44,59 @@ class NodeRanges:
         """For each node and index into `_bytes`, the number of the node's ranks that save those ranges."""
         self._own: dict[str, int] = defaultdict(int)
         """For each node, the bytes that are not replicated on any other rank."""
-        for index, held in enumerate(assignment.held_ranges()):
-            self._bytes.append(held.nbytes)
-            for rank in held.ranks:
+        by_holders: dict[tuple[tuple[int, ...], bool], int] = defaultdict(int)
+        for held in assignment.held_ranges():
+            by_holders[held.ranks, held.replicated] += held.nbytes
+        for index, ((ranks, replicated), nbytes) in enumerate(by_holders.items()):
+            self._bytes.append(nbytes)
+            for rank in ranks:
                 node = node_of_rank[rank]
-                if not held.replicated:
-                    self._own[node] += held.nbytes
+                if not replicated:
+                    self._own[node] += nbytes
                 elif node in deduplicating:
                     self._held[node][index] = 1
                 else:
                     self._held[node][index] += 1
-        holders: dict[int, list[str]] = defaultdict(list)
-        for node in self.nodes:
-            for index in self._held[node]:
-                holders[index].append(node)
-        by_node_set: dict[tuple[str, ...], Counter[str]] = defaultdict(Counter)
-        for index, nodes in holders.items():
-            for node in nodes:
-                by_node_set[tuple(nodes)][node] += self._bytes[index] * self._held[node][index]
-        self._shared: dict[str, Counter[str]] = {node: Counter() for node in self.nodes}
-        """For each pair of nodes, the bytes in the first node's shards that the second also holds."""
-        for nodes_, nbytes in by_node_set.items():
-            for node in nodes_:
-                self._shared[node].update(dict.fromkeys(nodes_, nbytes[node]))
 
     def overlap(self, node: str, other: str) -> int:
         """Return the share of the bytes of `node` that `other` also holds, in 64ths.
 
         Daemons sample 64 chunks instead.
         """
-        return 64 * self._shared[node][other] // max(1, self.total_bytes(node))
+        total = self.total_bytes(node)
+        return 64 * (total - self.missing_bytes(node, other)) // max(1, total)
+
+    def nodes_by_overlap(self, node: str) -> list[tuple[int, int]]:
+        """Return each `overlap` of `node` with other nodes, largest first, with those nodes as a bit mask over `nodes`.
+
+        Bit masks avoid a step for each pair of nodes.
+        """
+        weights: dict[int, int] = defaultdict(int)
+        for index, ranks in self._held[node].items():
+            if index in self._masks:
+                weights[self._masks[index]] += self._bytes[index] * ranks
+        by_bytes = {0: (1 << len(self.nodes)) - 1 - (1 << bisect_left(self.nodes, node))}
+        for holders, nbytes in weights.items():
+            split: dict[int, int] = defaultdict(int)
+            for shared, mask in by_bytes.items():
+                split[shared + nbytes] |= mask & holders
+                split[shared] |= mask & ~holders
+            by_bytes = {shared: mask for shared, mask in split.items() if mask}
+        total = max(1, self.total_bytes(node))
+        by_overlap: dict[int, int] = defaultdict(int)
+        for shared, mask in by_bytes.items():
+            by_overlap[64 * shared // total] |= mask
+        return sorted(by_overlap.items(), reverse=True)
+
+    @cached_property
+    def _masks(self) -> Mapping[int, int]:
+        """For each index into `_bytes` whose ranges are on several nodes, these nodes as a bit mask."""
+        holders: dict[int, list[int]] = defaultdict(list)
+        for position, node in enumerate(self.nodes):
+            for index in self._held[node]:
+                holders[index].append(position)
+        mask_of = cache(_mask_of)
+        return {index: mask_of(tuple(positions)) for index, positions in holders.items() if len(positions) > 1}
 
     def missing_bytes(self, node: str, holder: str) -> int:
         """Return the tensor bytes in the shards of `node` that `holder` does not hold itself."""
@@ -121,16 +148,20 @@ class ReplicaPlan:
             )
         if mode == "none" or len(nodes) < 2:
             return ReplicaPlan(mode)
+
+        @cache
+        def ring(mask: int) -> HolderRing:
+            members = (nodes[position] for position in _positions_of(mask))
+            return HolderRing([PlacementCandidate(member, domain_of.get(member, "")) for member in members])
+
         peers: dict[str, dict[str, int]] = {}
-        for node in nodes:
-            candidates = [
-                PlacementCandidate(other, domain_of.get(other, ""), ranges.overlap(node, other))
-                for other in nodes
-                if other != node
-            ]
-            if mode == "replicas":
-                candidates = [candidate for candidate in candidates if candidate.overlap]
-            chosen = rank_holders(PlacementCandidate(node, domain_of.get(node, "")), candidates, copies)[:copies]
+        for position, node in enumerate(nodes):
+            # The first `copies` nodes of `rank_holders`.
+            masks = [mask for overlap, mask in ranges.nodes_by_overlap(node) if overlap or mode != "replicas"]
+            chosen = list(islice(ring(masks[0] | 1 << position).holders(node, copies), copies)) if masks else []
+            for mask in masks[1:]:
+                if len(chosen) < copies:
+                    chosen += [nodes[other] for other in _positions_of(mask, copies - len(chosen))]
             peers[node] = {
                 holder: ranges.total_bytes(node) if mode == "peer" else ranges.missing_bytes(node, holder)
                 for holder in chosen
@@ -144,3 +175,17 @@ class ReplicaPlan:
     @cached_property
     def _group_of(self) -> Mapping[str, tuple[str, ...]]:
         return {node: group for group in self.groups for node in group}
+
+
+def _mask_of(positions: Sequence[int]) -> int:
+    """Return the integer with the bits at the ascending `positions` set."""
+    bits = np.zeros(positions[-1] + 1, np.uint8)
+    bits[list(positions)] = 1
+    return int.from_bytes(np.packbits(bits, bitorder="little").tobytes(), "little")
+
+
+def _positions_of(mask: int, limit: int | None = None) -> list[int]:
+    """Return the positions of the first `limit` bits that are set."""
+    data = np.frombuffer(mask.to_bytes(-(-mask.bit_length() // 8), "little"), np.uint8)
+    positions: list[int] = np.flatnonzero(np.unpackbits(data, bitorder="little").view(np.bool_))[:limit].tolist()
+    return positions

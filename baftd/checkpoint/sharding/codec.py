@@ -20,6 +20,7 @@ owner, so equal layouts have equal encodings.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from functools import cache
 from typing import Any, Final, TypeVar, cast
 
 import msgpack
@@ -27,13 +28,14 @@ import msgpack
 from baftd.checkpoint.model.ids import MAX_WORLD
 from baftd.checkpoint.serialization.shard import BytesLike, TensorKind
 from baftd.checkpoint.sharding.ranges import Box
-from baftd.checkpoint.sharding.tensor_layout import RankPosition, ShardingPattern, ShardingSpec, TensorLayout
+from baftd.checkpoint.sharding.tensor_layout import RankPosition, RankSet, ShardingPattern, ShardingSpec, TensorLayout
 from baftd.errors import FormatError
+from baftd.limits import LAYOUT_FILE, MAX_RANGES, MAX_TENSORS
 
 __all__ = ["MAX_LAYOUT_BYTES", "MAX_NUMBERS", "pack", "unpack"]
 
 MAGIC: Final = b"BLO1"
-MAX_LAYOUT_BYTES: Final = 256 << 20
+MAX_LAYOUT_BYTES: Final = LAYOUT_FILE.nbytes
 MAX_NUMBERS: Final = 1 << 26
 """The limit on the total decoded length of all lists in a layout, since a few bytes can encode a very long list."""
 
@@ -70,8 +72,9 @@ def pack(world: int, places: Sequence[RankPosition], tensors: Sequence[TensorLay
         type_of.append(kind)
         holding_of.append(holdings[tensor.holding])
     encoded_specs: list[Any] = []
+    form = cache(lambda ranks: forms[tuple(rank - ranks[0] for rank in ranks)])
     for holding in holdings:
-        form_of = [forms[tuple(rank - ranks[0] for rank in ranks)] for ranks in holding.ranks]
+        form_of = [form(ranks) for ranks in holding.ranks]
         first = [ranks[0] for ranks in holding.ranks]
         encoded_specs.append([patterns[holding.pattern], _encode_numbers(form_of), _encode_numbers(first)])
     value = [
@@ -159,6 +162,7 @@ class _LayoutDecoder:
 
     def __init__(self) -> None:
         self._budget = MAX_NUMBERS
+        self._rank_sets: dict[tuple[int, int], tuple[int, ...]] = {}
 
     def layout(self, value: Any) -> tuple[int, list[RankPosition], list[TensorLayout]]:
         world, places, types, patterns, forms, holdings, tensors, local = _expect_list(value, 8)
@@ -183,8 +187,10 @@ class _LayoutDecoder:
         if aliases:
             raise ValueError("aliases refer to unknown tensors")
         local_specs: dict[tuple[tuple[int, ...], int], ShardingSpec] = {}
-        for item in _expect_list(local):
-            name, kind, shape, owners, others = _expect_list(item, 5)
+        local = [_expect_list(item, 5) for item in _expect_list(local)]
+        if len(decoded) + sum(_decoded_length(item[3]) for item in local) > MAX_TENSORS:
+            raise ValueError(f"it expands to more than {MAX_TENSORS:,} tensors")
+        for name, kind, shape, owners, others in local:
             size, name, others = tuple(map(_expect_size, _expect_list(shape))), _expect_str(name), _expect_strs(others)
             for owner in self._numbers(owners):
                 if (size, owner) not in local_specs:
@@ -199,6 +205,8 @@ class _LayoutDecoder:
             return rest
         if encoding != 1 or len(rest) % 3:
             raise ValueError("a list of numbers has an unknown encoding")
+        if _decoded_length(value) > MAX_RANGES:
+            raise ValueError(f"a list expands to more than {MAX_RANGES:,} numbers")
         numbers: list[int] = []
         for first, count, step in zip(rest[::3], rest[1::3], rest[2::3], strict=True):
             if count < 1:
@@ -252,9 +260,11 @@ class _LayoutDecoder:
         groups: list[tuple[Sequence[Box], Iterable[int]]] = []
         rows = zip(pattern.parts, self._numbers(form_of), self._numbers(first_of), strict=True)
         for boxes, form, first in rows:
-            ranks = _lookup(forms, form)
-            self._spend(len(ranks))
-            groups.append((boxes, [first + rank for rank in ranks]))
+            if (form, first) not in self._rank_sets:
+                ranks = _lookup(forms, form)
+                self._spend(len(ranks))
+                self._rank_sets[form, first] = RankSet.of(first + rank for rank in ranks)
+            groups.append((boxes, self._rank_sets[form, first]))
         return ShardingSpec.of_groups(pattern.shape, groups, crossing=pattern.crossing)
 
     def _places(self, value: Any) -> list[RankPosition]:
@@ -263,12 +273,19 @@ class _LayoutDecoder:
         columns = [self._numbers(item) for item in _expect_list(coordinates)]
         known_stages = [tuple(map(_expect_size, _expect_list(item))) for item in _expect_list(stages)]
         known_nodes = _expect_strs(nodes)
+        if _decoded_length(ranks) > MAX_WORLD:
+            raise ValueError(f"it expands to more than {MAX_WORLD:,} ranks")
         positions = []
         rows = zip(self._numbers(ranks), self._numbers(stage_of), self._numbers(node_of), strict=True)
         for row, (rank, stage, node) in enumerate(rows):
             position = {axis: column[row] - 1 for axis, column in zip(names, columns, strict=True) if column[row]}
             positions.append(RankPosition(rank, _lookup(known_stages, stage), position, _lookup(known_nodes, node)))
         return positions
+
+
+def _decoded_length(value: Any) -> int:
+    """Return the length of an encoded list of numbers."""
+    return sum(map(_expect_size, value[2::3])) if _expect_list(value)[0] else len(value) - 1
 
 
 def _expect_list(value: Any, length: int | None = None) -> list[Any]:

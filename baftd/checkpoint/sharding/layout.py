@@ -10,9 +10,11 @@ Equality and the digest of a layout do not depend on the order in which it was b
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from functools import cached_property
 from math import prod
+from operator import is_
 
 import numpy as np
 import numpy.typing as npt
@@ -38,6 +40,7 @@ class LayoutBuilder:
         self._tensors: dict[tuple[str, int], TensorLayout] = {}
         self._holdings: dict[ShardingSpec, ShardingSpec] = {}
         self._patterns: dict[ShardingPattern, ShardingPattern] = {}
+        self._rank_sets: dict[tuple[int, ...], tuple[int, ...]] = {}
         self._local_specs: dict[tuple[tuple[int, ...], int], ShardingSpec] = {}
 
     def place(self, place: RankPosition) -> None:
@@ -137,13 +140,13 @@ class LayoutBuilder:
         self._put(tensor.name, tensor.dtype, tensor.itemsize, tensor.kind, tensor.holding, tensor.owner, tensor.aliases)
 
     def _intern(self, holding: ShardingSpec) -> ShardingSpec:
-        """Return the shared instance that is equal to this spec. Equal patterns are shared as well."""
+        """Return the shared instance that is equal to this spec. Equal patterns and rank sets are shared as well."""
         known = self._holdings.get(holding)
         if known is None:
             pattern = self._patterns.setdefault(holding.pattern, holding.pattern)
-            known = self._holdings[holding] = (
-                holding if pattern is holding.pattern else ShardingSpec(pattern, holding.ranks)
-            )
+            ranks = tuple(self._rank_sets.setdefault(each, each) for each in holding.ranks)
+            is_shared = pattern is holding.pattern and all(map(is_, ranks, holding.ranks))
+            known = self._holdings[holding] = holding if is_shared else ShardingSpec(pattern, ranks)
         return known
 
     def build(self) -> Layout:
@@ -244,11 +247,18 @@ class Layout:
     @cached_property
     def bytes_by_rank(self) -> npt.NDArray[np.int64]:
         """The bytes that each rank holds, including replicas, as an array of length `world`."""
-        total = np.zeros(self.world, dtype=np.int64)
+        by_holders: dict[tuple[int, ...], int] = defaultdict(int)
         for holding, numbers in self.by_holding:
             weight = sum(self.tensors[number].itemsize for number in numbers)
-            total[holding.rank_array] += holding.element_array * weight  # No rank appears twice in a spec.
-        return total
+            for ranks, elements in zip(holding.ranks, holding.pattern.elements, strict=True):
+                by_holders[ranks] += elements * weight
+        total = [0] * self.world
+        for ranks, nbytes in by_holders.items():
+            for rank in ranks:
+                total[rank] += nbytes
+        if max(total) >> 63:
+            raise LayoutError(f"a rank holds {max(total):,} bytes, but the limit is 8 EiB.", hint="Check the shapes.")
+        return np.array(total, dtype=np.int64)
 
     def bytes_of(self, rank: int) -> int:
         """Return the bytes that a rank holds."""
@@ -257,14 +267,15 @@ class Layout:
     @cached_property
     def held_bytes(self) -> int:
         """The total bytes on all ranks, which is the size of a checkpoint without deduplication."""
-        return int(self.bytes_by_rank.sum())
+        return sum(map(int, self.bytes_by_rank))
 
     @cached_property
     def unique_bytes(self) -> int:
         """The size after deduplication: each stable element once, and volatile elements once per holder."""
         total = 0
         for holding, numbers in self.by_holding:
-            once, all_ = prod(holding.shape), int(holding.element_array.sum())
+            once = prod(holding.shape)
+            all_ = sum(len(ranks) * size for ranks, size in zip(holding.ranks, holding.pattern.elements, strict=True))
             for number in numbers:
                 tensor = self.tensors[number]
                 total += tensor.itemsize * (once if tensor.replicated else all_)

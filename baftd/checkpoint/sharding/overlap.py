@@ -114,9 +114,11 @@ class BoxSet:
         if self._covered() >= prod(shape):
             return None
         holes = [full_box(shape)]
+        passed: list[Box] = []  # these end before the remaining boxes start
         for box in self.boxes:
-            holes = [part for hole in holes for part in subtract(hole, box)]
-        return min(box for box, _ in _merge_adjacent([(hole, ()) for hole in holes]))
+            passed += [hole for hole in holes if hole[0][1] <= box[0][0]]
+            holes = [part for hole in holes if hole[0][1] > box[0][0] for part in subtract(hole, box)]
+        return min(box for box, _ in _merge_adjacent([(hole, ()) for hole in passed + holes]))
 
     def cells(self, holders: Sequence[tuple[int, ...]]) -> tuple[Cell, ...]:
         """Split the boxes into sorted, disjoint cells. `holders[i]` lists the ranks of box i in ascending order."""

@@ -8,10 +8,13 @@ computed once per pattern, and ten thousand tensors on thousands of ranks take l
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
+from itertools import chain
 from math import prod
+from typing import cast
 
 import numpy as np
 import numpy.typing as npt
@@ -21,7 +24,7 @@ from baftd.checkpoint.sharding.overlap import BoxSet
 from baftd.checkpoint.sharding.ranges import Box, Cell, format_box, format_boxes, full_box, is_out_of_bounds, volume
 from baftd.errors import LayoutError
 
-__all__ = ["RankPosition", "ShardingPattern", "ShardingSpec", "TensorLayout"]
+__all__ = ["RankPosition", "RankSet", "ShardingPattern", "ShardingSpec", "TensorLayout"]
 
 DTYPE = re.compile(r"[A-Za-z][A-Za-z0-9_.]{0,63}")
 
@@ -57,6 +60,36 @@ class RankPosition:
             if len(text) > MAX_NAME or not _is_valid_unicode(text):
                 return f"names must be valid Unicode of at most {MAX_NAME} characters"
         return ""
+
+
+class RankSet(tuple[int, ...]):
+    """Many ranks in ascending order. Specs share one instance, and using it as a key does not visit each rank."""
+
+    @staticmethod
+    def of(ranks: Iterable[int]) -> tuple[int, ...]:
+        """Sort the ranks. A few of them are cheaper as a plain tuple."""
+        if isinstance(ranks, RankSet):
+            return ranks
+        ordered = sorted(map(int, ranks))
+        return RankSet(ordered) if len(ordered) > 32 else tuple(ordered)
+
+    def __hash__(self) -> int:
+        return self._hash
+
+    @cached_property
+    def _hash(self) -> int:
+        return super().__hash__()
+
+    @cached_property
+    def array(self) -> npt.NDArray[np.int64]:
+        """The ranks as an array."""
+        return np.array(self, dtype=np.int64)
+
+
+def _concatenate(rank_sets: Sequence[tuple[int, ...]]) -> npt.NDArray[np.int64]:
+    if rank_sets and all(isinstance(ranks, RankSet) for ranks in rank_sets):
+        return np.concatenate([cast("RankSet", ranks).array for ranks in rank_sets])
+    return np.fromiter(chain.from_iterable(rank_sets), np.int64)
 
 
 @dataclass(frozen=True)
@@ -131,7 +164,7 @@ class ShardingPattern:
         """Find two overlapping boxes within one part, whose ranks would hold the same elements twice."""
         for index, boxes in enumerate(self.parts):
             if len(set(boxes)) < len(boxes):
-                box = next(box for box in boxes if boxes.count(box) > 1)
+                box = next(box for box, count in Counter(boxes).items() if count > 1)
                 return _PatternProblem("twice", (index, index), (box, box))
         distinct, owners = self._box_set.boxes, list(self._parts_by_box.values())
         for first, second in zip(*(column.tolist() for column in self._box_set.overlaps), strict=True):
@@ -189,19 +222,19 @@ class ShardingSpec:
         Raises:
             ValueError: A rank appears twice.
         """
-        ranks_of: dict[tuple[Box, ...], list[int]] = {}
+        ranks_of: dict[tuple[Box, ...], list[Iterable[int]]] = {}
         for boxes, ranks in groups:
             nonempty = tuple(
                 tuple((int(start), int(stop)) for start, stop in box) for box in boxes if _should_keep(box)
             )
-            ranks_of.setdefault(nonempty, []).extend(ranks)
-        parts = [(tuple(sorted(map(int, ranks))), boxes) for boxes, ranks in ranks_of.items() if ranks]
-        parts.sort()
+            ranks_of.setdefault(nonempty, []).append(ranks)
+        merged = ((RankSet.of(sets[0] if len(sets) == 1 else chain(*sets)), boxes) for boxes, sets in ranks_of.items())
+        parts = sorted(part for part in merged if part[0])
         pattern = ShardingPattern(tuple(map(int, shape)), tuple(boxes for _, boxes in parts), crossing)
         spec = ShardingSpec(pattern, tuple(ranks for ranks, _ in parts))
-        all_ranks = spec.rank_array
+        all_ranks = _concatenate(spec.ranks)
         if len(all_ranks) > 1:
-            ordered = np.sort(all_ranks)
+            ordered = np.sort(all_ranks, kind="stable")  # merges the sorted runs
             duplicates = ordered[1:][ordered[1:] == ordered[:-1]]
             if len(duplicates):
                 raise ValueError(f"rank {int(duplicates[0])} is listed twice as a holder")
@@ -234,16 +267,14 @@ class ShardingSpec:
         for box, parts in self.pattern.cells:
             if parts not in merged_holders:
                 ranks = [self.ranks[part] for part in parts]
-                merged_holders[parts] = (
-                    ranks[0] if len(ranks) == 1 else tuple(sorted(rank for group in ranks for rank in group))
-                )
+                merged_holders[parts] = ranks[0] if len(ranks) == 1 else RankSet.of(chain(*ranks))
             cells.append(Cell(box, merged_holders[parts]))
         return tuple(cells)
 
     @cached_property
     def rank_array(self) -> npt.NDArray[np.int64]:
         """All ranks, concatenated in part order."""
-        return np.array([rank for ranks in self.ranks for rank in ranks], dtype=np.int64)
+        return _concatenate(self.ranks)
 
     @cached_property
     def element_array(self) -> npt.NDArray[np.int64]:

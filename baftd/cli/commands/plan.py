@@ -18,6 +18,7 @@ Exits with 5 if the slots do not fit into a node's memory.
 from __future__ import annotations
 
 import argparse
+import gc
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -130,6 +131,14 @@ def run(arguments: argparse.Namespace) -> int:
     """Load the layout, compute the plan and print it."""
     if arguments.preset == "list":
         return _list_presets(arguments.json)
+    gc.disable()  # a large layout is millions of objects that live until the end
+    try:
+        return _plan(arguments)
+    finally:
+        gc.enable()
+
+
+def _plan(arguments: argparse.Namespace) -> int:
     from baftd.cli.plan.report import plan_document, print_plan
     from baftd.cli.plan.reshard import print_restore, restore_document
 
