@@ -74,7 +74,14 @@ def decode_lossy(data: bytes) -> str:
 
 
 def syntax_hint(text: str) -> str:
-    """Point out an invisible space or typographic quote in text that failed to parse; return "" if there is none."""
+    """Point out a common cause in TOML or JSON that failed to parse; return "" if there is none."""
+    start = text[:1000].lstrip()
+    if not start:
+        return "The file is empty." if len(text) <= 1000 else ""
+    if start.startswith("```"):
+        return "Remove the Markdown fences (```) around the contents."
+    if start.startswith(("{", "/")) and re.search(r"\n[ \t]*(?://|/\*|#)|,\s*[]}]", f"\n{text[: 1 << 20]}"):
+        return "JSON allows no comments, and no comma before a closing bracket."
     if text.isascii():
         return ""
     match = re.search(r"^[^#\n]*?([\u00a0\u200b\u2018\u2019\u201c\u201d\u3000\ufeff])", text, re.MULTILINE)

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from baftd.convert.mindspore.strategy_files import find_strategy, read_file
 from baftd.errors import BaftError, UsageError
-from baftd.text import decode_text, parse_json
+from baftd.text import decode_text, parse_json, syntax_hint
 
 if TYPE_CHECKING:
     from baftd.checkpoint.sharding.layout import Layout
@@ -185,10 +185,11 @@ def read_shapes(path: Path | None) -> tuple[dict[str, list[int]] | None, dict[st
         return None, None
     from baftd.formats.strict_table import StrictTable
 
+    text = decode_text(read_file(path), str(path))
     try:
-        given = parse_json(decode_text(read_file(path), str(path)), str(path))
+        given = parse_json(text, str(path))
     except ValueError as error:
-        raise UsageError(f"{path} is not valid JSON: {error}.") from None
+        raise UsageError(f"{path} is not valid JSON: {error}.", hint=syntax_hint(text)) from None
     if not isinstance(given, dict):
         raise UsageError(f'{path} is not a JSON object of shapes, such as {{"name": [4, 8]}}.')
     table = StrictTable(given, str(path))

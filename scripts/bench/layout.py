@@ -4,24 +4,33 @@ The job is a Megatron-style transformer (tp 8, pp 16, dp over the remaining rank
 optimizer tensors per parameter. As in Megatron's distributed optimizer, each rank's parameters form one flat buffer
 that is split evenly over the data-parallel ranks, regardless of tensor boundaries. This is the hard case, because
 almost every optimizer tensor is sharded differently. Per-tensor sharding (FSDP, DeepSpeed) is measured too.
+
+The scaling figures run `baftd plan` on a layout file and on one with 8 times the tensors or ranks, in CPU time.
 """
 
 from __future__ import annotations
 
+import contextlib
 import gc
+import io
+import json
+import tempfile
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from functools import partial
 from math import prod
+from pathlib import Path
 from typing import TypeAlias
 
-from _report import Report, make_parser, median, timed
+from _report import Report, interleave, make_parser, median, ratio, timed
 
 from baftd.checkpoint.planning.assignment import assign_deduplicated
 from baftd.checkpoint.planning.commit_plan import CommitPlan
 from baftd.checkpoint.sharding.layout import Box, Layout, LayoutBuilder, RankPosition, ShardingSpec
 from baftd.checkpoint.sharding.mesh import ParallelDescription
 from baftd.checkpoint.sharding.ranges import flat_boxes
+from baftd.cli.main import main as run_baftd
 
 WIDTH = 12288
 STATES = ("exp_avg", "exp_avg_sq", "master")
@@ -65,6 +74,9 @@ def main() -> None:
     measure(report, ParallelDescription(tp=8, pp=16, dp=8, zero=1), tensors, rounds)
     measure(report, ParallelDescription(tp=8, pp=16, dp=32, zero=1), tensors, rounds, goal_s=10, goal_mb=8)
     measure_per_tensor(report, ParallelDescription(tp=8, pp=16, dp=32, zero=1), tensors, rounds)
+    shrink, rounds = (256, 1) if quick else (1, 3)
+    measure_scaling(report, "tensors", (112_500 // shrink, 8), (900_000 // shrink, 8), rounds)
+    measure_scaling(report, "ranks", (2000, 8192 // shrink), (2000, 65_536 // shrink), rounds)
     if quick:
         report.note("--quick is a smoke test; these results are not meaningful")
     report.print(as_json=options.json)
@@ -129,6 +141,31 @@ def measure_per_tensor(report: Report, description: ParallelDescription, tensors
         better="lower",
         how="size of the encoded layout with per-tensor sharding",
     )
+
+
+def measure_scaling(report: Report, name: str, small: tuple[int, int], large: tuple[int, int], rounds: int) -> None:
+    """Report the CPU time of `baftd plan` for the `large` (tensors, ranks), and its ratio to that for `small`."""
+    methods = {"small": partial(plan_cpu_seconds, *small), "large": partial(plan_cpu_seconds, *large)}
+    seconds = interleave(methods, rounds, warm_up=0)
+    what = f"{large[0]} tensors on {large[1]} ranks"
+    how = f"CPU time of `baftd plan` for {what}"
+    report.add(f"plan_cpu_s_{name}", median(seconds["large"]), unit="s", goal=None, better="lower", how=how)
+    how = f"the same over that for {small[0]} tensors on {small[1]} ranks; 8 is linear and 64 quadratic"
+    report.add(f"scaling_{name}", ratio(seconds["large"], seconds["small"]), unit="x", goal=12, better="lower", how=how)
+
+
+def plan_cpu_seconds(tensors: int, ranks: int) -> float:
+    """Return the CPU time of `baftd plan` for tensors that are split over all ranks."""
+    rule = {"name": "t{i}", "each": {"i": tensors}, "shape": [65536, 64], "dtype": "BF16", "split": {"0": "dp"}}
+    declaration = {"world": ranks, "axes": {"dp": ranks}, "tensors": [rule]}
+    with tempfile.TemporaryDirectory() as directory, contextlib.redirect_stdout(io.StringIO()):
+        path = Path(directory, "layout.json")
+        path.write_text(json.dumps(declaration))
+        gc.collect()
+        began = time.process_time()
+        if run_baftd(["plan", "--layout", str(path)]):
+            raise RuntimeError(f"baftd plan failed for {tensors} tensors on {ranks} ranks")
+        return time.process_time() - began
 
 
 def time_planning(make: Callable[[], Layout], rounds: int) -> tuple[list[float], Layout]:

@@ -261,6 +261,7 @@ class _JobProgress:
         Raise `TryAgain` if the job is running.
         """
         from baftd.memory.arena import ArenaRoot
+        from baftd.settings.state_dir import node_state_dir
 
         running = status.jobs if status is not None else []
         live = [client for one in running for client in one.clients if client.state in _RUNNING]
@@ -271,7 +272,7 @@ class _JobProgress:
                 f"job {job} has snapshots in this node's memory, but no daemon is running to report their steps.",
                 hint="Run `baftd start`, then import again.",
             )
-        history, steps = _read_history(settings.state_dir / job)
+        history, steps = _read_history(node_state_dir(settings) / job)
         durable = [one for one in tier.list(job) if one.state == "complete"]
         fence = tier.newest_token(job)
         _merge_durable_epochs(history, durable)
