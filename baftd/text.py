@@ -30,8 +30,8 @@ _BOMS = (
     (codecs.BOM_UTF16_LE, "UTF-16LE"),
     (codecs.BOM_UTF16_BE, "UTF-16BE"),
 )
-_TOML_TEXT = re.compile(rb'''""".*?"{3,5}|\'\'\'.*?'{3,5}|"[^"\n]*"|'[^'\n]*'|#[^\n]*''', re.DOTALL)
-"""A string without escapes, or a comment."""
+_TOML_TEXT = re.compile(rb"""["]{3}.*?(?:"{3,5}|\Z)|'''.*?(?:'{3,5}|\Z)|"[^"\n]*"?|'[^'\n]*'?|#[^\n]*""", re.DOTALL)
+"""A string without escapes, which may be unterminated, or a comment."""
 _WORD = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789_-"
 _NOT_STRUCTURE = bytes(byte for byte in range(256) if byte not in b'[]{}"')
 _LONG_WORD = re.compile(r"(?<!\S)(\S{60})\S{220,}(\S{20})")
@@ -102,11 +102,12 @@ def shorten(text: str, limit: int = 400) -> str:
 def parse_toml(text: str, source: str, error_type: type[BaftError] = UsageError) -> dict[str, Any]:
     """Parse TOML. Raise `error_type` if it exceeds a limit, and `ValueError` if it is invalid."""
     # The parser takes quadratic time and memory for a dotted key, so these checks must come first.
-    bare = _TOML_TEXT.sub(b"", _without_escapes(text))
-    if b"." * MAX_NESTING in bare.translate(None, _WORD + b" \t") or _has_deep_brackets(bare):
-        raise _too_deep(source, error_type)
-    if b"a" * (MAX_TOKEN_LENGTH + 1) in bare.translate(bytes.maketrans(_WORD, b"a" * len(_WORD))):
-        raise _too_long(source, error_type)
+    for part in _start_and_whole(text):
+        bare = _TOML_TEXT.sub(b"", _without_escapes(part))
+        if b"." * MAX_NESTING in bare.translate(None, _WORD + b" \t") or _has_deep_brackets(bare):
+            raise _too_deep(source, error_type)
+        if b"a" * (MAX_TOKEN_LENGTH + 1) in bare.translate(bytes.maketrans(_WORD, b"a" * len(_WORD))):
+            raise _too_long(source, error_type)
     tree: dict[str, Any] = tomllib.loads(text)
     level: list[Any] = [tree]  # headers, dotted keys and brackets add up
     for _ in range(MAX_NESTING):
@@ -136,9 +137,15 @@ def parse_json(
 
 def check_json_nesting(text: str | bytes, source: str, error_type: type[BaftError]) -> None:
     """Raise `error_type` if JSON has more than `MAX_NESTING` levels."""
-    structure = _without_escapes(text).translate(None, _NOT_STRUCTURE).replace(b'""', b"")
-    if _has_deep_brackets(re.sub(rb'"[^"]*"', b"", structure)):
-        raise _too_deep(source, error_type)
+    for part in _start_and_whole(text):
+        structure = _without_escapes(part).translate(None, _NOT_STRUCTURE).replace(b'""', b"")
+        if _has_deep_brackets(re.sub(rb'"[^"]*"?', b"", structure)):
+            raise _too_deep(source, error_type)
+
+
+def _start_and_whole(text: str | bytes) -> tuple[str | bytes, ...]:
+    """Return the parts to check. A large file that is wrong from the start is then refused without a full scan."""
+    return (text[: 1 << 20], text) if len(text) > 1 << 20 else (text,)
 
 
 def _without_escapes(text: str | bytes) -> bytes:
