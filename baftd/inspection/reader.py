@@ -11,6 +11,7 @@ from msgspec import structs
 from baftd.checkpoint.model.history import History
 from baftd.checkpoint.model.ids import CheckpointId
 from baftd.checkpoint.recovery.planner import RestorePlan, format_ranks
+from baftd.deadline import call_with_deadline
 from baftd.display import join_limited
 from baftd.errors import Degraded, NothingRestorable, TryAgain, UsageError
 from baftd.inspection.history import plan_from_tier, reconstruct_history
@@ -23,13 +24,16 @@ from baftd.storage.base.os_errors import translating_os_errors
 from baftd.storage.base.paths import CHECKPOINT_MANIFEST, checkpoint_of
 from baftd.storage.base.recovery import StoredJob
 from baftd.storage.factory import open_tier
-from baftd.storage.io.file_ops import FileOps, ReadOnlyFiles
+from baftd.storage.io.file_ops import FileOps, OsFiles, ReadOnlyFiles, intercept
 from baftd.wire.messages import CheckpointRow, ListReply, VerifyReply
 
 __all__ = ["DurableReader", "TierNotFound"]
 
 _ATTEMPTS = 5
 """How often a read is tried while a daemon keeps changing the checkpoints."""
+
+_READ_TIMEOUT = 20.0
+"""Seconds for one file operation, which reads at most 8 MiB."""
 
 _DAMAGE_EFFECTS = {
     "fence": "its newest epoch is unknown",
@@ -63,7 +67,7 @@ class DurableReader:
     def jobs(self) -> list[str]:
         """Return the sorted job names. Raise `TierNotFound` if the location is evidently not a durable tier."""
         # The default file operations also list the jobs that this user cannot read.
-        jobs = list((self._open(None) if self._directory else self.tier).jobs())
+        jobs = list((self._open(OsFiles()) if self._directory else self.tier).jobs())
         if jobs:
             return jobs
         hint = "Pass the location that the daemon writes to; it has one directory for each job."
@@ -146,15 +150,21 @@ class DurableReader:
         found = self.tier.describe(job, checkpoint)
         return found is None or found.state == "incomplete"
 
-    def _open(self, file_ops: FileOps | None) -> Tier:
-        tier = open_tier(self._settings, node="reader", file_ops=file_ops)
+    def _with_deadline(self, file_ops: FileOps) -> FileOps:
+        """Make the operations fail with `ETIMEDOUT` while the directory hangs."""
+        bounded = intercept(file_ops, lambda operation: call_with_deadline(self._directory, operation, _READ_TIMEOUT))
+        bounded.close = file_ops.close  # type: ignore[method-assign]  # refusing it would leak the descriptor
+        return bounded
+
+    def _open(self, file_ops: FileOps) -> Tier:
+        tier = open_tier(self._settings, node="reader", file_ops=self._with_deadline(file_ops))
         assert tier is not None
         return tier
 
     def _list_root(self) -> list[str]:
         with translating_os_errors("listing jobs", self._directory):
             try:
-                return ReadOnlyFiles().listdir(self._directory)
+                return self._with_deadline(ReadOnlyFiles()).listdir(self._directory)
             except (FileNotFoundError, NotADirectoryError) as error:
                 problem = "is not a directory" if os.path.exists(self._directory) else "does not exist"
                 raise TierNotFound(

@@ -122,7 +122,7 @@ def test_incomplete_is_never_complete(tier: Tier, shm: Path) -> None:
     assert not found.in_use
     with pytest.raises(VerificationFailed, match="one shard for each of 3 ranks"):
         commit(tier, slots[0], records)
-    with pytest.raises(VerificationFailed, match="is incomplete"):
+    with pytest.raises(Degraded, match="is incomplete"):
         tier.fetch("gpt", found.checkpoint, 0, BufferSink(memoryview(bytearray(1 << 20))))
     ghost = replace(records[1], rank=2)
     with pytest.raises(VerificationFailed, match=r"rank 2: .*missing.*share"):

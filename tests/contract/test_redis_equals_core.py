@@ -335,6 +335,10 @@ class Both:
                 lambda: self.core.source_failed(self._token(c), bad),
                 lambda: self.speaker.source_failed(self.job, self._token(c), bad),
             )
+            if a % 2:
+                await self.same(
+                    lambda: self.core.source_verified(bad), lambda: self.speaker.source_verified(self.job, bad)
+                )
         else:
             await self.same(
                 lambda: self.core.quarantine(checkpoint, "its digest is wrong"),

@@ -46,39 +46,50 @@ async def open_job(
     arena = context.root.job(name)
     arena.create(context.settings.clients)
     arena.lock()
-    if not context.root.instance_id():
-        context.root.set_instance_id(context.instance_id)
-    changed = arena.last_change()
-    arena.remove_partial_shards()  # only the previous daemon knew which chunks they hold
-    journal, contents = Journal.open(arena.journal_path, fsync=False, ops=context.journal_ops)
-    log = context.log.bind(job=name)
-    if contents.problem:
-        context.counters.add("journal_repairs")
-        log.warning("journal_damaged", why=contents.problem)
-    records = [record for record in contents.all_records if _is_valid_record(record)]
-    if len(records) < len(contents.all_records):
-        context.counters.add("journal_repairs")
-        log.warning("journal_records_dropped", count=len(contents.all_records) - len(records))
-    manifest = load_manifest(context, name) if has_manifest else None
-    files = SlotFiles(arena)
-    headers, unbacked = files.headers(), files.unbacked()
-    files.close()
-    history = _merge_history(records, manifest)
-    history.merge(shared_epochs)
-    await _extend_history_from_headers(context, name, history, headers.values())
-    machine, ready = NodeStateMachine.rebuild(
-        name, context.node, context.instance_id, history=history, records=records, headers=headers, unbacked=unbacked
-    )
-    job = LocalJob(
-        name,
-        context,
-        clients,
-        machine=machine,
-        arena=arena,
-        journal=journal,
-        manifest=manifest,
-        layouts=[record for record in records if record["k"] == "layout"],
-    )
+    with contextlib.ExitStack() as undo:  # a job with unreadable files is opened again later
+        undo.callback(arena.unlock)
+        if not context.root.instance_id():
+            context.root.set_instance_id(context.instance_id)
+        changed = arena.last_change()
+        arena.remove_partial_shards()  # only the previous daemon knew which chunks they hold
+        journal, contents = Journal.open(arena.journal_path, fsync=False, ops=context.journal_ops)
+        undo.callback(journal.close)
+        log = context.log.bind(job=name)
+        if contents.problem:
+            context.counters.add("journal_repairs")
+            log.warning("journal_damaged", why=contents.problem)
+        records = [record for record in contents.all_records if _is_valid_record(record)]
+        if len(records) < len(contents.all_records):
+            context.counters.add("journal_repairs")
+            log.warning("journal_records_dropped", count=len(contents.all_records) - len(records))
+        manifest = load_manifest(context, name) if has_manifest else None
+        if manifest is not None:
+            undo.callback(manifest.close)
+        with contextlib.closing(SlotFiles(arena)) as files:
+            headers, unbacked = files.headers(), files.unbacked()
+        history = _merge_history(records, manifest)
+        history.merge(shared_epochs)
+        await _extend_history_from_headers(context, name, history, headers.values())
+        machine, ready = NodeStateMachine.rebuild(
+            name,
+            context.node,
+            context.instance_id,
+            history=history,
+            records=records,
+            headers=headers,
+            unbacked=unbacked,
+        )
+        job = LocalJob(
+            name,
+            context,
+            clients,
+            machine=machine,
+            arena=arena,
+            journal=journal,
+            manifest=manifest,
+            layouts=[record for record in records if record["k"] == "layout"],
+        )
+        undo.pop_all()
     if persister is not None:
         job.set_persister(persister)
     for (rank, slot), header in headers.items():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import stat
 from collections.abc import Collection, Iterable
@@ -82,7 +83,7 @@ class Inventory:
     def checkpoint_manifest(self) -> CheckpointManifest:
         """Read `MANIFEST`. Raise `FormatError` if it is damaged or belongs to another checkpoint, or `OSError`."""
         path = f"{self.path}/{CHECKPOINT_MANIFEST}"
-        return decode_checkpoint_manifest(read_small(self.ops, path, CHECKPOINT_LIMIT), path, self.job, self.checkpoint)
+        return decode_checkpoint_manifest(self._read(path, CHECKPOINT_LIMIT), path, self.job, self.checkpoint)
 
     def shard(self, rank: int, expected_digest: bytes | None = None) -> tuple[ShardManifest, ShardRecord]:
         """Return the manifest and record of a shard, after checking the sizes of its files.
@@ -90,7 +91,7 @@ class Inventory:
         `expected_digest` is the expected digest of the manifest. Raises `FormatError` or `OSError`.
         """
         path = f"{self.path}/{shard_manifest_name(rank)}"
-        data = read_small(self.ops, path, MANIFEST_LIMIT)
+        data = self._read(path, MANIFEST_LIMIT)
         digest = manifest_digest(data)
         manifest = decode_shard_manifest(data, path, self.job, self.checkpoint, rank)
         if expected_digest is not None and digest != expected_digest:
@@ -120,6 +121,14 @@ class Inventory:
                 raise Degraded(f"rank {rank}: {error.filename} is stored on node {node}.") from error
             if self._is_lost(error):
                 raise VerificationFailed(f"rank {rank}: {error.filename} is missing.") from error
+            raise
+
+    def _read(self, path: str, limit: int) -> bytes:
+        try:
+            return read_small(self.ops, path, limit)
+        except OSError as error:
+            if error.errno in (errno.EISDIR, errno.ELOOP):
+                raise FormatError(f"{path} is not a regular file.") from error
             raise
 
     def _is_lost(self, error: OSError) -> bool:

@@ -297,7 +297,10 @@ class DirectoryTier:
         """See `Tier.describe`."""
         directory = self._checkpoint_dir(job, checkpoint, saved_as)
         with translating_os_errors(f"reading {checkpoint} of job {job}", directory.path):
-            return directory.inventory.describe()
+            found = directory.inventory.describe()
+        if found is None:  # it was deleted only if the directory is still mounted
+            self._check_store("read")
+        return found
 
     def verify(
         self,

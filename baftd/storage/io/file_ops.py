@@ -16,7 +16,7 @@ from typing import NoReturn, Protocol, cast
 
 from baftd.errors import Degraded
 
-__all__ = ["DIRECT", "FileOps", "OsFiles", "ReadOnlyFiles", "with_heartbeat"]
+__all__ = ["DIRECT", "FileOps", "OsFiles", "ReadOnlyFiles", "intercept", "with_heartbeat"]
 
 DIRECT = getattr(os, "O_DIRECT", 0)
 
@@ -118,24 +118,29 @@ def with_heartbeat(ops: FileOps, on_response: Callable[[], None]) -> FileOps:
 
     This lets the caller distinguish a slow file system from a hung one.
     """
-    return cast("FileOps", _HeartbeatFileOps(ops, on_response))
+
+    def run(operation: Callable[[], object]) -> object:
+        try:
+            return operation()
+        finally:
+            on_response()
+
+    return intercept(ops, run)
 
 
-class _HeartbeatFileOps:
-    def __init__(self, ops: FileOps, on_response: Callable[[], None]) -> None:
+def intercept(ops: FileOps, run: Callable[[Callable[[], object]], object]) -> FileOps:
+    """Wrap `ops` so that `run` executes each operation."""
+    return cast("FileOps", _InterceptedFileOps(ops, run))
+
+
+class _InterceptedFileOps:
+    def __init__(self, ops: FileOps, run: Callable[[Callable[[], object]], object]) -> None:
         self._ops = ops
-        self._on_response = on_response
+        self._run = run
 
     def __getattr__(self, name: str) -> Callable[..., object]:
         operation = getattr(self._ops, name)
-
-        def call(*args: object, **kwargs: object) -> object:
-            try:
-                return operation(*args, **kwargs)
-            finally:
-                self._on_response()
-
-        return call
+        return lambda *args, **kwargs: self._run(lambda: operation(*args, **kwargs))
 
 
 class OsFiles:

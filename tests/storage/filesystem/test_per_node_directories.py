@@ -17,7 +17,7 @@ from baftd.convert.shard_files import durable_shards
 from baftd.daemon.durable.finalize import CheckpointFinalizer, spans_directories
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.workers import WorkerPools
-from baftd.errors import Degraded, Unreachable, UsageError, VerificationFailed
+from baftd.errors import Degraded, Unreachable, UsageError
 from baftd.storage.base.interface import BufferSink
 from baftd.storage.base.recovery import durable_inventory
 from baftd.storage.filesystem.store_id import STORE_ID_FILE, store_identity
@@ -89,7 +89,7 @@ def test_each_directory_says_where_the_rest_lies(shm: Path, disk: Path) -> None:
     offered = durable_inventory([here], None, "n0", tiers["n0"].identity())
     assert [(held.shard.rank, held.source.node) for held in offered.shards] == [(0, "n0")]
     memory = BufferSink(memoryview(bytearray(slots[1].length)))
-    with pytest.raises(VerificationFailed, match=r"rank 1: .* is stored on node n1"):
+    with pytest.raises(Degraded, match=r"rank 1: .* is stored on node n1"):
         tiers["n0"].fetch("gpt", here.checkpoint, 1, memory)
     tiers["n2"].fetch("gpt", here.checkpoint, 1, memory)
     with pytest.raises(UsageError, match="has 1 of 3 shards: the shard of rank 1 is stored on node n1"):
@@ -113,7 +113,7 @@ def test_a_directory_that_is_not_mounted_any_more(shm: Path, disk: Path) -> None
     (disk / "mount").rename(disk / "away")
     (disk / "mount").mkdir()
     for attempt in (lambda: slot.write(tier, "gpt"), lambda: tier.list("gpt")):
-        with pytest.raises(Degraded, match="has changed since the daemon started"):
+        with pytest.raises(Degraded, match="was removed or emptied"):
             attempt()
     assert list((disk / "mount").iterdir()) == []
     (disk / "mount").rmdir()

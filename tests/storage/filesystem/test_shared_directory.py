@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from baftd.errors import TryAgain, VerificationFailed
+from baftd.errors import Degraded, TryAgain, VerificationFailed
 from baftd.storage.base.interface import BufferSink, ShardRecord
 from baftd.storage.base.paths import trash_target
 from baftd.storage.filesystem.leases import LEASE_TIMEOUT, RENEW_INTERVAL
@@ -138,7 +138,7 @@ def test_a_reader_and_a_deletion_at_once(shm: Path, disk: Path) -> None:
         else:
             assert left == []
             if "reader" in turns.errors:
-                assert isinstance(turns.errors["reader"], VerificationFailed), f"seed {seed}"
+                assert isinstance(turns.errors["reader"], Degraded), f"seed {seed}"
                 assert "is incomplete" in str(turns.errors["reader"])
             else:  # it was through before the deletion began
                 assert turns.results["reader"] == slot.image

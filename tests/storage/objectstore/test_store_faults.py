@@ -208,7 +208,7 @@ def test_who_reads_what_is_deleted_finds_out(object_server: ObjectServer, shm: P
 
     with (
         ThreadPoolExecutor(1) as tier_gone,
-        pytest.raises(VerificationFailed, match="was deleted while it was being read"),
+        pytest.raises(Degraded, match="was deleted while it was being read"),
     ):
         tier.fetch("gpt", saved.checkpoint, 0, Sink())
 
