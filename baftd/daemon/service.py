@@ -111,7 +111,7 @@ from baftd.wire.messages import (
     TraceRequest,
     VerifyRequest,
 )
-from baftd.wire.messages.nodes import NodeReply, NodeRequest
+from baftd.wire.messages.nodes import CapacityRequest, NodeReply, NodeRequest
 from baftd.wire.server import Incoming, Peer, Server
 
 if TYPE_CHECKING:
@@ -303,12 +303,13 @@ class Service:
                 await self.job(name)
             except (BaftError, OSError) as error:
                 self._log.error("job_not_taken_up", job=name, why=str(error))
+        await self.queries.activity.start()
         self._jobs_reopened.set()
         self.host.start(metadata.store, guard)
         if self.http is not None:
             from baftd.daemon.http.status import StatusSource
 
-            self.http.attach(StatusSource(context, self.jobs, self.durable, self.queries, self._is_stopping))
+            self.http.attach(StatusSource(context, self.jobs, self.queries, self._is_stopping))
         self._log.info(
             "started", node=settings.node, incarnation=instance_id, new_memory=fresh, socket=settings.socket,
             shm=settings.shm_dir, durable=settings.durable_place or None, jobs=sorted(self.jobs),
@@ -393,6 +394,8 @@ class Service:
     async def _handle_peer_request(self, node: str, message: NodeRequest) -> NodeReply:
         """Answer another daemon, after the jobs are reopened. Before that they would be reported as absent."""
         await self._jobs_reopened.wait()
+        if isinstance(message, CapacityRequest) and message.status:
+            return self.queries.node_report()
         return await self.context.handle_peer_request(node, message)
 
     def _on_unhandled_exception(self, loop: asyncio.AbstractEventLoop, details: dict[str, Any]) -> None:
@@ -437,6 +440,8 @@ class Service:
         if self.http is not None:
             await self.http.close()
             self.http = None
+        if hasattr(self, "queries"):
+            await self.queries.activity.close()
         if not self._is_open:
             return
         self._is_open = False

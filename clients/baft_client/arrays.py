@@ -31,6 +31,7 @@ from typing import Any, cast
 import numpy.typing as npt
 
 from baft_client.adapter.loading import load_own_shard, load_resharded, read_aux_states
+from baft_client.process.exit_reason import describe_error
 from baft_client.restore.checkpoint_reader import SavedShards, split_aux_state
 from baft_client.restore.dedup_reader import DedupShardReader
 from baft_client.restore.shard_reader import ShardReader
@@ -429,4 +430,4 @@ class ArrayCheckpointer:
         if kind is None:
             self.finish()
         else:
-            self.session.leave(f"{kind.__name__}: {value}"[:1000])
+            self.session.leave(describe_error(value) or kind.__name__)

@@ -16,6 +16,7 @@ from types import TracebackType
 from typing import Protocol, TypeVar
 
 from baft_client.adapter.accumulation import AccumulationTracker
+from baft_client.process.exit_reason import describe_error
 from baft_client.session import Session, check_pin
 from baft_client.snapshot.controller import ScheduleInfo
 from baft_client.snapshot.standby_budget import Stopwatch
@@ -326,7 +327,7 @@ class LoopCheckpointer(ABC):
             if kind is None:
                 self.finish()
             else:
-                self._session.leave(f"{kind.__name__}: {value}"[:1000])
+                self._session.leave(describe_error(value) or kind.__name__)
         finally:
             self.close()
 

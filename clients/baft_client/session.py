@@ -37,7 +37,7 @@ from baft_client.device.copier import StreamCopier
 from baft_client.engine.base import EngineHooks
 from baft_client.on_demand import COPY_TIMEOUT, OnDemandSaver
 from baft_client.process import fork_hooks, sigterm
-from baft_client.process.exit_reason import current_error, is_interrupted
+from baft_client.process.exit_reason import current_error, describe_error, is_interrupted
 from baft_client.process.launcher import find_attempt_id, find_rank
 from baft_client.process.run_reporter import RunReporter
 from baft_client.saving import SAVE_TIMEOUT, StepSaver
@@ -839,7 +839,8 @@ class Session:
 
     def close(self) -> None:
         """Call `leave` unless the session has already ended. Safe to call twice."""
-        self.leave("closed", orderly=current_error() is None)
+        error = current_error()
+        self.leave(describe_error(error) or "closed", orderly=error is None)
         fork_hooks.unregister(self)  # if another thread ended the session, the signal handlers are still installed
 
     def _end(self) -> None:

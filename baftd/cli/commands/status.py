@@ -1,8 +1,8 @@
 """Show the state of each job on this node, and of the daemon.
 
-For each job, the output lists its health, the newest committed step in each tier, the snapshot
-interval and overhead, and any problems. Use --verbose to add counters, the planner's reasoning
-and a table of ranks.
+For each job, the output lists its state on all nodes, its health, the time since its last step,
+the newest committed step in each tier, the snapshot interval and overhead, and any problems.
+Use --verbose to add counters, the planner's reasoning and a table of ranks.
 
 Exits with 5 if a job is degraded, a directory or Redis does not work on any node, or a peer is
 incompatible.
@@ -30,13 +30,15 @@ from baftd.cli.common.options import (
 )
 from baftd.cli.common.protection import wait_until_protected
 from baftd.cli.common.render import format_age, pluralize, print_wrapped
-from baftd.cli.common.scheduling import device_lines, pacing_lines, pacing_summary
+from baftd.cli.common.scheduling import device_lines, pacing_lines, pacing_summary, seconds
 from baftd.display import format_bytes, join_limited
 from baftd.errors import BaftError, Degraded
 from baftd.inspection.faults import describe_faults, describe_outage, has_faults
+from baftd.inspection.health import RUNNING_STATES, dead_ranks, job_health
 
 if TYPE_CHECKING:
     from baftd.wire.messages import ClientStatus, JobStatus, NodeStatus, StatusReply
+    from baftd.wire.messages.progress import JobProgress
 
 _TIERS = ("memory", "peer", "durable")
 _EXITED = ("dead", "left")
@@ -76,8 +78,9 @@ def run(arguments: argparse.Namespace) -> int:
     with connect(settings) as connection:
         while True:
             reply = request_reply(connection, StatusRequest(job=arguments.job, remains=True), StatusReply)
-            # --watch waits for the job to appear, and a fault may be the reason why it is missing.
-            if arguments.job and not reply.jobs and not arguments.watch and not describe_faults(reply):
+            # --watch waits for the job to appear, and a fault or a stall matters more than its absence.
+            has_stalled = any(progress.stall for progress in reply.progress.values())
+            if arguments.job and not (reply.jobs or arguments.watch or has_stalled or describe_faults(reply)):
                 raise _no_job(arguments.job, reply, request_reply(connection, StatusRequest(job=None), StatusReply))
             if arguments.json:
                 print_json("status", reply_fields(reply))
@@ -86,15 +89,14 @@ def run(arguments: argparse.Namespace) -> int:
                     print("\x1b[H\x1b[2J", end="")
                 _print_status(reply, arguments.job, verbose=arguments.verbose)
             if not arguments.watch:
-                is_degraded = has_faults(reply) or any(map(_is_degraded, reply.jobs))
+                is_degraded = (
+                    has_faults(reply)
+                    or has_stalled
+                    or any(job_health(reply, job.job) == "degraded" for job in reply.jobs)
+                )
                 return Degraded.exit_code if is_degraded or reply.incompatible else 0
             sys.stdout.flush()
             time.sleep(arguments.watch)
-
-
-def _is_degraded(job: JobStatus) -> bool:
-    """Return whether the job needs an operator's attention."""
-    return bool(job.problems) or any(issue is not None and issue.late for issue in (job.node_loss, job.incomplete))
 
 
 def _no_job(job: str, reply: StatusReply, all_jobs: StatusReply) -> BaftError:
@@ -124,15 +126,22 @@ def _print_status(reply: StatusReply, job: str | None, *, verbose: bool) -> None
     for status in reply.jobs:
         _print_job(status, reply, verbose=verbose)
         print()
-    if not reply.jobs:
-        print_wrapped(f"No job {job} on this node." if job else "No job on this node.")
-    if reply.finished:
-        recent = [f"{name} (step {step})" for name, step in reversed(reply.finished.items())]
-        print_wrapped(f"finished: {join_limited(recent)}; `baftd list` shows the checkpoints")
-    for name, nodes in reply.elsewhere.items():
-        print_wrapped(f"job {name} runs on {join_limited(nodes, 16)}: run `baftd status` there for details")
-    if reply.elsewhere or reply.finished or not reply.jobs:
-        print()
+    local = {status.job for status in reply.jobs}
+    others = {name: progress for name, progress in reply.progress.items() if name not in local}
+    for name, progress in others.items():
+        if progress.state in (*RUNNING_STATES, "failed"):
+            print_wrapped(_headline(reply, name, progress.state, progress.step, progress.world))
+            for line in _progress_lines(progress, reply.node, name):
+                print_wrapped(line, indent=2)
+            print()
+    notes = [] if reply.jobs else [f"No job {job} on this node." if job else "No job on this node."]
+    finished = {name: one.step for name, one in others.items() if one.state == "finished"} | reply.finished
+    if recent := [f"{name} (step {step})" for name, step in reversed(finished.items())]:
+        notes.append(f"finished: {join_limited(recent)}; `baftd list` shows the checkpoints")
+    # Daemons before 0.3.0 report only where a job runs.
+    notes += [_runs_on(name, nodes) for name, nodes in reply.elsewhere.items() if name not in others]
+    for note in [*notes, ""] if notes else ():
+        print_wrapped(note)
     for line in _daemon_lines(reply, verbose=verbose):
         print_wrapped(line)
 
@@ -196,8 +205,13 @@ def _node_lines(nodes: Sequence[NodeStatus]) -> Iterator[str]:
 
 def _print_job(job: JobStatus, reply: StatusReply, *, verbose: bool) -> None:
     has_coordinator = reply.coordinator_away is None
-    print_wrapped(_headline(job, has_fault=has_faults(reply)))
-    lines = [*_checkpoint_lines(job, has_coordinator=has_coordinator), _snapshot_summary(job)]
+    progress = reply.progress.get(job.job)
+    # A daemon before 0.3.0 knows only the states of its own ranks.
+    state = progress.state if progress is not None else "/".join(sorted({client.state for client in job.clients}))
+    step = job.highest_step if job.clients or progress is None else max(job.highest_step, progress.step)
+    print_wrapped(_headline(reply, job.job, state or "no local ranks", step, job.world))
+    lines = [*_progress_lines(progress, reply.node, job.job)] if progress is not None else []
+    lines += [*_checkpoint_lines(job, has_coordinator=has_coordinator), _snapshot_summary(job)]
     if job.pacing is not None:
         lines += device_lines(job.pacing)
     if versions := sorted({one.version for one in job.clients if one.state not in _EXITED} - {"", reply.version}):
@@ -213,35 +227,39 @@ def _print_job(job: JobStatus, reply: StatusReply, *, verbose: bool) -> None:
         print_wrapped(line, indent=2)
     if verbose and job.clients:
         _print_ranks(job.clients)
-    if job.clients and all(client.state in _EXITED for client in job.clients):
+    if state not in RUNNING_STATES and job.clients and all(client.state in _EXITED for client in job.clients):
         print_wrapped(
             f"no rank is running on this node; `baftd restore --job {job.job} --dry-run` shows where a restart resumes",
             indent=2,
         )
 
 
-def _headline(job: JobStatus, *, has_fault: bool) -> str:
-    """Format the job's name, state, step, size and health. The health is "degraded" exactly if the exit code is 5."""
-    state = _job_state(job)
-    ranks = pluralize(job.world, "rank") if job.world else "world size unknown"
-    if _is_degraded(job) or has_fault:
-        health = "degraded"
-    elif _job_problems(job) or (job.node_loss is not None and (job.node_loss.gone or job.node_loss.why)):
-        health = "warning"
-    else:
-        health = "healthy" if state == "running" else ""
-    return f"{job.job}   {state}, step {job.highest_step}, {ranks}   {health}".rstrip()
+def _headline(reply: StatusReply, name: str, state: str, step: int, world: int) -> str:
+    ranks = pluralize(world, "rank") if world else "world size unknown"
+    return f"{name}   {state}, step {step}, {ranks}   {job_health(reply, name)}".rstrip()
 
 
-def _job_state(job: JobStatus) -> str:
-    """Summarize the states of the job's ranks on this node."""
-    states = {client.state for client in job.clients}
-    for rank_state, job_state in (("training", "running"), ("restoring", "restoring"), ("joining", "starting")):
-        if rank_state in states:
-            return job_state
-    if not states:
-        return "no local ranks"
-    return "finished" if states == {"finished"} else "ended"
+def _progress_lines(progress: JobProgress, node: str, name: str) -> Iterator[str]:
+    """Yield when the job last finished a step, and why it does not finish another."""
+    if progress.step_age is not None:
+        usual = f"; steps take {seconds(progress.step_seconds)}" if progress.step_seconds else ""
+        yield f"last step {format_age(progress.step_age)} ago{usual}"
+    elif progress.state in ("training", "paused"):
+        yield "no step since the start of this attempt"
+    if progress.stall:
+        yield f"stalled: {progress.stall}"
+    yield from progress.warnings
+    if (failure := progress.failure) is not None:
+        cause = " ".join(failure.error.split()) or "it crashed or was killed"
+        yield f"the last attempt failed in rank {failure.rank} on {failure.node} at step {failure.step}: {cause}"
+    elif progress.state == "failed":
+        yield "the last attempt failed; see the job's output"
+    if progress.state in RUNNING_STATES and node not in progress.nodes:
+        yield _runs_on(name, progress.nodes)
+
+
+def _runs_on(name: str, nodes: Sequence[str]) -> str:
+    return f"job {name} runs on {join_limited(nodes, 16)}: run `baftd status` there for details"
 
 
 def _checkpoint_lines(job: JobStatus, *, has_coordinator: bool) -> Iterator[str]:
@@ -266,11 +284,8 @@ def _snapshot_summary(job: JobStatus) -> str:
 
 def _job_problems(job: JobStatus) -> list[str]:
     problems = [f"unprotected: {problem}" for problem in job.problems]
-    dead = [str(client.rank) for client in job.clients if client.state == "dead"]
-    if dead and job.outcome != "stopped":  # SIGTERM also kills a rank, after it has saved
+    if dead := [str(rank) for rank in dead_ranks(job)]:
         problems.append(f"died on this node: rank{'s' * (len(dead) > 1)} {join_limited(dead, 16)}")
-    elif job.outcome == "failed" and _job_state(job) == "ended":
-        problems.append("the last attempt failed; see the job's output")
     if (stall := job.incomplete) is not None:
         problems.append(
             f"{'degraded: ' if stall.late else ''}no snapshot has completed for {format_age(stall.seconds)} "

@@ -20,6 +20,7 @@ from baftd.errors import UsageError
 from baftd.memory import preflight
 from baftd.procfs import start_time
 from baftd.settings import Settings
+from baftd.settings.state_dir import node_state_dir
 from baftd.syscalls import pidfd_open
 
 __all__ = ["check_settings", "start_machine_checks"]
@@ -35,7 +36,7 @@ def start_machine_checks(settings: Settings) -> Callable[[], list[Finding]]:
     pending = [
         start_check(f"slots ({settings.shm_dir})", lambda: check_memory(settings.shm_dir)),
         start_check(f"run directory ({settings.run_dir})", lambda: [check_run_dir(settings.run_dir)]),
-        start_check(f"state directory ({settings.state_dir})", lambda: [check_state_dir(settings.state_dir)]),
+        start_check(f"state directory ({settings.state_dir})", lambda: [check_state_dir(node_state_dir(settings))]),
         start_check(f"keys ({settings.keys})", lambda: [check_keys(settings)]),
     ]
 

@@ -88,8 +88,6 @@ class PeerHandler:
 
     async def handle(self, node: str, message: NodeRequest) -> NodeReply:
         """Answer one request from the daemon on `node`. A raised `BaftError` is sent back."""
-        if isinstance(message, CapacityRequest) and message.status:
-            return CapacityReply(free=0, faults=self._context.faults.current())
         if isinstance(message, CapacityRequest):
             return CapacityReply(free=await self._context.workers.urgent(available_memory, self._context))
         check_job_name(message.job)

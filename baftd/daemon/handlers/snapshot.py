@@ -440,7 +440,7 @@ class SnapshotHandler:
     def leave(self, job: LocalJob, client: Client, message: Leave) -> None:
         """Record that the rank exits without finishing. Its slots are kept."""
         if client.state not in ("left", "finished"):
-            job.record_exit(client, orderly=message.orderly)
+            job.record_exit(client, orderly=message.orderly, error=message.reason[:1000])
         client.state = "left"
         job.on_client_death(client)  # release the slots that it was filling, as for a dead trainer
         job.log.info("left", rank=client.rank, pid=client.pid, why=message.reason)

@@ -9,7 +9,6 @@ from baftd.daemon.http.page import PageApi, static_routes
 from baftd.daemon.http.readiness import ReadinessProbe
 from baftd.daemon.http.server import HttpServer, Request, Response, Route, text_response
 from baftd.daemon.http.status import StatusSource
-from baftd.daemon.status.tracker import ActivityTracker
 from baftd.settings import Settings
 from baftd.settings.addresses import join_address, parse_address
 
@@ -33,7 +32,6 @@ class HttpEndpoint:
             **dict.fromkeys(PageApi.PATHS, Route(_starting)),
             **static_routes(),
         }
-        self._activity: ActivityTracker | None = None
         host, hostname = parse_address(settings.http_listen)[0], socket.gethostname()
         allowed_hosts = {host, hostname, settings.node, *settings.http_allowed_hosts}
         self._server = HttpServer(settings.http_listen, self._routes, allowed_hosts)
@@ -41,7 +39,7 @@ class HttpEndpoint:
 
     def attach(self, source: StatusSource) -> None:
         """Begin to serve the state of a daemon that has finished starting."""
-        self._activity = activity = ActivityTracker(source.context, source.jobs, source.durable)
+        activity = source.queries.activity
         readiness = ReadinessProbe(source)
         exporter = MetricsExporter(source, activity, readiness)
 
@@ -50,7 +48,7 @@ class HttpEndpoint:
             return text_response("\n".join(reasons), 503) if reasons else text_response("ok")
 
         async def metrics(request: Request) -> Response:
-            return Response(*exporter.render(request.accept))
+            return Response(*await exporter.render(request.accept))
 
         self._routes["/readyz"] = Route(ready, any_host=True)
         self._routes["/metrics"] = Route(metrics, any_host=True)
@@ -59,8 +57,6 @@ class HttpEndpoint:
     async def close(self) -> None:
         """Stop serving."""
         await self._server.close()
-        if self._activity is not None:
-            await self._activity.close()
 
 
 async def _healthy(request: Request) -> Response:

@@ -23,7 +23,6 @@ from baftd.daemon.http.readiness import ReadinessProbe
 from baftd.daemon.http.status import StatusSource
 from baftd.daemon.runtime.activity import JOB_STATES, SKIP_REASONS, STALL_BUCKETS, TIERS, JobActivity
 from baftd.daemon.runtime.faults import DEPENDENCIES, FAULT_KINDS
-from baftd.daemon.status.node_loss import available_memory
 from baftd.daemon.status.queries import private_rss_bytes
 from baftd.daemon.status.tracker import PROBLEM_KINDS, ActivityTracker
 
@@ -123,7 +122,6 @@ class MetricsExporter(Collector):
     """Collects and encodes the metrics of a daemon. Use only on the event loop."""
 
     def __init__(self, source: StatusSource, activity: ActivityTracker, readiness: ReadinessProbe) -> None:
-        self._source = source
         self._context = source.context
         self._activity = activity
         self._readiness = readiness
@@ -134,13 +132,14 @@ class MetricsExporter(Collector):
         """Content type -> response, until `_expires`."""
         self._expires = 0.0
 
-    def render(self, accept: str) -> tuple[bytes, str]:
+    async def render(self, accept: str) -> tuple[bytes, str]:
         """Return the metrics and their content type, in the format that the HTTP Accept header asks for."""
         try:
             encode, content_type = choose_encoder(accept)
         except (TypeError, ValueError):  # a malformed version parameter
             encode, content_type = choose_encoder("")
         if self._context.clock() >= self._expires:
+            await self._activity.memory.refresh()
             self._responses.clear()
             self._expires = self._context.clock() + MAX_AGE
         if content_type not in self._responses:
@@ -161,14 +160,14 @@ class MetricsExporter(Collector):
         return list(samples)
 
     def _collect_daemon(self, samples: _Samples) -> None:
-        context, settings = self._context, self._context.settings
+        context, settings, memory = self._context, self._context.settings, self._activity.memory.newest
         samples.add("baftd_build_info", 1, context.node, __version__)
         samples.add("baftd_ready", not self._readiness.reasons())
         samples.add("baftd_start_time_seconds", self._started_at)
         samples.add("baftd_cpu_seconds_total", time.process_time())
         samples.add("baftd_resident_memory_bytes", private_rss_bytes())
-        samples.add("baftd_shared_memory_used_bytes", context.root.usage())
-        samples.add("baftd_shared_memory_available_bytes", available_memory(context))
+        samples.add("baftd_shared_memory_used_bytes", sum(job.total_bytes for job in memory.jobs.values()))
+        samples.add("baftd_shared_memory_available_bytes", memory.available_bytes)
         samples.add("baftd_overhead_budget_ratio", settings.overhead_budget if settings.interval is None else None)
         samples.add("baftd_internal_errors_total", context.counters["internal_errors"])
         samples.add("baftd_omitted_jobs", self._activity.omitted)
@@ -194,8 +193,7 @@ class MetricsExporter(Collector):
     def _collect_state(self, samples: _Samples, record: JobActivity) -> None:
         for state in JOB_STATES:
             samples.add("baftd_job_state", state == record.state, state)
-        job = self._source.jobs.get(record.name)
-        samples.add("baftd_job_shared_memory_bytes", job.arena.usage() if job is not None else 0)
+        samples.add("baftd_job_shared_memory_bytes", self._activity.memory.newest.job(record.name).total_bytes)
 
     def _collect_progress(self, samples: _Samples, record: JobActivity) -> None:
         settings = self._context.settings

@@ -87,7 +87,9 @@ class PageApi:
         self._activity = activity
         self._redact = Redactor(known_secrets(context.settings, os.environ))
         self._jobs: dict[str, _JobData] = {}
-        """The jobs that `activity` reports. Requests cannot add entries."""
+        """The jobs of the overview. Requests cannot add entries."""
+        self._remote_jobs: list[str] = []
+        """Those among them that only other nodes know."""
         self._timelines: dict[str, Timeline] = {}
         """The last timelines of the jobs that trained most recently, oldest first."""
         self._listing = asyncio.Lock()
@@ -124,17 +126,25 @@ class PageApi:
 
     async def _build_overview(self) -> Json:
         queries, context = self._source.queries, self._context
-        queries.peers.set_nodes(self._activity.nodes)
-        await queries.peers.refresh(wait=PEER_WAIT, max_age=PEER_MAX_AGE)
-        status = queries.local_status(self._activity.nodes)
-        records = self._activity.refresh()
+        refreshes = (
+            queries.peers.refresh(wait=PEER_WAIT, max_age=PEER_MAX_AGE),
+            self._activity.memory.refresh(PEER_WAIT),
+        )
+        await asyncio.gather(*refreshes)
+        status, records = queries.local_status(), self._activity.refresh()
+        self._remote_jobs = [name for name in status.progress if name not in context.activity.records]
         self._track([record.name for record in records])
         daemon = daemon_view(status, self._redact, stopping=self._source.is_stopping())
         budget = context.settings.overhead_budget if context.settings.interval is None else None
         return {
             "now": time.time(),
-            "daemon": {**daemon, "replicates": context.replicates, "overhead_budget": budget},
-            "jobs": jobs_view(records, status, self._redact),
+            "daemon": {
+                **daemon,
+                "replicates": context.replicates,
+                "overhead_budget": budget,
+                "overhead_limit": context.settings.overhead_budget,
+            },
+            "jobs": jobs_view(records, self._remote_jobs, status, self._redact),
             "omitted_jobs": self._activity.omitted,
             **nodes_view(status),
         }
@@ -164,7 +174,7 @@ class PageApi:
     # ------------------------------------------------------------------ sampling
 
     def _track(self, names: list[str]) -> None:
-        """Keep data about exactly these jobs."""
+        """Keep data about exactly these jobs and the remote ones."""
         settings = self._context.settings
         max_age = REMOTE_LIST_MAX_AGE if settings.redis or settings.durable_url else LIST_MAX_AGE
 
@@ -172,7 +182,7 @@ class PageApi:
             query = partial(self._list_checkpoints, name)
             return _JobData(CachedQuery(self._context, "checkpoint list", query, max_age=max_age, timeout=LIST_TIMEOUT))
 
-        self._jobs = {name: self._jobs.get(name) or new_data(name) for name in names}
+        self._jobs = {name: self._jobs.get(name) or new_data(name) for name in (*names, *self._remote_jobs)}
         self._timelines = {name: timeline for name, timeline in self._timelines.items() if name in self._jobs}
 
     async def _sample_periodically(self) -> None:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from baftd.checkpoint.recovery.planner import format_ranks
 from baftd.daemon.http.status import StatusSource
-from baftd.daemon.status.tracker import unconnected_ranks
 
 __all__ = ["ReadinessProbe"]
 
@@ -34,7 +33,7 @@ class ReadinessProbe:
             reasons.append(f"The coordinator has been unreachable for {health.away:.0f} s; see `baftd status`.")
         if not self._was_ready and context.clock() - self._started < RECONNECT_TIMEOUT:
             for job in self._source.jobs.values():
-                if ranks := unconnected_ranks(job):
+                if ranks := self._source.queries.activity.unconnected_ranks(job):
                     reasons.append(f"Waiting for {format_ranks(ranks)} of job {job.name} to reconnect.")
         self._was_ready = self._was_ready or not reasons
         return reasons

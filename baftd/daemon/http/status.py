@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
-from baftd.daemon.durable.writer import DurableWriter
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.status.queries import QueryHandler
@@ -19,6 +18,5 @@ class StatusSource:
 
     context: DaemonContext
     jobs: Mapping[str, LocalJob]
-    durable: DurableWriter | None
     queries: QueryHandler
     is_stopping: Callable[[], bool]

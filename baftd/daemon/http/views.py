@@ -12,7 +12,8 @@ from typing import Any, Literal
 from baftd.daemon.http.redaction import Redactor
 from baftd.daemon.runtime.activity import JobActivity
 from baftd.display import join_limited
-from baftd.inspection.faults import describe_faults, describe_outage, has_faults
+from baftd.inspection.faults import describe_faults, describe_outage
+from baftd.inspection.health import RUNNING_STATES, job_health
 from baftd.wire.messages import JobStatus, ListReply, NodeStatus, StatusReply
 
 __all__ = ["checkpoints_view", "daemon_view", "jobs_view", "nodes_view"]
@@ -22,7 +23,6 @@ _Issue = tuple[Literal["degraded", "warning"], str]
 
 MAX_NODES = 256
 MAX_CHECKPOINTS = 100
-_RUNNING = ("starting", "training", "paused")
 
 
 def _issues_view(issues: Iterable[_Issue], redact: Redactor) -> list[Json]:
@@ -93,38 +93,50 @@ def nodes_view(status: StatusReply) -> Json:
 # ---------------------------------------------------------------- jobs
 
 
-def jobs_view(records: Sequence[JobActivity], status: StatusReply, redact: Redactor) -> list[Json]:
-    """Describe the running jobs by name, then the others, most recently ended first."""
-    open_jobs = {job.job: job for job in status.jobs}
-    ordered = sorted(records, key=lambda one: (one.ended_at is not None, -(one.ended_at or 0.0), one.name))
-    return [_job_view(record, open_jobs.get(record.name), has_faults(status), redact) for record in ordered]
+def jobs_view(
+    records: Sequence[JobActivity], remote: Sequence[str], status: StatusReply, redact: Redactor
+) -> list[Json]:
+    """Describe the running jobs, this node's first, then the others, most recently ended first."""
+
+    def order(record: JobActivity) -> tuple[bool, bool, float, str]:
+        is_running = status.progress[record.name].state in RUNNING_STATES
+        return not is_running, record.name in remote, 0.0 if is_running else -(record.ended_at or 0.0), record.name
+
+    every = [*records, *(JobActivity(name=name, updated_at=0.0) for name in remote)]
+    return [_job_view(record, status, redact) for record in sorted(every, key=order)]
 
 
-def _job_view(record: JobActivity, job: JobStatus | None, has_fault: bool, redact: Redactor) -> Json:
-    """Describe one job. `job` is None once its memory on this node has been freed."""
-    issues = list(_job_issues(job)) if job is not None else []
-    severities = {severity for severity, _ in issues}
-    is_running = record.state in _RUNNING
-    if "degraded" in severities or (is_running and has_fault):
-        health = "degraded"
-    else:
-        health = "warning" if severities else "healthy" if is_running else ""
+def _job_view(record: JobActivity, status: StatusReply, redact: Redactor) -> Json:
+    """Describe one job, which may have no memory on this node."""
+    job, progress = next((job for job in status.jobs if job.job == record.name), None), status.progress[record.name]
+    issues: list[_Issue] = [("degraded", f"Stalled: {progress.stall}")] if progress.stall else []
+    issues += [("warning", text) for text in progress.warnings]
+    issues += _job_issues(job) if job is not None else ()
+    failure = progress.failure and {
+        "rank": progress.failure.rank,
+        "node": progress.failure.node,
+        "step": progress.failure.step,
+        "error": redact(progress.failure.error),
+    }
     tiers = {tier: {"step": one.step, "saved_at": one.saved_at} for tier, one in record.checkpoints.items()}
     return {
         "name": record.name,
-        "state": record.state,
-        "health": health,
+        "state": progress.state,
+        "health": job_health(status, record.name),
+        "failure": failure,
+        "step_age": progress.step_age,
+        "nodes": progress.nodes[:MAX_NODES],
         "issues": _issues_view(issues, redact),
-        "step": max([record.step, *(one.step for one in record.checkpoints.values())]),
-        "world": job.world if job is not None else 0,
+        "step": max([progress.step, *(one.step for one in record.checkpoints.values())]),
+        "world": job.world if job is not None else progress.world,
         "memory_bytes": job.slot_bytes if job is not None else 0,
-        "ended_at": record.ended_at,
+        "ended_at": record.ended_at if record.state == progress.state else None,
         "tiers": tiers,
         "overhead": record.overhead,
         "interval_steps": record.interval_steps,
-        "step_seconds": record.step_seconds,
+        "step_seconds": progress.step_seconds,
         "restarts": max(0, (job.epoch if job is not None else record.epoch or len(record.resumes)) - 1),
-        "events": _events_view(record),
+        "events": _events_view(record, redact),
         "ranks": _ranks_view(job, record) if job is not None else [],
     }
 
@@ -146,10 +158,11 @@ def _job_issues(job: JobStatus) -> Iterator[_Issue]:
         yield "warning", f"Not durable: {job.durable_failure}"
 
 
-def _events_view(record: JobActivity) -> list[Json]:
+def _events_view(record: JobActivity, redact: Redactor) -> list[Json]:
     """List starts, resumes and failures, newest first. Ranks that die between two resumes are one failure."""
     events: list[Json] = [
-        {"kind": "death", "at": death.at, "step": death.step, "ranks": [death.rank]} for death in record.deaths
+        {"kind": "death", "at": death.at, "step": death.step, "ranks": [death.rank], "error": redact(death.error)}
+        for death in record.deaths
     ]
     for resume in record.resumes:
         kind = "start" if resume.tier == "none" else "resume"

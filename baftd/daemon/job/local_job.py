@@ -449,7 +449,7 @@ class LocalJob:
             self._generation += 1
         return self._generation
 
-    def record_exit(self, client: Client, *, orderly: bool = False) -> bool:
+    def record_exit(self, client: Client, *, orderly: bool = False, error: str = "") -> bool:
         """Record that a trainer has ended without finishing. Return False if that is a failure.
 
         It is not if the trainer reports an `orderly` exit, or if it was terminated and has saved what it could.
@@ -457,7 +457,8 @@ class LocalJob:
         in_attempt = client.token is not None
         rank_lost = in_attempt and self.rank_lost_in == client.token
         orderly = orderly or self.recorder.was_terminated(client, rank_lost=rank_lost)
-        self.recorder.on_exit(client, orderly=orderly, node_lost=in_attempt and self.withdrawn_in == client.token)
+        node_lost = in_attempt and self.withdrawn_in == client.token
+        self.recorder.on_exit(client, orderly=orderly, node_lost=node_lost, error=error)
         return orderly
 
     def on_client_death(self, client: Client) -> None:

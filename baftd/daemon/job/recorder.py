@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import time
 import weakref
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
+from math import inf
 from typing import NamedTuple
 
 from baftd.checkpoint.model.ids import CheckpointId
 from baftd.checkpoint.model.metadata import TierName
 from baftd.checkpoint.node.machine import NodeStateMachine
 from baftd.checkpoint.serialization.header import PREFIX_BYTES, read_saved_at
+from baftd.daemon.job.rank_watch import RankWatch
 from baftd.daemon.runtime.activity import (
     MAX_EVENTS,
     SKIP_REASONS,
@@ -25,7 +27,8 @@ from baftd.daemon.runtime.clients import Client, ClientTable
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.slots.files import SlotFiles
 from baftd.errors import FormatError
-from baftd.wire.messages import Timings
+from baftd.wire.messages import Ping, Timings
+from baftd.wire.messages.progress import RankReport
 
 __all__ = ["ActivityRecorder"]
 
@@ -52,6 +55,8 @@ class ActivityRecorder:
         self._files = files
         self._failed_attempt = ""
         self._terminations: weakref.WeakKeyDictionary[Client, _Termination] = weakref.WeakKeyDictionary()
+        self._watches: weakref.WeakKeyDictionary[Client, RankWatch] = weakref.WeakKeyDictionary()
+        self._opened_at = context.clock()
 
     @property
     def record(self) -> JobActivity:
@@ -76,6 +81,31 @@ class ActivityRecorder:
         record.enter_epoch(client.token.epoch)
         return record
 
+    def _watch(self, client: Client) -> RankWatch:
+        if client not in self._watches:
+            self._watches[client] = RankWatch(self._context.clock())
+        return self._watches[client]
+
+    def rank_reports(self, unconnected: Mapping[int, int]) -> list[RankReport]:
+        """Describe the live ranks that are resuming or training, and the `unconnected` ones, given as rank -> PID."""
+        now, record, last_heard = self._context.clock(), self.record, self._context.server.last_heard
+        has_stepped = record.state != "starting" and record.stepped_at is not None
+        clients = [
+            client
+            for client in self._clients.of_job(self._machine.job)
+            if client.alive and client.state not in ("finished", "left")
+            if record.state == "starting" or (client.token is not None and client.token == self._machine.token)
+        ]
+        ranks = [
+            (self._watch(one), one.rank, one.pid if one.pid_visible else 0, one.step, last_heard(one.peer))
+            for one in clients
+        ]
+        ranks += [(RankWatch(self._opened_at), rank, pid, record.step, -inf) for rank, pid in unconnected.items()]
+        return [
+            watch.report(rank, pid, step, heard_at=heard_at, has_stepped=has_stepped, now=now)
+            for watch, rank, pid, step, heard_at in ranks
+        ]
+
     # ------------------------------------------------------------------ training
 
     def on_resume(self, step: int, tiers: Collection[TierName | None], seconds: float) -> None:
@@ -83,6 +113,7 @@ class ActivityRecorder:
         record = self.record
         record.enter_epoch(self._machine.history.epoch)
         record.outcome, record.step, record.step_wait = None, step, 0.0
+        record.stepped_at, record.failure = None, None
         farthest = next((tier for tier in reversed(TIERS) if tier in tiers), None)
         event = ResumeEvent(time.time(), step, farthest or "none", seconds)
         if farthest is None:  # a removed job's name may be reused, and with it the IDs of its checkpoints
@@ -93,8 +124,11 @@ class ActivityRecorder:
     def on_step(self, client: Client, step: int) -> None:
         """Record that a rank has finished `step`."""
         record = self._record_of(client)
-        if record is not None and step > record.step:
-            record.step, record.step_wait = step, 0.0
+        if record is None or (record.stepped_at is None and step <= record.step):  # the step that it resumed from
+            return
+        record.longest_gap = max(record.longest_gap, self._watch(client).on_step(step, self._context.clock()))
+        if step > record.step:
+            record.step, record.step_wait, record.stepped_at = step, 0.0, time.time()
 
     def on_timings(self, client: Client, message: Timings) -> None:
         """Record a rank's step time and stall."""
@@ -104,10 +138,11 @@ class ActivityRecorder:
         if not message.apart:
             counts.periods.append(message.period * 1e-9)
 
-    def on_heartbeat(self, client: Client, *, paused: bool) -> None:
-        """Record whether a rank is inside `paused()`."""
+    def on_heartbeat(self, client: Client, ping: Ping) -> None:
+        """Record whether a rank is inside `paused()`, and whether it computes."""
+        self._watch(client).on_heartbeat(ping, self._context.clock())
         record = self._record_of(client)
-        if record is not None and paused:
+        if record is not None and ping.paused:
             record.paused_ranks.add(client.rank)
         elif record is not None:
             record.paused_ranks.discard(client.rank)
@@ -131,8 +166,8 @@ class ActivityRecorder:
         # A restarted daemon or coordinator commits the newest step again, which is no progress.
         if tier == "memory" and record.last_commit != (checkpoint.epoch, checkpoint.step):
             record.commit_wait, record.last_commit = 0.0, (checkpoint.epoch, checkpoint.step)
-        if checkpoint.epoch == record.epoch:
-            record.step = max(record.step, checkpoint.step)
+        if checkpoint.epoch == record.epoch and checkpoint.step > record.step:
+            record.step, record.stepped_at = checkpoint.step, time.time()
         saved_at = self.describe(checkpoint).saved_at
         if saved_at is None and checkpoint.epoch == record.epoch:  # trainers of 0.1.0 do not record the time
             saved_at = time.time()
@@ -179,13 +214,14 @@ class ActivityRecorder:
         saved = view.committed or view.restored
         return rank_lost or termination.step <= (saved.step if saved is not None else 0)
 
-    def on_exit(self, client: Client, *, orderly: bool, node_lost: bool) -> None:
+    def on_exit(self, client: Client, *, orderly: bool, node_lost: bool, error: str = "") -> None:
         """Record that a rank has exited without finishing.
 
         Args:
             client: The rank.
             orderly: Whether it exited on request, as opposed to crashing or failing.
             node_lost: Whether the attempt has lost another node, which cannot report its own failure.
+            error: The reason that it gave, which is usually an exception.
         """
         if client.token is None:
             if any(one.alive and one.state == "training" for one in self._clients.of_job(client.job)):
@@ -201,7 +237,9 @@ class ActivityRecorder:
         record.paused_ranks.discard(client.rank)
         if not orderly:
             self._counts.rank_deaths += client.state == "dead"
-            death = RankDeath(time.time(), client.rank, client.step)
+            death = RankDeath(time.time(), client.rank, client.step, error)
+            if record.failure is None or self._failed_attempt not in ("", client.attempt_id):
+                record.failure = death
             record.deaths = [*record.deaths, death][-MAX_EVENTS:]
         if node_lost or not orderly:
             self._fail(client.attempt_id)

@@ -1,4 +1,4 @@
-"""Records of what each job has done on this node, for the metrics and the web page.
+"""Records of what each job has done on this node, for `baftd status`, the metrics and the web page.
 
 A record outlives the job's trainers and its memory. The message handlers add events here, and
 `baftd.daemon.status.tracker` derives the rest. This module does no I/O. Times are Unix times, because records are kept
@@ -81,6 +81,8 @@ class RankDeath(Struct, frozen=True):
     at: float
     rank: int
     step: int
+    error: str = ""
+    """Its exception or explanation, if it could report one."""
 
 
 class JobActivity(Struct, kw_only=True):
@@ -103,6 +105,12 @@ class JobActivity(Struct, kw_only=True):
     """The epoch and step that last reset `commit_wait`."""
     step_wait: float = 0.0
     """Seconds of training since the last step."""
+    stepped_at: float | None = None
+    """When the attempt last finished a step, or None before its first."""
+    longest_gap: float = 0.0
+    """The most seconds between two steps of the attempt, without pauses."""
+    failure: RankDeath | None = None
+    """The first rank that failed in the newest attempt."""
     step_seconds: float = 0.0
     interval_steps: int = 0
     overhead: float | None = None
@@ -135,6 +143,7 @@ class JobActivity(Struct, kw_only=True):
         """Record that ranks of `epoch` run on this node."""
         if epoch != self.epoch:
             self.epoch, self.outcome, self.step, self.paused_ranks = epoch, None, 0, set()
+            self.stepped_at, self.longest_gap, self.failure = None, 0.0, None
 
     def record_snapshot_time(self, checkpoint: CheckpointId, saved_at: float) -> None:
         """Remember when a snapshot was taken."""

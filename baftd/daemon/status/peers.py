@@ -48,6 +48,11 @@ class PeerReports:
         """Return the recent reports, sorted by node."""
         return {node: result for node, result in self._recent() if isinstance(result, CapacityReply)}
 
+    @property
+    def is_complete(self) -> bool:
+        """Return whether every other live node has recently reported its jobs."""
+        return sum(report.jobs is not None for report in self.reports().values()) == len(self._peers)
+
     def unresponsive(self) -> dict[str, str]:
         """Return why each node that was recently asked in vain did not answer."""
         return {node: result for node, result in self._recent() if isinstance(result, str)}

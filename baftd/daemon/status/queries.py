@@ -23,11 +23,13 @@ from baftd.daemon.status.health import host_problems, job_problems
 from baftd.daemon.status.layouts import describe_layout
 from baftd.daemon.status.listing import CheckpointLister
 from baftd.daemon.status.node_loss import incomplete_status, node_loss_status, probe_nodes, recoverable_state
-from baftd.daemon.status.peers import REPORT_TIMEOUT, PeerReports
+from baftd.daemon.status.peers import REPORT_TIMEOUT
+from baftd.daemon.status.progress import summarize_job
 from baftd.daemon.status.ranks import rank_progress
+from baftd.daemon.status.tracker import MAX_JOBS, ActivityTracker
 from baftd.daemon.status.verify import CheckpointVerifier
 from baftd.errors import BaftError, Unreachable, UsageError
-from baftd.procfs import file_id
+from baftd.inspection.health import RUNNING_STATES
 from baftd.settings import SETTINGS
 from baftd.wire.messages import (
     BubblesReply,
@@ -46,6 +48,8 @@ from baftd.wire.messages import (
     TraceRequest,
     VerifyRequest,
 )
+from baftd.wire.messages.nodes import CapacityReply
+from baftd.wire.messages.progress import JobProgress, JobReport
 from baftd.wire.server import Peer
 
 __all__ = ["QueryHandler", "private_rss_bytes"]
@@ -116,7 +120,8 @@ class QueryHandler:
         self.known_jobs = lister.known_jobs
         self.list_checkpoints = lister.list_checkpoints
         self._verifier = CheckpointVerifier(context, jobs, lister)
-        self.peers = PeerReports(context)
+        self.activity = ActivityTracker(context, jobs, durable)
+        self.peers = self.activity.peers
         context.server.on_ping = self._heartbeat
 
     def _heartbeat(self, peer: Peer, ping: Ping) -> Pong:
@@ -127,7 +132,7 @@ class QueryHandler:
         if client is None or job is None or client.token is None or client.token != job.token:
             return pong
         client.stall, client.waiting = ping.stall, ping.waiting
-        job.recorder.on_heartbeat(client, paused=ping.paused)
+        job.recorder.on_heartbeat(client, ping)
         aborted = job.stats.aborted
         if aborted is not None and aborted[0].epoch == client.token.epoch:
             pong.aborted = (aborted[0].step, aborted[1][:4000])
@@ -189,15 +194,17 @@ class QueryHandler:
         async def survey(job: LocalJob) -> tuple[str, NodeLossStatus | None]:
             return job.name, await _until(deadline, recoverable_state(context, self._restorer, job, nodes))
 
-        probes, recoverable, elsewhere, _ = await asyncio.gather(
+        probes, recoverable, elsewhere, *_ = await asyncio.gather(
             probe_nodes(context, nodes if message.look else ()),
             asyncio.gather(*(survey(job) for job in shown() if wants_survey)),
             _until(deadline, self._remote_jobs(message.job) if nodes and message.remains else None),
             _until(deadline, self.peers.refresh(wait=STATUS_TIMEOUT) if wants_survey else None),
+            self.activity.memory.refresh(),
         )
         # built last: the queries above may be the first to find the coordinator unreachable
         reply = self._build_status(shown(), nodes, probes, dict(recoverable))
         reply.elsewhere = elsewhere or {}
+        reply.progress = self._progress(message.job)
         reply.id = message.id
         reply.finished = {
             name: record.step
@@ -210,9 +217,31 @@ class QueryHandler:
             reply.settings = {name: context.settings.shown(name)[:4000] for name in SETTINGS}
         return reply
 
-    def local_status(self, nodes: Sequence[NodeLease]) -> StatusReply:
-        """Return the status without waiting for anything. `nodes` is a result of `cluster_nodes`."""
-        return self._build_status([job for _, job in sorted(self._jobs.items())], nodes, {}, {})
+    def local_status(self) -> StatusReply:
+        """Return the status from what is already known, without waiting for anything."""
+        reply = self._build_status([job for _, job in sorted(self._jobs.items())], self.activity.nodes, {}, {})
+        reply.progress = self._progress(None)
+        return reply
+
+    def node_report(self) -> CapacityReply:
+        """Return what other nodes show of this one."""
+        return CapacityReply(free=0, faults=self._context.faults.current(), jobs=self.activity.reports())
+
+    def _progress(self, only: str | None) -> dict[str, JobProgress]:
+        """Summarize this node's jobs, and up to `MAX_JOBS` that run or have failed on other nodes."""
+        here = self._context.node
+        by_node = {node: reply.jobs or [] for node, reply in self.peers.reports().items()}
+        by_node[here] = self.activity.reports()
+        by_job: dict[str, dict[str, JobReport]] = {}
+        for node, reports in by_node.items():
+            for report in reports:
+                if only in (None, report.job):
+                    by_job.setdefault(report.job, {})[node] = report
+        is_complete = self.peers.is_complete
+        found = {name: summarize_job(by_job[name], here, is_complete=is_complete) for name in sorted(by_job)}
+        remote = [name for name in found if here not in by_job[name] and found[name].state in RUNNING_STATES]
+        remote += [name for name in found if here not in by_job[name] and found[name].state == "failed"]
+        return {name: one for name, one in found.items() if here in by_job[name] or name in remote[:MAX_JOBS]}
 
     def _build_status(
         self,
@@ -234,7 +263,7 @@ class QueryHandler:
             uptime=context.clock() - self._started,
             coordinator=context.coordinator.name,
             shm_dir=str(settings.shm_dir),
-            shm_dir_id=file_id(settings.shm_dir),
+            shm_dir_id=self.activity.memory.newest.directory_id,
             durable_dir=settings.durable_place,
             rss_bytes=private_rss_bytes(),
             counters=counters,
@@ -296,7 +325,7 @@ class QueryHandler:
 
     def _job_status(self, job: LocalJob, nodes: Sequence[NodeLease], recoverable: NodeLossStatus | None) -> JobStatus:
         """Build the status of one job. `recoverable` is the result of `recoverable_state`."""
-        view = job.view
+        view, memory = job.view, self.activity.memory.newest.job(job.name)
         head = view.lineage[0] if view is not None and view.lineage else None
         committed: dict[str, int] = {}
         world, reached = head.world if head else 0, job.highest_step
@@ -326,7 +355,7 @@ class QueryHandler:
             client = clients.get(rank)
             slots = job.machine.describe(rank)
             if client is None:  # the slots predate this daemon; a live trainer reconnects within seconds
-                holder = job.arena.lock_holders().get(rank)
+                holder = memory.lock_holders.get(rank)
                 head = job.machine.history.head
                 removed = head is not None and rank >= head.world  # by resharding to fewer ranks
                 state = "joining" if holder is not None else "left" if removed else "dead"
@@ -350,7 +379,7 @@ class QueryHandler:
             last_skip=job.stats.last_skip,
             durable_failure=self._durable.problem(job.name)[:4000] if self._durable is not None else "",
             held_ms_median=statistics.median(stall_ms) if stall_ms else 0.0,
-            slot_bytes=job.files.usage(),
+            slot_bytes=memory.slot_bytes,
             restored=restored.step if restored is not None else None,
             pacing=pacing,
             node_loss=recoverable or node_loss_status(self._context, job, nodes),

@@ -1,4 +1,4 @@
-"""Tracking of each job's state for the metrics and the web page, including jobs that have ended.
+"""Tracking of each job's state on this node, including jobs that have ended.
 
 The records are saved in the state directory, so that a restarted daemon still knows how old a durable checkpoint is and
 whether a job without trainers crashed or ended in order. Losing the file affects only monitoring.
@@ -21,24 +21,23 @@ from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.status.bubbles import pacing_status
 from baftd.daemon.status.health import job_problems
 from baftd.daemon.status.node_loss import node_loss_status
+from baftd.daemon.status.peers import PeerReports
+from baftd.daemon.status.shared_memory import SharedMemoryReader
 from baftd.errors import BaftError
+from baftd.wire.messages.progress import AttemptFailure, JobReport
 
-__all__ = ["MAX_JOBS", "PROBLEM_KINDS", "ActivityTracker", "unconnected_ranks"]
+__all__ = ["MAX_JOBS", "PROBLEM_KINDS", "ActivityTracker"]
 
 MAX_JOBS = 32
 """Jobs that are reported. Running jobs come first, then failed ones, then those that ended most recently."""
 RETENTION = 86400.0
 """Seconds for which a job is reported after it has ended, if its memory was freed before."""
 POLL_INTERVAL = 2.0
+QUIET_POLL_INTERVAL = 20.0
+"""Seconds between polls of the coordinator if there are no metrics and no page to keep current."""
 FILE_NAME = ".activity.json"
 """No job name begins with a dot."""
 PROBLEM_KINDS = ("no_commit", "durable", "replication", "memory", "diverged", "unrestorable")
-
-
-def unconnected_ranks(job: LocalJob) -> list[int]:
-    """Return the ranks whose processes outlived the previous daemon and have not connected to this one yet."""
-    known = {client.rank for client in job.clients.of_job(job.name)}
-    return sorted(job.arena.lock_holders().keys() - known)
 
 
 class ActivityTracker:
@@ -57,14 +56,60 @@ class ActivityTracker:
         """The cluster's nodes as last polled. Empty on a single node and while the coordinator is unreachable."""
         self.omitted = 0
         """The number of jobs beyond `MAX_JOBS`."""
+        self.memory = SharedMemoryReader(context)
+        self.peers = PeerReports(context)
+        self._saving: asyncio.Task[None] | None = None
+
+    async def start(self) -> None:
+        """Load the records and begin to update them. Call this after the jobs have been reopened."""
         self._load()
-        self._saving = context.tasks.start(self._save_periodically(), "job activity")
-        context.tasks.start(self._poll_coordinator(), "job activity in the cluster")
+        await self.memory.refresh()
+        self._saving = self._context.tasks.start(self._save_periodically(), "job activity")
+        self._context.tasks.start(self._poll_coordinator(), "job activity in the cluster")
 
     async def close(self) -> None:
         """Save the records. Call this before the jobs are closed."""
         self._closing.set()
-        await asyncio.wait({self._saving}, timeout=POLL_INTERVAL)
+        if self._saving is not None:
+            await asyncio.wait({self._saving}, timeout=POLL_INTERVAL)
+
+    def unconnected_ranks(self, job: LocalJob) -> dict[int, int]:
+        """Return rank -> PID for the trainers that outlived the previous daemon and have not connected to this one."""
+        known = {client.rank for client in job.clients.of_job(job.name)}
+        return {rank: pid for rank, pid in self.memory.newest.job(job.name).lock_holders.items() if rank not in known}
+
+    def reports(self) -> list[JobReport]:
+        """Update the records, and describe this node's ranks of each job for `baftd.daemon.status.progress`."""
+        reported = {record.name for record in self.refresh()} | self._jobs.keys()
+        return [
+            self._report(record) for record in list(self._context.activity.records.values()) if record.name in reported
+        ]
+
+    def _report(self, record: JobActivity) -> JobReport:
+        job, now, death = self._jobs.get(record.name), time.time(), record.failure
+        head = job.machine.history.head if job is not None else None
+        is_running = job is not None and record.ended_at is None
+        problems = job_problems(job, self._durable) if job is not None and is_running else []
+        longest_gap = record.longest_gap
+        if not longest_gap and record.stepped_at is not None and record.resumes:  # only one step has been seen
+            longest_gap = max(0.0, record.stepped_at - record.resumes[-1].at)
+        failure = None
+        if death is not None:
+            node, age = self._context.node, now - death.at
+            failure = AttemptFailure(rank=death.rank, node=node, step=death.step, age=age, error=death.error)
+        return JobReport(
+            job=record.name,
+            state=record.state,
+            epoch=job.machine.history.epoch if job is not None else record.epoch or 0,
+            world=head.world if head is not None else 0,
+            step=record.step,
+            step_age=None if record.stepped_at is None else max(0.0, now - record.stepped_at),
+            step_seconds=record.step_seconds,
+            longest_gap=longest_gap,
+            ranks=job.recorder.rank_reports(self.unconnected_ranks(job)) if job is not None and is_running else [],
+            failure=failure,
+            problem=problems[0].message if problems else "",
+        )
 
     def refresh(self) -> list[JobActivity]:
         """Update the records without waiting for anything, and return those to report, sorted by name."""
@@ -85,7 +130,7 @@ class ActivityTracker:
 
     def _update_open(self, job: LocalJob, now: float) -> None:
         record, view = job.recorder.record, job.view
-        record.advance(_state_of(job, record), now)
+        record.advance(_state_of(job, record, bool(self.unconnected_ranks(job))), now)
         record.problems = sorted({problem.kind for problem in job_problems(job, self._durable)})
         if (loss := node_loss_status(self._context, job, self.nodes)) is not None and loss.late:
             record.problems.append("replication")
@@ -120,11 +165,12 @@ class ActivityTracker:
             try:
                 has_cluster = coordinator.is_multi_node and coordinator.health().reachable
                 self.nodes = await coordinator.nodes() if has_cluster else ()
+                self.peers.set_nodes(self.nodes)
                 await self._resolve_lost_jobs()
             except BaftError as error:  # an outage is reported by `Coordinator.health`
                 self.nodes = ()
                 self._context.log.debug("activity_poll_failed", why=str(error))
-            await asyncio.sleep(POLL_INTERVAL)
+            await asyncio.sleep(POLL_INTERVAL if self._context.settings.http_listen else QUIET_POLL_INTERVAL)
 
     async def _resolve_lost_jobs(self) -> None:
         """Stop reporting the failure of a job that is not open here, once it has run elsewhere or was removed."""
@@ -159,6 +205,8 @@ class ActivityTracker:
         try:
             while not closing.done():
                 await asyncio.wait({closing}, timeout=POLL_INTERVAL)
+                if any(map(self.unconnected_ranks, self._jobs.values())):  # they may have exited
+                    await self.memory.refresh()
                 self._save()
         finally:
             closing.cancel()
@@ -172,7 +220,7 @@ class ActivityTracker:
             self._context.state.put(self._path, msgspec.json.encode(records))
 
 
-def _state_of(job: LocalJob, record: JobActivity) -> JobState:
+def _state_of(job: LocalJob, record: JobActivity, awaits_ranks: bool) -> JobState:
     """Derive the state of an open job from its trainers and from how its last attempt on this node ended."""
     live = [client for client in job.clients.of_job(job.name) if client.alive and client.state != "left"]
     training = [one for one in live if one.state in ("training", "finished") and one.token == job.token]
@@ -188,4 +236,4 @@ def _state_of(job: LocalJob, record: JobActivity) -> JobState:
         return "inactive"
     if record.outcome is not None:
         return record.outcome
-    return running if unconnected_ranks(job) else "failed"
+    return running if awaits_ranks else "failed"

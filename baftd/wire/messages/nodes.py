@@ -29,6 +29,7 @@ from baftd.wire.messages.common import (
 )
 from baftd.wire.messages.management import PinReply
 from baftd.wire.messages.operator import HostFault
+from baftd.wire.messages.progress import JobReport
 
 __all__ = [
     "BadShard",
@@ -334,6 +335,8 @@ class CapacityReply(Message, tag="room"):
     free: Count
     """Bytes of shared memory available for slots and replicas. Not measured for a status request."""
     faults: list[HostFault] = []
+    jobs: list[JobReport] | None = None
+    """None unless the status was requested."""
 
 
 # ---------------------------------------------------------------- durable directories

@@ -8,6 +8,7 @@ from msgspec import Meta, Struct
 
 from baftd.wire.messages.common import Count, Epoch, Job, Message, Name, Rank, Text, Tier
 from baftd.wire.messages.pipeline import PacingStatus
+from baftd.wire.messages.progress import JobProgress
 
 __all__ = [
     "CheckpointRow",
@@ -299,6 +300,8 @@ class StatusReply(Message, tag="status_reply"):
     """With `StatusRequest.remains` or `look`: the faults of the other nodes that have any."""
     unresponsive: dict[Name, Text] = {}
     """With those too: the nodes that count as alive but did not report their faults and jobs, and why."""
+    progress: dict[Job, JobProgress] = {}
+    """Whether each job trains: those that this node knows, and those that run or have failed on other nodes."""
 
 
 class ShardLocations(Struct):

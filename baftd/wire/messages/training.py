@@ -280,6 +280,8 @@ class Ping(Message, tag="ping"):
     """The trainer is inside `paused()`."""
     waiting: bool = False
     """The trainer is paused, or in a call that waits for the daemon."""
+    cpu_seconds: float | None = None
+    """The CPU time of the trainer's process, which tells an evaluation from a hang."""
 
 
 class Pong(Message, tag="pong"):

@@ -332,7 +332,8 @@ class SessionState(ConnectionHandler):
         return self._mount.translate(reply)
 
     def make_ping(self) -> Ping:
-        return Ping(stall=self.progress.stall, paused=self.pause_depth > 0, waiting=self.is_waiting())
+        paused, waiting = self.pause_depth > 0, self.is_waiting()
+        return Ping(stall=self.progress.stall, paused=paused, waiting=waiting, cpu_seconds=time.process_time())
 
     def on_pong(self, pong: Pong) -> None:
         problems = self._faults.report_host_faults(pong.problems, time.monotonic())

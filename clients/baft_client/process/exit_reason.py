@@ -3,13 +3,22 @@
 from __future__ import annotations
 
 import sys
+import traceback
 
-__all__ = ["current_error", "is_interrupted"]
+__all__ = ["current_error", "describe_error", "is_interrupted"]
 
 
 def current_error() -> BaseException | None:
     """Return the exception that is being handled or, in an exit handler, the one that ended the script."""
     return sys.exc_info()[1] or getattr(sys, "last_value", None)
+
+
+def describe_error(error: BaseException | None) -> str:
+    """Format an exception's type and message for the daemon, or return "" for None. Its `__str__` may fail."""
+    if error is None:
+        return ""
+    text = "".join(traceback.format_exception_only(error)).strip()
+    return text[:1000].encode(errors="backslashreplace").decode()[:1000]
 
 
 def is_interrupted() -> bool:

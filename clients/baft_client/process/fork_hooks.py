@@ -13,6 +13,7 @@ import weakref
 from typing import Protocol
 
 from baft_client.process import sigterm
+from baft_client.process.exit_reason import current_error, describe_error
 
 __all__ = ["active_sessions", "register", "unregister"]
 
@@ -62,4 +63,4 @@ def _in_child() -> None:
 
 def _at_exit() -> None:
     for session in list(_sessions):
-        session.leave("the process is exiting")
+        session.leave(describe_error(current_error()) or "the process is exiting")

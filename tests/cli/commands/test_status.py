@@ -20,6 +20,7 @@ from baftd.wire.messages import (
     StatusReply,
     StatusRequest,
 )
+from baftd.wire.messages.progress import JobProgress
 from tests.cli.samples import PACING, STATUS, status
 from tests.support.cli import Cli, Serve
 
@@ -42,7 +43,7 @@ def test_default_layout(cli: Cli, serve: Serve) -> None:
     loss = NodeLossStatus(steps=3, step=1201, tier="peer")
     serve({StatusRequest: with_job(highest_step=1204, world=8, committed=committed, pacing=PACING, node_loss=loss)})
     assert cli("status")[1].splitlines() == [
-        "gpt   running, step 1204, 8 ranks   healthy",
+        "gpt   training, step 1204, 8 ranks   healthy",
         "  memory   step 1203   1 step behind",
         "  peer     step 1201   3 steps behind",
         "  durable  step 900    304 steps behind",
@@ -63,23 +64,28 @@ def test_verbose_only_adds_lines(cli: Cli, serve: Serve) -> None:
 
 
 @pytest.mark.parametrize(
-    ("states", "changes", "headline", "code"),
+    ("state", "ranks", "changes", "headline", "code"),
     [
-        (["training", "training"], {}, "running, step 12, 2 ranks   healthy", 0),
-        (["training", "dead"], {}, "running, step 12, 2 ranks   warning", 0),
-        (["training"], {"durable_failure": "disk full"}, "running, step 12, 2 ranks   warning", 0),
-        (["training"], {"problems": ["no snapshots"]}, "running, step 12, 2 ranks   degraded", 5),
-        (["joining"], {"world": 0}, "starting, step 12, world size unknown", 0),
-        (["restoring", "joining"], {}, "restoring, step 12, 2 ranks", 0),
-        (["finished", "finished"], {}, "finished, step 12, 2 ranks", 0),
-        (["left", "left"], {}, "ended, step 12, 2 ranks", 0),
-        (["dead", "left"], {}, "ended, step 12, 2 ranks   warning", 0),
-        ([], {}, "no local ranks, step 12, 2 ranks", 0),
+        ("training", ["training"], {}, "training, step 12, 2 ranks   healthy", 0),
+        ("training", [], {}, "training, step 12, 2 ranks   healthy", 0),
+        ("training", ["training"], {"durable_failure": "disk full"}, "training, step 12, 2 ranks   warning", 0),
+        ("training", ["training"], {"problems": ["no snapshots"]}, "training, step 12, 2 ranks   degraded", 5),
+        ("stalled", ["training"], {}, "stalled, step 12, 2 ranks   degraded", 5),
+        ("starting", ["joining"], {"world": 0}, "starting, step 12, world size unknown", 0),
+        ("stopped", ["left", "left"], {}, "stopped, step 12, 2 ranks", 0),
+        ("failed", ["dead", "left"], {}, "failed, step 12, 2 ranks   warning", 0),
+        # Daemons before 0.3.0 report no state.
+        ("", ["training", "training"], {}, "training, step 12, 2 ranks   healthy", 0),
+        ("", ["training", "dead"], {}, "dead/training, step 12, 2 ranks   warning", 0),
+        ("", [], {}, "no local ranks, step 12, 2 ranks", 0),
     ],
 )
-def test_headline(cli: Cli, serve: Serve, states: list[str], changes: dict[str, Any], headline: str, code: int) -> None:
-    clients = [ClientStatus(rank=rank, pid=7, state=state) for rank, state in enumerate(states)]
-    serve({StatusRequest: with_job(clients=clients, **changes)})
+def test_headline(
+    cli: Cli, serve: Serve, state: str, ranks: list[str], changes: dict[str, Any], headline: str, code: int
+) -> None:
+    clients = [ClientStatus(rank=rank, pid=7, state=one) for rank, one in enumerate(ranks)]
+    progress = {"gpt": JobProgress(state=state, stall="no step" * (state == "stalled"))} if state else {}
+    serve({StatusRequest: msgspec.structs.replace(with_job(clients=clients, **changes), progress=progress)})
     exit_code, out = run_status(cli)
     assert (exit_code, out.splitlines()[0]) == (code, f"gpt   {headline}")
 
@@ -126,7 +132,7 @@ def test_status(cli: Cli, serve: Serve) -> None:
         f"baftd {__version__} on node-a, pid 4321, up 4.2 min",
         "durable tier in /ckpt",
         "bad_messages 2",
-        "gpt   running, step 12, 2 ranks",
+        "gpt   training, step 12, 2 ranks",
         "  epoch 2\n",
         "12.0 MiB shared memory",
         "memory   step 12\n",

@@ -13,6 +13,7 @@ const TONES = {
   unknown: "warning",
   unavailable: "warning",
   degraded: "bad",
+  stalled: "bad",
   failed: "bad",
   dead: "bad",
   lost: "bad",
@@ -23,6 +24,16 @@ const SOURCES = { memory: "memory", peer: "a peer replica", durable: "the durabl
 
 const stateBadge = (state) => badge(sentence(state), TONES[state]);
 const optional = (value, format) => (value === null || value === undefined ? null : format(value));
+const isOverBudget = (job, daemon) => job.overhead !== null && job.overhead > daemon.overhead_limit;
+const isRemote = (job, daemon) => job.nodes.length > 0 && !job.nodes.includes(daemon.node);
+/** Show a trainer's exception exactly as it is. */
+const exception = (text) => text && html("samp", {}, text);
+
+function failure({ rank, node, step, error }) {
+  const cause = error ? ":" : ". It crashed or was killed.";
+  const text = `The last attempt failed in rank ${rank} on ${node} at step ${integer(step)}${cause}`;
+  return html("p", { class: "issue bad" }, text, exception(error));
+}
 
 function issue({ severity, text }) {
   const parts = sentence(text).split(/`([^`]+)`/); // every second part is a command
@@ -59,7 +70,7 @@ export function renderDaemon({ daemon, nodes, node_counts: counts }) {
   update(byId("nodes"), table(columns, nodes));
 }
 
-export function renderJobs({ jobs, omitted_jobs: omitted }, selected) {
+export function renderJobs({ daemon, jobs, omitted_jobs: omitted }, selected) {
   update(byId("jobs-note"), omitted > 0 && `${plural(omitted, "more job")} not shown`);
   if (!jobs.length) {
     const command = html("code", {}, "baftd run -- COMMAND");
@@ -67,14 +78,17 @@ export function renderJobs({ jobs, omitted_jobs: omitted }, selected) {
     return;
   }
   const link = (job) => html("a", { href: `#${new URLSearchParams({ job: job.name })}`, title: job.name }, job.name);
+  const overhead = (job) =>
+    isOverBudget(job, daemon) ? badge(percent(job.overhead), "warning") : optional(job.overhead, percent);
   const columns = [
     ["Job", link, "name"],
     ["State", (job) => stateBadge(job.state)],
     ["Health", (job) => (job.health ? stateBadge(job.health) : null)],
     ["Step", (job) => integer(job.step), "number"],
+    ["Last step", (job) => optional(job.step_age, ago), "number optional"],
     ...TIERS.map((tier) => [sentence(tier), (job) => optional(job.tiers[tier]?.step, integer), "number optional"]),
-    ["Overhead", (job) => optional(job.overhead, percent), "number optional"],
-    ["Restarts", (job) => integer(job.restarts), "number optional"],
+    ["Overhead", overhead, "number optional"],
+    ["Restarts", (job) => (isRemote(job, daemon) ? null : integer(job.restarts)), "number optional"],
   ];
   update(
     byId("jobs"),
@@ -85,23 +99,25 @@ export function renderJobs({ jobs, omitted_jobs: omitted }, selected) {
 export function renderJob(job, { daemon, now }) {
   const facts = [
     `Step ${integer(job.step)}`,
+    job.step_age !== null && `last step ${ago(job.step_age)}`,
     job.world && plural(job.world, "rank"),
+    isRemote(job, daemon) && `on ${job.nodes.length > 4 ? plural(job.nodes.length, "other node") : job.nodes.join(", ")}`,
     job.step_seconds && `${duration(job.step_seconds)} per step`,
     job.memory_bytes && `${bytes(job.memory_bytes)} shared memory`,
     job.ended_at && `ended ${dateTime(job.ended_at)}`,
   ];
   update(byId("job-head"), html("h2", {}, job.name), stateBadge(job.state), muted(facts.filter(Boolean).join(" · ")));
-  update(byId("job-issues"), job.issues.map(issue));
+  update(byId("job-issues"), job.failure && failure(job.failure), job.issues.map(issue));
   const tiers = TIERS.map((tier) => tierTile(job, tier, daemon, now));
-  update(byId("tiles"), tiers, overheadTile(job), restartsTile(job, now));
+  update(byId("tiles"), tiers, overheadTile(job, daemon), !isRemote(job, daemon) && restartsTile(job, now));
   renderEvents(job, now);
   renderRanks(job);
 }
 
-function tile(label, value, note, { absent = false } = {}) {
+function tile(label, value, note, { absent = false, tone = "" } = {}) {
   return html(
     "div",
-    { class: "tile" },
+    { class: `tile ${tone}` },
     html("div", { class: "muted" }, label),
     html("div", { class: absent ? "value muted" : "value" }, value),
     html("div", { class: "muted" }, note),
@@ -121,12 +137,18 @@ function tierTile(job, tier, daemon, now) {
   }
   if (tier === "peer" && !daemon.replicates) return tile(label, "Off", "No replication", { absent: true });
   if (tier === "durable" && !daemon.durable) return tile(label, "Off", "No durable tier is set", { absent: true });
+  if (isRemote(job, daemon)) return tile(label, "Unknown", "See the job's nodes", { absent: true });
   return tile(label, "None", job.state === "finished" ? "The job has finished" : "No step in this tier", { absent: true });
 }
 
-function overheadTile(job) {
+function overheadTile(job, daemon) {
   if (job.overhead === null) return tile("Overhead", "Unknown", "Not measured", { absent: true });
   const interval = job.interval_steps === 1 ? "every step" : `every ${plural(job.interval_steps, "step")}`;
+  if (isOverBudget(job, daemon)) {
+    const budget = `${Number((daemon.overhead_limit * 100).toPrecision(3))}%`;
+    const note = `Above the budget of ${budget}. Snapshot ${interval}${daemon.overhead_budget === null ? " (fixed)" : ""}`;
+    return tile("Overhead", percent(job.overhead), note, { tone: "warning" });
+  }
   return tile("Overhead", percent(job.overhead), `Snapshot ${interval}`);
 }
 
@@ -140,7 +162,8 @@ function describeEvent(event) {
   if (event.kind === "death") {
     const [first, ...others] = event.ranks;
     const followers = others.length === 1 ? `rank ${others[0]}` : `${others.length} more ranks`;
-    return `Rank ${first} died at step ${integer(event.step)}${others.length ? `, then ${followers}` : ""}`;
+    const text = `Rank ${first} died at step ${integer(event.step)}${others.length ? `, then ${followers}` : ""}`;
+    return [text, exception(event.error)];
   }
   if (event.kind === "start") return "Started without a checkpoint";
   return `Resumed step ${integer(event.step)} from ${SOURCES[event.tier] ?? event.tier} in ${duration(event.seconds)}`;

@@ -1,0 +1,120 @@
+"""Decide from the reports of all nodes whether a job trains. This module does no I/O.
+
+Every node applies the same rules to the same reports, so `baftd status` and the web page agree everywhere.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from math import inf
+from typing import NamedTuple
+
+from baftd.checkpoint.recovery.planner import format_ranks
+from baftd.display import join_limited
+from baftd.wire.messages.progress import JobProgress, JobReport, RankReport
+
+__all__ = ["summarize_job"]
+
+STALL_TIMEOUT = 30.0
+"""Seconds without a step, a heartbeat or CPU use from which that is reported."""
+BUSY_TIMEOUT = 600.0
+"""Further seconds without a step after which ranks that still compute count as hung: collectives wait by spinning."""
+_RUNNING = ("training", "paused")
+
+
+class _Rank(NamedTuple):
+    node: str
+    report: RankReport
+
+
+def summarize_job(reports: Mapping[str, JobReport], node: str, *, is_complete: bool) -> JobProgress:
+    """Combine the nodes' reports of one job.
+
+    Args:
+        reports: The reports by node.
+        node: The node that asks. Its own problems are reported separately.
+        is_complete: Whether all other nodes have reported their jobs.
+    """
+    attempt = _newest_attempt(reports)
+    if not attempt:
+        return JobProgress(state="inactive" if is_complete else "unknown")
+    states = {report.state for report in attempt.values()}
+    # Ranks that outlive a failed one cannot finish another step with it.
+    order = ("failed", "paused", "training", "starting", "stopped", "finished")
+    state = next((one for one in order if one in states), "unknown")
+    if state not in _RUNNING and any(report.state == "starting" for report in reports.values()):
+        state = "starting"
+    world = max(report.world for report in attempt.values())
+    ranks = [_Rank(name, rank) for name, report in sorted(attempt.items()) for rank in report.ranks]
+    stall, warning = _diagnose(list(attempt.values()), ranks) if state in (*_RUNNING, "starting") else ("", "")
+    problems = [f"on {name}: {one.problem}" for name, one in sorted(attempt.items()) if one.problem and name != node]
+    has_own_problem = node in attempt and bool(attempt[node].problem)
+    failures = [report.failure for report in attempt.values() if report.failure is not None]
+    return JobProgress(
+        state="stalled" if stall else state,
+        nodes=sorted(attempt),
+        world=world,
+        step=max(report.step for report in attempt.values()),
+        step_age=min((one.step_age for one in attempt.values() if one.step_age is not None), default=None),
+        step_seconds=max(report.step_seconds for report in attempt.values()),
+        stall=stall[:4000],
+        warnings=[text[:4000] for text in (warning, *problems[: 0 if has_own_problem else 1]) if text],
+        failure=max(failures, key=lambda failure: failure.age, default=None),
+    )
+
+
+def _newest_attempt(reports: Mapping[str, JobReport]) -> dict[str, JobReport]:
+    """Select the reports of the newest epoch. A running one wins, because epochs restart when a job is removed."""
+    known = {node: report for node, report in reports.items() if report.state != "inactive"}
+    running = [report for report in known.values() if report.state in (*_RUNNING, "starting")]
+    epoch = max((report.epoch for report in running or known.values()), default=0)
+    return {node: report for node, report in known.items() if report.epoch == epoch}
+
+
+def _diagnose(reports: Sequence[JobReport], ranks: Sequence[_Rank]) -> tuple[str, str]:
+    """Return why a running job is stalled, or else why it might be, as (stall, warning)."""
+
+    def select(among: Iterable[_Rank], condition: Callable[[RankReport], object]) -> list[_Rank]:
+        return [rank for rank in among if condition(rank.report)]
+
+    silent = select(ranks, lambda rank: rank.since_message >= STALL_TIMEOUT)
+    if stopped := select(silent, lambda rank: rank.is_stopped):
+        seconds = min(rank.report.since_message for rank in stopped)
+        return f"{_name(stopped)} stopped {seconds:.0f} s ago, by a signal or a debugger. Send SIGCONT to continue.", ""
+
+    # While one rank is paused, the others wait for it.
+    since_pause = min((rank.report.since_pause for rank in ranks if rank.report.since_pause is not None), default=inf)
+    step_seconds = max(report.step_seconds for report in reports)
+    limit = max(STALL_TIMEOUT, 3 * step_seconds, 2 * max(report.longest_gap for report in reports))
+    late = select(ranks, lambda rank: min(rank.since_step or 0.0, since_pause) >= limit)
+    # A long call that holds the GIL also suppresses heartbeats, so they matter only if the process cannot be inspected.
+    unresponsive = select(silent, lambda rank: rank.is_stopped is None)
+    if not late:
+        return "", f"no heartbeat from {_name(unresponsive)}: it may be stopped or blocked." if unresponsive else ""
+
+    waited = min(rank.report.since_step or 0.0 for rank in late)
+    text = f"no step for {waited:.0f} s" + (f"; steps take {step_seconds:.3g} s." if step_seconds else ".")
+    advice = "If it is waiting on purpose, wrap that in `ckpt.paused()`. Otherwise restart the job."
+    if blocked := [rank for rank in unresponsive if rank in late]:
+        return f"{text} No heartbeat from {_name(blocked)}: it is stopped or blocked.", ""
+    oldest = min(rank.report.step for rank in late)
+    if len(behind := select(late, lambda rank: rank.step == oldest)) < len(ranks):
+        text += f" Furthest behind: {_name(behind)}, at step {oldest}."
+    if missing := set(range(max(report.world for report in reports))) - {rank.report.rank for rank in ranks}:
+        text += f" Finished, exited or unreachable: {format_ranks(missing)}."
+    if not select(late, lambda rank: rank.since_busy is None or rank.since_busy < STALL_TIMEOUT or _holds_gil(rank)):
+        return f"{text} The job is not computing. {advice}", ""
+    if min(waited, since_pause) >= limit + BUSY_TIMEOUT:
+        return f"{text} {advice}", ""
+    return "", f"{text} The job may be evaluating, compiling or waiting in a collective."
+
+
+def _holds_gil(rank: RankReport) -> bool:
+    return rank.since_message >= STALL_TIMEOUT / 3 and rank.is_stopped is False
+
+
+def _name(ranks: Sequence[_Rank]) -> str:
+    """Format ranks as "rank 1 (pid 7) on a" or "ranks 0-3 on a, b"."""
+    pid = f" (pid {ranks[0].report.pid})" if len(ranks) == 1 and ranks[0].report.pid else ""
+    nodes = join_limited(sorted({rank.node for rank in ranks}), 4)
+    return f"{format_ranks(rank.report.rank for rank in ranks)}{pid} on {nodes}"

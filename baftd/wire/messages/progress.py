@@ -1,0 +1,77 @@
+"""Whether a job trains: what each node observes, and the conclusion that status replies carry."""
+
+from __future__ import annotations
+
+from msgspec import Struct
+
+from baftd.wire.messages.common import Count, Job, Name, Rank, Text
+
+__all__ = ["AttemptFailure", "JobProgress", "JobReport", "RankReport"]
+
+
+class RankReport(Struct, frozen=True, kw_only=True):
+    """A live rank that has not finished. Times are seconds before the report, because clocks differ between nodes."""
+
+    rank: Rank
+    pid: Count = 0
+    step: Count = 0
+    since_step: float | None = None
+    """None before the attempt's first step, which may include compilation."""
+    since_pause: float | None = None
+    """Since it was last paused or waited for the daemon. None if it never was."""
+    since_message: float = 0.0
+    since_busy: float | None = None
+    """Since its process last used a notable share of a core. None if the trainer does not report that."""
+    is_stopped: bool | None = None
+    """Whether a signal or a debugger has stopped it. None if that cannot be told."""
+
+
+class AttemptFailure(Struct, frozen=True, kw_only=True):
+    """The first rank of an attempt that failed."""
+
+    rank: Rank
+    node: Name
+    step: Count
+    age: float
+    """Seconds since it failed."""
+    error: Text = ""
+    """Its exception, or its own explanation. Empty if it crashed or was killed. This is the user's text."""
+
+
+class JobReport(Struct, frozen=True, kw_only=True):
+    """A job's newest attempt, as one node sees its own ranks."""
+
+    job: Job
+    state: Text
+    """One of `baftd.daemon.runtime.activity.JOB_STATES`."""
+    epoch: Count = 0
+    world: Count = 0
+    step: Count = 0
+    step_age: float | None = None
+    step_seconds: float = 0.0
+    longest_gap: float = 0.0
+    """The longest time between two steps of the attempt, such as an evaluation."""
+    ranks: list[RankReport] = []
+    failure: AttemptFailure | None = None
+    problem: Text = ""
+    """The first reason why the job is not protected on this node."""
+
+
+class JobProgress(Struct, frozen=True, kw_only=True):
+    """A job's newest attempt on all nodes."""
+
+    state: Text
+    """starting, training, paused, stalled, failed, stopped, finished, inactive or unknown."""
+    nodes: list[Name] = []
+    """The nodes that report ranks of the attempt."""
+    world: Count = 0
+    step: Count = 0
+    step_age: float | None = None
+    """Seconds since the last step, or None if the attempt has not finished one."""
+    step_seconds: float = 0.0
+    """The mean duration of recent steps, or 0 if unknown."""
+    stall: Text = ""
+    """Why the state is "stalled". `baftd status` then exits with 5."""
+    warnings: list[Text] = []
+    """What is unusual but may be intended, and the job's problems on other nodes."""
+    failure: AttemptFailure | None = None
