@@ -71,7 +71,7 @@ def report(cell: Cell, directory: Path, seconds: float, results: Path | None) ->
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("patterns", nargs="+", help="names of cells, with shell wildcards")
-    parser.add_argument("--jobs", type=int, default=min(32, 6 * len(os.sched_getaffinity(0))), help="concurrent cells")
+    parser.add_argument("--jobs", type=int, default=min(24, 3 * len(os.sched_getaffinity(0))), help="concurrent cells")
     parser.add_argument("--results", type=Path, help="directory for one file per cell, which is empty if it passed")
     arguments = parser.parse_args()
     waiting = [cell for cell in CELLS if any(fnmatch.fnmatch(cell.name, one) for one in arguments.patterns)]

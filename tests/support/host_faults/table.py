@@ -135,7 +135,14 @@ MATRIX: dict[tuple[str, str], Outcome | str] = {
 SHARED_HOME = "state_dir-shared-cluster-startup"
 """The exception to `IMPOSSIBLE`: nodes share a home directory and use the default `state_dir`, which must work."""
 
-SAMPLE = ("run_dir-shared-single-training", "redis-removed-cluster-training")
+SAMPLE = (
+    "run_dir-removed-single-training",
+    "state_dir-hung-single-training",
+    "shm_dir-removed-single-training",
+    "durable-unmounted-node-training",
+    "durable-failing-single-restore",
+    "redis-removed-cluster-training",
+)
 """The cells of the slow group."""
 
 
