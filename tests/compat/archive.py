@@ -18,17 +18,28 @@ def _roots(dirs: RunDirs) -> dict[str, Path]:
     return {"durable": dirs.durable, "state": dirs.state, "shm": dirs.shm / f"baftd-{os.geteuid()}"}
 
 
+def _local_path(dirs: RunDirs, member: str) -> Path:
+    part, _, name = member.partition("/")
+    return _roots(dirs)[part] / name
+
+
 def pack(path: Path, dirs: RunDirs, server: RedisServer | None, parts: Collection[str]) -> None:
     """Write the directories named in `parts`, and the keys of `server`, to a compressed tar file."""
-    contents = {"redis": _dump_redis(server)} if server else {}
+    files = {}
     for part in parts:
         root = _roots(dirs)[part]
-        contents |= {f"{part}/{f.relative_to(root)}": f.read_bytes() for f in look_for(root, "*") if f.is_file()}
+        files |= {f"{part}/{f.relative_to(root)}": f for f in look_for(root, "*") if f.is_file()}
+    contents = {"redis": _dump_redis(server)} if server else {}
+    contents |= {name: file.read_bytes() for name, file in files.items()}
     with tarfile.open(path, "w:xz") as archive:
         for name, data in contents.items():
             assert not any(bytes(local) in data for local in (dirs.base, dirs.shm)), f"{name} contains a local path"
             member = tarfile.TarInfo(name)
-            member.size = len(data)
+            first = next(other for other in files if files[other].samefile(files[name])) if name in files else name
+            if first == name:
+                member.size = len(data)
+            else:
+                member.type, member.linkname = tarfile.LNKTYPE, first
             archive.addfile(member, io.BytesIO(data))
 
 
@@ -39,12 +50,14 @@ def unpack(path: Path, dirs: RunDirs, server: RedisServer | None) -> None:
         with tarfile.open(path) as archive:
             for member in archive:
                 data = archive.extractfile(member).read()
-                part, _, name = member.name.partition("/")
-                if part == "redis":
+                if member.name == "redis":
                     _load_redis(server, data)
+                    continue
+                target = _local_path(dirs, member.name)
+                target.parent.mkdir(parents=True, exist_ok=True)
+                if member.islnk():
+                    target.hardlink_to(_local_path(dirs, member.linkname))
                 else:
-                    target = _roots(dirs)[part] / name
-                    target.parent.mkdir(parents=True, exist_ok=True)
                     target.write_bytes(data)
     finally:
         os.umask(umask)

@@ -20,7 +20,7 @@ from tests.compat.node import TIMEOUT, Node
 from tests.compat.release import V010, V020, Release
 
 Documents = dict[str, Any]
-"""Documents by their source: a command, "GET <path>" or "metric <name>"."""
+"""Documents by their source: a command, "GET <path>", "metric <name>" or "stored <name>"."""
 
 STORED_JOB_COMMANDS = (
     "list",
@@ -85,6 +85,23 @@ def _management_commands(node: Node, golden: Path) -> Documents:
     documents = _run(node, *OFFLINE_COMMANDS)
     node.start()
     return documents | _run(node, *MANAGEMENT_COMMANDS)
+
+
+def _tags(node: Node, golden: Path) -> Documents:
+    archive.unpack(golden / "tags.tar.xz", node.dirs, None)
+    documents = _run(node, "list --durable-dir durable", "restore --job golden --to exported --durable-dir durable")
+    node.start()
+    return documents | _run(node, "restore --job golden --dry-run", "restore --job golden --label best")
+
+
+def _activity(node: Node, golden: Path) -> Documents:
+    """Read the failures and resumes that an earlier daemon recorded."""
+    port = free_port()
+    node.dirs.more["http_listen"] = f"127.0.0.1:{port}"
+    node.start(golden / "restarted.tar.xz")
+    wait_until(lambda: _get(port, "/api/overview")["status"] == 200, node.logs)
+    (job,) = _get(port, "/api/overview")["json"]["jobs"]
+    return {"stored activity": {key: job[key] for key in ("name", "step", "restarts", "events")}}
 
 
 def _selftest(node: Node, golden: Path) -> Documents:
@@ -156,6 +173,8 @@ DOCUMENTS = {
     "documents": Collection(_basic_commands, V010),
     "documents-management": Collection(_management_commands, V020),
     "documents-cluster": Collection(_cluster, V020, "redis-crashed"),
+    "documents-tags": Collection(_tags, V020),
+    "documents-activity": Collection(_activity, V020),
     "documents-selftest": Collection(_selftest, V020, marks=(pytest.mark.full,)),
 }
 

@@ -14,7 +14,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from scripts.harness.daemon import wait_until
+from scripts.harness.daemon import look_for, wait_until
 from tests.compat import archive
 from tests.compat.documents import DOCUMENTS, collect_documents
 from tests.compat.interfaces import INTERFACES, describe_interface
@@ -26,19 +26,43 @@ NEUTRAL_BASE = Path("/tmp/baftd-golden")
 """The state directory records absolute durable paths, so use a fixed one. It does not exist during the tests."""
 
 
-def crash(node: Node, arguments: str, tier: str) -> States:
+def crash(node: Node, arguments: str, tier: str, ready: Callable[[], bool] = lambda: True) -> States:
     """Train, wait for the scenario's step in `tier`, then kill the daemon before it can react to the ranks' death."""
     with node.training(f"{arguments} --hold") as states:
-        wait_until(lambda: node.scenario.step in node.checkpoints(tier), node.logs)
+        wait_until(lambda: node.scenario.step in node.checkpoints(tier) and ready(), node.logs)
         assert tier == "durable" or node.scenario.step not in node.checkpoints("durable")
         node.daemon.kill()
     return states
+
+
+def restart_and_crash(node: Node) -> States:
+    """Crash during a second attempt, once the activity file records it."""
+    node.train("--steps 2 --save 2 --hold")
+    path = node.dirs.state / ".activity.json"
+    return crash(node, "--steps 5", "memory", lambda: path.exists() and json.loads(path.read_text())[0]["step"] == 5)
+
+
+def write_tags(node: Node) -> States:
+    """Pin steps 2 and 3, abandon steps 5 and 6 of the first epoch, and diverge in step 6 of the new branch."""
+    node.train("--steps 6 --save 1 2 3 4 5 6 --hold")
+    for command in ("pin 2 --label best", "pin 3", "restore --step 4"):
+        node.cli(f"{command} --job golden")
+
+    def has_all_kinds() -> bool:
+        kinds = {path.name.split("-")[1] for path in look_for(node.dirs.durable, "TAG-*")}
+        return kinds == {"pin", "lineage", "abandoned", "diverged"}
+
+    return crash(node, "--steps 6 --save 5 6 --variant diverging", "durable", has_all_kinds)
 
 
 def populate(node: Node, name: str) -> States:
     """Run the scenario's job and return the states of the run that wrote the step to resume from."""
     if name.endswith("crashed"):
         return crash(node, "--steps 5 --save 2", "memory")
+    if name.endswith("restarted"):
+        return restart_and_crash(node)
+    if name == "tags":
+        return write_tags(node)
     if "rollback" in name:
         states = node.train("--steps 6 --save 2 4 6 --hold")
         node.cli("restore --job golden --step 2")

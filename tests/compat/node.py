@@ -21,12 +21,13 @@ from scripts.harness.daemon import ROOT, Daemon, RunDirs, wait_until
 from scripts.harness.redis_server import RedisServer, free_port
 from scripts.harness.zygote import Zygote
 from tests.compat import archive
-from tests.compat.release import V010, Release
+from tests.compat.release import V010, V020, Release
 from tests.support.framework_jobs import framework_path
 
 PROGRAMS = Path(__file__).parent / "programs"
 LAST_STEP = 8
 TIMEOUT = 240
+AUTO_ATTACH = "-m baftd.cli.main run --auto-attach --job golden --max-restarts 0 --"
 SEPARATE_FRAMEWORKS = ("deepspeed", "megatron", "mindformers", "torchtitan")
 """Frameworks that are installed in directories of their own."""
 
@@ -36,7 +37,14 @@ States = list[dict[str, dict[str, Any]]]
 
 @dataclass(frozen=True)
 class Scenario:
-    """Describe one golden archive and the step that its job must resume from."""
+    """Describe one golden archive and the step that its job must resume from.
+
+    Attributes:
+        program: The trainer is `programs/train_<program>.py`. The default is the framework's name.
+        variant: Passed to the trainer. "auto" also runs it under `baftd run --auto-attach`.
+        since: The first release that has this archive.
+        tolerance: Relative error of the final state, which depends on the CPU's kernels.
+    """
 
     step: int
     framework: str = "numpy"
@@ -46,6 +54,18 @@ class Scenario:
     redis: bool = False
     settings: dict[str, str] = field(default_factory=dict)
     since: Release = V010
+    program: str = ""
+    tolerance: float = 1e-4
+
+
+def _integration(framework: str, variant: str = "", **options: Any) -> Scenario:
+    parts = ("durable", "state") if variant == "auto" else ("durable",)
+    return Scenario(5, framework, variant, parts, settings={"durable_every": "5 steps"}, since=V020, **options)
+
+
+_ALL_PARTS = ("durable", "state", "shm")
+_WITH_ACTIVITY = {"http_listen": "127.0.0.1:0"}
+_FP16_TOLERANCE = 2e-2
 
 
 SCENARIOS = {
@@ -57,11 +77,29 @@ SCENARIOS = {
     "mindspore-callback": Scenario(5, "mindspore", "callback", settings={"durable_every": "5 steps"}),
     "mindspore-imported": Scenario(5, "mindspore"),
     "finished": Scenario(5, parts=("durable", "state")),
-    "crashed": Scenario(5, parts=("durable", "state", "shm")),
-    "rollback": Scenario(3, parts=("durable", "state", "shm")),
+    "crashed": Scenario(5, parts=_ALL_PARTS),
+    "rollback": Scenario(3, parts=_ALL_PARTS),
     "rollback-pending": Scenario(2, parts=("durable", "state")),
-    "redis-crashed": Scenario(5, parts=("durable", "state", "shm"), redis=True),
+    "redis-crashed": Scenario(5, parts=_ALL_PARTS, redis=True),
     "redis-rollback-pending": Scenario(2, redis=True),
+    "restarted": Scenario(5, parts=_ALL_PARTS, settings=_WITH_ACTIVITY, since=V020),
+    "redis-restarted": Scenario(5, parts=_ALL_PARTS, redis=True, settings=_WITH_ACTIVITY, since=V020),
+    "lineage-rollback-pending": Scenario(2, since=V020),
+    "tags": Scenario(5, settings={"durable_keep": "10"}, since=V020, program="sparse"),
+    "incremental": Scenario(5, settings={"durable_incremental": "true"}, since=V020, program="sparse"),
+    "transformers": _integration("transformers"),
+    "transformers-auto": _integration("transformers", "auto"),
+    "lightning": _integration("lightning"),
+    "lightning-auto": _integration("lightning", "auto"),
+    "mindspore-auto": _integration("mindspore", "auto", program="mindspore_unmodified"),
+    "accelerate": _integration("accelerate"),
+    "deepspeed": _integration("deepspeed", tolerance=_FP16_TOLERANCE),
+    "deepspeed-zero3": _integration("deepspeed", "zero3", world=2),
+    "megatron": _integration("megatron", tolerance=_FP16_TOLERANCE),
+    "megatron-distributed": _integration("megatron", "distributed", world=2),
+    "torchtitan": _integration("torchtitan"),
+    "dcp": _integration("torch", program="dcp", world=2),
+    "mindformers": _integration("mindformers"),
 }
 
 
@@ -128,8 +166,10 @@ class Node(ExitStack):
         """Train to the last step and yield the states. With --hold, the ranks stay alive until the block ends."""
         output = Path(tempfile.mkdtemp(dir=self.dirs.base))
         world = self.scenario.world
-        program = PROGRAMS / f"train_{self.scenario.framework}.py"
+        program = PROGRAMS / f"train_{self.scenario.program or self.scenario.framework}.py"
         command = [sys.executable, program, output, f"--variant={self.scenario.variant}", *arguments.split()]
+        if self.scenario.variant == "auto":
+            command = [sys.executable, *AUTO_ATTACH.split(), *command]
         env = self.environ(self.scenario.framework, incarnation=uuid.uuid4().hex)
         env |= {"WORLD_SIZE": str(world), "GLOO_SOCKET_IFNAME": "lo"}
         results = [output / f"{rank}.json" for rank in range(world)]

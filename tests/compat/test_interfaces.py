@@ -127,6 +127,9 @@ def document_breaks(source: str, old: dict[str, Any], new: dict[str, Any]) -> It
     if source.startswith("metric "):
         yield from (f"{source}: {change}" for change in api_breaks(old, new))
         return
+    if source.startswith("stored "):
+        yield from differences(old, new, source)
+        return
     identity = {key: old[key] for key in (("status", "type") if source.startswith("GET ") else ("version", "kind"))}
     if any(differences(identity, new, source)):
         yield f"{source} was {identity}, now {new}"

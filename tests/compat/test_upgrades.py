@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import signal
 from collections.abc import Iterator
+from contextlib import ExitStack
 
 import pytest
 
@@ -12,7 +13,7 @@ from scripts.harness.cluster import Cluster, Node
 from scripts.harness.daemon import RunDirs, wait_until
 from scripts.harness.namespaces import HostNamespaces, needs_containers
 from scripts.harness.zygote import PRELOAD, Zygote
-from tests.compat.release import V010, start_release
+from tests.compat.release import RELEASES, V010, V020, Release, releases_since, start_release
 from tests.support.lockstep import PROGRAMS, TIMEOUT, LockstepJob
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
@@ -26,9 +27,21 @@ def current() -> Iterator[Zygote]:
 
 
 @pytest.fixture(scope="module")
-def release(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Zygote]:
-    with start_release(V010, tmp_path_factory.mktemp("release")) as running:
-        yield running
+def built(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[Release, Zygote]]:
+    with ExitStack() as stack:
+        yield {old: stack.enter_context(start_release(old, tmp_path_factory.mktemp("release"))) for old in RELEASES}
+
+
+@pytest.fixture
+def release(built: dict[Release, Zygote], old: Release) -> Zygote:
+    """Forks processes of the release in the test's parameter `old`."""
+    return built[old]
+
+
+def with_releases(*, slow: tuple[Release, ...]) -> pytest.MarkDecorator:
+    """Run a test with every release, but only under --full with those that are not in `slow`."""
+    cases = [pytest.param(old, marks=() if old in slow else full) for old in RELEASES]
+    return pytest.mark.parametrize("old", cases, ids=str)
 
 
 def make_cluster(current: Zygote, daemons: list[Zygote], **settings: str) -> Cluster:
@@ -121,9 +134,10 @@ def test_the_gate_stays_closed_while_a_daemon_is_down(current: Zygote) -> None:
         assert run(cluster["node-b"], "status", "--wait-protected", "0.1 s")[0] == 6
 
 
+@with_releases(slow=(V010,))
 @pytest.mark.parametrize("containers", [False, pytest.param(True, marks=full)])
 def test_a_released_trainer_works_with_this_daemon(
-    current: Zygote, release: Zygote, run_dirs: RunDirs, containers: bool
+    current: Zygote, release: Zygote, old: Release, run_dirs: RunDirs, containers: bool
 ) -> None:
     if containers:
         needs_containers()
@@ -133,12 +147,15 @@ def test_a_released_trainer_works_with_this_daemon(
     node.daemon.start()
     with LockstepJob(release, [run_dirs], place=run_dirs.place) as job:
         wait_protected(node, job)
-        code, output = run(node, "pin", "--job", "job", "1")
-        assert code != 0
-        assert f"the daemon runs baftd 0.1.0, which does not support this command of baftd {__version__}" in output
+        code, output = run(node, "save", "--job", "job", "--memory")
+        if old == V010:
+            assert code != 0
+            assert f"the daemon runs baftd 0.1.0, which does not support this command of baftd {__version__}" in output
+        else:
+            assert code == 0, output
         committed = restart(node, job, current, "stop")
-        assert "baftd 0.1.0" in job.output
-        assert "trainers run baftd 0.1.0" in run(node, "status")[1]
+        assert f"baftd {old.version}" in job.output
+        assert f"trainers run baftd {old.version}" in run(node, "status")[1]
         assert "_dead" not in node.daemon.log
     for trainer in (release, current):
         with LockstepJob(trainer, [run_dirs], place=run_dirs.place) as job:
@@ -146,20 +163,23 @@ def test_a_released_trainer_works_with_this_daemon(
             committed = wait_protected(node, job)
 
 
+@with_releases(slow=RELEASES)
 @pytest.mark.parametrize(("nodes", "redundancy"), [(2, "peer"), pytest.param(3, "parity", marks=full)])
 def test_a_released_cluster_is_upgraded_while_it_trains(
-    current: Zygote, release: Zygote, nodes: int, redundancy: str
+    current: Zygote, release: Zygote, old: Release, nodes: int, redundancy: str
 ) -> None:
     with make_cluster(current, [release] * nodes, redundancy=redundancy) as cluster:
         first, *others = cluster.nodes.values()
         with launch(cluster, release) as job:
             wait_protected(first, job)
             restart(first, job, current)
-            assert f"versions differ: 0.1.0 on {', '.join(node.name for node in others)}" in run(first, "status")[1]
-            code, output = run(first, "pin", "--job", "job", "1")
-            assert code != 0
-            assert "its daemon runs baftd 0.1.0" in output
-            assert f"baftd {__version__} on node node-a. Upgrade the daemon of node" in output
+            names = ", ".join(node.name for node in others)
+            assert f"versions differ: {old.version} on {names}" in run(first, "status")[1]
+            if old == V010:
+                code, output = run(first, "pin", "--job", "job", "1")
+                assert code != 0
+                assert "its daemon runs baftd 0.1.0" in output
+                assert f"baftd {__version__} on node node-a. Upgrade the daemon of node" in output
             for node in others:
                 replicated = restart(node, job, current, "stop")
             assert "versions differ" not in run(first, "status")[1]
@@ -169,6 +189,7 @@ def test_a_released_cluster_is_upgraded_while_it_trains(
         assert_no_errors(cluster)
 
 
+@with_releases(slow=(V010,))
 @pytest.mark.parametrize(
     ("trainers", "lost", "redundancy"),
     [
@@ -203,7 +224,7 @@ def test_a_mixed_cluster_survives_the_loss_of_a_node(
         assert_no_errors(cluster)
 
 
-@full
+@with_releases(slow=())
 @pytest.mark.parametrize("shared", [True, False])
 def test_a_mixed_cluster_writes_and_restores_durable_checkpoints(
     current: Zygote, release: Zygote, shared: bool
@@ -220,6 +241,24 @@ def test_a_mixed_cluster_writes_and_restores_durable_checkpoints(
         assert_no_errors(cluster)
 
 
+@full
+@pytest.mark.parametrize("old", releases_since(V020), ids=str)
+@pytest.mark.parametrize("name", ["node-a", "node-b"])
+def test_either_daemon_of_a_mixed_cluster_manages_checkpoints(current: Zygote, release: Zygote, name: str) -> None:
+    with make_cluster(current, [current, release], durable_incremental="true") as cluster:
+        node = cluster[name]
+        with launch(cluster, release) as job:
+            wait_protected(node, job)
+            for command in ("save --pin best", "save", "fork --label best --as forked", "verify"):
+                code, output = run(node, *command.split(), "--job", "job")
+                assert code == 0, output
+        for command in ("unpin --job job --label best", "rm --job forked --yes"):
+            code, output = run(node, *command.split())
+            assert code == 0, output
+        assert_no_errors(cluster)
+
+
+@pytest.mark.parametrize("old", [V010], ids=str)
 def test_features_that_need_all_daemons_are_refused_in_a_mixed_cluster(current: Zygote, release: Zygote) -> None:
     with make_cluster(current, [current, release], interval="100000 steps") as cluster:
         node = cluster["node-a"]

@@ -22,7 +22,16 @@ class Recording:
         parser.add_argument("--variant", default="")
         self.args = parser.parse_args()
         self.rank = int(os.environ.get("RANK", "0"))
+        self.world = int(os.environ.get("WORLD_SIZE", "1"))
         self.states = {}
+
+    def has_first_stage(self):
+        """Return True if a short training comes before the recorded one. A restarted script skips it.
+
+        Under auto-attach, only the records in `state_dir` then lead the second training to its own job.
+        """
+        sys.argv[1:] = ["--model", "tiny"]  # a training's identity includes its arguments
+        return self.args.variant == "auto" and self.args.hold
 
     def record(self, step, state):
         """Record the state at `step`. After the last step, write the output file."""
