@@ -1,9 +1,10 @@
-"""Bound the wait for a call that may block on a file system."""
+"""Probe directories, and bound the wait for a call that may block on a file system."""
 
 from __future__ import annotations
 
 import errno
 import os
+import tempfile
 import threading
 from collections.abc import Callable, Iterator
 from concurrent import futures
@@ -12,7 +13,14 @@ from typing import Any, TypeVar
 
 from baftd.errors import Degraded
 
-__all__ = ["HUNG_TIMEOUT", "call_with_deadline", "check_responsive", "reporting_unreadable", "start_call"]
+__all__ = [
+    "HUNG_TIMEOUT",
+    "call_with_deadline",
+    "check_responsive",
+    "probe_write",
+    "reporting_unreadable",
+    "start_call",
+]
 
 HUNG_TIMEOUT = 10.0
 """Seconds without a response after which a directory counts as hung."""
@@ -37,7 +45,10 @@ def start_call(function: Callable[[], T], name: str) -> futures.Future[T]:
         except BaseException as error:  # noqa: BLE001 - the future raises it
             future.set_exception(error)
 
-    threading.Thread(target=run, name=name, daemon=True).start()
+    try:
+        threading.Thread(target=run, name=name, daemon=True).start()
+    except RuntimeError:  # the interpreter is exiting, or there are too many threads
+        run()
     return future
 
 
@@ -58,6 +69,15 @@ def call_with_deadline(path: str | os.PathLike[str], function: Callable[[], T], 
             return future.result()
         _overdue[path] = future
     raise TimeoutError(errno.ETIMEDOUT, "its file system is hung", path)
+
+
+def probe_write(directory: str | os.PathLike[str]) -> None:
+    """Write a page to a file that leaves no trace. Blocks. Raises `OSError`.
+
+    The file is not synced: that would wait for running durable writes, and make a busy disk look hung.
+    """
+    with tempfile.TemporaryFile(dir=directory, prefix=".baftd-probe-", buffering=0) as file:
+        file.write(bytes(4096))
 
 
 def check_responsive(setting: str, path: str | os.PathLike[str]) -> None:

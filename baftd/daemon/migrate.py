@@ -9,7 +9,7 @@ from __future__ import annotations
 import secrets
 import time
 from collections.abc import AsyncIterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from baftd.checkpoint.model.ids import check_job_name
 from baftd.checkpoint.model.membership import NodeInfo
@@ -23,6 +23,7 @@ from baftd.daemon.runtime.state_files import JournalFiles
 from baftd.errors import BaftError, JobNameError, Unreachable
 from baftd.memory.journal import FileOps
 from baftd.settings import Settings
+from baftd.settings.state_dir import node_state_dir
 
 __all__ = ["MigrationResult", "migrate_jobs"]
 
@@ -45,7 +46,7 @@ async def migrate_jobs(
 
     No daemon may be running on the state directory. An error in one job does not stop the others. Raises `Unreachable`.
     """
-    files = JournalFiles(ops)
+    files, settings = JournalFiles(ops), replace(settings, state_dir=node_state_dir(settings))
     in_process, redis = (Owner(settings.state_dir, files, kind) for kind in ("in-process", "redis"))
     address = Address.read(
         settings.redis, settings.redis_password_file, settings.redis_ca, settings.redis_sentinel_password_file

@@ -11,7 +11,7 @@ from msgspec import structs
 from baftd.checkpoint.model.history import History
 from baftd.checkpoint.model.ids import CheckpointId
 from baftd.checkpoint.recovery.planner import RestorePlan, format_ranks
-from baftd.deadline import call_with_deadline
+from baftd.deadline import call_with_deadline, check_responsive
 from baftd.display import join_limited
 from baftd.errors import Degraded, NothingRestorable, TryAgain, UsageError
 from baftd.inspection.history import plan_from_tier, reconstruct_history
@@ -19,6 +19,7 @@ from baftd.inspection.locations import CheckpointLocations
 from baftd.inspection.rows import checkpoint_row, pin_names
 from baftd.inspection.verify import Finding, build_report, bytes_to_verify, durable_findings, verify_durable
 from baftd.settings import Settings
+from baftd.settings.state_dir import node_state_dir
 from baftd.storage.base.interface import DurableCheckpoint, Tier
 from baftd.storage.base.os_errors import translating_os_errors
 from baftd.storage.base.paths import CHECKPOINT_MANIFEST, checkpoint_of
@@ -61,6 +62,7 @@ class DurableReader:
         local = self.location.removeprefix("file://")
         self._directory = "" if "://" in local else local
         if self._directory:  # check first: opening a file:// URL creates its directory
+            check_responsive("durable_dir", self._directory)
             self._list_root()
         self.tier = self._open(ReadOnlyFiles())
 
@@ -187,7 +189,7 @@ class DurableReader:
         return stored
 
     def _history(self, job: str, stored: StoredJob) -> History:
-        journal = self._settings.state_dir / job / "history"
+        journal = node_state_dir(self._settings) / job / "history"
         with translating_os_errors(f"reading the history of job {job}", str(journal)):
             history = reconstruct_history(stored, journal)
         is_relocated = any(one.saved_as for one in stored.checkpoints)  # its rows explain the foreign fence

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import secrets
 from collections.abc import Mapping
@@ -10,6 +11,7 @@ from pathlib import Path
 
 from baftd.bootstrap import _baftd_hooks as hooks
 from baftd.checkpoint.model.ids import check_job_name
+from baftd.deadline import call_with_deadline
 
 __all__ = ["AttachReport", "AutoAttach"]
 
@@ -78,8 +80,13 @@ class AutoAttach:
 
     def __init__(self, job: str, directory: Path) -> None:
         self._job = check_job_name(job)
-        self._directory = directory.absolute()
         self._run_id = secrets.token_hex(8)
+        self._records: dict[str, str] = {}
+        self.use_directory(directory)
+
+    def use_directory(self, directory: Path) -> None:
+        """Keep the records of later attempts in `directory`, creating it if needed."""
+        self._directory = directory.absolute()
         self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
 
     def environment(self, base: Mapping[str, str]) -> dict[str, str]:
@@ -95,14 +102,23 @@ class AutoAttach:
 
     def report(self) -> AttachReport:
         """Read the records of all attempts so far. This may be called while the command runs."""
+        with contextlib.suppress(OSError):  # the daemon reports a broken directory; earlier records still count
+            self._records |= call_with_deadline(self._directory, self._read_new_records)
+        kinds = [(name.partition(".")[0], text) for name, text in self._records.items()]
+
+        def texts(kind: str) -> list[str]:
+            return [text for found, text in kinds if found == kind and text]
+
         return AttachReport(
-            attached=self._read(hooks.ATTACHED),
-            refused=self._read(hooks.REFUSED),
-            notes=self._read(hooks.NOTE),
-            imported=self._read(hooks.IMPORTED),
-            python_started=(self._directory / hooks.STARTED).exists(),
+            attached=texts(hooks.ATTACHED),
+            refused=texts(hooks.REFUSED),
+            notes=texts(hooks.NOTE),
+            imported=texts(hooks.IMPORTED),
+            python_started=hooks.STARTED in self._records,
         )
 
-    def _read(self, kind: str) -> list[str]:
-        paths = sorted(self._directory.glob(f"{kind}.*"), key=lambda path: path.stat().st_mtime_ns)
-        return [text for path in paths if (text := path.read_text("utf-8", "replace"))]
+    def _read_new_records(self) -> dict[str, str]:
+        """Return the records that are new or were still empty, oldest first."""
+        paths = [path for path in self._directory.iterdir() if path.is_file() and not self._records.get(path.name)]
+        paths.sort(key=lambda path: path.stat().st_mtime_ns)
+        return {path.name: path.read_text("utf-8", "replace") for path in paths}

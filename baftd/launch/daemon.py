@@ -49,9 +49,10 @@ def query_daemon(
         on_silence: Called if the reply takes more than a few seconds.
     """
     from baftd.wire.client import Connection
+    from baftd.wire.credentials import check_socket_access
     from baftd.wire.messages import StatusReply, StatusRequest
 
-    if not settings.socket.exists():
+    if not check_socket_access(settings.socket):
         return None
     with Connection(settings.socket, connect_timeout=1.0) as connection:
         try:

@@ -10,6 +10,7 @@ This works without a daemon and in any container that holds both processes, and 
 
 from __future__ import annotations
 
+import contextlib
 import json
 import mmap
 import os
@@ -17,12 +18,14 @@ import secrets
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
+from baftd.deadline import call_with_deadline
 from baftd.launch.hang_detection import Phase, Probe, RankState
 from baftd.launch.processes import Process, find_process
 
 __all__ = ["DIRECTORY_VARIABLE", "PROBES_MARKER", "RankDirectory", "RankFile", "RankIdentity"]
 
 DIRECTORY_VARIABLE = "BAFT_RUN_DIR"
+_SCAN_TIMEOUT = 1.0
 PROBES_MARKER = "probes"
 
 _STEP, _PHASE, _RESUMED_STEP, _EPOCH, _PROBE_REQUESTED = range(5)
@@ -122,6 +125,7 @@ class RankDirectory:
         """Create the directory. With `probes`, trainers start the thread that answers them."""
         self.path = path
         self._files: dict[Path, RankFile] = {}
+        self._closed: set[Path] = set()
         self._ended: list[RankState] = []
         path.mkdir(mode=0o700, parents=True)
         if probes:
@@ -133,9 +137,9 @@ class RankDirectory:
 
     def read(self) -> list[RankState]:
         """Return the state of every rank that has attached so far."""
-        for path in self.path.glob("*.rank"):
-            if path not in self._files:
-                self._files[path] = RankFile(path)
+        # If the directory breaks, which the daemon reports, the ranks that are already mapped are still watched.
+        with contextlib.suppress(OSError):
+            self._files |= call_with_deadline(self.path, self._open_new_files, _SCAN_TIMEOUT)
         running = []
         for path, file in list(self._files.items()):
             if (state := file.read()).process_state:
@@ -143,8 +147,14 @@ class RankDirectory:
             else:  # a launcher that restarts its workers must not use up this process's descriptors
                 self._ended.append(file.read())
                 self._files.pop(path).close()
-                path.unlink(missing_ok=True)
+                self._closed.add(path)
         return [*self._ended, *running]
+
+    def _open_new_files(self) -> dict[Path, RankFile]:
+        found = set(self.path.glob("*.rank"))
+        for path in found & self._closed:
+            path.unlink(missing_ok=True)
+        return {path: RankFile(path) for path in found - self._closed - set(self._files)}
 
     def close(self) -> None:
         """Unmap all files."""

@@ -7,7 +7,6 @@ import hashlib
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from pathlib import Path
 
 from baftd.errors import BaftError, Degraded
 from baftd.launch.attempt import Attempt, CannotExecute
@@ -16,6 +15,7 @@ from baftd.launch.daemon_watch import DaemonWatch
 from baftd.launch.hang_detection import Phase, RankState
 from baftd.launch.jobs import committed_step, query_job, save_last_step
 from baftd.launch.monitor import HANG_STATUS, AttemptMonitor, Outcome
+from baftd.launch.private_directory import PrivateDirectory
 from baftd.launch.rank_file import DIRECTORY_VARIABLE, RankDirectory
 from baftd.launch.restart_policy import AttemptResult, RestartPolicy, Stop
 from baftd.launch.signals import SignalInbox, signal_name
@@ -54,7 +54,7 @@ class Supervisor:
         options: What to run.
         settings: The settings of this process.
         environment: The command's environment, from which trainers load the same settings.
-        directory: An empty private directory. The caller removes it.
+        directory: Where the trainers report. The caller closes it.
         signals: The signals that this process receives.
         daemon: The started watch over the daemon.
         report: Prints a message.
@@ -65,7 +65,7 @@ class Supervisor:
         options: RunOptions,
         settings: Settings,
         environment: Mapping[str, str],
-        directory: Path,
+        directory: PrivateDirectory,
         signals: SignalInbox,
         daemon: DaemonWatch,
         report: Callable[[str], None],
@@ -79,7 +79,7 @@ class Supervisor:
         self._report = report
         self._auto_attach = None
         if options.auto_attach and options.job is not None:
-            self._auto_attach = AutoAttach(options.job, directory / "auto-attach")
+            self._auto_attach = AutoAttach(options.job, directory.path() / "auto-attach")
         self._attached: set[str] = set()
         self._epochs: dict[str, int] = {}
         """The jobs that the command has resumed, with their newest epochs. A job that was refused is not included."""
@@ -143,16 +143,18 @@ class Supervisor:
         options, save_signal = self._options, self._signals.save_signal
         grace = self._settings.exit_wait + EXIT_MARGIN
         self._resumed, self._finished = {}, set()
-        ranks = RankDirectory(self._directory / f"attempt-{restarts}", probes=options.hang_timeout is not None)
+        directory = self._directory.path()
+        ranks = RankDirectory(directory / f"attempt-{restarts}", probes=options.hang_timeout is not None)
         environment = {**self._environment, DIRECTORY_VARIABLE: str(ranks.path), RESTART_VARIABLE: str(restarts)}
         if self._auto_attach is not None:
+            self._auto_attach.use_directory(directory / "auto-attach")
             environment = self._auto_attach.environment(environment)
         if restarts and (first_id := environment.get(_INCARNATION_VARIABLE)):
             # Each attempt needs a new ID, and all nodes must derive the same one.
             environment[_INCARNATION_VARIABLE] = hashlib.sha256(f"{first_id}:{restarts}".encode()).hexdigest()[:32]
         self._signals.discard()
         ignored = [] if save_signal is None else [save_signal]  # it would kill launchers and spawned data loaders
-        attempt = Attempt(options.command, environment, directory=self._directory, grace=grace, ignored_signals=ignored)
+        attempt = Attempt(options.command, environment, directory=directory, grace=grace, ignored_signals=ignored)
         with contextlib.closing(attempt), contextlib.closing(ranks):
             return AttemptMonitor(
                 attempt, ranks, self._signals, settings=self._settings, hang_timeout=options.hang_timeout,

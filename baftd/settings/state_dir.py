@@ -7,6 +7,7 @@ import json
 import os
 from pathlib import Path
 
+from baftd.deadline import check_responsive
 from baftd.settings.table import Settings, default_state_dir
 
 __all__ = ["node_state_dir"]
@@ -16,8 +17,12 @@ def node_state_dir(settings: Settings, *, claim: bool = False) -> Path:
     """Return `state_dir`, or `<state_dir>/.nodes/<node>` if it is the default and belongs to another node. Blocks.
 
     With `claim`, an unused default directory becomes this node's, atomically.
+
+    Raises:
+        Degraded: The directory is hung or fails.
     """
     root = settings.state_dir
+    check_responsive("state_dir", root)
     if settings.origin("state_dir") != "default" or root != default_state_dir(os.environ):
         return root
     own = root / ".nodes" / settings.node

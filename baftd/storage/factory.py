@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
+from baftd.deadline import check_responsive
 from baftd.settings import Settings
 from baftd.storage.base.interface import Tier
 from baftd.storage.filesystem.store_id import StoreGuard
@@ -35,6 +36,7 @@ def open_tier(
 
     Raises:
         UsageError: The object store library is not installed.
+        Degraded: The directory is hung or fails, and there is no `guard`.
     """
     node, location = node or settings.node, location or settings.durable_place
     if "://" in location:
@@ -51,6 +53,8 @@ def open_tier(
         )
     if not location:
         return None
+    if guard is None:  # a daemon starts regardless, and reports it
+        check_responsive("durable_dir", location)
     return DirectoryTier(
         location,
         node=node,

@@ -25,6 +25,7 @@ import zmq.asyncio
 from zmq.auth.asyncio import AsyncioAuthenticator
 from zmq.utils import z85
 
+from baftd.deadline import HUNG_TIMEOUT, call_with_deadline, check_responsive
 from baftd.errors import UsageError
 from baftd.input_files import read_limited
 from baftd.limits import CREDENTIALS_FILE
@@ -47,6 +48,7 @@ ANY_NODE = "*"
 
 _KEY = re.compile(r"[0-9a-f]{64}")
 
+_RELOAD_TIMEOUT = 0.5
 _RELOAD_INTERVAL = 1.0
 """Seconds between checks for changes to the allowlist file."""
 
@@ -68,6 +70,7 @@ def load_keys(directory: Path) -> NodeKeys | None:
         UsageError: Other users can read or replace the secret key, or the file does not contain a key.
     """
     path = directory / "node.key"
+    check_responsive("keys_dir", directory)
     try:
         directory_mode = directory.stat().st_mode
         found = path.stat()
@@ -93,6 +96,7 @@ def make_keys(directory: Path, *, force: bool = False) -> NodeKeys:
     Raises:
         UsageError: A key exists and `force` is not set, or the key cannot be written.
     """
+    check_responsive("keys_dir", directory)
     path = directory / "node.key"
     new = directory / f".node.key.{secrets.token_hex(4)}"
     public, secret = (z85.decode(key) for key in zmq.curve_keypair())
@@ -169,7 +173,11 @@ def allow_shared_key(path: Path, key: str) -> None:
 
 
 class AllowList:
-    """The public keys that may connect. Reloads its file when it changes. If the file is missing, no key is allowed."""
+    """The public keys that may connect. Reloads its file when it changes. If the file is deleted, no key is allowed.
+
+    The last list stays in effect while the file's directory is gone, hung or failing, so that this does not cut the
+    node off from its peers.
+    """
 
     def __init__(self, path: Path, *, clock: Callable[[], float] = time.monotonic) -> None:
         """Watch the file at `path`. `clock` returns monotonic seconds."""
@@ -179,6 +187,8 @@ class AllowList:
         self._loaded_stamp: tuple[int, ...] | None = None
         self._nodes: dict[str, str] = {}
         self._former: dict[str, str] = {}
+        self._is_unavailable = False
+        self._had_key = path.with_name("node.key").exists()
         self._log = get_logger("links")
 
     def node_of(self, key: str) -> str | None:
@@ -202,22 +212,36 @@ class AllowList:
 
     def _reload_if_changed(self) -> None:
         now = self._clock()
-        if now - self._checked_at >= _RELOAD_INTERVAL:
-            self._checked_at = now
-            seen = self._stamp()
-            if seen != self._loaded_stamp:
-                self._loaded_stamp = seen
-                self._former |= self._nodes
-                self._nodes, problems = read_allowed(self.path)
-                self._log.info("allowed_keys", path=self.path, keys=len(self._nodes))
-                for problem in problems[:8]:
-                    self._log.warning("allowed_keys", path=self.path, why=problem)
+        if now - self._checked_at < _RELOAD_INTERVAL:
+            return
+        timeout = HUNG_TIMEOUT if self._checked_at < 0 else _RELOAD_TIMEOUT
+        self._checked_at = max(now, 0.0)
+        try:
+            changed = call_with_deadline(self.path, self._read_if_changed, timeout)
+        except OSError as error:
+            if not self._is_unavailable:
+                self._log.warning("allowed_keys", path=self.path, why=f"it cannot be read: {error.strerror}")
+            self._is_unavailable = True
+            return
+        self._is_unavailable = False
+        if changed is not None:
+            self._former |= self._nodes
+            self._loaded_stamp, self._nodes, problems = changed
+            self._log.info("allowed_keys", path=self.path, keys=len(self._nodes))
+            for problem in problems[:8]:
+                self._log.warning("allowed_keys", path=self.path, why=problem)
+
+    def _read_if_changed(self) -> tuple[tuple[int, ...], dict[str, str], list[str]] | None:
+        stamp = self._stamp()
+        return None if stamp == self._loaded_stamp else (stamp, *read_allowed(self.path))
 
     def _stamp(self) -> tuple[int, ...]:
-        """Return a fingerprint of the file's metadata, or () if the file is missing."""
+        """Return a fingerprint of the file's metadata, or () if only the file is missing. Raises `OSError`."""
         try:
             found = self.path.stat()
-        except OSError:
+        except FileNotFoundError:
+            if self._had_key and not self.path.with_name("node.key").exists():  # the whole directory is gone
+                raise
             return ()
         return found.st_ino, found.st_size, found.st_mtime_ns, found.st_mode
 

@@ -3,7 +3,8 @@
 Run the command on every node. Collect the printed lines in a file named `allowed`, and copy that
 file into the key directory of every node. An existing key is kept, and its line is printed again.
 
-Where nodes come and go, run it once with --shared and copy the key directory to every node.
+Where nodes come and go, or share a home directory, run it once with --shared. Copy the key directory
+to every node that does not have it.
 """
 
 from __future__ import annotations
@@ -44,7 +45,9 @@ def run(arguments: argparse.Namespace) -> int:
         print_json("key", {**fields, "keys_dir": str(settings.keys)})
         return 0
     print(f"{node} {keys.public}", flush=True)
-    if not allowed:
+    if not allowed and listed is not None:
+        print_stderr(f"this is the key of node {listed}: if the nodes share {settings.keys}, use --shared --force.")
+    elif not allowed:
         print_stderr(f"add this line to {path} on every node, together with the lines of the other nodes.")
     if arguments.shared:
         print_stderr(f"copy node.key and allowed from {settings.keys} to the key directory of every node.")

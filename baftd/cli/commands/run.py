@@ -15,12 +15,12 @@ import argparse
 import contextlib
 import os
 import sys
-import tempfile
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from baftd.cli.common.options import add_settings, duration_argument, job_name, resolve_settings
 from baftd.cli.common.render import printable
+from baftd.deadline import check_responsive
 from baftd.errors import UsageError
 
 if TYPE_CHECKING:
@@ -73,6 +73,7 @@ def run(arguments: argparse.Namespace) -> int:
     """Supervise the command and return its exit status."""
     from baftd.launch.daemon import DaemonExited
     from baftd.launch.daemon_watch import DaemonWatch
+    from baftd.launch.private_directory import PrivateDirectory
     from baftd.launch.signals import SignalInbox
     from baftd.launch.supervisor import RunOptions, Supervisor
 
@@ -83,6 +84,7 @@ def run(arguments: argparse.Namespace) -> int:
         arguments.hang_timeout, arguments.auto_attach,
     )  # fmt: skip
     settings = resolve_settings(arguments)
+    check_responsive("run_dir", settings.run_dir)
     if not arguments.no_start_daemon and not os.path.exists(settings.socket):
         _check_durable_flag(settings)
     daemon = DaemonWatch(settings, _with_flags(arguments), may_start=not arguments.no_start_daemon, report=_report)
@@ -97,8 +99,8 @@ def run(arguments: argparse.Namespace) -> int:
             return 128 + (signals.termination or 0)
         _describe_daemon(settings, *found)
         environment = _command_environment(settings)
-        with _private_directory(settings) as directory:
-            return Supervisor(options, settings, environment, Path(directory), signals, daemon, _report).run()
+        with contextlib.closing(PrivateDirectory(settings)) as directory:
+            return Supervisor(options, settings, environment, directory, signals, daemon, _report).run()
 
 
 def _check_usage(arguments: argparse.Namespace, command: list[str]) -> None:
@@ -148,17 +150,6 @@ def _command_environment(settings: Settings) -> dict[str, str]:
     # The command may change its directory, and would then miss a baftd.toml that sets these two.
     names += ["run_dir", "save_signal"] if settings.save_signal else ["run_dir"]
     return {**os.environ, **{SETTINGS[name].variable: settings.shown(name) for name in names}}
-
-
-def _private_directory(settings: Settings) -> tempfile.TemporaryDirectory[str]:
-    """Create the directory in which trainers report. A container may have mounted the run directory read-only."""
-    errors = []
-    for parent in (settings.run_dir, None, settings.shm_dir):
-        try:
-            return tempfile.TemporaryDirectory(prefix="baftd-run-", dir=parent, ignore_cleanup_errors=True)
-        except OSError as error:
-            errors.append(str(error))
-    raise UsageError(f"cannot create a directory: {'; '.join(errors)}.", hint="Set TMPDIR to a writable directory.")
 
 
 def _describe_daemon(settings: Settings, status: StatusReply, started: bool) -> None:

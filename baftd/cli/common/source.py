@@ -32,7 +32,7 @@ T = TypeVar("T")
 
 
 class _AccessDenied(Unreachable):
-    """This user may not connect to the daemon."""
+    """This user may not connect to the daemon, or its run directory is broken."""
 
 
 class CheckpointSource:
@@ -160,12 +160,12 @@ class CheckpointSource:
         return any(root.job(name).slots() for name in root.jobs() if self._job in (None, name))
 
     def _check_access(self) -> None:
-        """Raise `Unreachable` if the daemon belongs to another user, whose durable tier may still be readable."""
+        """Raise `Unreachable` if the socket cannot be used. The durable tier may still be readable."""
         from baftd.wire.credentials import check_socket_access
 
         try:
             check_socket_access(self.settings.socket)
-        except UsageError as error:
+        except (UsageError, Degraded) as error:
             raise _AccessDenied(error.message, hint=error.hint) from error
 
     def _status(self, *, with_settings: bool = False, connect_timeout: float = 5.0) -> StatusReply | None:

@@ -11,8 +11,8 @@ import os
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 
-from baftd.daemon.host.watcher import probe_write
 from baftd.daemon.job.local_job import LocalJob
+from baftd.deadline import probe_write
 from baftd.errors import BaftError
 from baftd.memory.arena import ArenaRoot
 from baftd.memory.budget import MemoryBudget

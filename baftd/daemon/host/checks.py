@@ -7,10 +7,11 @@ from functools import partial
 
 from baftd.daemon.host.arena import ArenaCheck
 from baftd.daemon.host.durable import DirectoryCheck
-from baftd.daemon.host.watcher import BlockingProbe, Check, HostWatcher, fault_error, probe_write
+from baftd.daemon.host.watcher import BlockingProbe, Check, HostWatcher, fault_error
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.state_store import StateAppeared
+from baftd.deadline import probe_write
 from baftd.mounts import PathChanged
 from baftd.storage.filesystem.store_id import StoreGuard
 

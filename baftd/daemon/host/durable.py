@@ -10,10 +10,11 @@ import msgspec
 
 from baftd.checkpoint.model.membership import NodeInfo, running_nodes
 from baftd.daemon.durable.persist import persist_newest
-from baftd.daemon.host.watcher import BlockingProbe, probe_write
+from baftd.daemon.host.watcher import BlockingProbe
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.state_store import StateStore
+from baftd.deadline import probe_write
 from baftd.display import join_limited
 from baftd.errors import Unreachable
 from baftd.mounts import PathChanged

@@ -9,11 +9,9 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
-import tempfile
 from collections.abc import Awaitable, Callable, Sequence
 from concurrent import futures
 from dataclasses import dataclass
-from pathlib import Path
 
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.faults import Dependency
@@ -22,7 +20,7 @@ from baftd.errors import BaftError, Degraded, TryAgain
 from baftd.mounts import Mount, PathChanged, mount_table
 from baftd.wire.messages import HostFault
 
-__all__ = ["BlockingProbe", "Check", "HostWatcher", "classify", "fault_error", "probe_write"]
+__all__ = ["BlockingProbe", "Check", "HostWatcher", "classify", "fault_error"]
 
 _FULL = ("full", "Free space there.")
 _DENIED = ("read_only", "Give the daemon's user access to it.")
@@ -70,15 +68,6 @@ def classify(dependency: Dependency, place: str, error: BaftError | OSError, *, 
 def fault_error(fault: HostFault) -> Degraded:
     """Return the error for a request that cannot be served because of `fault`."""
     return Degraded(fault.message, hint=fault.hint)
-
-
-def probe_write(directory: str | Path) -> None:
-    """Write a page to a file that leaves no trace. Blocks. Raises `OSError`.
-
-    The file is not synced: that would wait for running durable writes, and make a busy disk look hung.
-    """
-    with tempfile.TemporaryFile(dir=directory, prefix=".baftd-probe-", buffering=0) as file:
-        file.write(bytes(4096))
 
 
 class BlockingProbe:

@@ -25,7 +25,7 @@ from pathlib import Path
 import zmq
 from zmq.utils.monitor import recv_monitor_message
 
-from baftd.errors import BaftError, ProtocolError, Unreachable, UsageError
+from baftd.errors import BaftError, Degraded, ProtocolError, Unreachable, UsageError
 from baftd.telemetry import get_logger
 from baftd.wire import codec
 from baftd.wire.credentials import check_socket_access, check_socket_path
@@ -441,6 +441,9 @@ class IoThread:
             self._retry_later(error.message)
             if repeated:
                 self._handler.on_rejected(error)
+            return
+        except Degraded as error:
+            self._retry_later(error.message)
             return
         if not exists:
             self._retry_later(f"there is no socket {self.path}")

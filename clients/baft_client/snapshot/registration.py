@@ -50,6 +50,7 @@ class RegisteredLayout:
         self._control: ControlPage | None = None
         self._control_file = (0, 0)
         self._on_device: list[bool] = []
+        self._files: list[SlotFile] = []
 
     def fits(self, sources: Sequence[Source], small_bytes: int) -> bool:
         """Return whether these tensors and `small_bytes` of auxiliary state fit the current slots."""
@@ -120,6 +121,9 @@ class RegisteredLayout:
             spare_slots=spare_slots,
             sparse_slots=not always_pins or any(source.device for source in sources),
         )
+        if self.writer is not None and not any(file.is_linked() for file in self._files):
+            self.writer.close()  # the slots were deleted, and their memory is needed for the new ones
+            self.writer = None
         reply = ask(message)
         identity = self._identity
         entries = [source.entry for source in sources]
@@ -146,6 +150,7 @@ class RegisteredLayout:
             for file in files.values():
                 file.close()
             raise
+        self._files = list(files.values())
         self.aux_capacity = reply.small_room
         self._on_device = [source.device for source in sources]
         for grant in reply.grants:

@@ -12,6 +12,7 @@ from pathlib import Path
 import msgspec
 
 from baft_client.adapter.auto_attach.matching import TrainingRecord
+from baftd.deadline import call_with_deadline, probe_write
 from baftd.telemetry import get_logger
 
 __all__ = ["Registry"]
@@ -28,8 +29,7 @@ class Registry:
     @contextmanager
     def locked(self) -> Iterator[None]:
         """Exclude the command's other processes. Raise OSError if the directory cannot be written or locked."""
-        for directory in (*reversed(self.directory.parents[:2]), self.directory):
-            directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        call_with_deadline(self.directory, self._create)
         with (self.directory / "lock").open("ab") as file:
             deadline = time.monotonic() + LOCK_TIMEOUT
             while True:
@@ -42,6 +42,11 @@ class Registry:
                     time.sleep(0.01)
             yield
 
+    def _create(self) -> None:
+        for directory in (*reversed(self.directory.parents[:2]), self.directory):
+            directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        probe_write(self.directory)
+
     def read(self) -> dict[int, TrainingRecord]:
         """Return the records by job number, without damaged ones."""
         records = {}
@@ -53,7 +58,11 @@ class Registry:
         return records
 
     def write(self, number: int, record: TrainingRecord) -> None:
-        """Replace a record atomically."""
-        temporary = self.directory / f"{number}.tmp"
-        temporary.write_bytes(msgspec.json.encode(record))
-        os.replace(temporary, self.directory / f"{number}.json")
+        """Replace a record atomically. Raise OSError if the directory cannot be written or hangs."""
+
+        def write() -> None:
+            temporary = self.directory / f"{number}.tmp"
+            temporary.write_bytes(msgspec.json.encode(record))
+            os.replace(temporary, self.directory / f"{number}.json")
+
+        call_with_deadline(self.directory, write)

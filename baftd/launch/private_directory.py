@@ -1,0 +1,58 @@
+"""The directory in which the trainers of `baftd run` report to it."""
+
+from __future__ import annotations
+
+import contextlib
+import shutil
+import tempfile
+from functools import partial
+from pathlib import Path
+
+from baftd.deadline import call_with_deadline, probe_write
+from baftd.errors import UsageError
+from baftd.settings import Settings
+
+__all__ = ["PrivateDirectory"]
+
+TIMEOUT = 3.0
+"""Seconds after which a location that does not respond is skipped."""
+
+
+class PrivateDirectory:
+    """A temporary directory, preferably in `run_dir`, which is replaced if it stops working. Raises `UsageError`."""
+
+    def __init__(self, settings: Settings) -> None:
+        # A container may have mounted the run directory read-only.
+        self._parents = (settings.run_dir, Path(tempfile.gettempdir()), settings.shm_dir)
+        self._created: list[Path] = []
+        self._create()
+
+    def path(self) -> Path:
+        """Return a directory that can be written to now."""
+        current = self._created[-1]
+        try:
+            call_with_deadline(current, partial(probe_write, current), TIMEOUT)
+        except OSError:  # removed, unmounted, full or hung; the daemon reports it
+            self._create()
+        return self._created[-1]
+
+    def close(self) -> None:
+        """Remove what can be removed."""
+        for path in self._created:
+            with contextlib.suppress(TimeoutError):
+                call_with_deadline(path, partial(shutil.rmtree, path, ignore_errors=True), TIMEOUT)
+
+    def _create(self) -> None:
+        errors = []
+        for parent in self._parents:
+            try:
+                self._created.append(call_with_deadline(parent, partial(_make_directory, parent), TIMEOUT))
+                return
+            except OSError as error:
+                errors.append(str(error))
+        raise UsageError(f"cannot create a directory: {'; '.join(errors)}.", hint="Set TMPDIR to a writable directory.")
+
+
+def _make_directory(parent: Path) -> Path:
+    probe_write(parent)
+    return Path(tempfile.mkdtemp(prefix="baftd-run-", dir=parent))
