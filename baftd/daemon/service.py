@@ -64,7 +64,7 @@ from baftd.daemon.runtime.systemd import SystemdNotifier
 from baftd.daemon.runtime.versions import check_cluster
 from baftd.daemon.runtime.workers import STORAGE_TIMEOUT, WorkerPools
 from baftd.daemon.status.queries import QueryHandler
-from baftd.deadline import call_with_deadline, check_responsive
+from baftd.deadline import call_with_deadline, check_responsive, probe_write
 from baftd.errors import BaftError, Degraded, TryAgain, Unreachable, UsageError
 from baftd.memory.arena import ArenaRoot
 from baftd.memory.journal import FileOps
@@ -337,6 +337,12 @@ class Service:
             if not shm_dir.is_dir():  # never create it: on the wrong file system, slots would end up on disk
                 hint = f"shm_dir must exist and be on a tmpfs: mkdir -p {shm_dir}"
             raise UsageError(f"cannot create {error.filename}: {error.strerror}.", hint=hint) from error
+        try:
+            with _reporting_fault("shm_dir", shm_dir):
+                probe_write(root.path)
+        except Degraded:
+            if os.statvfs(root.path).f_bavail:  # a full tmpfs still serves the slots that it holds
+                raise
         root.check_only_daemon()
 
     async def _load_state(self) -> StateStore:

@@ -49,8 +49,9 @@ class ArenaCheck:
     def _follow_path(self) -> None:
         """Accept another directory at the path, unless the tmpfs is unmounted, or covered while it holds a job."""
         mount = mount_of(self._root.shm_dir)
-        is_unused = not self._jobs and mount.fs_type in MEMORY_FILE_SYSTEMS and self._mount.exists()
-        if mount != self._mount and not mount.replaces(self._mount) and not is_unused:
+        was_bare = self._mount.fs_type not in MEMORY_FILE_SYSTEMS  # the daemon started before the tmpfs was mounted
+        may_cover = (was_bare or not self._jobs) and mount.fs_type in MEMORY_FILE_SYSTEMS and self._mount.exists()
+        if mount != self._mount and not mount.replaces(self._mount) and not may_cover:
             raise PathChanged.of(self._mount, mount)
         os.makedirs(self._root.shm_dir, exist_ok=True)
         self._mount, self._directory = mount, file_id(self._root.shm_dir)
