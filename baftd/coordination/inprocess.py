@@ -132,6 +132,9 @@ class InProcessCoordinator:
         """Report the coordinator as reachable, since it runs in this process."""
         return Health()
 
+    async def require(self, job: str) -> None:
+        """Return at once, since the coordinator runs in this process."""
+
     async def lead(self, job: str, *, unreachable: str = "") -> str:
         """Return this node's name."""
         return self._node

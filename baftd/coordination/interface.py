@@ -13,7 +13,7 @@ Any method may raise `Unreachable` if the store does not respond. Nothing is los
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Literal, Protocol, TypeAlias
 
 from baftd.checkpoint.commit.machine import CoordinatorEvent, NodeJoined
@@ -23,7 +23,10 @@ from baftd.checkpoint.model.membership import NodeInfo, NodeLease
 from baftd.checkpoint.model.metadata import CadenceProposal, CoordinatorReply, JobView, RankMessage, ShardInventory
 from baftd.checkpoint.recovery.planner import RestorePlan
 
-__all__ = ["Coordinator", "Health", "Listener", "OutageKind"]
+__all__ = ["OUTAGE_TIMEOUT", "Coordinator", "Health", "Listener", "OutageKind"]
+
+OUTAGE_TIMEOUT = 30.0
+"""Seconds without a coordinator after which nothing waits for a job's durable write any longer."""
 
 OutageKind: TypeAlias = Literal["failing", "hung", "full", "read_only"]
 
@@ -42,6 +45,12 @@ class Health:
     """The class of the cause in `why`."""
     hint: str = ""
     """What an operator can do about it."""
+    interim: Mapping[str, str] = field(default_factory=dict)
+    """Job -> the node that coordinates its running attempt in place of the store."""
+
+    def serves(self, job: str) -> bool:
+        """Return True if the job's steps can be committed."""
+        return self.reachable or job in self.interim
 
 
 Listener: TypeAlias = Callable[[str, CoordinatorEvent], None]
@@ -80,6 +89,10 @@ class Coordinator(Protocol):
 
     def health(self) -> Health:
         """Return whether the store is reachable and, if not, for how long."""
+        ...
+
+    async def require(self, job: str) -> None:
+        """Make sure that the job's steps can be committed now, because someone waits. Raise `Unreachable` if not."""
         ...
 
     async def lead(self, job: str, *, unreachable: str = "") -> str:

@@ -164,6 +164,18 @@ class RedisCoordinator:
         """See `Coordinator.health`."""
         return replace(self._link.health(), waiting=self._waiting)
 
+    async def require(self, job: str) -> None:
+        """See `Coordinator.require`."""
+        await self._call(job, "view")
+
+    def store(self, job: str) -> str:
+        """Return the job's store ID as of the last reply."""
+        return self._jobs.cached(job).store
+
+    def supersede(self, job: str, store: str) -> None:
+        """Take the job back from the coordinator `store`: its next call makes all nodes join and report again."""
+        self._jobs.supersede(job, store)
+
     async def lead(self, job: str, *, unreachable: str = "") -> str:
         """See `Coordinator.lead`."""
         name = self._node_info.name

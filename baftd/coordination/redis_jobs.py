@@ -56,6 +56,8 @@ class RedisJobs:
         self._cache: dict[str, CachedJob] = {}
         self._newest_epochs: dict[str, int] = {}
         """Each job's highest epoch in any reply, including replies from former servers."""
+        self._other_stores: dict[str, str] = {}
+        """Each job's newest store ID from another coordinator."""
 
     def cached(self, job: str) -> CachedJob:
         """Return the cached state from the latest reply."""
@@ -71,6 +73,10 @@ class RedisJobs:
         self._cache[job] = CachedJob(self.cached(job).store)
         self._newest_epochs.pop(job, None)
 
+    def supersede(self, job: str, store: str) -> None:
+        """Make the job's next command start a store whose ID sorts after `store`, unless it has one already."""
+        self._other_stores[job] = max(store, self._other_stores.get(job, ""))
+
     def check_not_lost(self, job: str, epoch: int, history: History) -> None:
         """Raise `Unreachable` if `history` lacks an epoch that the server had before. The nodes will restore it."""
         if history.epoch < epoch <= self._newest_epochs.get(job, 0):
@@ -85,8 +91,11 @@ class RedisJobs:
         time = self._time() if self._time is not None else None
         packed = wire.pack(arguments)
 
+        other_store = self._other_stores.get(job, "")
+        claimed = known if known.store >= other_store else CachedJob(other_store)
+
         def ask(server: str) -> tuple[str, bytes, bytes]:
-            return command, wire.pack_context(known, self._policy, server, self._random_bits(), time), packed
+            return command, wire.pack_context(claimed, self._policy, server, self._random_bits(), time), packed
 
         keys = [f"baft:{{{check_job_name(job)}}}:state"]
         reply = await self._link.evaluate(_script(), keys, ask)

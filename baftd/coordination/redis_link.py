@@ -23,6 +23,8 @@ from baftd.coordination.interface import Health, OutageKind
 from baftd.coordination.redis_errors import REPLICA, ServerUnusable, classify_error, classify_refusal, refusal
 from baftd.coordination.redis_sentinel import SentinelClient
 from baftd.errors import BaftError, FormatError, Unreachable, UsageError
+from baftd.input_files import read_limited
+from baftd.limits import CREDENTIALS_FILE
 from baftd.settings.addresses import join_address
 from baftd.settings.redis_url import parse_sentinel_url, redact_redis_url, redis_endpoints
 from baftd.text import decode_text, detect_encoding
@@ -60,7 +62,7 @@ class Address:
         password = _read_password("redis_password_file", password_file)
         sentinel_password = _read_password("redis_sentinel_password_file", sentinel_password_file)
         try:  # Read it now, because the connection error would not name the file.
-            encoding = detect_encoding(ca.read_bytes()) if ca else "UTF-8"
+            encoding = detect_encoding(read_limited(ca, CREDENTIALS_FILE)) if ca else "UTF-8"
         except OSError:
             raise UsageError(f"redis_ca {ca} cannot be read.") from None
         if encoding != "UTF-8":  # OpenSSL reads the file itself
@@ -122,7 +124,7 @@ class Address:
 
 def _read_password(setting: str, path: Path | None) -> str:
     try:
-        return decode_text(path.read_bytes(), str(path)).strip() if path else ""
+        return decode_text(read_limited(path, CREDENTIALS_FILE), str(path)).strip() if path else ""
     except OSError as error:
         raise UsageError(f"{setting} {path} cannot be read: {error}.") from None
 

@@ -37,6 +37,7 @@ from baftd.daemon.host.arena import ArenaRescue
 from baftd.daemon.host.checks import HostChecks
 from baftd.daemon.host.durable import load_guard
 from baftd.daemon.host.watcher import classify
+from baftd.daemon.interim.coordinator import ClusterCoordinator
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.job.snapshot_requests import SnapshotRequester
 from baftd.daemon.job.waiters import SaveWaiters
@@ -253,6 +254,8 @@ class Service:
         self.host = HostChecks(context, self.jobs, self._request_restart)
         self._is_open = True
         self.waiters = SaveWaiters(server)
+        if settings.redis:
+            coordinator = context.coordinator = ClusterCoordinator(context, self.jobs, self.waiters)
         self.durable = DurableWriter(context, tier, self.waiters) if tier is not None else None
         self.restorer = Restorer(context)
         self.snapshots = SnapshotHandler(context, self.waiters)

@@ -14,7 +14,7 @@ from baftd.daemon.durable.writer import DurableWriter
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.runtime.clients import ClientTable
 from baftd.daemon.runtime.context import DaemonContext
-from baftd.errors import BaftError, Degraded
+from baftd.errors import BaftError, Degraded, Unreachable
 
 __all__ = ["CrashFlusher"]
 
@@ -135,10 +135,18 @@ class CrashFlusher:
             job.log.warning("crashed_not_saved", why=str(error))
 
     async def _flush(self, job: LocalJob, only_replicas: bool) -> None:
+        coordinator = self._context.coordinator
+        if not only_replicas and not coordinator.health().serves(job.name):
+            try:
+                await coordinator.require(job.name)  # Newer steps may be waiting to be committed.
+            except Unreachable as error:
+                job.log.info("crashed_not_saved", why=error.message)
+                self._requested_at[job.name] = self._context.clock() - RETRY_DELAY + IDLE_DELAY
+                return
         token, view, newest = job.token, job.view, newest_persistable(job)
         if token is None or view is None or (newest is not None and newest == view.durable):
             return
-        if newest is None and not self._context.coordinator.is_multi_node:
+        if newest is None and not coordinator.is_multi_node:
             return
         first = job.name not in self._requested_at
         self._requested_at[job.name] = self._context.clock()

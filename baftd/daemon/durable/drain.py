@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 
 from baftd.checkpoint.model.ids import CheckpointId
+from baftd.coordination.interface import OUTAGE_TIMEOUT
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.runtime.context import DaemonContext
-from baftd.errors import BaftError
+from baftd.errors import BaftError, Unreachable
 from baftd.wire.messages.nodes import InventoryReply, InventoryRequest
 from baftd.wire.records import read_inventory
 
@@ -37,13 +38,22 @@ async def can_become_durable(context: DaemonContext, job: LocalJob) -> bool:
 
     The step's slots are retained until it is durable or aborted, so a shard that is in no node's memory was lost with
     its node. A live node that does not answer may hold the missing shards.
+
+    Raises `Unreachable` if the job has had no coordinator for `OUTAGE_TIMEOUT` seconds.
     """
+    coordinator = context.coordinator
+    try:
+        await coordinator.require(job.name)
+    except Unreachable:
+        if coordinator.health().away >= OUTAGE_TIMEOUT:
+            raise
+        return True
     view = job.view
     if view is None or view.token is None or not view.persist:
         return False
     request = InventoryRequest(node=context.node, job=job.name, rescue=True)
     try:
-        leases = await context.coordinator.nodes(sure=True)
+        leases = await coordinator.nodes(sure=coordinator.health().reachable)
         names = {lease.info.name for lease in leases if lease.alive} | {context.node}
         answers = await asyncio.gather(*(context.ask(node, request, timeout=REQUEST_TIMEOUT) for node in sorted(names)))
         found = [

@@ -3,21 +3,32 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 
 from msgspec import structs
 
 from baftd.checkpoint.model.ids import CheckpointId
+from baftd.checkpoint.model.metadata import JobView
 from baftd.daemon.durable.drain import RECHECK_INTERVAL, REQUEST_TIMEOUT, can_become_durable, newest_persistable
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.wire_convert import wire_token
-from baftd.errors import BaftError, Degraded, UsageError
+from baftd.errors import BaftError, Degraded, Unreachable, UsageError
 from baftd.wire.messages.nodes import InventoryReply, InventoryRequest
 from baftd.wire.records import read_inventory
 
-__all__ = ["persist_newest", "persist_parent"]
+__all__ = ["persist_newest", "persist_parent", "required_view"]
 
 POLL_INTERVAL = 0.05
+
+
+async def required_view(context: DaemonContext, job: str) -> JobView:
+    """Return a job's view for a caller that waits for a commit. See `Coordinator.require`."""
+    if context.coordinator.health().serves(job):
+        with contextlib.suppress(Unreachable):  # `require` raises it again if there is no other coordinator.
+            return await context.coordinator.view(job)
+    await context.coordinator.require(job)
+    return await context.coordinator.view(job)
 
 
 async def persist_newest(
@@ -40,25 +51,31 @@ async def persist_newest(
     """
     if context.tier is None:
         return None
+    await context.coordinator.require(job.name)
     await job.flush()
     await _report_parent(context, job)
     token, newest = job.token, newest_persistable(job)
     if token is None or newest is None:
         return None
-    await context.coordinator.want_durable(job.name, token, newest.step)
+    requested_in = ""
     next_check = context.clock()
     deadline = next_check + timeout
     while True:
-        view = await context.coordinator.view(job.name)
+        view = await required_view(context, job.name)
         if view.durable is not None and view.durable >= newest:
             return view.durable
-        if view.token != token or not view.persist:
+        if not requested_in or (view.store != requested_in and view.committed is not None):  # a new coordinator
+            await context.coordinator.want_durable(job.name, token, newest.step)
+            requested_in = view.store
+            continue
+        is_requested = view.store == requested_in
+        if view.token != token or (is_requested and not view.persist):
             cause = "the write failed"
             break
         if context.clock() >= deadline:
             cause = f"the write did not finish within {timeout:g} s"
             break
-        if context.clock() >= next_check:
+        if is_requested and context.clock() >= next_check:
             next_check = context.clock() + RECHECK_INTERVAL
             await _expedite_writes(context, job, hold)
             if not await can_become_durable(context, job) and job.view == view:

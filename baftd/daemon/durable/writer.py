@@ -20,6 +20,7 @@ from functools import partial
 from baftd.checkpoint.commit.machine import ApplyRetention, CheckpointCommitted, TierAborted, WriteManifest
 from baftd.checkpoint.model.ids import CheckpointId
 from baftd.checkpoint.node.commands import CancelPersist, StartPersist
+from baftd.coordination.interface import OUTAGE_TIMEOUT
 from baftd.daemon.durable.drain import RECHECK_INTERVAL, can_become_durable
 from baftd.daemon.durable.finalize import CheckpointFinalizer, spans_directories
 from baftd.daemon.durable.retention import expired_checkpoints
@@ -142,8 +143,11 @@ class DurableWriter:
     async def _has_pending_step(self, jobs: list[LocalJob]) -> bool:
         """Return True if other nodes may still finish a step that this node might have to finalize."""
         for job in jobs:
-            if job.view is not None and job.view.persist and await can_become_durable(self._context, job):
-                return True
+            try:
+                if job.view is not None and job.view.persist and await can_become_durable(self._context, job):
+                    return True
+            except Unreachable as error:
+                job.log.warning("not_durable", why=str(error))
         return False
 
     # ------------------------------------------------------------------ shards
@@ -351,6 +355,8 @@ class DurableWriter:
                 if not logged:
                     logged = True
                     job.log.warning("durable_not_told", step=checkpoint.step, why=str(error))
+            if self._draining and self._context.coordinator.health().away >= OUTAGE_TIMEOUT:
+                return  # A restore reads the manifests, not the coordinator's record of them.
             await asyncio.sleep(REPORT_RETRY_DELAY)
 
     async def _finalize(self, job: LocalJob, command: WriteManifest) -> None:

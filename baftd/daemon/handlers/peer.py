@@ -12,6 +12,7 @@ from baftd.checkpoint.recovery.codec import inventory_record
 from baftd.daemon.durable.inventory import read_durable
 from baftd.daemon.durable.writer import DurableWriter
 from baftd.daemon.handlers.join import JoinHandler
+from baftd.daemon.interim.coordinator import ClusterCoordinator
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.management.manager import CheckpointManager
 from baftd.daemon.recovery.leader import RendezvousLeader
@@ -35,6 +36,7 @@ from baftd.wire.messages.nodes import (
     FetchRequest,
     FinalizeRequest,
     ForwardedPin,
+    InterimRequest,
     InventoryReply,
     InventoryRequest,
     LiveTrainer,
@@ -97,6 +99,8 @@ class PeerHandler:
             self._release_hold(job)
         if isinstance(message, ManagementStep | ForwardedPin):
             return await self._manager.handle_node(message)
+        if isinstance(message, InterimRequest) and isinstance(self._context.coordinator, ClusterCoordinator):
+            return await self._context.coordinator.interim.answer(node, message)
         if isinstance(message, RendezvousRequest):
             return await self._leader.handle_report(node, message)
         if isinstance(message, RankDied):

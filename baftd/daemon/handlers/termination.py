@@ -105,19 +105,21 @@ class TerminationHandler:
         preempted = must_wait and not await self._has_dead_rank(job, client)
         durable = preempted and context.tier is not None
         job.log.info("told_to_end", rank=client.rank, pid=client.pid, step=message.step, durable=durable)
+        known = self._persistable_step(job, client)  # A new coordinator knows of no commit at first.
         if preempted:
+            await context.coordinator.require(job.name)
             await self._wait_for_commit(job, client, token, step)
         if durable:
-            step = self._persistable_step(job, client)
+            step = max(known, self._persistable_step(job, client)) if job.token == token else 0
             if step > 0:
                 self._waiters.add(job, client.peer, message.id, step, finish=False)
                 try:
                     await context.coordinator.want_durable(job.name, token, step)
+                    self._waiters.on_view(job)
+                    await self._watch_request(job, client, message.id)
                 except BaftError:
                     self._waiters.remove(job, client.peer, message.id)
                     raise
-                self._waiters.on_view(job)
-                await self._watch_request(job, client, message.id)
                 return
         context.server.send(client.peer, Ack(id=message.id))
 

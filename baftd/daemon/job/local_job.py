@@ -244,7 +244,7 @@ class LocalJob:
         view, task = self.view, self._recording_commit
         if view is None or not view.has_own_commit or view.lineage[0].has_committed is not False:
             return
-        if (task is None or task.done()) and self.context.coordinator.health().reachable:
+        if (task is None or task.done()) and self.context.coordinator.health().serves(self.name):
             annotation = self.annotate(replace(view.lineage[0], has_committed=True))
             self._recording_commit = self.context.tasks.start(annotation, f"first commit of {self.name}")
 

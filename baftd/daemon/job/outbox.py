@@ -135,7 +135,7 @@ class CoordinatorOutbox:
         self._resend_timer = None
         if self._closed:
             return
-        if self._context.coordinator.health().reachable:
+        if self._context.coordinator.health().serves(self._job):
             self._apply(self._machine.resend())
         else:
             self._context.tasks.start(self._probe_coordinator(), f"coordinator of {self._job}")

@@ -104,6 +104,11 @@ class SaveWaiters:
                 self._server.send(waiter.peer, error_reply(error, id=waiter.id))
         self._waiting[job.name] = kept
 
+    def fail_all(self, job: LocalJob, error: BaftError) -> None:
+        """Answer all pending requests with `error`."""
+        for waiter in self._waiting.pop(job.name, []):
+            self._server.send(waiter.peer, error_reply(error, id=waiter.id))
+
     def on_job_finished(self, job: LocalJob, saved: Saved) -> None:
         """Answer all pending requests after every rank has finished."""
         for waiter in self._waiting.pop(job.name, []):

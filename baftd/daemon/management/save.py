@@ -9,6 +9,7 @@ from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.model.membership import FIRST_RELEASE, running_nodes
 from baftd.checkpoint.model.metadata import JobView
 from baftd.checkpoint.recovery.planner import format_ranks
+from baftd.daemon.durable.persist import required_view
 from baftd.daemon.job.snapshot_requests import SnapshotRequester
 from baftd.daemon.management.catalog import METADATA_TIMEOUT, ask_node, read_catalog
 from baftd.daemon.runtime.context import DaemonContext
@@ -49,13 +50,13 @@ class JobSaver:
             Degraded: The trainers cannot take snapshots on demand, or the durable write failed.
         """
         context, name = self._context, request.job
-        catalog = await read_catalog(context, name)
-        catalog.check_exists()
-        token = (await context.coordinator.view(name)).token
+        token = (await required_view(context, name)).token
         replies = await self._requester.broadcast(name, token) if token is not None else {}
         ranks = _ranks(replies)
         if token is not None and ranks:
             return await self._save_running(request, token, max(rank.finished_step for rank in ranks), replies)
+        catalog = await read_catalog(context, name)
+        catalog.check_exists()
         if any(node.running for node in catalog.nodes.values()):
             raise TryAgain(
                 f"job {name} is starting, or its trainers have not reconnected to their daemons yet.",
@@ -87,7 +88,7 @@ class JobSaver:
 
     async def _save_running(self, request: SaveRequest, token: FencingToken, step: int, replies: _Replies) -> SaveReply:
         context, name = self._context, request.job
-        view = await context.coordinator.view(name)
+        view = await required_view(context, name)
         step = max(step, view.restored.step if view.restored is not None else 1)
         outdated = [rank.rank for rank in _ranks(replies) if not rank.accepts_requests]
         if any(node.version == FIRST_RELEASE for node in running_nodes(await context.coordinator.nodes())):
@@ -122,7 +123,7 @@ class JobSaver:
         repeat_at = context.clock()
         deadline = repeat_at + request.timeout
         while True:
-            view = await context.coordinator.view(name)
+            view = await required_view(context, name)
             committed = view.committed is not None and view.committed.step >= step
             if committed or view.token != token or not _ranks(replies):
                 return view, replies
@@ -179,7 +180,7 @@ class JobSaver:
         if view.durable is None or view.durable < checkpoint:
             timeout = context.settings.durable_timeout + METADATA_TIMEOUT
             await ask_node(context, holder, PersistNewest(node=context.node, job=name), Ack, timeout)
-            view = await context.coordinator.view(name)
+            view = await required_view(context, name)
         if view.durable is None or view.durable < checkpoint:
             raise Degraded(
                 f"step {checkpoint.step} of job {name} could not be made durable from the shards in memory.",

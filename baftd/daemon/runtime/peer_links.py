@@ -6,6 +6,7 @@ import asyncio
 import socket
 import time
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 
 from baftd.checkpoint.model.membership import NodeInfo, NodeLease
 from baftd.errors import Unreachable
@@ -18,34 +19,22 @@ from baftd.wire.keys import AllowList, load_keys
 from baftd.wire.links import Links
 from baftd.wire.messages.nodes import NodeReply, NodeRequest
 
-__all__ = ["CONTROL_PORT", "NodeRegistry", "open_links", "resolve_listen_address"]
+__all__ = ["CONTROL_PORT", "find_node", "open_links", "resolve_listen_address"]
 
 CONTROL_PORT = 7411
 
 _LOCAL_HOSTS = ("localhost", "127.0.0.1", "::1")
 
 
-class NodeRegistry:
-    """Looks up nodes by name, using the last known addresses while the coordinator is unreachable."""
-
-    def __init__(self, nodes: Callable[[], Awaitable[Sequence[NodeLease]]]) -> None:
-        """Create the registry. `nodes` is `Coordinator.nodes`."""
-        self._nodes = nodes
-        self._known: dict[str, NodeInfo] = {}
-
-    async def find(self, node: str) -> NodeInfo:
-        """Return a node's metadata. Raises `Unreachable` if the node is neither registered nor cached."""
-        try:
-            self._known = {lease.info.name: lease.info for lease in await self._nodes()}
-        except Unreachable:
-            if node not in self._known:
-                raise
-        if node not in self._known:
-            raise Unreachable(
-                f"node {node} is not registered.",
-                hint="Check that its daemon is running with the same `redis` setting.",
-            )
-        return self._known[node]
+async def find_node(nodes: Callable[[], Awaitable[Sequence[NodeLease]]], node: str) -> NodeInfo:
+    """Return a node's metadata from `nodes`, which is `Coordinator.nodes`. Raises `Unreachable` if it is not listed."""
+    for lease in await nodes():
+        if lease.info.name == node:
+            return lease.info
+    raise Unreachable(
+        f"node {node} is not registered.",
+        hint="Check that its daemon is running, and that its `redis` setting names the same server and database.",
+    )
 
 
 async def open_links(
@@ -73,7 +62,7 @@ async def open_links(
     links = Links(
         settings.node,
         listen=await resolve_listen_address(settings.listen, CONTROL_PORT, settings.redis, keys=keys is not None),
-        find=NodeRegistry(nodes).find,
+        find=partial(find_node, nodes),
         answer=answer,
         keys=keys,
         allowed=AllowList(settings.keys / "allowed", clock=clock) if keys is not None else None,

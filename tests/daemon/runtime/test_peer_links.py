@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from baftd.checkpoint.model.membership import NodeInfo, NodeLease
-from baftd.daemon.runtime.peer_links import NodeRegistry, open_links, resolve_listen_address
+from baftd.daemon.runtime.peer_links import find_node, open_links, resolve_listen_address
 from baftd.errors import Unreachable, UsageError
 from baftd.settings import Settings
 from baftd.wire.keys import make_keys
@@ -51,26 +51,17 @@ def test_where_to_listen(outward: str) -> None:
     run(test)
 
 
-def test_nodes_are_found_while_the_coordinator_is_away() -> None:
-    facts = [NodeInfo("a", "0" * 32, control="tcp://10.0.0.1:7411")]
-    away = False
+def test_find_node() -> None:
+    info = NodeInfo("a", "0" * 32, control="tcp://10.0.0.1:7411")
 
     async def nodes() -> list[NodeLease]:
-        if away:
-            raise Unreachable("Redis is away.")
-        return [NodeLease(one, alive=True, silent=0.0) for one in facts]
+        return [NodeLease(info, alive=True, silent=0.0)]
 
     async def test() -> None:
-        nonlocal away
-        registry = NodeRegistry(nodes)
-        assert await registry.find("a") == facts[0]
-        assert "b is not registered" in (await refusal(registry.find("b"))).message
-        away = True
-        assert await registry.find("a") == facts[0]
-        assert "Redis is away" in (await refusal(registry.find("b"))).message
-        away = False
-        facts[0] = NodeInfo("a", "1" * 32, control="tcp://10.0.0.2:7411")
-        assert await registry.find("a") == facts[0]
+        assert await find_node(nodes, "a") == info
+        error = await refusal(find_node(nodes, "b"))
+        assert "b is not registered" in error.message
+        assert "same server and database" in error.hint
 
     run(test)
 

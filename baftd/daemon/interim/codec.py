@@ -1,0 +1,123 @@
+"""The calls, answers and events that travel between an interim coordinator and its members.
+
+Each is a dataclass, encoded as `[tag, fields]`. Tags and field names are a wire format.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from typing import Any, TypeAlias
+
+import msgspec
+
+from baftd.checkpoint.commit import events
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken
+from baftd.checkpoint.model.membership import NodeInfo
+from baftd.checkpoint.model.metadata import (
+    CadenceProposal,
+    CoordinatorReply,
+    JobView,
+    RankMessage,
+    RestoreReport,
+    ShardInventory,
+    ShardReport,
+    SkipReport,
+)
+from baftd.checkpoint.node.commands import SendPersistFailed, SendReplicationFailed
+from baftd.errors import ProtocolError
+
+__all__ = ["Call", "Finish", "Join", "ManifestWritten", "Propose", "WantDurable", "decode", "encode"]
+
+
+@dataclass(frozen=True)
+class Join:
+    """See `Coordinator.join`."""
+
+    incarnation: str
+    inventory: ShardInventory | None
+
+
+@dataclass(frozen=True)
+class Propose:
+    """See `Coordinator.propose`."""
+
+    token: FencingToken
+    incarnation: str
+    proposal: CadenceProposal
+
+
+@dataclass(frozen=True)
+class WantDurable:
+    """See `Coordinator.want_durable`."""
+
+    token: FencingToken
+    step: int
+
+
+@dataclass(frozen=True)
+class ManifestWritten:
+    """See `Coordinator.manifest_written`."""
+
+    checkpoint: CheckpointId
+
+
+@dataclass(frozen=True)
+class Finish:
+    """See `Coordinator.finish`."""
+
+    token: FencingToken
+    rank: int
+    step: int
+
+
+Call: TypeAlias = (
+    RankMessage | Join | Propose | WantDurable | ManifestWritten | Finish | SendPersistFailed | SendReplicationFailed
+)
+
+_TYPES: dict[str, type] = {
+    "node": NodeInfo,
+    "view": JobView,
+    "join": Join,
+    "shard": ShardReport,
+    "skip": SkipReport,
+    "restored": RestoreReport,
+    "propose": Propose,
+    "want_durable": WantDurable,
+    "manifest_written": ManifestWritten,
+    "durable_failed": SendPersistFailed,
+    "copy_failed": SendReplicationFailed,
+    "finish": Finish,
+    "reply": CoordinatorReply,
+    "joined": events.NodeJoined,
+    "not_joined": events.NodeNotJoined,
+    "publish": events.PublishView,
+    "committed": events.CheckpointCommitted,
+    "withdrawn": events.CommitWithdrawn,
+    "step_aborted": events.StepAborted,
+    "quarantined": events.CheckpointQuarantined,
+    "write_manifest": events.WriteManifest,
+    "tier_aborted": events.TierAborted,
+    "retain": events.ApplyRetention,
+    "finished": events.JobFinished,
+}
+_TAGS = {kind: tag for tag, kind in _TYPES.items()}
+
+
+def encode(item: Call | events.CoordinatorEvent | JobView | NodeInfo) -> bytes:
+    """Encode an item without the chunk digests and stored shards, which a coordinator does not need."""
+    if isinstance(item, ShardReport):
+        item = replace(item, shard=replace(item.shard, digests=b""))
+    elif isinstance(item, Join) and item.inventory is not None:
+        item = replace(item, inventory=replace(item.inventory, shards=()))
+    return msgspec.msgpack.encode((_TAGS[type(item)], item))
+
+
+def decode(data: bytes, expected: Any) -> Any:
+    """Decode an item of `expected`, a class or a union of classes. Raise `ProtocolError` for anything else."""
+    try:
+        tag, fields = msgspec.msgpack.decode(data, type=tuple[str, msgspec.Raw])
+        if tag not in _TYPES or not issubclass(_TYPES[tag], expected):
+            raise ValueError(f"unexpected item {tag!r:.80}")
+        return msgspec.msgpack.decode(fields, type=_TYPES[tag])
+    except (msgspec.MsgspecError, RecursionError, OverflowError, ValueError) as error:
+        raise ProtocolError(f"malformed interim coordinator message: {error!s:.512}.", field="item") from error

@@ -1,0 +1,369 @@
+"""The coordinator of a cluster daemon: Redis, or an attempt's interim coordinator while a node cannot use Redis.
+
+Only the calls of a running attempt are rerouted. Whatever starts an attempt or changes the lineage goes to Redis.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING, Any, cast
+
+from baftd.checkpoint.commit.machine import CoordinatorEvent, NodeJoined, PublishView
+from baftd.checkpoint.model.history import History
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken
+from baftd.checkpoint.model.membership import NodeInfo, NodeLease
+from baftd.checkpoint.model.metadata import CadenceProposal, CoordinatorReply, JobView, RankMessage, ShardInventory
+from baftd.checkpoint.node.commands import SendPersistFailed, SendReplicationFailed
+from baftd.coordination.interface import OUTAGE_TIMEOUT, Health, Listener
+from baftd.daemon.interim.codec import Call, Finish, Join, ManifestWritten, Propose, WantDurable
+from baftd.daemon.interim.membership import InterimMembership
+from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.job.waiters import SaveWaiters
+from baftd.daemon.runtime.context import DaemonContext
+from baftd.errors import BaftError, TryAgain, Unreachable
+
+if TYPE_CHECKING:
+    from baftd.coordination.redis_coordinator import RedisCoordinator
+
+__all__ = ["ClusterCoordinator"]
+
+TAKEOVER_DELAY = 10.0
+"""Seconds that an outage must last before an attempt moves, unless someone waits for a durable write."""
+RETRY_DELAY = 3.0
+"""Seconds before a failed move is repeated."""
+CHECK_INTERVAL = 1.0
+SETTLE_TIMEOUT = 3.0
+"""Seconds after a move within which the nodes are expected to have reported their newest steps again."""
+POLL_INTERVAL = 0.05
+
+
+@dataclass
+class _Attempt:
+    """What this node must carry from one coordinator of an attempt to the next."""
+
+    token: FencingToken | None
+    written_at: float
+    """When the last durable write was selected."""
+    writing: tuple[int, ...] = ()
+    wanted: int = 0
+    """The newest step that was requested to be durable, or that has been."""
+    finished: dict[int, int] = field(default_factory=dict)
+    """Local rank -> its last step."""
+    moved_at: float = float("-inf")
+    has_unsent_requests: bool = False
+    nodes_read_in: str = ""
+    """The store ID under which the registry was last copied."""
+    problem: str = ""
+    """Why the last move failed."""
+    check: asyncio.Task[None] | None = None
+
+
+class ClusterCoordinator:
+    """A `Coordinator` that wraps the one for Redis. Use only on the event loop."""
+
+    def __init__(self, context: DaemonContext, jobs: Mapping[str, LocalJob], waiters: SaveWaiters) -> None:
+        """Wrap `context.coordinator`. `jobs` must be a live view of the daemon's jobs."""
+        self._context = context
+        self._redis = cast("RedisCoordinator", context.coordinator)
+        self._jobs = jobs
+        self._waiters = waiters
+        self._listener: Listener = lambda job, event: None
+        self._attempts: dict[str, _Attempt] = {}
+        self._wake = asyncio.Event()
+        self.interim = InterimMembership(
+            context,
+            self._redis,
+            jobs,
+            deliver=self._deliver,
+            on_move=self._on_move,
+            last_write=lambda job: self._attempt(job.name).written_at,
+        )
+        self._sessions = self.interim.sessions
+
+    def __getattr__(self, name: str) -> Any:
+        """Pass all other calls on to Redis."""
+        return getattr(self._redis, name)
+
+    async def start(self, node: NodeInfo, listener: Listener) -> None:
+        """See `Coordinator.start`."""
+        self._listener, self.interim.node_info = listener, node
+        await self._redis.start(node, self._on_redis_event)
+        self._context.tasks.start(self._watch(), "interim coordination")
+
+    async def close(self) -> None:
+        """See `Coordinator.close`."""
+        await self.interim.close()
+        await self._redis.close()
+
+    def health(self) -> Health:
+        """See `Coordinator.health`."""
+        return replace(self._redis.health(), interim={name: one.host for name, one in self._sessions.items()})
+
+    async def nodes(self, *, sure: bool = False) -> Sequence[NodeLease]:
+        """See `Coordinator.nodes`. Without `sure`, the last known nodes stand in for Redis during an outage."""
+        known = self.interim.nodes
+        leases = () if sure else known.leases()
+        alive = {node: node not in one.lost for one in self._sessions.values() for node in one.members}
+        try:
+            if not leases or self._redis.health().reachable:
+                leases = await self._redis.nodes(sure=sure)
+                known.update(leases, keep=alive if sure else None)
+        except Unreachable:
+            if not leases:
+                raise
+        return known.corrected(leases, alive)
+
+    async def require(self, job: str) -> None:
+        """See `Coordinator.require`."""
+        if job not in self._sessions and self._redis.health().reachable:
+            with contextlib.suppress(Unreachable):  # `health` has the result.
+                await self._redis.require(job)
+        if not self.health().serves(job):
+            await self._move(job)
+        await self._settle(job)
+
+    async def history(self, job: str) -> History:
+        """See `Coordinator.history`."""
+        if job in self._sessions and job in self._jobs and not self._redis.health().reachable:
+            return self._jobs[job].machine.history
+        return await self._redis.history(job)
+
+    async def view(self, job: str) -> JobView:
+        """See `Coordinator.view`."""
+        await self._check_redis(job)
+        if (session := self._sessions.get(job)) is not None:
+            try:
+                await session.call()
+            except Unreachable:
+                if not session.closed:
+                    raise
+            else:
+                return session.view
+        return await self._redis.view(job)
+
+    async def lease(self, job: str, holder: str, seconds: float) -> None:
+        """See `Coordinator.lease`."""
+        await self._redis.lease(job, holder, seconds)
+        self.interim.restoring_until[job] = self._context.clock() + seconds
+        self.interim.leave(job, f"{holder} needs Redis")
+
+    async def release(self, job: str, holder: str) -> None:
+        """See `Coordinator.release`."""
+        self.interim.restoring_until.pop(job, None)
+        await self._redis.release(job, holder)
+
+    # ------------------------------------------------------------------ calls of a running attempt
+
+    async def join(self, job: str, inventory: ShardInventory | None) -> NodeJoined:
+        """See `Coordinator.join`."""
+        try:
+            if (session := self._sessions.get(job)) is None:
+                return await self._redis.join(job, inventory)
+            return cast(NodeJoined, (await session.call(Join(self._context.instance_id, inventory)))[0])
+        finally:
+            self._wake.set()
+
+    async def report(self, job: str, messages: Sequence[RankMessage]) -> Sequence[CoordinatorReply]:
+        """See `Coordinator.report`."""
+        session = self._sessions.get(job)
+        return await (self._redis.report(job, messages) if session is None else session.call(*messages))
+
+    async def propose(self, job: str, token: FencingToken, proposal: CadenceProposal) -> JobView:
+        """See `Coordinator.propose`."""
+        if (session := self._sessions.get(job)) is None:
+            return await self._redis.propose(job, token, proposal)
+        if await session.call(Propose(token, self._context.instance_id, proposal)):
+            raise TryAgain(f"job {job}: node {proposal.node} has not joined, so it cannot propose an interval.")
+        return session.view
+
+    async def want_durable(self, job: str, token: FencingToken, step: int) -> None:
+        """See `Coordinator.want_durable`."""
+        attempt, view = self._attempt(job), self._jobs[job].view if job in self._jobs else None
+        if token == attempt.token:
+            attempt.wanted = max(attempt.wanted, step)
+        is_durable = view is not None and view.token == token and step <= _own_durable_step(view)
+        if not is_durable or self._redis.health().reachable:
+            await self._send_urgent(job, WantDurable(token, step), lambda: self._redis.want_durable(job, token, step))
+
+    async def finish(self, job: str, token: FencingToken, rank: int, step: int) -> None:
+        """See `Coordinator.finish`."""
+        await self._send_urgent(job, Finish(token, rank, step), lambda: self._redis.finish(job, token, rank, step))
+        if job in self._jobs and token == self._attempt(job).token:
+            self._attempt(job).finished[rank] = step
+
+    async def manifest_written(self, job: str, checkpoint: CheckpointId) -> None:
+        """See `Coordinator.manifest_written`."""
+        await self._send(job, ManifestWritten(checkpoint), lambda: self._redis.manifest_written(job, checkpoint))
+
+    async def durable_failed(self, job: str, token: FencingToken, step: int, rank: int, reason: str) -> None:
+        """See `Coordinator.durable_failed`."""
+        failure = (token, step, rank, reason)
+        await self._send(job, SendPersistFailed(*failure), lambda: self._redis.durable_failed(job, *failure))
+
+    async def copy_failed(
+        self, job: str, token: FencingToken, step: int, rank: int, reason: str, pause: float = 0.0
+    ) -> None:
+        """See `Coordinator.copy_failed`."""
+        failure = (token, step, rank, reason, pause)
+        await self._send(job, SendReplicationFailed(*failure), lambda: self._redis.copy_failed(job, *failure))
+
+    async def _send(self, job: str, call: Call, to_redis: Callable[[], Awaitable[None]]) -> None:
+        session = self._sessions.get(job)
+        await (to_redis() if session is None else session.call(call))
+
+    async def _send_urgent(self, job: str, call: Call, to_redis: Callable[[], Awaitable[None]]) -> None:
+        """Send a call that someone waits for, moving the attempt at once if it has no coordinator."""
+        if self.health().serves(job):
+            await self._settle(job, flush=isinstance(call, Finish))
+            session = self._sessions.get(job)
+            try:
+                return await self._send(job, call, to_redis)
+            except Unreachable:
+                if self.health().serves(job) and self._sessions.get(job) is session:
+                    raise
+        if job not in self._jobs and isinstance(call, Finish):  # The call's own events have finished the job.
+            return None
+        await self.require(job)
+        await self._settle(job, flush=isinstance(call, Finish))
+        return await self._send(job, call, to_redis)
+
+    # ------------------------------------------------------------------ moves
+
+    def _attempt(self, name: str) -> _Attempt:
+        token = self._jobs[name].token if name in self._jobs else None
+        known = self._attempts.get(name)
+        if known is None or known.token != token:
+            known = self._attempts[name] = _Attempt(token, known.written_at if known else self._context.clock())
+            self._wake.set()
+        return known
+
+    def _on_redis_event(self, name: str, event: CoordinatorEvent) -> None:
+        if isinstance(event, PublishView):
+            self.interim.observe(name, event.view)
+        if name not in self._sessions:
+            self._deliver(name, event)
+
+    def _deliver(self, name: str, event: CoordinatorEvent) -> None:
+        self._listener(name, event)
+        if isinstance(event, PublishView) and name in self._jobs:
+            attempt, writing = self._attempt(name), event.view.persist
+            if writing and writing != attempt.writing:
+                attempt.writing, attempt.written_at = writing, self._context.clock()
+
+    def _on_move(self, name: str, last: JobView | None) -> None:
+        attempt = self._attempt(name)
+        attempt.moved_at, attempt.has_unsent_requests, attempt.problem = self._context.clock(), True, ""
+        if last is not None and last.token == attempt.token:
+            # Redis learns of the interim coordinator's writes by making a step durable that is at least as new.
+            attempt.wanted = max(attempt.wanted, _own_durable_step(last), *last.persist)
+        self._wake.set()
+
+    async def _move(self, name: str) -> None:
+        """Move a job to an interim coordinator. Raise `Unreachable` with both causes if that fails."""
+        health = self._redis.health()
+        outage = f"the coordinator {self._redis.name} is unavailable: {health.why}"
+        if name not in self._jobs:
+            raise Unreachable(f"{outage}.", hint=health.hint)
+        job, attempt = self._jobs[name], self._attempt(name)
+        try:
+            await self.interim.enter(job)
+        except Unreachable as error:
+            if self.health().serves(name):
+                return
+            if attempt.problem != error.message:
+                attempt.problem = error.message
+                job.log.warning("no_interim_coordinator", why=error.message)
+            message = f"{outage}. The daemons of job {name} cannot commit without it: {error.message}"
+            raise Unreachable(message, hint=health.hint) from None
+
+    async def _settle(self, name: str, *, flush: bool = False) -> None:
+        """After a move, wait until a step is committed again and, with `flush`, all local ones are reported."""
+        job, clock = self._jobs.get(name), self._context.clock
+        if job is None or clock() >= (until := self._attempt(name).moved_at + SETTLE_TIMEOUT):
+            return
+        while clock() < until and not (self._has_joined(job) and job.view is not None and job.view.committed):
+            await self._waiters.wait_for_event(job, POLL_INTERVAL)
+        if flush:
+            await job.flush()
+
+    def _has_joined(self, job: LocalJob) -> bool:
+        """Return True if the job has joined the coordinator that its calls go to."""
+        session = self._sessions.get(job.name)
+        store = self._redis.store(job.name) if session is None else session.view.store
+        return job.machine.is_joined and job.view is not None and job.view.store == store
+
+    async def _check_redis(self, name: str) -> None:
+        """Leave an interim coordinator if Redis has taken over from it."""
+        if name in self._sessions and self._redis.health().reachable:
+            with contextlib.suppress(Unreachable):  # `health` reports it.
+                self._on_redis_event(name, PublishView(await self._redis.view(name)))
+
+    async def _watch(self) -> None:
+        while True:
+            was_woken = self._wake.is_set()  # The job that has joined may not be listed yet.
+            self._wake.clear()
+            for name in self._sessions.keys() - self._jobs.keys():
+                self.interim.leave(name, "the job has left this node")
+            self._attempts = {name: self._attempt(name) for name in self._jobs}
+            for name, attempt in self._attempts.items():
+                if attempt.token is not None and (attempt.check is None or attempt.check.done()):
+                    attempt.check = self._context.tasks.start(self._check(name, attempt), f"coordinator of {name}")
+            with contextlib.suppress(asyncio.TimeoutError):
+                await asyncio.wait_for(self._wake.wait(), CHECK_INTERVAL if self._jobs or was_woken else None)
+
+    async def _check(self, name: str, attempt: _Attempt) -> None:
+        job = self._jobs.get(name)
+        if job is None or job.token != attempt.token:
+            return
+        try:
+            if job.view is not None:
+                self.interim.observe(name, job.view)
+            await self._check_redis(name)
+            if not self.health().serves(name):
+                await self._move_if_due(job)
+            elif attempt.has_unsent_requests:
+                await self._repeat_requests(job, attempt)
+            elif name not in self._sessions and attempt.nodes_read_in != (store := self._redis.store(name)):
+                await self.nodes()  # The next call may wait, and Redis may fail meanwhile.
+                await self.nodes(sure=True)
+                attempt.nodes_read_in = store
+        except BaftError as error:  # repeated with the next check
+            job.log.debug("coordinator_unclear", why=str(error))
+
+    async def _move_if_due(self, job: LocalJob) -> None:
+        away = self._redis.health().away
+        is_writing = job.view is not None and bool(job.view.persist)
+        is_active = job.machine.registered_ranks() or is_writing or self._waiters.has_waiters(job)
+        if away < TAKEOVER_DELAY or not is_active:
+            return
+        try:
+            await self._move(job.name)
+        except Unreachable as error:
+            if away >= OUTAGE_TIMEOUT:
+                self._waiters.fail_all(job, error)
+            await asyncio.sleep(RETRY_DELAY)
+
+    async def _repeat_requests(self, job: LocalJob, attempt: _Attempt) -> None:
+        """Join the new coordinator, and send it the requests that the previous one had accepted."""
+        name, token, moved_at = job.name, attempt.token, attempt.moved_at
+        assert token is not None
+        if name not in self._sessions:
+            self._on_redis_event(name, PublishView(await self._redis.view(name)))
+        await self._settle(name)
+        if not self._has_joined(job):
+            return
+        if attempt.wanted and self._context.tier is not None:
+            await self.want_durable(name, token, attempt.wanted)
+        for rank, step in list(attempt.finished.items()):
+            await job.flush()  # A coordinator that lacks a rank's reports would finish the job at an older step.
+            await self.finish(name, token, rank, step)
+        attempt.has_unsent_requests = attempt.moved_at != moved_at
+
+
+def _own_durable_step(view: JobView) -> int:
+    """Return the newest durable step of the view's attempt, or 0."""
+    is_own = view.durable is not None and view.token is not None and view.durable.epoch == view.token.epoch
+    return view.durable.step if is_own and view.durable is not None else 0

@@ -1,0 +1,240 @@
+"""The interim coordinator of one attempt: a `JobCoordinator` in memory, whose members fetch its events by long poll.
+
+It stores nothing, because the members' manifests record everything that must last. It never opens an epoch.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import deque
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass
+
+from baftd.checkpoint.commit.cadence import CadenceAgreement
+from baftd.checkpoint.commit.machine import (
+    CommitPolicy,
+    CoordinatorEvent,
+    JobCoordinator,
+    NodeJoined,
+    NodeNotJoined,
+    WriteManifest,
+)
+from baftd.checkpoint.model.history import History
+from baftd.checkpoint.model.membership import NodeInfo
+from baftd.checkpoint.model.metadata import CoordinatorReply, Effects, JobView, checkpoint_record, next_incarnation
+from baftd.checkpoint.node.commands import SendPersistFailed, SendReplicationFailed
+from baftd.daemon.interim.codec import Call, Finish, Join, ManifestWritten, Propose, WantDurable, decode, encode
+from baftd.daemon.runtime.context import DaemonContext
+from baftd.daemon.runtime.wire_convert import wire_token
+from baftd.errors import BaftError, Unreachable
+from baftd.wire.messages.nodes import InterimCall, InterimInvitation, InterimReply
+
+__all__ = ["REQUEST_TIMEOUT", "InterimHost", "seed_coordinator"]
+
+REQUEST_TIMEOUT = 3.0
+"""Seconds for another node to answer."""
+POLL_TIMEOUT = 0.5
+"""Seconds after which a long poll is answered without events. It is also the period of the host's timers."""
+MAX_SILENCE = 2.0
+"""Seconds without a request after which a member is invited again. Its daemon may have restarted."""
+RETURN_DELAY = 2.0
+"""Seconds for which all members must have reached Redis before they return to it."""
+MAX_RETURN_DELAY = 60.0
+"""Seconds for which a running durable write, which the return would restart, can delay it."""
+
+
+def seed_coordinator(
+    job: str, policy: CommitPolicy, history: History, views: Collection[JobView], random_bits: int, selected_at: float
+) -> JobCoordinator:
+    """Create a coordinator that continues from the members' last `views`, under a store ID that is newer than theirs.
+
+    `selected_at` is the time of the last durable write, from which the schedule continues.
+    """
+    newest = max(views, key=lambda view: (view.store, view.version))
+    cadences = CadenceAgreement(policy.interval, fixed=policy.interval_fixed)
+    cadences.begin_epoch(history.epoch)
+    cadences.cadence = newest.cadence
+    durable = max((view.durable for view in views if view.durable is not None), default=None)
+    records = [*history.to_records(), cadences.record(), {"k": "durable", "checkpoint": checkpoint_record(durable)}]
+    # Skip the ID that Redis takes when it restarts, so that the host decides when the members return.
+    store = next_incarnation(next_incarnation(newest.store, 0), random_bits)
+    return JobCoordinator.replay(job, records, store=store, policy=policy, now=selected_at)
+
+
+@dataclass
+class _Member:
+    heard_at: float
+    cursor: int = 0
+    """The number of the last event that it has received."""
+    has_redis: bool = False
+    lost: bool = False
+    has_left: bool = False
+    """It was notified of the end."""
+    invited_at: float = float("-inf")
+
+
+class InterimHost:
+    """Serves the members of one attempt until all of them can use Redis again. Use only on the event loop."""
+
+    def __init__(
+        self,
+        context: DaemonContext,
+        machine: JobCoordinator,
+        members: Collection[str],
+        known_nodes: Callable[[], Sequence[NodeInfo]],
+    ) -> None:
+        """Start the host's timers. `members` are the nodes that have the attempt's ranks, including this one."""
+        assert machine.token is not None
+        self.token, self.store = machine.token, machine.store
+        self.ended = False
+        self._context = context
+        self._machine = machine
+        self._known_nodes = known_nodes
+        self._members = {name: _Member(context.clock()) for name in sorted(members)}
+        self._events: deque[tuple[int, str, bytes]] = deque()
+        """(number, recipient or "" for all, event) for the events that a live member has not received."""
+        self._cursor = 0
+        self._changed = asyncio.Event()
+        self._log = context.log.bind(job=machine.job)
+        context.tasks.start(self._run(), f"interim coordinator of {machine.job}")
+
+    @property
+    def members(self) -> Collection[str]:
+        """Return the names of the members."""
+        return self._members.keys()
+
+    async def invite(self, node: str, *, again: bool = False) -> None:
+        """Ask a member to use this coordinator, and end it if the member refuses.
+
+        With `again`, include the other members' addresses, which a restarted daemon cannot look up.
+        """
+        context = self._context
+        names = self._members.keys() if again else {context.node}
+        invitation = InterimInvitation(
+            node=context.node,
+            job=self._machine.job,
+            token=wire_token(self.token),
+            view=encode(self._machine.view),
+            cursor=self._members[node].cursor,
+            members=list(self._members),
+            nodes=[encode(info) for info in self._known_nodes() if info.name in names],
+        )
+        try:
+            await context.ask(node, invitation, timeout=REQUEST_TIMEOUT)
+        except Unreachable as error:  # repeated for as long as the member is silent
+            self._log.debug("node_does_not_answer", node=node, why=str(error))
+        except BaftError as error:
+            self._log.info("interim_refused", node=node, why=str(error))
+            self.end()
+
+    async def answer(self, node: str, request: InterimCall) -> InterimReply:
+        """Apply a member's calls, and reply with their answers and the events that the member lacks."""
+        machine, member = self._machine, self._members[node]
+        member.heard_at, member.has_redis = self._context.clock(), request.has_redis
+        member.cursor = max(member.cursor, min(request.cursor, self._cursor))
+        if member.lost:
+            member.lost = False
+            self._publish(NodeNotJoined(node, ""), node)
+        answers: list[CoordinatorEvent] = []
+        for call in () if self.ended else [decode(data, Call) for data in request.calls]:
+            answers += self._announce(self._apply(node, call))
+            if isinstance(call, Join):  # It may have missed the request for a manifest.
+                self._announce(machine.tick(self._context.clock()))
+        if request.wait and request.cursor >= self._cursor and not self.ended:
+            await self._wait_for_change(POLL_TIMEOUT)
+        if self.ended:
+            member.has_left = True
+            self._notify()
+        return InterimReply(
+            answers=[encode(answer) for answer in answers],
+            events=[(n, event) for n, to, event in self._events if n > request.cursor and to in ("", node)],
+            cursor=self._cursor,
+            lost=[name for name, other in self._members.items() if other.lost],
+            ended=self.ended,
+        )
+
+    def end(self) -> None:
+        """Stop deciding. Members can still fetch the remaining events."""
+        self.ended = True
+        self._notify()
+
+    async def wait_for_members(self) -> None:
+        """Wait briefly until the other members have received the last events, after `end`."""
+        context = self._context
+        others = [member for name, member in self._members.items() if name != context.node]
+        while any(not one.has_left and context.clock() - one.heard_at < MAX_SILENCE for one in others):
+            await self._wait_for_change(POLL_TIMEOUT)
+
+    def _apply(self, node: str, call: Call) -> Effects[CoordinatorEvent]:
+        machine, now = self._machine, self._context.clock()
+        if isinstance(call, Join):
+            return machine.join(node, call.incarnation, call.inventory, now)
+        if isinstance(call, Propose):
+            return machine.propose(call.token, call.incarnation, call.proposal)
+        if isinstance(call, WantDurable):
+            return machine.want_durable(call.token, call.step, now)
+        if isinstance(call, ManifestWritten):
+            return machine.manifest_written(call.checkpoint, now)
+        if isinstance(call, SendPersistFailed):
+            return machine.durable_failed(call.token, call.step, call.rank, call.reason, now)
+        if isinstance(call, SendReplicationFailed):
+            return machine.copy_failed(call.token, call.step, call.rank, call.reason, call.pause, now)
+        if isinstance(call, Finish):
+            return machine.finish(call.token, call.rank, call.step, now)
+        return machine.handle(call, now)
+
+    def _announce(self, effects: Effects[CoordinatorEvent]) -> list[CoordinatorEvent]:
+        """Publish the events among `effects`, and return the answers to the caller."""
+        answers: list[CoordinatorEvent] = []
+        for event in effects.actions:
+            if isinstance(event, CoordinatorReply | NodeJoined | NodeNotJoined):
+                answers.append(event)
+            else:
+                self._publish(event, event.node if isinstance(event, WriteManifest) else "")
+        return answers
+
+    def _publish(self, event: CoordinatorEvent, recipient: str) -> None:
+        self._cursor += 1
+        self._events.append((self._cursor, recipient, encode(event)))
+        self._notify()
+
+    def _notify(self) -> None:
+        self._changed.set()
+        self._changed = asyncio.Event()
+
+    async def _wait_for_change(self, timeout: float) -> None:
+        with contextlib.suppress(asyncio.TimeoutError):
+            await asyncio.wait_for(self._changed.wait(), timeout)
+
+    async def _run(self) -> None:
+        machine, clock = self._machine, self._context.clock
+        needed_at = clock()
+        while not self.ended:
+            now = clock()
+            for name, member in self._members.items():
+                self._check_member(name, member, now)
+            if machine.next_tick(now) == 0:
+                self._announce(machine.tick(now))
+            live = [member for member in self._members.values() if not member.lost]
+            received = min((member.cursor for member in live), default=self._cursor)
+            while self._events and self._events[0][0] <= received:
+                self._events.popleft()
+            if not all(member.has_redis for member in live):
+                needed_at = now
+            elif now - needed_at >= (MAX_RETURN_DELAY if machine.view.persist else RETURN_DELAY):
+                self.end()
+            await asyncio.sleep(POLL_TIMEOUT)
+
+    def _check_member(self, name: str, member: _Member, now: float) -> None:
+        """Invite a silent member again, and withdraw its shards once its lease has expired."""
+        context, machine, silent = self._context, self._machine, now - member.heard_at
+        if silent < MAX_SILENCE:
+            return
+        if now - member.invited_at >= MAX_SILENCE:
+            member.invited_at = now
+            context.tasks.start(self.invite(name, again=True), f"invitation of node {name}")
+        if not member.lost and silent >= context.settings.node_lease:
+            member.lost = True
+            self._announce(machine.node_lost(name, machine.nodes.get(name, ""), f"no request for {silent:.0f} s"))
+            self._announce(machine.tick(now))  # Another node may have to write a manifest in its place.

@@ -1,0 +1,199 @@
+"""Moving attempts from Redis to an interim coordinator and back.
+
+To a node, each move looks like a failover: it sees a newer store ID, joins again and repeats its reports. A node uses
+one coordinator at a time and never returns to an older store ID, so a commit still needs every rank's report in one
+place, whatever the other nodes use.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import TYPE_CHECKING
+
+from baftd.checkpoint.commit.machine import PublishView
+from baftd.checkpoint.model.ids import FencingToken
+from baftd.checkpoint.model.membership import NodeInfo
+from baftd.checkpoint.model.metadata import JobView, is_newer_incarnation
+from baftd.coordination.interface import Listener
+from baftd.daemon.interim.codec import decode, encode
+from baftd.daemon.interim.election import find_host, find_members, local_ranks
+from baftd.daemon.interim.host import InterimHost, seed_coordinator
+from baftd.daemon.interim.known_nodes import KnownNodes
+from baftd.daemon.interim.session import InterimSession
+from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.runtime.context import DaemonContext, start_optional_task
+from baftd.daemon.runtime.coordinator_factory import policy_from_settings
+from baftd.daemon.runtime.wire_convert import read_token, wire_token
+from baftd.errors import BaftError, TryAgain, Unreachable
+from baftd.wire.messages import Ack
+from baftd.wire.messages.nodes import InterimInvitation, InterimProbe, InterimProbeReply, InterimRequest, NodeReply
+
+if TYPE_CHECKING:
+    from baftd.coordination.redis_coordinator import RedisCoordinator
+
+__all__ = ["InterimMembership"]
+
+
+class InterimMembership:
+    """Owns this node's interim sessions and hosts, and answers other nodes about them. Use only on the event loop."""
+
+    def __init__(
+        self,
+        context: DaemonContext,
+        redis: RedisCoordinator,
+        jobs: Mapping[str, LocalJob],
+        *,
+        deliver: Listener,
+        on_move: Callable[[str, JobView | None], None],
+        last_write: Callable[[LocalJob], float],
+    ) -> None:
+        """Create the membership.
+
+        Args:
+            deliver: Receives the events of interim coordinators.
+            on_move: Receives a job that changes its coordinator, and the last view from the previous one.
+            last_write: Returns the time at which a job's last durable write was selected.
+        """
+        self.sessions: dict[str, InterimSession] = {}
+        self.nodes = KnownNodes()
+        self.node_info = NodeInfo("", "")
+        self.restoring_until: dict[str, float] = {}
+        """Job -> when this node's restore lease expires. A restore must stay with Redis."""
+        self._context = context
+        self._redis = redis
+        self._jobs = jobs
+        self._deliver = deliver
+        self._on_move = on_move
+        self._last_write = last_write
+        self._hosts: dict[str, InterimHost] = {}
+        self._starting: dict[str, asyncio.Task[None]] = {}
+
+    async def enter(self, job: LocalJob) -> None:
+        """Move the job's attempt to an interim coordinator. Raise `Unreachable` with the reason if that fails."""
+        task = self._starting.get(job.name)
+        if task is None:
+            task = self._starting[job.name] = start_optional_task(self._start(job))
+            task.add_done_callback(lambda _: self._starting.pop(job.name))
+        await asyncio.shield(task)
+
+    def leave(self, name: str, why: str) -> None:
+        """Return a job to Redis, under a store ID that is newer than the interim coordinator's."""
+        session = self.sessions.pop(name, None)
+        if session is None:
+            return
+        session.closed = True
+        host = self._hosts.get(name)
+        if host is not None and host.store == session.view.store:
+            host.end()
+        self._redis.supersede(name, session.view.store)
+        self._context.log.info("interim_ended", job=name, why=why)
+        self._on_move(name, session.view)
+
+    def observe(self, name: str, view: JobView) -> None:
+        """Leave the job's interim coordinator if `view` shows that another attempt or coordinator has taken over."""
+        session = self.sessions.get(name)
+        if session is None:
+            return
+        if is_newer_incarnation(view.store, session.view.store):
+            self.leave(name, "a node has returned to Redis")
+        elif view.token is not None and view.token != session.token and view.token.epoch >= session.token.epoch:
+            self.leave(name, f"epoch {view.token.epoch} has begun")
+
+    async def close(self) -> None:
+        """End the interim coordinators on this node, after their members have received the last events."""
+        for task in list(self._starting.values()):
+            task.cancel()
+        await asyncio.gather(*self._starting.values(), return_exceptions=True)
+        for host in self._hosts.values():
+            host.end()
+        await asyncio.gather(*(host.wait_for_members() for host in self._hosts.values()))
+
+    async def _start(self, job: LocalJob) -> None:
+        context, head = self._context, job.machine.history.head
+        if head is None or not local_ranks(job) or self._is_restoring(job.name):
+            raise Unreachable(f"it is not running on node {context.node}.")
+        self.nodes.learn(self.node_info)
+        probe = partial(
+            InterimProbe, node=context.node, job=job.name, token=wire_token(head.token), sender=encode(self.node_info)
+        )
+        if 0 in local_ranks(job):
+            replies = await find_members(context, probe(), self.nodes.infos(), head.world)
+            await self._host(job, head.token, replies)
+        else:
+            await find_host(context, probe(wanted=True), self.nodes.infos())
+        if job.name not in self.sessions:
+            raise Unreachable("one of its nodes has moved on to Redis or to another attempt.")
+
+    async def _host(self, job: LocalJob, token: FencingToken, replies: Mapping[str, InterimProbeReply]) -> None:
+        context = self._context
+        views = [decode(reply.view, JobView) for reply in replies.values() if reply.view]
+        if not views or job.token != token:
+            raise Unreachable("none of its daemons has its current state.")
+        policy = policy_from_settings(context.settings, durable=context.tier is not None)
+        bits, written_at = secrets.randbits(64), self._last_write(job)
+        machine = seed_coordinator(job.name, policy, job.machine.history, views, bits, written_at)
+        if job.name in self._hosts:
+            self._hosts[job.name].end()
+        host = self._hosts[job.name] = InterimHost(context, machine, replies.keys(), self.nodes.infos)
+        await asyncio.gather(*(host.invite(node) for node in host.members))
+
+    def _is_restoring(self, name: str) -> bool:
+        return self._context.clock() < self.restoring_until.get(name, float("-inf"))
+
+    # ------------------------------------------------------------------ requests from other nodes
+
+    async def answer(self, node: str, message: InterimRequest) -> NodeReply:
+        """Answer a request from the daemon on `node`, which may be this one."""
+        if isinstance(message, InterimProbe):
+            return await self._on_probe(node, message)
+        if isinstance(message, InterimInvitation):
+            return self._on_invitation(message)
+        host = self._hosts.get(message.job)
+        if host is None or host.store != message.store or node not in host.members:
+            raise Unreachable(f"node {self._context.node} no longer coordinates job {message.job}.")
+        return await host.answer(node, message)
+
+    async def _on_probe(self, node: str, probe: InterimProbe) -> InterimProbeReply:
+        job = self._jobs.get(probe.job)
+        if job is None or job.token != read_token(probe.token):
+            return InterimProbeReply()
+        sender: NodeInfo = decode(probe.sender, NodeInfo)
+        if sender.name == node:
+            self.nodes.learn(sender)
+        reply = InterimProbeReply(ranks=sorted(local_ranks(job)), view=encode(job.view) if job.view else b"")
+        if probe.wanted and 0 in reply.ranks:
+            host = self._hosts.get(job.name)
+            try:
+                if host is not None and not host.ended and node in host.members and job.name not in self._starting:
+                    await host.invite(node, again=True)
+                else:
+                    await self.enter(job)
+            except BaftError as error:
+                reply.problem = error.message[:4000]
+        return reply
+
+    def _on_invitation(self, invitation: InterimInvitation) -> Ack:
+        context, name = self._context, invitation.job
+        job, view = self._jobs.get(name), decode(invitation.view, JobView)
+        if job is None:  # The host keeps serving the others, as if this node were lost.
+            raise Unreachable(f"node {context.node} has no data of job {name} in memory.")
+        if job.token != read_token(invitation.token) or self._is_restoring(name):
+            raise TryAgain(f"job {name} is being restarted on node {context.node}.")
+        if job.view is not None and is_newer_incarnation(job.view.store, view.store):
+            raise TryAgain(f"job {name} has a newer coordinator on node {context.node}.")
+        for data in invitation.nodes:
+            self.nodes.learn(decode(data, NodeInfo))
+        if name in self.sessions and self.sessions[name].view.store == view.store:
+            return Ack()
+        self.leave(name, "another interim coordinator replaces it")
+        deliver = partial(self._deliver, name)
+        self.sessions[name] = InterimSession(context, invitation, view, deliver, partial(self.leave, name))
+        note = "commits and durable writes continue until all of the job's nodes can use Redis again"
+        job.log.warning("interim_coordinator", host=invitation.node, note=note)
+        self._on_move(name, job.view)
+        deliver(PublishView(view))
+        job.apply(job.machine.not_joined())
+        return Ack()
