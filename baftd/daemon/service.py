@@ -164,6 +164,7 @@ class Service:
         """Whether SIGTERM arrived during such a restart."""
         self._is_open = False
         """Whether the components exist, at least in part, and have not been closed."""
+        self._locks = JobLocks(settings.socket)
         self._store_guard: StoreGuard | None = None
         self.state: StateStore | None = None
         self._forced = asyncio.Event()
@@ -212,7 +213,7 @@ class Service:
             from baftd.daemon.http.endpoint import HttpEndpoint
 
             self.http = HttpEndpoint(settings)
-        root = ArenaRoot(settings.shm_dir, locks=JobLocks(settings.socket))
+        root = ArenaRoot(settings.shm_dir, locks=self._locks)
         self._create_arena(root)
         state = self.state = self.state or await self._load_state()
         with _reporting_fault("shm_dir", settings.shm_dir):
@@ -632,7 +633,10 @@ class Service:
     async def _handle_trainer_message(self, peer: Peer, message: Request) -> None:
         client = self.clients.of_peer(peer)
         if client is None:
-            raise UsageError("this connection has no registered trainer: send Hello first.")
+            # The Hello of an older connection was handled last. ID 0 makes the trainer reconnect and ask again.
+            text = "this connection has no registered trainer: send Hello first."
+            self.context.server.send(peer, ErrorReply(code=UsageError.code, message=text, field="hello"))
+            return
         if not client.alive:
             return  # queued before the trainer died; its sealed snapshots were read from the slots
         job = self.jobs.get(client.job) or await self.job(client.job)

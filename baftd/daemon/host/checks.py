@@ -88,4 +88,4 @@ class HostChecks:
     async def _check_redis(self) -> None:
         health = self._context.coordinator.health()
         if not health.reachable and health.away >= REDIS_GRACE:
-            raise PathChanged(getattr(health, "kind", "failing"), f"is unavailable: {health.why.rstrip('.')}")
+            raise PathChanged(health.kind, f"is unavailable: {health.why.rstrip('.')}")

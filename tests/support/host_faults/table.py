@@ -141,7 +141,7 @@ SAMPLE = (
     "shm_dir-removed-single-training",
     "durable-unmounted-node-training",
     "durable-failing-single-restore",
-    "redis-removed-cluster-training",
+    "redis-unmounted-cluster-preemption",
 )
 """The cells of the slow group."""
 
