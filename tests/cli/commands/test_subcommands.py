@@ -317,7 +317,7 @@ def test_start_says_when_the_durable_directory_cannot_be_used(
     startup._warn_if_durable_unusable(settings)
     assert capsys.readouterr().err == ""
     monkeypatch.setattr(os, "access", lambda *_: False)
-    for directory in (tmp_path, tmp_path / "not" / "there"):
+    for directory in (Path("/proc/sys"), tmp_path / "not" / "there"):
         startup._warn_if_durable_unusable(replace(settings, durable_dir=directory))
         said = capsys.readouterr().err
         assert str(directory) in said
