@@ -94,6 +94,9 @@ def check_socket_access(path: Path) -> bool:
     """
 
     def is_allowed() -> bool | None:
+        # A lookup in a hung directory can wait for another process's, and would keep this process from exiting.
+        with contextlib.suppress(FileNotFoundError, NotADirectoryError):
+            os.statvfs(path.parent)
         return (os.access(path, os.W_OK, effective_ids=True) or not path.exists()) if path.exists() else None
 
     with reporting_unreadable("run_dir", path.parent), contextlib.suppress(PermissionError):
