@@ -42,6 +42,7 @@ _SCRIPT = "return 1"
 COMMANDS: Sequence[tuple[str, ...]] = (
     ("UNLINK", "KEY"),  # first, so that no key is created that cannot be removed
     ("TIME",),
+    ("INFO", "server"),
     ("EVAL", _SCRIPT, "1", "KEY"),
     ("EVALSHA", hashlib.sha1(_SCRIPT.encode(), usedforsecurity=False).hexdigest(), "1", "KEY"),
     ("SET", "KEY", "1", "EX", "60"),

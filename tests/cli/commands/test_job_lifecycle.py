@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -143,7 +144,7 @@ def test_a_mistyped_job_stays_unknown_whatever_is_asked_about_it(job_daemon: Dae
 
 
 def test_a_durable_directory_that_fails_is_told_by_status(job_daemon: Daemon, cli: Cli) -> None:
-    cli.dirs.durable.rmdir()
+    shutil.rmtree(cli.dirs.durable)
     cli.dirs.durable.write_text("in the way")
     with TrainerProcess(cli.dirs, job=JOB, steps=50, fresh=True) as trainer:
         assert trainer.wait() == 0, trainer.events
