@@ -33,7 +33,7 @@ from baftd.daemon.handlers.join import JoinHandler
 from baftd.daemon.handlers.peer import PeerHandler
 from baftd.daemon.handlers.snapshot import SnapshotHandler
 from baftd.daemon.handlers.termination import NOTICE_GRACE, TerminationHandler
-from baftd.daemon.host.arena import ArenaRescue
+from baftd.daemon.host.arena import ArenaRescue, check_still_mounted, record_mount
 from baftd.daemon.host.checks import HostChecks
 from baftd.daemon.host.durable import load_guard
 from baftd.daemon.host.watcher import classify
@@ -214,13 +214,16 @@ class Service:
 
             self.http = HttpEndpoint(settings)
         root = ArenaRoot(settings.shm_dir, locks=self._locks)
-        self._create_arena(root)
         state = self.state = self.state or await self._load_state()
+        check_responsive("shm_dir", settings.shm_dir)
+        check_still_mounted(settings.shm_dir, state)
+        self._create_arena(root)
         with _reporting_fault("shm_dir", settings.shm_dir):
             path = state.path / IDENTITY_FILE
             instance_id, fresh = node_identity(
                 str(path), state.cached(path), partial(state.replace, path), settings.node, root, hooks.random_bits
             )
+        record_mount(settings.shm_dir, state)
         if settings.durable_dir is not None and self._store_guard is None:
             self._store_guard = load_guard(settings.durable_place, settings.node, state, self._is_training)
         rate = settings.durable_rate
@@ -333,7 +336,6 @@ class Service:
 
     def _create_arena(self, root: ArenaRoot) -> None:
         shm_dir = self.settings.shm_dir
-        check_responsive("shm_dir", shm_dir)
         try:
             root.create(self.settings.clients)
         except OSError as error:
@@ -404,6 +406,8 @@ class Service:
     async def _handle_peer_request(self, node: str, message: NodeRequest) -> NodeReply:
         """Answer another daemon, after the jobs are reopened. Before that they would be reported as absent."""
         await self._jobs_reopened.wait()
+        if isinstance(message, CapacityRequest) and message.lease_expired:
+            return self.host.redis.on_lease_expired(node)
         if isinstance(message, CapacityRequest) and message.status:
             return self.queries.node_report()
         return await self.context.handle_peer_request(node, message)

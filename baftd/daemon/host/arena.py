@@ -7,13 +7,16 @@ copies those slots to new files in between. Running trainers then reconnect and 
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
+from pathlib import Path
 
 from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.runtime.state_store import StateStore
 from baftd.deadline import probe_write
-from baftd.errors import BaftError
+from baftd.errors import BaftError, Degraded
 from baftd.memory.arena import ArenaRoot
 from baftd.memory.budget import MemoryBudget
 from baftd.memory.preflight import MEMORY_FILE_SYSTEMS
@@ -23,7 +26,30 @@ from baftd.procfs import file_id
 from baftd.settings import Settings
 from baftd.telemetry import get_logger
 
-__all__ = ["ArenaCheck", "ArenaRescue"]
+__all__ = ["ArenaCheck", "ArenaRescue", "check_still_mounted", "record_mount"]
+
+RECORD_FILE = ".memory.json"
+
+
+def _mount_record(shm_dir: Path) -> bytes:
+    return json.dumps({"version": 1, "path": str(shm_dir)}).encode()
+
+
+def record_mount(shm_dir: Path, state: StateStore) -> None:
+    """Remember for the next daemon that `shm_dir` is in memory, if it is."""
+    path, record = state.path / RECORD_FILE, _mount_record(shm_dir)
+    if mount_of(shm_dir).fs_type in MEMORY_FILE_SYSTEMS and state.cached(path) != record:
+        state.put(path, record)
+
+
+def check_still_mounted(shm_dir: Path, state: StateStore) -> None:
+    """Raise `Degraded` if `shm_dir` has lost its tmpfs. Jobs would resume without the newer steps that it may hold."""
+    path, mount = state.path / RECORD_FILE, mount_of(shm_dir)
+    if mount.fs_type not in MEMORY_FILE_SYSTEMS and state.cached(path) == _mount_record(shm_dir):
+        raise Degraded(
+            f"shm_dir {shm_dir} is not mounted: it was on a tmpfs, and now leads to {mount}.",
+            hint=f"Mount it again. If the change is intended, delete {path}.",
+        )
 
 
 class ArenaCheck:

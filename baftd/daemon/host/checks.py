@@ -7,18 +7,16 @@ from functools import partial
 
 from baftd.daemon.host.arena import ArenaCheck
 from baftd.daemon.host.durable import DirectoryCheck
+from baftd.daemon.host.redis import RedisCheck
 from baftd.daemon.host.watcher import BlockingProbe, Check, HostWatcher, fault_error
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.state_store import StateAppeared
 from baftd.deadline import probe_write
-from baftd.mounts import PathChanged
 from baftd.storage.filesystem.store_id import StoreGuard
 
 __all__ = ["HostChecks"]
 
-REDIS_GRACE = 3.0
-"""Seconds without Redis that are not a fault yet."""
 _PROBED_JOB = "baftd-probe"
 """A job that need not exist. Looking for its fence is one request to an object store."""
 
@@ -29,6 +27,7 @@ class HostChecks:
     def __init__(self, context: DaemonContext, jobs: Mapping[str, LocalJob], restart: Callable[[], None]) -> None:
         self.state_appeared = False
         """Whether the state directory must be read again."""
+        self.redis = RedisCheck(context)
         self._context = context
         self._jobs = jobs
         self._restart = restart
@@ -52,7 +51,7 @@ class HostChecks:
             probe = self._in_thread(partial(context.tier.newest_token, _PROBED_JOB))
             checks.append(Check("durable", f"durable_url {settings.durable_url}", 15.0, probe))
         if settings.redis:
-            checks.append(Check("redis", f"Redis at {context.coordinator.name}", 1.0, self._check_redis))
+            checks.append(Check("redis", f"Redis at {context.coordinator.name}", 1.0, self.redis))
         self._watcher.start(checks)
 
     async def require_arena(self) -> None:
@@ -84,8 +83,3 @@ class HostChecks:
             raise
         if state.path.exists():  # otherwise the writer is about to create it
             probe_write(state.path)
-
-    async def _check_redis(self) -> None:
-        health = self._context.coordinator.health()
-        if not health.reachable and health.away >= REDIS_GRACE:
-            raise PathChanged(health.kind, f"is unavailable: {health.why.rstrip('.')}")

@@ -33,7 +33,7 @@ IDENTITY_FILE = "node.json"
 DISK_TIMEOUT = 2.0
 """Seconds for which a caller waits for the disk before it continues without it."""
 RETRY_DELAY = 1.0
-_NODE_FILES = (IDENTITY_FILE, ".activity.json", ".durable.json")
+_NODE_FILES = (IDENTITY_FILE, ".activity.json", ".durable.json", ".memory.json")
 _JOB_FILES = ("coordinator.json", "history", "manifest")
 
 

@@ -333,6 +333,8 @@ class CapacityRequest(NodeMessage, tag="room_request"):
 
     status: bool = False
     """Ask for the node's status instead, which needs no I/O. Daemons before 0.3.0 ignore this and report none."""
+    lease_expired: bool = False
+    """The receiver's lease has expired in the sender's Redis."""
 
 
 class CapacityReply(Message, tag="room"):
@@ -343,6 +345,8 @@ class CapacityReply(Message, tag="room"):
     faults: list[HostFault] = []
     jobs: list[JobReport] | None = None
     """None unless the status was requested."""
+    renews_lease: bool = False
+    """In reply to `lease_expired`: the node has been renewing its lease, so it uses another Redis."""
 
 
 # ---------------------------------------------------------------- durable directories

@@ -109,7 +109,7 @@ class Host:
             "BAFTD_HTTP_LISTEN": f"127.0.0.1:{port}",
             "BAFTD_DURABLE_EVERY": "3 s",
             "BAFTD_DURABLE_KEEP": "1000",  # so that any deletion is a fault
-            **({"BAFTD_REDIS": site.redis.url} if site.redis else {}),
+            **({"BAFTD_REDIS": site.redis.url, "BAFTD_LISTEN": f"127.0.0.1:{port + 100}"} if site.redis else {}),
         }
         self.daemon: Forked
         self._mounts = new_mounts()
