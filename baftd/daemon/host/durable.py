@@ -24,8 +24,6 @@ from baftd.telemetry import get_logger
 __all__ = ["DirectoryCheck", "load_guard"]
 
 RECORD_FILE = ".durable.json"
-NODES_INTERVAL = 10.0
-"""Seconds between comparisons with the other nodes. Each one reads the whole registry."""
 
 
 class _Record(msgspec.Struct, frozen=True):
@@ -71,7 +69,6 @@ class DirectoryCheck:
         self._registered = registered
         self._restart = restart
         self._nodes: Sequence[NodeInfo] = ()
-        self._nodes_due = 0.0
         self._recreated = guard.recreated
 
     async def __call__(self) -> None:
@@ -91,12 +88,16 @@ class DirectoryCheck:
         if context.coordinator.is_multi_node and guard.store != self._registered:
             context.log.warning("durable_dir_changed", path=guard.root, store=guard.store)
             self._restart()
-        if lacking := _unshared(self._nodes):
-            raise PathChanged(
-                "unshared",
-                f"is shared by other nodes, but leads to a different directory on {join_limited(lacking)}",
-                hint="Mount the shared file system there. If that directory is local on purpose, give it another path.",
-            )
+        lacking = _unshared(self._nodes)
+        unshared = PathChanged(
+            "unshared",
+            f"is shared by other nodes, but leads to a different directory on {join_limited(lacking)}",
+            hint="Mount the shared file system there. If that directory is local on purpose, give it another path.",
+            path=guard.root,
+        )
+        guard.write_refusal = unshared if context.node in lacking else None
+        if lacking:
+            raise unshared
 
     def _probe(self) -> None:
         self._guard.check(access="probe")
@@ -108,9 +109,8 @@ class DirectoryCheck:
     async def _read_nodes(self) -> None:
         """Update the list of the nodes that have this `durable_dir`."""
         context = self._context
-        coordinator, is_due = context.coordinator, context.clock() >= self._nodes_due or context.faults.get("durable")
-        if is_due and coordinator.is_multi_node and coordinator.health().reachable:
-            self._nodes_due = context.clock() + NODES_INTERVAL
+        coordinator = context.coordinator
+        if coordinator.is_multi_node and coordinator.health().reachable:
             with contextlib.suppress(Unreachable):  # that is Redis's fault, and the last list serves
                 nodes = running_nodes(await coordinator.nodes())
                 self._nodes = [node for node in nodes if node.store and node.durable_dir == self._guard.root]

@@ -43,7 +43,7 @@ class Outcome:
         """Describe the outcome for the table in docs/guarantees.md."""
         if self.reaction in ("rebuilt", "refused"):
             return self.reaction.capitalize()
-        effects = {(): "no checkpoints", ("memory",): "memory only", ("durable",): "durable only"}
+        effects = {(): "no checkpoints", ("memory",): "memory only", ("durable",): "no restarts"}
         effect = "no commands" if self.reaction == "cut_off" else effects.get(self.continues)
         return ", ".join(filter(None, ["Reported", effect])) + ("" if self.starts else " †")
 
