@@ -36,9 +36,14 @@ class AttachReport:
     imported: list[str] = field(default_factory=list)
     python_started: bool = False
 
-    def summary(self) -> str:
-        """Return the outcome as one or more lines. If nothing attached, include the likely reason."""
-        if self.attached:
+    def summary(self, *, resumed: bool = True) -> str:
+        """Return the outcome as one or more lines. If nothing attached, include the likely reason.
+
+        `resumed` is False if every trainer ended before it had resumed.
+        """
+        if self.attached and not resumed:
+            first = f"attached to {', '.join(self.attached)}, but no step was trained."
+        elif self.attached:
             first = f"checkpointed {'jobs' if len(self.attached) > 1 else 'job'} {', '.join(self.attached)}."
         else:
             first = f"nothing attached, so no checkpoints were saved. {self._likely_reason()}".rstrip()

@@ -103,7 +103,9 @@ class Supervisor:
             self._report(f"cannot continue to run the command: {error}")
             status = BaftError.exit_code
         if self._auto_attach is not None:
-            for line in self._auto_attach.report().summary().splitlines():
+            for line in (
+                self._auto_attach.report().summary(resumed=bool(self._epochs) or not self._attached).splitlines()
+            ):
                 self._report(line)
         elif not self._attached:
             self._report("no process of the command attached to baftd on this node.")

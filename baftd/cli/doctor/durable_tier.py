@@ -119,7 +119,7 @@ def check_durable(directory: Path | None) -> Finding:
     name = f"durable tier ({directory})"
     if (parent := nearest_existing(directory)) != directory or not directory.is_dir():
         if os.access(parent, os.W_OK | os.X_OK):
-            return Finding(name, "warn", MISSING, f"Run `mkdir -p {directory}`.")
+            return Finding(name, "warn", MISSING, f"If its file system is mounted, run `mkdir -p {directory}`.")
         advice = f"Choose another directory, or have the owner of {parent} create it for this user."
         return Finding(name, "fail", MISSING, advice)
     found = preflight.read(directory)

@@ -173,7 +173,10 @@ class Restorer(Surveyor):
             message = f"{message} {format_searched_tier(self._context.settings)}"
             if missing or not is_automatic:
                 raise NothingRestorable(message, hint=error.hint) from error
-            hint = "No node is missing. To train from step 0 and keep what is stored, use a new job name."
+            hint = (
+                "No node is missing. To train from step 0 and keep what is stored, use a new job name. If you deleted "
+                f"the checkpoints on purpose, `baftd rm --job {job.name}` frees this one."
+            )
             if not any(held.source.tier == "durable" for one in survey.inventories for held in one.shards):
                 hint = f"{_MISSING_TIER_HINT} {hint}"
             raise NothingRestorable(message, hint=alternative or hint) from error

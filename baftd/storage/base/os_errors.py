@@ -12,7 +12,7 @@ __all__ = ["translate_os_error", "translating_os_errors"]
 
 _HINTS = {
     errno.EROFS: "The file system is read-only: mount it writable or {another}.",
-    errno.EACCES: "Give {user} write permission there, or {another}.",
+    errno.EACCES: "Give {user} read and write permission there, or {another}.",
     errno.EPERM: "Give {user} write permission there, or {another}.",
     errno.EIO: "The device or file server reported an error: see the kernel log (dmesg).",
     errno.ESTALE: "The file server reported a stale file handle: check the mount.",

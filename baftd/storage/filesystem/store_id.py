@@ -123,7 +123,7 @@ class StoreGuard:
             raise PathChanged(
                 "missing",
                 f"was removed or emptied (it has no {STORE_ID_FILE})",
-                hint=f"Put it back. Otherwise the daemon creates it again after {RECREATE_DELAY:g} s.",
+                hint=f"Put it back, or the daemon creates it again: within {RECREATE_DELAY:g} s, or when a job starts.",
                 path=self.root,
             )
 
