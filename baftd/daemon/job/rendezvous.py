@@ -421,8 +421,8 @@ class Rendezvous:
         elif unseen:
             hint = (
                 "Check why those ranks did not start, and whether `baftd status` on this node shows their nodes as "
-                "alive. If not, the node cannot reach Redis or gets no answer from it, or has no `redis` setting or a "
-                "different one: all nodes must use the same Redis server and database."
+                "alive. If not, the node cannot reach Redis or gets no answer from it, or has no `redis` setting, or "
+                "a different one: all nodes must use the same Redis server and database."
             )
         summary = f"{attempt.world - len(missing)} of {attempt.world} ranks called resume() within {waited:.0f} s"
         return RankError(f"job {self.job}: {summary}: " + "; ".join(parts) + ".", hint=hint)
