@@ -27,7 +27,7 @@ _REFUSALS: dict[str, tuple[OutageKind, str, str]] = {
     "READONLY": (
         "read_only", REPLICA, "Set `redis` to its primary, or to a redis+sentinel:// URL, which follows failovers."
     ),
-    "MISCONF": ("read_only", "it cannot write to its disk", "Free disk space on the server; its log has details."),
+    "MISCONF": ("failing", "it cannot write to its disk", "Free disk space on the server; its log has details."),
     "NOREPLICAS": (
         "read_only",
         "it has too few connected replicas",

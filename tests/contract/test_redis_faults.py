@@ -335,7 +335,7 @@ def test_job_that_an_older_release_locked_is_unlocked(own_server: RedisServer) -
     [
         (["CONFIG SET maxmemory 1"], "CONFIG SET maxmemory 0", "full", "memory is full"),
         (["REPLICAOF 127.0.0.1 {port}"], "REPLICAOF NO ONE", "read_only", "read-only replica"),
-        (["CONFIG SET save 3600_1", "BGSAVE"], "CONFIG SET save _", "read_only", "cannot write to its disk"),
+        (["CONFIG SET save 3600_1", "BGSAVE"], "CONFIG SET save _", "failing", "cannot write to its disk"),
         (["CONFIG SET min-replicas-to-write 1"], "CONFIG SET min-replicas-to-write 0", "read_only", "too few"),
         (["ACL SETUSER default -@scripting"], "ACL SETUSER default +@all", "failing", "lacks a permission"),
         (["CONFIG SET requirepass x", "CLIENT KILL TYPE normal"], "ACL SETUSER default nopass", "failing", "password"),

@@ -139,6 +139,7 @@ def test_memory_lost_the_durable_step_is_fetched(run_dirs: RunDirs) -> None:
     with Daemon(run_dirs, durable_dir=str(run_dirs.durable), durable_every="2 steps") as daemon:
         with TrainerProcess(run_dirs, steps=9, wait_at=6, pause=0.2) as trainer:
             trainer.wait_for("waiting")
+            wait_until((run_dirs.durable / "fault/step-4.e1/MANIFEST").exists, "step 4 is durable")
             daemon.kill()  # the machine is gone: told to end it would make the newest step durable
             trainer.kill()
         for path in sorted(look_for(run_dirs.shm, "*"), reverse=True):

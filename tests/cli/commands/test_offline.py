@@ -17,10 +17,12 @@ from baftd.storage.objectstore.tier import ObjectTier
 from scripts.harness.cluster import Cluster
 from scripts.harness.daemon import Daemon, wait_until
 from tests.compat import archive
-from tests.compat.node import GOLDEN, SCENARIOS
+from tests.compat.node import SCENARIOS
+from tests.compat.release import V010
 from tests.support.deployment import Deployment, deploy
 from tests.support.images import make_slot, save
 
+GOLDEN = V010.golden
 INCREMENTAL = GOLDEN.parent / "incremental-2" / "sparse.tar.xz"
 
 
@@ -155,7 +157,9 @@ def test_export_names_the_newer_step_that_it_skips(cli, tier):
     assert cli("verify", "--job", "gpt", "--durable-dir", tier.root)[0] == 4
 
 
-@pytest.mark.parametrize("name", [name for name in SCENARIOS if not SCENARIOS[name].redis])
+@pytest.mark.parametrize(
+    "name", [name for name in SCENARIOS if not SCENARIOS[name].redis and (GOLDEN / f"{name}.tar.xz").exists()]
+)
 def test_release_checkpoints(cli, name):
     archive.unpack(GOLDEN / f"{name}.tar.xz", cli.dirs, None)
     root = str(cli.dirs.durable)

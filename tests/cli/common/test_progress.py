@@ -9,7 +9,7 @@ import pytest
 from baftd.cli.common.progress import ProgressLine
 from baftd.daemon.runtime.write_progress import WriteProgress
 from tests.compat import archive
-from tests.compat.node import GOLDEN
+from tests.compat.release import V010
 from tests.support.deployment import deploy
 from tests.support.terminal import on_terminal
 
@@ -28,7 +28,7 @@ def has_bar(output, phase):
 
 
 def test_bar_is_shown_and_erased(run_dirs):
-    archive.unpack(GOLDEN / "numpy.tar.xz", run_dirs, None)
+    archive.unpack(V010.golden / "numpy.tar.xz", run_dirs, None)
     output = run_on_terminal(run_dirs, "restore --job golden --to out --durable-dir durable")
     assert has_bar(output, "verifying")
     assert has_bar(output, "writing")
