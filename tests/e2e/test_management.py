@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 
+from baftd.storage.filesystem.store_id import STORE_ID_FILE
 from baftd.wire.messages import PinReply, PinRequest
 from scripts.harness.cluster import Attempt, Cluster
 from scripts.harness.daemon import look_for, wait_until
@@ -249,4 +250,6 @@ def test_renamed_directory_is_refused_with_a_command_that_works(site: Site) -> N
 
 
 def contents(directory: Path) -> dict[Path, bytes]:
-    return {path: path.read_bytes() for path in look_for(directory, "*") if path.is_file()}
+    return {
+        path: path.read_bytes() for path in look_for(directory, "*") if path.is_file() and path.name != STORE_ID_FILE
+    }

@@ -19,6 +19,7 @@ from subprocess import TimeoutExpired
 
 import pytest
 
+from baftd.storage.filesystem.store_id import STORE_ID_FILE
 from scripts.harness.daemon import Daemon, RunDirs, look_for, wait_until
 from scripts.harness.numpy_trainer import ARRAYS, TrainerProcess, state_digest
 from scripts.harness.zygote import Zygote
@@ -45,7 +46,7 @@ def left_on_disk(dirs: RunDirs) -> list[str]:
     """What a finished job must not leave in the durable directory: temporary names, and checkpoints that are not
     complete."""
     left: list[str] = []
-    for job in dirs.durable.iterdir():
+    for job in set(dirs.durable.iterdir()) - {dirs.durable / STORE_ID_FILE}:
         for path in job.iterdir():
             try:
                 names = {inner.name for inner in path.iterdir()} if path.is_dir() else set()
