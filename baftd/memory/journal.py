@@ -1,7 +1,7 @@
 """An append-only record log from which a restarted daemon recovers its state.
 
 Records are framed by `baftd.checkpoint.serialization.framing`. One journal is stored with a job's slots on tmpfs,
-without fsync, and is lost with them. The others are in the state directory and are synced after each append.
+without fsync, and is lost with them. The others are in the state directory and are synced.
 
 An interrupted append leaves a torn tail, which is truncated when the journal is opened. After damage in the middle of
 the file, the later records are recovered by their framing and returned separately, and the damaged file is kept next to
