@@ -70,6 +70,9 @@ FIELDS: dict[str, dict[str, Any]] = {
     "delete_durable": {},
     "node_snapshot_request": {"token": TOKEN, "step": 3},
     "persist_newest": {},
+    "interim_probe": {"token": TOKEN, "sender": b"\x80"},
+    "interim_invitation": {"token": TOKEN, "view": b"\x80"},
+    "interim_call": {"store": f"{1:032x}"},
 }
 """What each request about a job needs; one that is new must be tried here as well."""
 FIELDS["commit_fork"] = {"manifest": FinalizeRequest(node="node-x", job="copy", **FIELDS["name_checkpoint"])}
