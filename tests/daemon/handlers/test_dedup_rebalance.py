@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Mapping
 
 import pytest
@@ -9,12 +10,22 @@ import pytest
 from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.daemon.handlers.dedup import max_load
 from baftd.errors import TryAgain
-from scripts.harness.daemon import Daemon, RunDirs
+from scripts.harness.daemon import Daemon, RunDirs, wait_until
 from tests.support.fakes.paced_rank import Machine, PacedRank
 from tests.support.fakes.wire_rank import WireRank, together
 
 A = "a" * 32
 MIB = 1 << 20
+
+
+def register(rank, held):
+    """Register as a trainer does: again, if the other rank takes more than a second to arrive."""
+
+    def attempt():
+        with contextlib.suppress(TryAgain):
+            return rank.declare(held)
+
+    wait_until(attempt, "both ranks register")
 
 
 @pytest.mark.parametrize(
@@ -42,7 +53,7 @@ def test_a_rank_with_long_windows_takes_over_from_one_with_short_ones(run_dirs: 
                 rank.hello()
             together(ranks, lambda rank: rank.resume())
             together(ranks, WireRank.restored)
-            together(ranks, lambda rank: rank.declare(held))
+            together(ranks, lambda rank: register(rank, held))
             before = [saved(rank) for rank in ranks]
             assert sum(before) == 16 * MIB
             assert max(before) < 9 * MIB
