@@ -88,16 +88,12 @@ class DirectoryCheck:
         if context.coordinator.is_multi_node and guard.store != self._registered:
             context.log.warning("durable_dir_changed", path=guard.root, store=guard.store)
             self._restart()
-        lacking = _unshared(self._nodes)
-        unshared = PathChanged(
-            "unshared",
-            f"is shared by other nodes, but leads to a different directory on {join_limited(lacking)}",
-            hint="Mount the shared file system there. If that directory is local on purpose, give it another path.",
-            path=guard.root,
-        )
-        guard.write_refusal = unshared if context.node in lacking else None
-        if lacking:
-            raise unshared
+        if lacking := _unshared(self._nodes):
+            raise PathChanged(
+                "unshared",
+                f"is shared by other nodes, but leads to a different directory on {join_limited(lacking)}",
+                hint="Mount the shared file system there. If that directory is local on purpose, give it another path.",
+            )
 
     def _probe(self) -> None:
         self._guard.check(access="probe")

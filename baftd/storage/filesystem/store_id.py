@@ -58,8 +58,6 @@ class StoreGuard:
         """Where the file system that holds it is mounted."""
         self.peer_stores: Collection[str] = ()
         """The stores that other nodes have at this path. A mount that appears late leads to one of them."""
-        self.write_refusal: PathChanged | None = None
-        """Set while other nodes show that this is not the directory that was meant."""
         self.recreated = 0
         """How often the directory was created again after it had been deleted."""
         self._node = node
@@ -84,8 +82,6 @@ class StoreGuard:
             PathChanged: The path leads somewhere else now.
             BaftError: The ID cannot be read or created.
         """
-        if access == "write" and (refusal := self.write_refusal) is not None:
-            raise PathChanged(refusal.kind, refusal.state, hint=refusal.hint, path=self.root)
         with translating_os_errors("reading the durable directory's ID", self.root):
             found, mount = read_store_id(self._ops, self.root), mount_of(self.root)
         with self._lock:

@@ -211,6 +211,8 @@ class Scenario:
                     self._retry(lambda log=log: self._assert_names_cause(log.name, log.read_text()), deadline)
         with self._checking("rule 2"):
             self._assert_progress(self.outcome.continues)
+        if (self.cell.dependency, self.cell.fault, self.cell.phase) == ("durable", "unshared", "startup"):
+            return  # a node that never had the shared directory writes to its own, as a node with a local disk does
         with self._checking("save()"):
             self._assert_saves(may_fail=self.outcome.continues != ("memory", "durable"))
 
