@@ -51,6 +51,8 @@ class JobSaver:
         """
         context, name = self._context, request.job
         token = (await required_view(context, name)).token
+        if any(node.version == FIRST_RELEASE for node in running_nodes(await context.coordinator.nodes())):
+            await read_catalog(context, name)  # refuses, and names the node
         replies = await self._requester.broadcast(name, token) if token is not None else {}
         ranks = _ranks(replies)
         if token is not None and ranks:
