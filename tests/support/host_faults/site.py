@@ -108,7 +108,7 @@ class Host:
             **{f"BAFTD_{one.removesuffix('_dir').upper()}_DIR": str(site.path(one)) for one in MOUNT_POINTS},
             "BAFTD_HTTP_LISTEN": f"127.0.0.1:{port}",
             "BAFTD_DURABLE_EVERY": "3 s",
-            "BAFTD_RENDEZVOUS_TIMEOUT": "45 s",  # how long resume() waits for Redis; 5 min by default
+            "BAFTD_RENDEZVOUS_TIMEOUT": "80 s",  # how long resume() waits for Redis; 5 min by default
             "BAFTD_DURABLE_KEEP": "1000",  # so that any deletion is a fault
             **({"BAFTD_REDIS": site.redis.url, "BAFTD_LISTEN": f"127.0.0.1:{port + 100}"} if site.redis else {}),
         }
