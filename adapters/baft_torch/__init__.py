@@ -16,12 +16,12 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from baft_torch._checkpointer import Checkpointer, describe_rank
-from baft_torch._extra import ExtraState
-from baft_torch._group import new_session, resolve_parallel
-from baft_torch._layout import Declared, JobLayout, LayoutSource
-from baft_torch._models import ModelLike, ModelTree
-from baft_torch._state import TrainingState
-from baft_torch._unwrap import refuse_framework_wrappers, unwrap_optimizers
+from baft_torch._dist.group import new_session, resolve_parallel
+from baft_torch._layout.layout import Declared, JobLayout, LayoutSource
+from baft_torch._state.extra import ExtraState
+from baft_torch._state.models import ModelLike, ModelTree
+from baft_torch._state.state import TrainingState
+from baft_torch._state.unwrap import refuse_framework_wrappers, unwrap_optimizers
 from baftd.checkpoint.sharding.mesh import ParallelDescription
 from baftd.pipeline.events import EventKind
 

@@ -12,27 +12,27 @@ from baft_client.loop import LoopCheckpointer
 from baft_client.restore.checkpoint_reader import SavedShards
 from baft_client.session import Session
 from baft_client.source import DeferredAuxState, Resumed, Source
-from baft_torch import _rng
-from baft_torch._collective_counts import collective_counts
-from baft_torch._collective_errors import CollectiveMonitor
-from baft_torch._custom_state import CustomState
-from baft_torch._data import DataState
-from baft_torch._device_reads import DeviceReads, PinnedBuffers
-from baft_torch._devices import create_copier
-from baft_torch._extra import ExtraState
-from baft_torch._flag_reducer import FlagReducer
-from baft_torch._hooks import UpdateHooks
-from baft_torch._hyperparameters import Hyperparameters
-from baft_torch._observe import PipelineObserver
-from baft_torch._reshard import plan_reshard
-from baft_torch._restart_checks import RestartChecks
-from baft_torch._restore import find_mismatches, load
-from baft_torch._schedulers import saved_schedulers
-from baft_torch._shared_state import SharedState
-from baft_torch._state import TrainingState
-from baft_torch._tensors import has_nonzero_gradients
-from baft_torch._unwrap import OptimizerSet, merges_states
-from baft_torch._waits import WaitTracker, count_collectives
+from baft_torch._data.data import DataState
+from baft_torch._device.device_reads import DeviceReads, PinnedBuffers
+from baft_torch._device.devices import create_copier
+from baft_torch._device.tensors import has_nonzero_gradients
+from baft_torch._dist.collective_counts import collective_counts
+from baft_torch._dist.collective_errors import CollectiveMonitor
+from baft_torch._dist.flag_reducer import FlagReducer
+from baft_torch._observe.hooks import UpdateHooks
+from baft_torch._observe.observe import PipelineObserver
+from baft_torch._observe.waits import WaitTracker, count_collectives
+from baft_torch._restore.custom_state import CustomState
+from baft_torch._restore.hyperparameters import Hyperparameters
+from baft_torch._restore.reshard import plan_reshard
+from baft_torch._restore.restart_checks import RestartChecks
+from baft_torch._restore.restore import find_mismatches, load
+from baft_torch._restore.shared_state import SharedState
+from baft_torch._state import rng as _rng
+from baft_torch._state.extra import ExtraState
+from baft_torch._state.schedulers import saved_schedulers
+from baft_torch._state.state import TrainingState
+from baft_torch._state.unwrap import OptimizerSet, merges_states
 from baftd.errors import FormatError, ModelMismatch, UsageError
 from baftd.pipeline.events import EventKind
 from baftd.telemetry import get_logger

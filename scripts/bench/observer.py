@@ -31,8 +31,8 @@ from baft_client.engine.base import Segment
 from baft_client.engine.factory import load_engine
 from baft_client.windows.recorder import Recorder
 from baft_client.windows.tracker import NO_LIMIT, Windows
-from baft_torch._observe import PipelineObserver
-from baft_torch._waits import WaitTracker
+from baft_torch._observe.observe import PipelineObserver
+from baft_torch._observe.waits import WaitTracker
 from baftd.pipeline.events import OPERATIONS, WAITS, EventKind, unpack_events
 
 STEP_US = 100_000.0

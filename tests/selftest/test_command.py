@@ -38,7 +38,7 @@ LATE_CPU_BARRIER = """
 from baft_client.snapshot.controller import SnapshotController
 from baft_client.snapshot.shard_writer import ShardWriter
 from baft_client.windows.tracker import Windows
-from baft_torch._hooks import UpdateHooks
+from baft_torch._observe.hooks import UpdateHooks
 
 # The barrier follows the update instead of preceding it, and the client's own checks miss that.
 initialize, after = UpdateHooks.__init__, UpdateHooks._after
@@ -90,7 +90,7 @@ StreamCopy.find_changed = lambda self: None
 LOST_STAGING_COPY = """
 from baft_client.device.copy import StreamCopy
 from baft_client.device.runtime import Direction
-from baft_torch._cuda import TorchCudaRuntime
+from baft_torch._device.cuda import TorchCudaRuntime
 
 copy = TorchCudaRuntime.copy
 TorchCudaRuntime.copy = lambda self, *args: None if Direction.ON_DEVICE in args[2:] else copy(self, *args)

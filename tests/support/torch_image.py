@@ -9,14 +9,14 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from baft_torch._state import TrainingState
+from baft_torch._state.state import TrainingState
 from baftd.checkpoint.serialization.shard import TensorEntry, check_entries
 from baftd.checkpoint.serialization.state_tree import decode, encode
 from baftd.errors import ModelMismatch
 
 
 class MemoryImage:
-    """The shard interface that `baft_torch._restore.load` uses."""
+    """The shard interface that `baft_torch._restore.restore.load` uses."""
 
     def __init__(self, entries: Mapping[str, TensorEntry], data: Mapping[str, bytes], small: Any) -> None:
         self.entries = entries

@@ -14,7 +14,7 @@ from torch.distributed import _functional_collectives as functional
 
 from baft_client.windows.recorder import Recorder
 from baft_client.windows.tracker import NO_LIMIT, Windows
-from baft_torch._waits import WaitTracker
+from baft_torch._observe.waits import WaitTracker
 from baftd.pipeline.events import Event, EventKind, unpack_events
 
 

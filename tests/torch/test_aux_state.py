@@ -15,9 +15,9 @@ from hypothesis import strategies as st
 from torch import nn
 from torch.optim import lr_scheduler as lrs
 
-from baft_torch import _rng
-from baft_torch._aux_state import from_tree, to_tree
-from baft_torch._extra import ExtraState
+from baft_torch._state import rng as _rng
+from baft_torch._state.aux_state import from_tree, to_tree
+from baft_torch._state.extra import ExtraState
 from baftd.checkpoint.serialization.state_tree import decode, encode
 from baftd.errors import FormatError, ModelMismatch, StateTreeError, UnsupportedTensor, UsageError
 

@@ -14,7 +14,7 @@ from accelerate.optimizer import AcceleratedOptimizer
 from torch import nn
 from torch.optim import SGD, Adam, Optimizer, lr_scheduler
 
-from baft_torch._aux_state import from_tree, to_tree
+from baft_torch._state.aux_state import from_tree, to_tree
 from baftd.checkpoint.serialization.state_tree import decode, encode
 from baftd.errors import UnsupportedTensor, UsageError
 from scripts.harness.daemon import Daemon
@@ -192,7 +192,7 @@ def test_container_saved_as_one_optimizer_resumes(daemon, job, monkeypatch, resh
     saved, loaded = make_model(), make_model(1)
     optimizers = [MergedStateContainer(list(model.parameters())) for model in (saved, loaded)]
     with monkeypatch.context() as release:
-        release.setattr("baft_torch._unwrap.inner_optimizers", lambda _: ())
+        release.setattr("baft_torch._state.unwrap.inner_optimizers", lambda _: ())
         with attach(daemon, job, saved, optimizers[0]) as ckpt:
             small = ckpt._small
             release.setattr(ckpt, "_small", lambda: {k: v for k, v in small().items() if k != "hyperparameters"})

@@ -8,7 +8,7 @@ import pytest
 import torch
 
 import baft_torch
-from baft_torch._unwrap import refuse_framework_wrappers
+from baft_torch._state.unwrap import refuse_framework_wrappers
 from baftd.errors import UsageError
 
 

@@ -12,7 +12,7 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 
 import baft_torch
-from baft_torch._models import ModelTree
+from baft_torch._state.models import ModelTree
 from scripts.harness.daemon import Daemon
 from tests.support.torch_layouts import as_rank
 from tests.support.torch_versions import (

@@ -9,7 +9,7 @@ import pytest
 import torch
 from torch import nn
 
-from baft_torch._hooks import UpdateHooks
+from baft_torch._observe.hooks import UpdateHooks
 from tests.support.torch_zoo import Trainer, Variant, variants
 
 

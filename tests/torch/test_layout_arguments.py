@@ -17,7 +17,7 @@ from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.distributed.tensor import Shard
 from torch.nn.parallel import DistributedDataParallel
 
-from baft_torch._layout import base_name
+from baft_torch._layout.layout import base_name
 from baftd.checkpoint.sharding.layout import Layout
 from baftd.checkpoint.sharding.mesh import ParallelDescription
 from baftd.errors import LayoutError, UsageError

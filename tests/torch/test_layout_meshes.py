@@ -20,8 +20,8 @@ from torch.distributed.tensor import DTensor, Partial, Replicate, Shard
 from torch.distributed.tensor.placement_types import _StridedShard
 from torch.nn.parallel import DistributedDataParallel
 
-from baft_torch._layout import JobLayout
-from baft_torch._models import ModelTree
+from baft_torch._layout.layout import JobLayout
+from baft_torch._state.models import ModelTree
 from baftd.checkpoint.sharding.layout import Layout
 from baftd.errors import LayoutError
 from tests.support.fakes.torch_process_group import (

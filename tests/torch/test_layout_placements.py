@@ -16,7 +16,7 @@ from torch.distributed.tensor import Partial, Replicate, Shard, _utils
 from torch.distributed.tensor._dtensor_spec import DTensorSpec
 from torch.distributed.tensor.placement_types import _StridedShard
 
-from baft_torch._placements import Chunk, chunks_of, runs_of
+from baft_torch._layout.placements import Chunk, chunks_of, runs_of
 from baftd.checkpoint.sharding.overlap import tiling_problem
 from baftd.checkpoint.sharding.ranges import Box, volume
 from tests.support.torch_versions import (

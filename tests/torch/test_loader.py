@@ -10,8 +10,8 @@ import torch
 from torch.utils.data import DataLoader, Dataset, IterableDataset, RandomSampler
 from torchdata.stateful_dataloader import StatefulDataLoader
 
-from baft_torch import _rng
-from baft_torch._loader import LoaderState
+from baft_torch._data.loader import LoaderState
+from baft_torch._state import rng as _rng
 from baftd.checkpoint.serialization.state_tree import decode, encode
 from baftd.errors import UsageError
 

@@ -9,10 +9,10 @@ import torch
 from torch import nn
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 
-from baft_torch._models import ModelTree
-from baft_torch._optimizers import MAX_STRUCTURE_CHANGES
-from baft_torch._restore import load
-from baft_torch._state import TrainingState
+from baft_torch._restore.restore import load
+from baft_torch._state.models import ModelTree
+from baft_torch._state.optimizers import MAX_STRUCTURE_CHANGES
+from baft_torch._state.state import TrainingState
 from baftd.errors import ModelMismatch, UsageError
 from tests.support.torch_image import snapshot
 

@@ -13,8 +13,8 @@ import pytest
 
 from baft_client.windows.recorder import Recorder
 from baft_client.windows.tracker import NO_LIMIT, Windows
-from baft_torch._observe import PipelineObserver
-from baft_torch._pipeline import describe_schedule
+from baft_torch._layout.pipeline import describe_schedule
+from baft_torch._observe.observe import PipelineObserver
 from baftd.pipeline.events import Event, EventKind, unpack_events, unpack_order
 
 F, B, W, REDUCE = EventKind.FORWARD, EventKind.BACKWARD, EventKind.WEIGHT_GRAD, EventKind.REDUCE

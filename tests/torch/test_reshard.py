@@ -16,10 +16,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import nn
 
-from baft_torch._layout import JobLayout
-from baft_torch._models import ModelTree
-from baft_torch._reshard import ReshardPlan, plan_reshard
-from baft_torch._state import TrainingState
+from baft_torch._layout.layout import JobLayout
+from baft_torch._restore.reshard import ReshardPlan, plan_reshard
+from baft_torch._state.models import ModelTree
+from baft_torch._state.state import TrainingState
 from baftd.checkpoint.sharding.mesh import ParallelDescription
 from baftd.errors import ModelMismatch
 from tests.support.torch_image import snapshot

@@ -14,12 +14,12 @@ from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.tensor import Shard
 
-from baft_torch._flag_reducer import FlagReducer
-from baft_torch._layout import JobLayout
-from baft_torch._models import ModelTree
-from baft_torch._reshard import ReshardPlan, plan_reshard
-from baft_torch._restore import load as load_as_it_is
-from baft_torch._state import TrainingState
+from baft_torch._dist.flag_reducer import FlagReducer
+from baft_torch._layout.layout import JobLayout
+from baft_torch._restore.reshard import ReshardPlan, plan_reshard
+from baft_torch._restore.restore import load as load_as_it_is
+from baft_torch._state.models import ModelTree
+from baft_torch._state.state import TrainingState
 from baftd.checkpoint.sharding.mesh import ParallelDescription
 from baftd.errors import ModelMismatch
 from tests.support.torch_image import MemoryImage, snapshot

@@ -5,7 +5,7 @@ from __future__ import annotations
 import torch
 from torch.optim import SGD, lr_scheduler
 
-from baft_torch._schedulers import live_schedulers
+from baft_torch._state.schedulers import live_schedulers
 
 
 def test_schedulers_are_found_however_their_attributes_are_stored() -> None:

@@ -11,11 +11,11 @@ import pytest
 import torch
 from torch.utils.data import DataLoader
 
-from baft_torch._aux_state import from_tree
-from baft_torch._batches import BatchCursor
-from baft_torch._custom_state import CustomState
-from baft_torch._hyperparameters import Hyperparameters
-from baft_torch._unwrap import unwrap_optimizers
+from baft_torch._data.batches import BatchCursor
+from baft_torch._restore.custom_state import CustomState
+from baft_torch._restore.hyperparameters import Hyperparameters
+from baft_torch._state.aux_state import from_tree
+from baft_torch._state.unwrap import unwrap_optimizers
 from baftd.checkpoint.serialization.state_tree import decode
 from baftd.errors import FormatError
 from scripts.harness.daemon import ROOT

@@ -11,12 +11,12 @@ import pytest
 import torch
 from torch import nn
 
-from baft_torch._dtypes import dtype_of, tag_of
-from baft_torch._models import ModelTree
-from baft_torch._placements import chunks_of, runs_of
-from baft_torch._restore import load
-from baft_torch._state import TrainingState
-from baft_torch._tensors import MemoryLayout, collapse_expanded, freeze_storage, is_dense, local_tensor
+from baft_torch._device.tensors import MemoryLayout, collapse_expanded, freeze_storage, is_dense, local_tensor
+from baft_torch._layout.placements import chunks_of, runs_of
+from baft_torch._restore.restore import load
+from baft_torch._state.models import ModelTree
+from baft_torch._state.state import TrainingState
+from baft_torch._util.dtypes import dtype_of, tag_of
 from baftd.checkpoint.serialization.shard import NATIVE_DTYPES
 from baftd.errors import UnsupportedTensor, UsageError
 from tests.support.torch_image import snapshot

@@ -10,7 +10,7 @@ import torch
 import torch.distributed as dist
 
 from baft_client.adapter.auto_attach.training import Training
-from baft_torch._group import broadcast_bytes
+from baft_torch._dist.group import broadcast_bytes
 
 __all__ = ["claim_job", "describe_model", "describe_optimizers", "script_seed"]
 

@@ -22,8 +22,10 @@ from torch.utils.data import DataLoader
 
 import baft_torch
 from baft_client.device.runtime import SAMPLE_WIDTH, Sample
-from baft_torch import _cuda, _devices, _rng
-from baft_torch._aux_state import from_tree, to_tree
+from baft_torch._device import cuda as _cuda
+from baft_torch._device import devices as _devices
+from baft_torch._state import rng as _rng
+from baft_torch._state.aux_state import from_tree, to_tree
 from baft_torch.integrations.dcp import CheckpointStore
 from baftd.pipeline.events import EventKind
 from scripts.harness.device.torch_backend import install, installed

@@ -26,8 +26,8 @@ from torch.distributed.fsdp import fully_shard
 from torch.distributed.tensor import DTensor, Replicate, Shard, distribute_tensor
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 
-from baft_torch._models import ModelTree
-from baft_torch._state import TrainingState
+from baft_torch._state.models import ModelTree
+from baft_torch._state.state import TrainingState
 from baftd.checkpoint.planning.reshard import ReadRequest, byte_runs, plan_reads
 from baftd.checkpoint.planning.tensor_index import SavedSet
 from baftd.checkpoint.sharding.layout import Layout

@@ -31,8 +31,8 @@ from torch.distributed.pipelining import PipelineStage, ScheduleGPipe, schedules
 
 from baft_client.windows.recorder import Recorder
 from baft_client.windows.tracker import NO_LIMIT, Windows
-from baft_torch._observe import PipelineObserver
-from baft_torch._pipeline import describe_schedule
+from baft_torch._layout.pipeline import describe_schedule
+from baft_torch._observe.observe import PipelineObserver
 from baftd.pipeline.events import OPERATIONS, WAITS, Event, EventKind, unpack_events, unpack_order
 
 DIM, MICRO, BATCH = 8, 8, 16

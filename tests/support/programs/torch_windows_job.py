@@ -23,7 +23,7 @@ from torch import nn
 
 from baft_client.windows.recorder import Recorder
 from baft_client.windows.tracker import NO_LIMIT, Windows
-from baft_torch._waits import WaitTracker
+from baft_torch._observe.waits import WaitTracker
 from baftd.pipeline.events import EventKind, unpack_events
 
 LATE = 0.08

@@ -19,7 +19,7 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from baft_torch._checkpointer import Checkpointer
-from baft_torch._group import new_session
+from baft_torch._dist.group import new_session
 from baft_torch.integrations.accelerate._checkpointer import AccelerateCheckpointer, AccelerateDeepSpeedCheckpointer
 from baft_torch.integrations.accelerate._prepared import Prepared
 

@@ -9,15 +9,15 @@ from accelerate.data_loader import SkipBatchSampler
 
 from baft_client.session import Session
 from baft_client.source import Resumed
-from baft_torch import _rng
 from baft_torch._checkpointer import Checkpointer, describe_rank
-from baft_torch._extra import ExtraState
-from baft_torch._group import resolve_parallel
-from baft_torch._layout import JobLayout
-from baft_torch._loader import USE_BATCHES, components, prepared_loader
-from baft_torch._models import ModelTree
-from baft_torch._state import TrainingState
-from baft_torch._unwrap import unwrap_optimizers
+from baft_torch._data.loader import USE_BATCHES, components, prepared_loader
+from baft_torch._dist.group import resolve_parallel
+from baft_torch._layout.layout import JobLayout
+from baft_torch._state import rng as _rng
+from baft_torch._state.extra import ExtraState
+from baft_torch._state.models import ModelTree
+from baft_torch._state.state import TrainingState
+from baft_torch._state.unwrap import unwrap_optimizers
 from baft_torch.integrations.accelerate._prepared import Prepared
 from baft_torch.integrations.deepspeed import DeepSpeedCheckpointer
 from baft_torch.integrations.deepspeed._engine import check_supported

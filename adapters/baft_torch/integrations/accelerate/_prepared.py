@@ -17,7 +17,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
-from baft_torch._loader import base_loader, components, drop_initial_iterator, has_initial_iterator, is_persistent
+from baft_torch._data.loader import base_loader, components, drop_initial_iterator, has_initial_iterator, is_persistent
 from baftd.errors import UsageError
 
 __all__ = ["Prepared"]

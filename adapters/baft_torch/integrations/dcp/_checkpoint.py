@@ -9,7 +9,7 @@ import torch
 from torch.distributed.checkpoint.planner import LoadItemType, ReadItem
 
 from baft_client.restore.checkpoint_reader import SavedShards
-from baft_torch._dtypes import dtype_of
+from baft_torch._util.dtypes import dtype_of
 from baft_torch.integrations.dcp._format import read_aux_state
 from baftd.checkpoint.planning.reshard import Problem, ReadPlan, ReadRequest, SavedSet, find_reads
 

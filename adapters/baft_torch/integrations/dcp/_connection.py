@@ -13,7 +13,7 @@ import torch.distributed as dist
 from torch.distributed.checkpoint import staging
 
 from baft_client.explicit import ExplicitSession
-from baft_torch._group import identify
+from baft_torch._dist.group import identify
 from baft_torch.integrations.dcp._checkpoint import OpenCheckpoint
 from baftd.errors import Degraded, RankError, UsageError
 from baftd.settings import Settings

@@ -29,7 +29,7 @@ from torch.distributed.checkpoint.metadata import (
 )
 from torch.distributed.checkpoint.planner import WriteItem, WriteItemType
 
-from baft_torch._dtypes import dtype_of, tag_of
+from baft_torch._util.dtypes import dtype_of, tag_of
 from baftd.checkpoint.serialization import state_tree
 from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.errors import FormatError, StateTreeError, UnsupportedTensor, UsageError

@@ -13,7 +13,7 @@ from torch.distributed.checkpoint.default_planner import DefaultSavePlanner
 from torch.distributed.tensor import DTensor
 
 from baft_client.explicit import ExplicitSession
-from baft_torch._devices import ASYNCHRONOUS_TYPES, create_copier
+from baft_torch._device.devices import ASYNCHRONOUS_TYPES, create_copier
 from baft_torch.integrations.dcp._format import LocalShard, describe_shards
 
 __all__ = ["SlotContents", "resolve_lazy_views", "stage_in_slot"]

@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from baft_torch._group import new_session
+from baft_torch._dist.group import new_session
 from baft_torch.integrations.deepspeed._checkpointer import DeepSpeedCheckpointer
 from baft_torch.integrations.deepspeed._engine import check_supported
 from baft_torch.integrations.deepspeed._partitions import partitions_of

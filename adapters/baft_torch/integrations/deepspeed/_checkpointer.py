@@ -11,15 +11,15 @@ import torch
 
 from baft_client.session import Session
 from baft_client.source import Resumed
-from baft_torch import _rng
-from baft_torch._aux_state import to_tree
 from baft_torch._checkpointer import Checkpointer, describe_rank
-from baft_torch._device_reads import DeviceReads
-from baft_torch._extra import ExtraState
-from baft_torch._loader import USE_BATCHES
-from baft_torch._patching import MethodHooks
-from baft_torch._state import TrainingState
-from baft_torch._unwrap import unwrap_optimizers
+from baft_torch._data.loader import USE_BATCHES
+from baft_torch._device.device_reads import DeviceReads
+from baft_torch._state import rng as _rng
+from baft_torch._state.aux_state import to_tree
+from baft_torch._state.extra import ExtraState
+from baft_torch._state.state import TrainingState
+from baft_torch._state.unwrap import unwrap_optimizers
+from baft_torch._util.patching import MethodHooks
 from baft_torch.integrations.deepspeed._engine import engine_state, is_instance, load_engine_state
 from baft_torch.integrations.deepspeed._partitions import Partitions
 from baftd.errors import ModelMismatch, UsageError

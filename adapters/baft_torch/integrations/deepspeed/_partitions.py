@@ -18,8 +18,8 @@ import torch
 import torch.distributed as dist
 import xxhash
 
-from baft_torch._layout import Declared, JobLayout
-from baft_torch._models import ModelTree, NamedTensor
+from baft_torch._layout.layout import Declared, JobLayout
+from baft_torch._state.models import ModelTree, NamedTensor
 from baft_torch.integrations.deepspeed._engine import require
 from baftd.errors import UsageError
 

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from contextlib import ExitStack
 from typing import Any
 
-from baft_torch._tensors import has_nonzero_gradients
+from baft_torch._device.tensors import has_nonzero_gradients
 
 __all__ = ["ManualAccumulation"]
 

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from copy import deepcopy
 from typing import Any
 
-from baft_torch._device_reads import state_dict_of
+from baft_torch._device.device_reads import state_dict_of
 from baft_torch.integrations.lightning._support import Warn, lightning_of, overrides
 
 __all__ = ["ComponentState"]

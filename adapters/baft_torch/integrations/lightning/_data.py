@@ -12,10 +12,8 @@ from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset
 
-from baft_torch import _rng
-from baft_torch._aux_state import to_tree
-from baft_torch._batches import batch_digest
-from baft_torch._loader import (
+from baft_torch._data.batches import batch_digest
+from baft_torch._data.loader import (
     components,
     generators_of,
     has_running_workers,
@@ -26,8 +24,10 @@ from baft_torch._loader import (
     unsaved_sampler,
     watch_loader,
 )
-from baft_torch._patching import MethodHooks
-from baft_torch._waits import WaitTracker
+from baft_torch._observe.waits import WaitTracker
+from baft_torch._state import rng as _rng
+from baft_torch._state.aux_state import to_tree
+from baft_torch._util.patching import MethodHooks
 from baft_torch.integrations.lightning._support import Warn
 from baftd.checkpoint.serialization.state_tree import encode
 

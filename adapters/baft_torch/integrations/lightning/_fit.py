@@ -12,8 +12,9 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
 
-from baft_torch import Checkpointer, _rng, attach
-from baft_torch._patching import MethodHooks
+from baft_torch import Checkpointer, attach
+from baft_torch._state import rng as _rng
+from baft_torch._util.patching import MethodHooks
 from baft_torch.integrations.lightning._accumulation import ManualAccumulation
 from baft_torch.integrations.lightning._data import TrainingData
 from baft_torch.integrations.lightning._state import TrainerState, limit_reached

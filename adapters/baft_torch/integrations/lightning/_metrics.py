@@ -9,7 +9,7 @@ from typing import Any
 
 import torch
 
-from baft_torch._patching import MethodHooks
+from baft_torch._util.patching import MethodHooks
 from baft_torch.integrations.lightning._support import Warn
 
 __all__ = ["MetricState"]

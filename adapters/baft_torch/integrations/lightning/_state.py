@@ -15,11 +15,11 @@ from typing import Any
 
 import torch
 
-from baft_torch import _rng
-from baft_torch._aux_state import to_tree, walk_values
-from baft_torch._patching import MethodHooks
-from baft_torch._state import LARGE_BUFFER
-from baft_torch._tensors import local_tensor
+from baft_torch._device.tensors import local_tensor
+from baft_torch._state import rng as _rng
+from baft_torch._state.aux_state import to_tree, walk_values
+from baft_torch._state.state import LARGE_BUFFER
+from baft_torch._util.patching import MethodHooks
 from baft_torch.integrations.lightning._components import ComponentState
 from baft_torch.integrations.lightning._data import TrainingData
 from baft_torch.integrations.lightning._metrics import MetricState

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from baft_torch._group import new_session
+from baft_torch._dist.group import new_session
 from baft_torch.integrations.megatron._checkpointer import MegatronCheckpointer
 from baft_torch.integrations.megatron._optimizer import OptimizerParts
 from baft_torch.integrations.megatron._state import MegatronState, unwrap_chunks

@@ -13,12 +13,12 @@ from megatron.core.tensor_parallel.random import get_cuda_rng_tracker
 
 from baft_client.session import Session
 from baft_client.source import Resumed
-from baft_torch._aux_state import from_tree, to_tree
 from baft_torch._checkpointer import Checkpointer, describe_rank
-from baft_torch._device_reads import DeviceReads
-from baft_torch._extra import ExtraState
-from baft_torch._patching import patch_attribute
-from baft_torch._unwrap import unwrap_optimizers
+from baft_torch._device.device_reads import DeviceReads
+from baft_torch._state.aux_state import from_tree, to_tree
+from baft_torch._state.extra import ExtraState
+from baft_torch._state.unwrap import unwrap_optimizers
+from baft_torch._util.patching import patch_attribute
 from baft_torch.integrations.megatron._optimizer import OptimizerParts
 from baft_torch.integrations.megatron._pipeline import ScheduleObserver
 from baft_torch.integrations.megatron._state import FlattenedShard, MegatronState

@@ -12,8 +12,8 @@ from megatron.core.pipeline_parallel import schedules
 from megatron.core.pipeline_parallel.p2p_communication import P2PCommunicator
 
 from baft_client.session import Session
-from baft_torch._patching import patch_attribute
-from baft_torch._waits import WaitTracker
+from baft_torch._observe.waits import WaitTracker
+from baft_torch._util.patching import patch_attribute
 from baftd.errors import UsageError
 from baftd.pipeline.events import EventKind
 

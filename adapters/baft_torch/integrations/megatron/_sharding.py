@@ -12,8 +12,8 @@ import torch
 from megatron.core.dist_checkpointing.dict_utils import nested_values
 from megatron.core.dist_checkpointing.mapping import ShardedTensor, ShardedTensorFactory
 
-from baft_torch._layout import ShardSpec
-from baft_torch._placements import Chunk
+from baft_torch._layout.layout import ShardSpec
+from baft_torch._layout.placements import Chunk
 from baftd.checkpoint.sharding.ranges import Box, flat_boxes, volume
 
 __all__ = ["NotReshardableError", "describe_tensor", "flat_shard_spec", "global_name"]

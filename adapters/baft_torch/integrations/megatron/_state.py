@@ -21,13 +21,13 @@ from megatron.core.distributed.data_parallel_base import _BaseDataParallel
 from megatron.core.transformer.module import Float16Module
 from torch import nn
 
-from baft_torch._device_reads import DeviceReads
-from baft_torch._items import TensorItem
-from baft_torch._layout import JobLayout, ShardSpec, TensorOrigin, unsharded
-from baft_torch._models import ModelTree, NamedTensor
-from baft_torch._placements import Chunk
-from baft_torch._restore import owner_of
-from baft_torch._state import TrainingState
+from baft_torch._device.device_reads import DeviceReads
+from baft_torch._layout.layout import JobLayout, ShardSpec, TensorOrigin, unsharded
+from baft_torch._layout.placements import Chunk
+from baft_torch._restore.restore import owner_of
+from baft_torch._state.items import TensorItem
+from baft_torch._state.models import ModelTree, NamedTensor
+from baft_torch._state.state import TrainingState
 from baft_torch.integrations.megatron._optimizer import FlatShard, OptimizerParts
 from baft_torch.integrations.megatron._sharding import (
     NotReshardableError,

@@ -12,7 +12,7 @@ from typing import Any
 from transformers import TrainerCallback
 
 from baft_torch import Checkpointer
-from baft_torch._patching import MethodHooks
+from baft_torch._util.patching import MethodHooks
 from baft_torch.integrations.transformers._run import BatchSizeFoundError, Options, TrainingRun
 from baft_torch.integrations.transformers._support import check_configuration
 from baftd.errors import UsageError

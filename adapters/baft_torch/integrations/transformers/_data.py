@@ -13,9 +13,9 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset
 from transformers import Trainer
 
-from baft_torch import _rng
-from baft_torch._batches import batch_digest
-from baft_torch._loader import base_loader, generators_of
+from baft_torch._data.batches import batch_digest
+from baft_torch._data.loader import base_loader, generators_of
+from baft_torch._state import rng as _rng
 from baftd.checkpoint.serialization.state_tree import encode
 
 __all__ = ["DataPosition"]

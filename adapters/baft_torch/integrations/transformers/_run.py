@@ -16,7 +16,7 @@ from typing import Any
 from transformers.trainer_utils import has_length
 
 import baft_torch
-from baft_torch._unwrap import unwrap_optimizers
+from baft_torch._state.unwrap import unwrap_optimizers
 from baft_torch.integrations import deepspeed
 from baft_torch.integrations.transformers._data import DataPosition
 from baft_torch.integrations.transformers._state import LoopState

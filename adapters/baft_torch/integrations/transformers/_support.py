@@ -9,7 +9,7 @@ from typing import Any
 
 import transformers
 
-from baft_torch._patching import MethodHooks
+from baft_torch._util.patching import MethodHooks
 from baftd.errors import UsageError
 
 __all__ = ["check_configuration", "check_loop_attributes", "check_trainer", "override"]

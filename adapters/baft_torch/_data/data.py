@@ -1,0 +1,173 @@
+"""The data position of a job: from `attach(dataloader=)`, from `ckpt.batches()`, or both."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from typing import TYPE_CHECKING, Any
+
+from torch.utils.data import DataLoader
+
+from baft_client.adapter.epoch_loop import is_epoch_name
+from baft_torch._data.batches import BatchCursor
+from baft_torch._data.loader import (
+    USE_BATCHES,
+    LoaderState,
+    base_loader,
+    stream_is_stateless,
+    unsaved_sampler,
+    watch_loader,
+)
+from baft_torch._state.aux_state import walk_values
+from baft_torch._util.resume_step import ResumeStep
+from baftd.errors import UsageError
+
+if TYPE_CHECKING:
+    from baft_torch._observe.waits import WaitTracker
+
+__all__ = ["DataState"]
+
+
+class DataState:
+    """Saves and restores the data position. `batches()` takes over an attached loader that is passed to it."""
+
+    def __init__(self, loader: Any, warn: Callable[[str, str], None]) -> None:
+        """Wrap the attached loader, if any. Raises UsageError if its position cannot be saved."""
+        self._loader = loader
+        self._warn = warn
+        self._needs_batches = isinstance(loader, DataLoader) and not hasattr(loader, "state_dict")
+        self.attached = None if loader is None or self._needs_batches else LoaderState(loader)
+        self.cursor = BatchCursor(warn)
+        self._started_early = False
+        self._checked = False
+        self._loaded: Mapping[str, Any] = {}
+        self._resumed_step = 0
+        self._unwatch: dict[bool, Callable[[], None]] = {}
+
+    def watch(self, waits: WaitTracker, loader: Any = None) -> None:
+        """Copy snapshots while training waits for `loader`, by default the attached one."""
+        attached = loader is None or loader is self._loader
+        if attached in self._unwatch:
+            self._unwatch[attached]()
+        self._unwatch[attached] = watch_loader(self._loader if attached else loader, waits)
+
+    def close(self) -> None:
+        """Remove all hooks from the loaders."""
+        self.cursor.close()
+        if self.attached is not None:
+            self.attached.remove_iter_hook()
+            self.attached.skip_empty_pass = None
+        while self._unwatch:
+            self._unwatch.popitem()[1]()
+        self.attached = self._loader = None  # do not keep the loader's workers alive
+
+    def batches(self, loader: Any, epochs: int, waits: WaitTracker) -> Iterator[Any]:
+        """Validate the arguments of `ckpt.batches()` and return its iterator."""
+        self.cursor.validate(loader, epochs)
+        saved = None
+        if loader is self._loader:
+            if self.attached is not None:
+                self.attached.remove_iter_hook()
+                saved = self._loaded.get("loader", {}).get("position")
+            self.attached, self._needs_batches = None, False
+        if self._resumed_step and not self.cursor.has_position:
+            self.cursor.estimate(loader, self._resumed_step, saved, self._loaded.get("rng", {}))
+        self.watch(waits, loader)
+        return self.cursor.iterate(loader, epochs)
+
+    def step(self) -> None:
+        """Record a step boundary. The first one reports loaders that would not resume."""
+        if not self._checked:
+            self._check()
+            self._checked, self._resumed_step, self._loaded = True, 0, {}
+        self.cursor.step()
+        if self.attached is not None:
+            self.attached.step()
+
+    def _check(self) -> None:
+        if self._needs_batches:
+            raise UsageError(
+                "dataloader is a DataLoader without state_dict and load_state_dict, and the loop iterates over it "
+                "directly, so its position cannot be saved.",
+                hint=f"{USE_BATCHES}.",
+            )
+        problems = []
+        if self.cursor.has_position and self.cursor.loader is None:
+            problems.append("the checkpoint has a data position from ckpt.batches(), which this run has not used")
+        if self.attached is not None:
+            if self._started_early:
+                problems.append("the data loader was iterated before resume(), which makes a restart fail")
+            if (sampler := unsaved_sampler(self._loader)) is not None:
+                problems.append(
+                    f"the data loader's {type(sampler).__name__} has no state_dict(). If its order is random, a "
+                    "restart repeats some samples and skips others"
+                )
+            elif self._has_stateless_stream():
+                problems.append(
+                    "the data loader's IterableDataset has no state_dict(), so a restart may repeat or skip samples"
+                )
+            elif base_loader(self._loader) is not self._loader:
+                problems.append(
+                    "Accelerate's data loader reads ahead, so random transforms differ after a restart, and a loop "
+                    "that saves its own epoch repeats that epoch when resumed at its last batch"
+                )
+        for problem in problems:
+            self._warn("dataloader_not_resumable", f"{problem}. {USE_BATCHES} instead")
+
+    def _has_stateless_stream(self) -> bool:
+        iterator = getattr(self._loader, "_iterator", None)
+        if iterator is None or not hasattr(self._loader, "next_iter_state"):
+            return False
+        return stream_is_stateless(self._loader, iterator.state_dict())
+
+    def state(self) -> dict[str, Any]:
+        """Return the entries for the auxiliary state."""
+        found: dict[str, Any] = {}
+        if self.attached is not None:
+            found["loader"] = self.attached.state()
+        if self.cursor.has_position:
+            found["batches"] = self.cursor.state()
+        return found
+
+    def matches(self, aux_state: Mapping[str, Any]) -> bool:
+        """Return True if the checkpoint and this run agree on whether a loader is attached."""
+        return self.attached is not None if "loader" in aux_state else self.attached is None or "batches" in aux_state
+
+    def load(self, aux_state: Mapping[str, Any], restore_rng: Callable[[], None]) -> None:
+        """Load the entries of `state()`, and call `restore_rng` at the point where the loader needs it."""
+        self._loaded = aux_state
+        if self.attached is not None and "loader" in aux_state:
+            self.attached.load(aux_state["loader"], restore_rng)
+        else:
+            restore_rng()
+        if "batches" in aux_state:
+            self.cursor.load(aux_state["batches"], aux_state.get("rng"))
+
+    def resumed(self, step: int) -> int:
+        """Finish `resume()` and return its result, which is a `ResumeStep` at an epoch's last batch."""
+        self._resumed_step = step
+        attached = self.attached
+        self._started_early = attached is not None and attached.started
+        if attached is None or "loader" not in self._loaded or not attached.at_last_batch(step):
+            return step
+        result = ResumeStep(step)
+        finished = {step // n - 1 for n in attached.steps_per_epoch() if n}
+        # A script that saved the number of the finished epoch re-enters it, whatever else it does with the step.
+        saves_epoch = any(
+            type(value) is int and value in finished and is_epoch_name(path)
+            for path, value in walk_values(self._loaded.get("extra", {}))
+        )
+
+        def skip_empty_pass() -> bool:
+            skip = not saves_epoch and result.advanced_epoch(attached.steps_per_epoch())
+            if skip:
+                effect = "the data loader starts the next epoch. Code after the previous epoch's loop is not run again"
+            else:
+                effect = "the first pass over the data loader may be empty. A loop that counts it as new loses an epoch"
+            self._warn(
+                "resumed_at_epoch_end",
+                f"the checkpoint is at an epoch's last batch, so {effect}. ckpt.batches(loader, epochs) avoids this",
+            )
+            return skip
+
+        attached.skip_empty_pass = skip_empty_pass
+        return result

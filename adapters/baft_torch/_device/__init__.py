@@ -1,0 +1,1 @@
+"""Tensors as bytes, and copies from accelerators."""

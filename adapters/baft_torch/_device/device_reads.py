@@ -1,0 +1,112 @@
+"""Read the device tensors in the auxiliary state without making the host wait.
+
+At the step boundary, each tensor is copied to pinned memory on the compute stream, and the state tree gets a
+placeholder. The session replaces the placeholders once the device has passed the boundary, so checkpoints have none.
+"""
+
+from __future__ import annotations
+
+import weakref
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+
+from baft_client.source import DeferredAuxState
+from baft_torch._device.cuda import raises_degraded
+from baft_torch._device.devices import wait_for_stream
+from baft_torch._util.dtypes import tag_of
+from baftd.checkpoint.serialization.state_tree import TreeTensor
+from baftd.errors import Degraded
+
+__all__ = ["DeviceNumber", "DeviceReads", "PinnedBuffers", "state_dict_of"]
+
+PLACEHOLDER = "baft.pending"
+WAIT_TIMEOUT = 60.0
+
+
+@dataclass(frozen=True)
+class DeviceNumber:
+    """A one-element tensor that is saved as a Python number."""
+
+    tensor: torch.Tensor
+
+
+def state_dict_of(owner: Any) -> Any:
+    """Return `owner.state_dict()`. A GradScaler's has `DeviceNumber`s where the method would call `item()`."""
+    scaler = torch.amp.GradScaler
+    methods = ("state_dict", "get_scale", "_get_growth_tracker")
+    is_plain = isinstance(owner, scaler) and all(getattr(type(owner), m) is getattr(scaler, m) for m in methods)
+    if not is_plain or getattr(owner, "_scale", None) is None:
+        return owner.state_dict()
+    unstarted = object.__new__(type(owner))  # copy.copy() would also call item()
+    vars(unstarted).update(vars(owner), _scale=None, _growth_tracker=None)
+    state = unstarted.state_dict()
+    return state and {
+        **state,
+        "scale": DeviceNumber(owner._scale),
+        "_growth_tracker": DeviceNumber(owner._growth_tracker),
+    }
+
+
+class DeviceReads:
+    """The reads of one snapshot from one device."""
+
+    def __init__(self, device: torch.device) -> None:
+        self.buffers: list[torch.Tensor] = []
+        self._device = device
+
+    def enqueue(self, tensor: torch.Tensor, *, as_number: bool = False) -> dict[str, object] | None:
+        """Start reading a result of `local_tensor`, and return its placeholder. Return None if it must be read now."""
+        if tensor.device != self._device or not tensor.numel():
+            return None
+        try:
+            buffer = torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu", pin_memory=True)
+        except RuntimeError:  # no pinned memory is available
+            return None
+        buffer.copy_(tensor.resolve_conj().resolve_neg().contiguous(), non_blocking=True)
+        self.buffers.append(buffer)
+        # The placeholder must be at least as long as the value, because the slot is chosen by the encoded size.
+        return {PLACEHOLDER: len(self.buffers) - 1, "as_number": as_number, "padding": _to_tree_tensor(buffer)}
+
+    def wrap(self, tree: dict[str, object]) -> dict[str, object] | DeferredAuxState:
+        """Return the auxiliary state to pass to the session for a tree with this object's placeholders."""
+        return DeferredAuxState(tree, self._complete, self._wait) if self.buffers else tree
+
+    def _complete(self, value: Any) -> Any:
+        """Return `value` with the placeholders replaced. Makes no device call."""
+        if type(value) in (list, tuple):
+            return type(value)(map(self._complete, value))
+        if type(value) is not dict:
+            return value
+        if PLACEHOLDER not in value:
+            return {key: self._complete(item) for key, item in value.items()}
+        buffer = self.buffers[value[PLACEHOLDER]]
+        return buffer.item() if value["as_number"] else _to_tree_tensor(buffer)
+
+    @raises_degraded
+    def _wait(self) -> None:
+        if not wait_for_stream(self._device, WAIT_TIMEOUT):
+            raise Degraded(f"{self._device} did not deliver the auxiliary state within {WAIT_TIMEOUT:g} s.")
+
+
+class PinnedBuffers:
+    """Frees the buffers of finished reads on the training thread.
+
+    Freeing a pinned tensor records an event, which the sealing thread must not do during a graph capture.
+    """
+
+    def __init__(self) -> None:
+        self._held: list[tuple[weakref.ref[DeviceReads], list[torch.Tensor]]] = []
+
+    def begin_reads(self, device: torch.device) -> DeviceReads:
+        """Return the reads for a new snapshot."""
+        reads = DeviceReads(device)
+        self._held = [*(each for each in self._held if each[0]() is not None), (weakref.ref(reads), reads.buffers)]
+        return reads
+
+
+def _to_tree_tensor(buffer: torch.Tensor) -> TreeTensor:
+    tag = tag_of(buffer.dtype)
+    assert tag is not None  # local_tensor() rejects unsupported dtypes
+    return TreeTensor(tag, tuple(buffer.shape), buffer.reshape(-1).view(torch.uint8).numpy().tobytes())

@@ -1,0 +1,180 @@
+"""Describe the memory that a tensor occupies, and reject tensors that cannot be saved.
+
+Tensors are copied by address, so each must occupy one dense memory range. A tensor that is dense but not row-major
+(transposed, channels_last) is saved in memory order with its strides. Any other tensor (a slice with gaps, a lazy
+conjugate, a tiled NPU format) is first copied into a staging tensor at the step boundary, which makes it volatile.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from math import prod
+from typing import Any, TypeGuard
+
+import torch
+from torch.nn.parameter import is_lazy
+from torch.utils._python_dispatch import is_traceable_wrapper_subclass
+
+from baft_torch._device.devices import has_private_format
+from baft_torch._util.dtypes import tag_of
+from baftd.errors import UnsupportedTensor
+
+__all__ = [
+    "USE_DEEPSPEED_ATTACH", "MemoryLayout", "collapse_expanded", "freeze_storage", "has_nonzero_gradients", "is_dense",
+    "is_dtensor", "is_sparse", "local_tensor",
+]  # fmt: skip
+
+USE_DEEPSPEED_ATTACH = "Use baft_torch.integrations.deepspeed.attach(engine, job=...)."
+
+
+def _dtensor() -> type[torch.Tensor] | None:
+    if not torch.distributed.is_available():
+        return None
+    from torch.distributed.tensor import DTensor
+
+    return DTensor
+
+
+_DTENSOR = _dtensor()
+_SPARSE_LAYOUTS = frozenset({torch.sparse_coo, torch.sparse_csr, torch.sparse_csc, torch.sparse_bsr, torch.sparse_bsc})
+
+
+def is_dtensor(value: object) -> TypeGuard[Any]:
+    """Return True if `value` is a DTensor. Always False if torch was built without torch.distributed."""
+    return _DTENSOR is not None and isinstance(value, _DTENSOR)
+
+
+def is_sparse(tensor: torch.Tensor) -> bool:
+    """Return True for a tensor in any sparse layout."""
+    return tensor.layout in _SPARSE_LAYOUTS
+
+
+def local_tensor(tensor: torch.Tensor, name: str) -> torch.Tensor:
+    """Return the detached strided tensor that stores `tensor` on this rank: itself, or a DTensor's local shard.
+
+    Raises:
+        UnsupportedTensor: The tensor is not a plain array of elements in memory. The message includes `name`.
+    """
+    if is_lazy(tensor):
+        raise _unsupported(name, "it has no shape yet (a lazy module)", "Run one forward pass before attach().")
+    if hasattr(tensor, "ds_tensor"):
+        raise _unsupported(name, "DeepSpeed ZeRO-3 has partitioned it", USE_DEEPSPEED_ATTACH)
+    if is_dtensor(tensor):
+        tensor = tensor._local_tensor
+    if tensor.is_meta:
+        raise _unsupported(
+            name, "it is on the meta device and has no elements", "Materialize the model with to_empty() first."
+        )
+    if tensor.is_sparse or tensor.layout is not torch.strided:
+        raise _unsupported(name, f"its layout is {str(tensor.layout).removeprefix('torch.')}, not strided")
+    if tensor.is_nested:
+        raise _unsupported(name, "it is a nested tensor")
+    if tensor.is_quantized or tag_of(tensor.dtype) is None:
+        kind = str(tensor.dtype).removeprefix("torch.")
+        raise _unsupported(name, f"its dtype {kind} is quantized, so its bytes alone do not define its values")
+    if is_traceable_wrapper_subclass(tensor):
+        raise _unsupported(name, f"it is a {type(tensor).__name__}, which wraps other tensors")
+    if not _has_storage(tensor):
+        raise _unsupported(name, f"it has no memory on its {tensor.device.type} device (a lazy or fake tensor)")
+    if tensor.numel() and tensor.untyped_storage().nbytes() == 0:
+        raise _unsupported(
+            name,
+            "its storage has been resized to 0 bytes, as FSDP1 does between uses",
+            "Use fully_shard (FSDP2).",
+        )
+    return tensor.detach()
+
+
+def _has_storage(tensor: torch.Tensor) -> bool:
+    try:
+        storage = tensor.untyped_storage()
+        return storage.device.type != "meta" and bool(storage.data_ptr() or not storage.nbytes())
+    except RuntimeError:
+        return False
+
+
+def _unsupported(name: str, reason: str, hint: str = "") -> UnsupportedTensor:
+    return UnsupportedTensor(
+        f"tensor {name!r} cannot be saved as raw bytes: {reason}.",
+        hint=hint or "Store its components as plain tensors or, if it is constant, make it a non-persistent buffer.",
+    )
+
+
+def is_dense(tensor: torch.Tensor) -> bool:
+    """Return True if the elements fill one memory range without gaps or overlap, in any order."""
+    if tensor.numel() == 0:
+        return True
+    expected = 1
+    for stride, size in sorted(zip(tensor.stride(), tensor.shape, strict=True)):
+        if size == 1:
+            continue
+        if stride != expected:
+            return False
+        expected *= size
+    return True
+
+
+def collapse_expanded(tensor: torch.Tensor, name: str) -> torch.Tensor:
+    """Return `tensor` with each expanded dimension (stride 0) narrowed to one element.
+
+    Raises UnsupportedTensor if elements still overlap, because writing them back would be undefined.
+    """
+    for dim, (stride, size) in enumerate(zip(tensor.stride(), tensor.shape, strict=True)):
+        if stride == 0 and size > 1:
+            tensor = tensor.narrow(dim, 0, 1)
+    if tensor.numel() and not is_dense(tensor):
+        reach = 0  # elements reachable by the dimensions so far, in order of stride
+        for stride, size in sorted(zip(tensor.stride(), tensor.shape, strict=True)):
+            if size > 1 and stride <= reach:
+                raise _unsupported(name, f"its elements overlap in memory (strides {tuple(tensor.stride())})")
+            reach += stride * (size - 1)
+    return tensor
+
+
+@dataclass(frozen=True)
+class MemoryLayout:
+    """The layout of a tensor's elements in memory."""
+
+    dtype: str
+    shape: tuple[int, ...]
+    strides: tuple[int, ...] | None
+    """Strides in elements, or None if the tensor is row-major."""
+    nbytes: int
+    staged: bool
+    """True if the bytes in memory are not the tensor's elements, so it is copied via a row-major staging tensor."""
+
+    @classmethod
+    def from_tensor(cls, tensor: torch.Tensor, name: str) -> MemoryLayout:
+        """Describe a result of `local_tensor`. Raise UnsupportedTensor if its elements overlap."""
+        tag = tag_of(tensor.dtype)
+        assert tag is not None, name  # local_tensor() rejects unsupported dtypes
+        view = collapse_expanded(tensor, name)
+        shape = tuple(view.shape)
+        nbytes = prod(shape) * view.element_size()
+        if view.is_conj() or view.is_neg() or not is_dense(view) or has_private_format(view):
+            return cls(tag, shape, None, nbytes, staged=True)
+        return cls(tag, shape, None if view.is_contiguous() else tuple(view.stride()), nbytes, staged=False)
+
+
+def freeze_storage(tensor: torch.Tensor) -> None:
+    """Make a CPU tensor's storage non-resizable, so that `resize_` raises RuntimeError.
+
+    Resizing a storage while the copy engine reads it by pointer would crash the trainer. torch sets this flag when
+    NumPy shares the memory, which is the only way to set it from Python.
+    """
+    if tensor.device.type == "cpu" and tensor.untyped_storage().resizable():
+        torch.empty(0, dtype=torch.uint8, device="cpu").set_(tensor.untyped_storage()).numpy()
+
+
+def has_nonzero_gradients(optimizer: Any, *, assume_on_device: bool = False) -> bool:
+    """Return True if a parameter of `optimizer` has a nonzero gradient on this rank. Does not communicate.
+
+    Reading a gradient on an accelerator makes the host wait. With `assume_on_device`, it counts as nonzero instead.
+    """
+    grads = (param.grad for group in optimizer.param_groups for param in group["params"])
+    return any(grad is not None and _is_nonzero(grad, assume_on_device) for grad in grads)
+
+
+def _is_nonzero(grad: torch.Tensor, assume_on_device: bool) -> bool:
+    local = grad._local_tensor if is_dtensor(grad) else grad
+    return local.layout is not torch.strided or (assume_on_device and not local.is_cpu) or bool(local.count_nonzero())

@@ -1,0 +1,1 @@
+"""How each tensor is sharded and replicated across ranks."""

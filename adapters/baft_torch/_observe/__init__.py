@@ -1,0 +1,1 @@
+"""Hooks that observe optimizer updates, pipeline operations and waits."""

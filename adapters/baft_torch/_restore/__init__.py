@@ -1,0 +1,1 @@
+"""Loading a checkpoint into live objects, with or without resharding."""

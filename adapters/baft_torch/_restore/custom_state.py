@@ -1,0 +1,261 @@
+"""Compare the registered tensors with each object's own `state_dict()`, and save whatever they omit.
+
+The adapter reads parameters, buffers and `optimizer.state` directly, because calling `state_dict()` at every step is
+slow. That misses entries added by an overridden `state_dict()` or a hook, and the state of optimizer wrappers. Such
+entries are saved as auxiliary state. Objects without them cost nothing per step.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container, Iterator, Mapping
+from contextlib import ExitStack
+from typing import Any
+
+import torch
+
+from baft_torch._device.device_reads import DeviceReads, state_dict_of
+from baft_torch._device.tensors import USE_DEEPSPEED_ATTACH, is_dtensor, is_sparse
+from baft_torch._restore.restore import preserve_containers, undo_casts
+from baft_torch._state.aux_state import from_tree, to_tree, walk_values
+from baft_torch._state.state import LARGE_BUFFER, TrainingState
+from baft_torch._state.unwrap import OptimizerSet, is_zero
+from baftd.checkpoint.serialization.state_tree import encode
+from baftd.errors import StateTreeError, UnsupportedTensor, UsageError
+
+__all__ = ["CustomState"]
+
+_STANDARD_KEYS = frozenset({"state", "param_groups"})
+
+
+class CustomState:
+    """State of the attached models, optimizers and wrappers that is outside the registered tensors."""
+
+    def __init__(self, state: TrainingState, optimizers: OptimizerSet, warn: Callable[[str, str], None]) -> None:
+        """Record the attached objects. Raise UsageError for a wrapper whose `state_dict()` cannot be restored."""
+        for wrapper in optimizers.wrappers:
+            if _is_deepspeed(wrapper) and not isinstance(wrapper, torch.optim.Optimizer):
+                raise UsageError(
+                    f"optimizer is DeepSpeed's {type(wrapper).__name__}, whose state baft_torch.attach() cannot save.",
+                    hint=USE_DEEPSPEED_ATTACH,
+                )
+        self._state = state
+        self._warn = warn
+        self._models = state.models.roots
+        self._wrappers = {f"wrapper.{i}": each for i, each in enumerate(optimizers.wrappers)}
+        self._trees = {f"optim.{tree.index}": tree for tree in state.optimizers if not tree.is_wrapper}
+        # ZeroRedundancyOptimizer.state_dict() needs a collective; its local optimizer's does not.
+        local = {name: t.optimizer.optim if is_zero(t.optimizer) else t.optimizer for name, t in self._trees.items()}
+        self._objects: dict[str, Any] = {**self._models, **local, **self._wrappers}
+        self._initial = {name: dict(vars(each)) for name, each in self._wrappers.items()}
+        self._skipped_keys: dict[str, set[Any]] = {}
+        """For each object with custom entries, the `state_dict()` keys that are not saved here."""
+        self._registered: set[int] = set()
+
+    def check(self) -> None:
+        """Find the `state_dict()` entries that the registered tensors omit. Call after every registration."""
+        self._registered = {_storage(item.local) for item in self._state.items}
+        for tree in self._state.optimizers:
+            self._registered.update(_storage(t) for t in _tensors(tree.state) if tree.is_opaque or is_sparse(t))
+        if any(_is_deepspeed(model) and hasattr(model, "global_steps") for model in self._models.values()):
+            self._warn(
+                "state_not_saved",
+                "the DeepSpeed engine's step counters, LR scheduler, loss scale and accumulated gradients are not "
+                f"saved by baft_torch.attach(). {USE_DEEPSPEED_ATTACH}",
+            )
+        self._skipped_keys = {}
+        for name in self._objects:
+            entries = self._try_state_dict(name)
+            if name in self._models:
+                omitted = [key for key in entries if not self._state.models.is_saved(name, str(key))]
+                omitted = [key for key in omitted if not self._is_registered(entries[key])]
+            else:
+                omitted = [key for key in entries if not self._is_optimizer_state(key, entries[key])]
+            omitted = self._savable(name, {key: entries[key] for key in omitted}) if omitted else []
+            if omitted or (name in self._trees and entries and set(entries) != _STANDARD_KEYS):
+                self._skipped_keys[name] = set(entries) - set(omitted)
+
+    def _try_state_dict(self, name: str) -> dict[Any, Any]:
+        owner = self._objects[name]
+        inherited = getattr(type(owner), "state_dict", None) in (None, torch.optim.Optimizer.state_dict)
+        if name in self._wrappers and (inherited or any(is_zero(t.optimizer) for t in self._trees.values())):
+            return {}
+        try:
+            return self._state_dict(name)
+        except Exception as error:  # noqa: BLE001  user code that snapshots do not depend on
+            self._warn(
+                "state_not_checked",
+                f"{type(owner).__name__}.state_dict() raised {error!r}, so the checkpoint was not compared with it",
+            )
+            return {}
+
+    def _state_dict(self, name: str) -> dict[Any, Any]:
+        entries = self._objects[name].state_dict()
+        return entries if isinstance(entries, dict) else {None: entries}
+
+    def _is_registered(self, value: object) -> bool:
+        storages = {_storage(tensor) for tensor in _tensors(value)}
+        return bool(storages) and storages <= self._registered
+
+    def _is_optimizer_state(self, key: object, value: object) -> bool:
+        """Return True if an entry only repeats the state or options of the attached optimizers."""
+        if key == "param_groups":
+            return True
+        if key == "state":
+            return all(_storage(tensor) in self._registered for tensor in _tensors(value))
+        if isinstance(value, dict):
+            return bool(value) and all(self._is_optimizer_state(*item) for item in value.items())
+        if isinstance(value, list | tuple):
+            return bool(value) and all(self._is_optimizer_state(None, item) for item in value)
+        return self._is_registered(value)
+
+    def _savable(self, name: str, omitted: dict[Any, Any]) -> list[Any]:
+        """Return the keys to save, and warn about the others and about large entries."""
+        owner = type(self._objects[name]).__name__
+        if sum(t.numel() * t.element_size() for t in _tensors(omitted)) > LARGE_BUFFER:
+            # Tensors that differ between two calls are computed (cast, merged), normally from registered ones.
+            again = self._state_dict(name)
+            live = {_storage(tensor) for tensor in _tensors(again)}
+            keys = [key for key, value in omitted.items() if all(_storage(t) in live for t in _tensors(value))]
+            if any(_tensors(omitted[key]) for key in keys):
+                self._warn(
+                    "large_custom_state",
+                    f"{owner}.state_dict() has large tensors that are not parameters, buffers or optimizer state "
+                    f"({keys[:5]}); training waits while they are copied",
+                )
+        else:
+            keys = list(omitted)
+        keys = [key for key in keys if _is_data(omitted[key])]
+        if unsaved := [key for key in omitted if key not in keys]:
+            self._warn(
+                "state_not_saved",
+                f"{len(unsaved)} entries of {owner}.state_dict() are not saved ({unsaved[:5]}): they are large "
+                "computed copies or not plain data. A resume is exact only if they are constant or derived from saved "
+                "state; otherwise store their contents in buffers",
+            )
+        return keys
+
+    def state(self, reads: DeviceReads | None = None) -> dict[str, Any]:
+        """Return the custom state by object. It is empty for ordinary models and optimizers."""
+        found: dict[str, Any] = {}
+        for name, skipped in self._skipped_keys.items():
+            entries = {key: value for key, value in self._state_dict(name).items() if key not in skipped}
+            found[name] = {"entries": to_tree(entries, name, reads)}
+        for name in self._wrappers:
+            if attributes := dict(self._attributes(name, reads)):
+                found.setdefault(name, {})["attributes"] = attributes
+        return found
+
+    def _attributes(self, name: str, reads: DeviceReads | None) -> Iterator[tuple[str, object]]:
+        """Yield a wrapper's GradScaler and, unless its `state_dict()` has entries of its own, its data attributes."""
+        wrapper, initial = self._wrappers[name], self._initial[name]
+        for key, value in vars(wrapper).items():
+            if isinstance(value, torch.amp.GradScaler):
+                yield key, {"scaler": to_tree(state_dict_of(value), f"{name}.{key}", reads)}
+            elif name in self._skipped_keys or key in ("param_groups", "defaults"):
+                continue
+            elif value is None or isinstance(value, int | float | str):
+                if key not in initial or value is not initial[key]:  # an unchanged value is configuration
+                    yield key, {"value": value}
+            elif any(value is tree.state for tree in self._state.optimizers) or not _is_state(value, self._registered):
+                continue
+            elif isinstance(value, dict) and isinstance(next(iter(value)), torch.Tensor):
+                names = {id(param): each for each, param in self._params().items()}
+                yield key, {"by_param": to_tree({names[id(p)]: v for p, v in value.items()}, f"{name}.{key}", reads)}
+            else:
+                yield key, {"value": to_tree(value, f"{name}.{key}", reads)}
+
+    def _params(self) -> dict[str, torch.Tensor]:
+        return {tree.prefix + name: param for tree in self._state.optimizers for name, param in tree.params}
+
+    def prepare_load(self, saved: Container[str]) -> None:
+        """Mark the optimizers whose `load_state_dict()` needs custom entries. Call before loading tensors."""
+        for name, tree in self._trees.items():
+            tree.custom_format = name in saved and not is_zero(tree.optimizer)
+
+    def load(self, saved: Mapping[str, Any]) -> None:
+        """Restore the result of `state()`. Call after loading tensors."""
+        for name, parts in saved.items():
+            if name not in self._objects:
+                self._warn("state_not_loaded", f"the checkpoint has custom state of {name}, which is not attached")
+                continue
+            if "entries" in parts:
+                self._load_entries(name, parts["entries"])
+            for key, value in from_tree(parts.get("attributes", {})).items():
+                self._load_attribute(self._objects[name], key, value)
+
+    def _load_entries(self, name: str, saved: Mapping[Any, Any]) -> None:
+        entries = self._state_dict(name)
+        changed = [key for key in saved if key not in entries or encode(to_tree(entries[key])) != encode(saved[key])]
+        if not changed and name not in self._trees:
+            return
+        for key in changed:
+            entries[key] = _copy_into(entries.get(key), from_tree(saved[key]))
+        trees = self._state.optimizers
+        exact = [{p: dict(tree.state[p]) for _, p in tree.params if p in tree.state} for tree in trees]
+        with ExitStack() as stack:
+            for tree in trees:
+                stack.enter_context(preserve_containers(tree.optimizer))
+            self._objects[name].load_state_dict(entries.get(None, entries))
+        for tree, values in zip(trees, exact, strict=True):
+            undo_casts(tree.state, values)
+
+    def _load_attribute(self, wrapper: Any, key: str, saved: Mapping[str, Any]) -> None:
+        live = getattr(wrapper, key, None)
+        if "scaler" in saved:
+            if live is not None and saved["scaler"]:
+                live.load_state_dict(saved["scaler"])
+        elif "by_param" in saved:
+            params = self._params()
+            setattr(wrapper, key, _copy_into(live, {params[name]: v for name, v in saved["by_param"].items()}))
+        else:
+            setattr(wrapper, key, _copy_into(live, saved["value"]))
+
+
+def _is_deepspeed(value: object) -> bool:
+    return any(kind.__module__.startswith("deepspeed.") for kind in type(value).__mro__)
+
+
+def _tensors(value: object) -> list[torch.Tensor]:
+    return [item for _, item in walk_values(value) if isinstance(item, torch.Tensor)]
+
+
+def _storage(tensor: torch.Tensor) -> int:
+    """Return a key that is equal for views of the same memory."""
+    local = tensor._local_tensor if is_dtensor(tensor) else tensor
+    try:
+        return int(local.untyped_storage().data_ptr())
+    except RuntimeError:  # sparse tensors and wrapper subclasses have no storage
+        return id(local)
+
+
+def _is_data(value: object) -> bool:
+    try:
+        encode(to_tree(value))
+    except (StateTreeError, UnsupportedTensor):
+        return False
+    return True
+
+
+def _is_state(value: object, registered: Container[int]) -> bool:
+    """Return True if `value` holds only plain data, some of which is not a registered tensor."""
+    leaves = [item for _, item in walk_values(value) if not isinstance(item, dict | list | tuple | None)]
+    return all(isinstance(item, torch.Tensor | int | float | str) for item in leaves) and any(
+        not isinstance(item, torch.Tensor) or _storage(item) not in registered for item in leaves
+    )
+
+
+def _copy_into(live: Any, saved: Any) -> Any:
+    """Return `saved`, reusing the tensors and dicts of `live` so that views, DTensors and defaultdicts survive."""
+    if isinstance(live, torch.Tensor) and isinstance(saved, torch.Tensor) and not is_sparse(saved):
+        local = live._local_tensor if is_dtensor(live) else live
+        if (local.shape, local.dtype, local.layout) == (saved.shape, saved.dtype, saved.layout):
+            local.detach().copy_(saved)
+            return live
+    elif isinstance(live, dict) and isinstance(saved, dict):
+        items = {key: _copy_into(live.get(key), item) for key, item in saved.items()}
+        live.clear()
+        live.update(items)
+        return live
+    elif isinstance(live, list | tuple) and type(live) is type(saved) and len(live) == len(saved):
+        return type(live)(map(_copy_into, live, saved))
+    return saved

@@ -1,0 +1,141 @@
+"""Detect, in the first run, scripts whose restart would fail or continue with different state."""
+
+from __future__ import annotations
+
+import copy
+import inspect
+from collections import defaultdict, deque
+from collections.abc import Iterator, Mapping, Sequence
+from enum import Enum
+from typing import Any
+
+import numpy as np
+import torch
+
+from baft_torch._device.tensors import is_dtensor
+from baft_torch._restore.restore import model_items
+from baft_torch._state.aux_state import from_tree, to_tree, walk_values
+from baft_torch._state.schedulers import live_schedulers, saved_schedulers
+from baft_torch._state.state import LARGE_BUFFER, TrainingState
+from baftd.checkpoint.serialization.state_tree import decode, encode
+
+__all__ = ["RestartChecks"]
+
+_DATA = (type(None), int, float, str, bytes, dict, list, tuple, set, deque, Enum, np.ndarray, np.generic, torch.Tensor)
+
+
+class RestartChecks:
+    """Compares the training state with the state at `resume()`, which is what a restart loads into."""
+
+    def __init__(self, state: TrainingState, extra: Mapping[str, Any], optimizers: Sequence[Any]) -> None:
+        self._state = state
+        self._extra = extra
+        self._optimizers = optimizers
+        self._structure = self._read_structure()
+        self._probes = {name: probe for name, value in extra.items() if (probe := _isolated_copy(value)) is not None}
+        self._scheduled_groups = -1
+
+    def _read_structure(self) -> dict[str, str]:
+        found = {name: f"{i.entry.dtype}{list(i.extent.shape)}" for name, i in model_items(self._state).items()}
+        for tree in self._state.optimizers:
+            for g, names in enumerate(tree.group_param_names):
+                found[f"{tree.prefix}param_groups[{g}]"] = f"{len(names)} parameters"
+        return found
+
+    def schedulers(self) -> Iterator[tuple[str, str]]:
+        """Yield (event, message) for unsaved schedulers. Repeats the slow search only if a scheduler was added."""
+        count = sum("initial_lr" in group for tree in self._state.optimizers for group in tree.optimizer.param_groups)
+        if count == self._scheduled_groups:
+            return
+        self._scheduled_groups = count
+        saved = saved_schedulers(self._extra, self._optimizers).values()
+        if names := sorted({type(each).__name__ for each in live_schedulers(self._optimizers) if each not in saved}):
+            yield (
+                "scheduler_not_saved",
+                f"the LR scheduler {', '.join(names)} drives an attached optimizer but is not saved, so its schedule "
+                "starts over after a restart. Pass the scheduler itself to attach(extra={'scheduler': scheduler}), "
+                "under a new job name if this job already has checkpoints",
+            )
+
+    def structure(self) -> Iterator[tuple[str, str]]:
+        """Yield (event, message) if tensors or parameter groups were added, removed or resized since `resume()`."""
+        before, now = self._structure, self._read_structure()
+        changes = [
+            f"{name}: {before.get(name, 'absent')} -> {now.get(name, 'absent')}"
+            for name in {**before, **now}
+            if before.get(name) != now.get(name)
+        ]
+        if changes:
+            yield (
+                "structure_changed",
+                f"the model or optimizer changed after resume() ({'; '.join(changes[:5])}). A restart fails unless the "
+                "script builds the same structure before attach(). Create these tensors and groups up front, and "
+                "register caches with persistent=False",
+            )
+
+    def extras(self, saved: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+        """Yield (event, message) for values in `extra` that would not be restored from `saved` as they are now."""
+        for name, value in self._extra.items():
+            if isinstance(value, dict):
+                for path, item in walk_values(dict(value), f"extra.{name}"):
+                    if change := _type_change(item):
+                        yield "extra_not_restorable", f"{path} {change}"
+            elif problem := self._try_load(name, saved[name]):
+                yield (
+                    "extra_not_restorable",
+                    f"extra.{name} would not survive a restart: {type(value).__name__}.load_state_dict() {problem}. "
+                    "It must restore the result of state_dict() into a newly constructed object",
+                )
+
+    def _try_load(self, name: str, saved: Any) -> str:
+        """Load `saved` into a copy of the object as it was at `resume()`. Return the problem, if any."""
+        data = encode(saved)
+        try:
+            load = self._extra[name].load_state_dict
+            if inspect.ismethod(load):
+                inspect.signature(load).bind(saved)
+            if name not in self._probes:
+                return ""
+            probe = _isolated_copy(self._probes[name])
+            probe.load_state_dict(from_tree(decode(data)))
+            return "" if encode(to_tree(probe.state_dict())) == data else "does not restore the saved values"
+        except Exception as error:  # noqa: BLE001  user code; the caller reports it
+            return f"raises {error!r}"
+
+
+def _isolated_copy(value: Any) -> Any:
+    """Copy a small object that holds only data. Return None if loading into a copy could affect training."""
+    kind: Any = type(value)
+    if kind.__new__ is not object.__new__ or hasattr(kind, "__del__") or not hasattr(value, "__dict__"):
+        return None
+    items = [item for _, item in walk_values(vars(value))]
+    arrays = [item for item in items if isinstance(item, torch.Tensor | np.ndarray)]
+    if not all(isinstance(item, _DATA) for item in items) or any(map(_is_special_tensor, arrays)):
+        return None
+    if not vars(value) or sum(each.nbytes for each in arrays) > LARGE_BUFFER:
+        return None
+    probe = object.__new__(kind)
+    try:
+        vars(probe).update(copy.deepcopy(vars(value)))
+    except (TypeError, RuntimeError):  # a set or deque holds something that cannot be copied
+        return None
+    return probe
+
+
+def _is_special_tensor(value: object) -> bool:
+    return isinstance(value, torch.Tensor) and (
+        type(value) is not torch.Tensor or value.requires_grad or value.layout is not torch.strided
+    )
+
+
+def _type_change(value: object) -> str:
+    """Describe how a value in an `extra` dict differs after a resume, and what to do about it."""
+    if isinstance(value, torch.Generator):
+        return "is a Generator and is restored as a tensor. Pass it directly: extra={'generator': generator}"
+    if isinstance(value, Enum):
+        return "is an Enum member and is restored as its value. Store member.value instead"
+    if isinstance(value, defaultdict):
+        return "is a defaultdict and is restored as a dict. Pass it directly: extra={'name': the_defaultdict}"
+    if isinstance(value, torch.nn.Parameter) or is_dtensor(value):
+        return f"is a {type(value).__name__} and is restored as a new plain tensor. Register it in an attached module"
+    return ""

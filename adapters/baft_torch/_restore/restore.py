@@ -1,0 +1,562 @@
+"""Load a verified shard into live models and optimizers, in place.
+
+The saved and live states are compared first, so all mismatches are reported together and before any tensor is modified.
+Missing optimizer state is created by the optimizer's own `load_state_dict`, from new tensors that already hold the
+saved bytes. This needs no dummy update and leaves no reference to the shard's memory.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any, Protocol
+
+import numpy as np
+import numpy.typing as npt
+import torch
+from torch.autograd.graph import increment_version
+
+from baft_torch._device.tensors import collapse_expanded, is_dtensor, local_tensor
+from baft_torch._layout.layout import unregistered_chunks
+from baft_torch._state.aux_state import KIND, from_tree
+from baft_torch._state.optimizers import OptimizerTree
+from baft_torch._state.state import TensorItem, TrainingState
+from baft_torch._util.dtypes import dtype_of
+from baftd.checkpoint.serialization.shard import TensorEntry
+from baftd.checkpoint.sharding.ranges import row_major_strides
+from baftd.errors import FormatError, ModelMismatch
+
+__all__ = [
+    "ShardSource",
+    "decode_placement",
+    "find_mismatches",
+    "install",
+    "load",
+    "model_items",
+    "owner_of",
+    "preserve_containers",
+    "undo_casts",
+    "with_tensors",
+]  # fmt: skip
+
+
+class ShardSource(Protocol):
+    """The part of `baft_client.restore.shard_reader.ShardReader` that this module uses."""
+
+    @property
+    def entries(self) -> Mapping[str, TensorEntry]:
+        """Return the saved tensor entries by name."""
+
+    @property
+    def small(self) -> Any:
+        """Return the decoded auxiliary state."""
+
+    def copy_into(self, name: str, address: int, nbytes: int) -> None:
+        """Copy a tensor's bytes to `address`, verifying them during the copy."""
+
+    def array(self, name: str) -> npt.NDArray[np.uint8]:
+        """Return a new, verified copy of a tensor's bytes."""
+
+
+@dataclass(frozen=True)
+class _SavedChunks:
+    """The saved entries of one tensor.
+
+    There is usually one, and several if the rank held disjoint ranges of the global tensor. The local tensor
+    concatenates them along dimension 0.
+    """
+
+    entries: tuple[tuple[str, TensorEntry], ...]
+    """(stored name, entry) pairs, sorted by range."""
+
+    @property
+    def first(self) -> TensorEntry:
+        """Return the first entry. All entries have its dtype, and its shape except in dimension 0."""
+        return self.entries[0][1]
+
+    @property
+    def shape(self) -> tuple[int, ...]:
+        """Return the shape of the local tensor."""
+        if len(self.entries) == 1:
+            return self.first.shape
+        return (sum(entry.shape[0] for _, entry in self.entries), *self.first.shape[1:])
+
+    def entry_for(self, row: TensorItem) -> tuple[str, TensorEntry]:
+        """Return the stored name and entry for one chunk of a live tensor that has the same chunks."""
+        if len(self.entries) == 1:
+            return self.entries[0]
+        return next(each for each in self.entries if each[1].ranges == row.entry.ranges)
+
+    def ordered_like(self, param: TensorItem | None) -> _SavedChunks:
+        """Return the entries in the order in which the parameter's local tensor stores the same ranges."""
+        order = [] if param is None else [row.entry.ranges for row in param.siblings]
+        if len(self.entries) == 1 or {entry.ranges for _, entry in self.entries} != set(order):
+            return self
+        return _SavedChunks(tuple(sorted(self.entries, key=lambda each: order.index(each[1].ranges))))
+
+
+@dataclass(frozen=True)
+class _SavedTensors:
+    """The saved model and optimizer tensors, by name and by alias."""
+
+    image: ShardSource
+    tensors: dict[str, _SavedChunks]
+
+    @classmethod
+    def from_shard(cls, image: ShardSource) -> _SavedTensors:
+        found: dict[str, list[tuple[str, TensorEntry]]] = {}
+        for stored, entry in image.entries.items():
+            for name in (entry.name, *entry.aliases):
+                found.setdefault(name, []).append((stored, entry))
+        return cls(
+            image, {n: _SavedChunks(tuple(sorted(e, key=lambda each: each[1].ranges or ()))) for n, e in found.items()}
+        )
+
+
+def load(image: ShardSource, state: TrainingState, aux_state: Mapping[str, Any]) -> None:
+    """Load a shard's tensors, and the auxiliary state of the optimizers and modules.
+
+    Raises:
+        ModelMismatch: The shard does not match the live state. The message lists every mismatch, and no tensor has been
+            modified.
+        VerificationFailed: A digest does not match.
+        FormatError: The auxiliary state is malformed.
+    """
+    state.rebuild()
+    mismatches = find_mismatches(image, state, aux_state)
+    if mismatches:
+        raise ModelMismatch(
+            f"the checkpoint does not match this model and optimizer: {'; '.join(mismatches)}.",
+            hint="Use the model that was saved. If only its layout has changed, call resume(reshard=True). To train "
+            "from step 0, use a different job name.",
+        )
+    saved = _SavedTensors.from_shard(image)
+    trees = aux_state.get("optimizers", [])
+    live = model_items(state)
+    done: set[int] = set()
+    for name, item in live.items():
+        if id(item) not in done and name in saved.tensors:
+            done.add(id(item))
+            for row in item.siblings:
+                _write(saved, *saved.tensors[name].entry_for(row), row.target(), name)
+            _bump_versions(item.live, item.local)
+    for tree, saved_optimizer in zip(state.optimizers, trees, strict=False):
+        _load_optimizer(saved, tree, saved_optimizer, live)
+    unknown = state.models.set_extra_states(from_tree(aux_state.get("modules", {})))
+    if unknown:
+        raise ModelMismatch(
+            f"the checkpoint has extra state for modules that are not in this model: {', '.join(unknown)}."
+        )
+    for tree in state.optimizers:
+        tree.walk()
+    state.rebuild()
+
+
+def find_mismatches(image: ShardSource, state: TrainingState, aux_state: Mapping[str, Any]) -> list[str]:
+    """Return a message for each mismatch that prevents loading without resharding. Call `state.rebuild()` first."""
+    saved = _SavedTensors.from_shard(image)
+    live = model_items(state)
+    return (
+        _model_differences(saved, live, state)
+        + _unregistered_shard_differences(saved, live, unregistered_chunks(aux_state))
+        + _optimizer_differences(aux_state.get("optimizers", []), state)
+    )
+
+
+def model_items(state: TrainingState) -> dict[str, TensorItem]:
+    """Return all live tensors except optimizer state, by name and by alias."""
+    states = {each.name for tree in state.optimizers for each in tree.tensors}
+    return {name: item for name, item in state.by_name().items() if name not in states}
+
+
+def _model_differences(saved: _SavedTensors, live: Mapping[str, TensorItem], state: TrainingState) -> list[str]:
+    found: list[str] = []
+    prefixes = tuple(tree.prefix for tree in state.optimizers) or ("optim.",)
+    for name in sorted(set(saved.tensors) - set(live)):
+        if name.startswith("optim.") and not name.startswith(prefixes):
+            continue  # belongs to an unattached optimizer, which is reported once by count
+        if not name.startswith(prefixes):
+            found.append(f"{name} was saved but is not in the model")
+    for name in sorted(set(live) - set(saved.tensors)):
+        found.append(f"{name} is in the model but was not saved")
+    for name in sorted(set(live) & set(saved.tensors)):
+        found += _tensor_differences(name, saved.tensors[name], live[name])
+    return found
+
+
+def _tensor_differences(name: str, rows: _SavedChunks, item: TensorItem) -> list[str]:
+    saved, live = rows.first, item.entry
+    if saved.dtype != live.dtype:
+        return [f"{name} was saved as {saved.dtype} but is now {live.dtype}"]
+    saved_shape, live_shape = saved.global_shape, live.global_shape
+    if saved_shape is not None and live_shape is not None and saved_shape != live_shape:
+        return [f"{name} was saved with shape {list(saved_shape)} but now has {list(live_shape)}"]
+    if len(rows.entries) > 1 or len(item.siblings) > 1:
+        saved_ranges, live_ranges = (
+            [each.ranges for each in some] for some in ([e for _, e in rows.entries], _entries(item))
+        )
+        if saved_ranges != live_ranges:
+            return [f"{name} was saved with ranges {saved_ranges} but now has {live_ranges}"]
+        return []
+    if saved.shape != live.shape:
+        scope = " on this rank" if saved_shape is not None else ""
+        return [f"{name} was saved with shape {list(saved.shape)}{scope} but now has {list(live.shape)}"]
+    if saved.ranges is not None and live.ranges is not None and saved.ranges != live.ranges:
+        return [f"{name} was saved with range {list(saved.ranges)} but now has {list(live.ranges)}"]
+    return []
+
+
+def _unregistered_shard_differences(
+    saved: _SavedTensors, live: Mapping[str, TensorItem], parts: Mapping[str, Any]
+) -> list[str]:
+    """Compare the ranges of shards that are rank-local in the checkpoint or in this run.
+
+    Their entries have no ranges, and on a different mesh of the same size a rank may hold a different shard of the same
+    shape.
+    """
+    found: list[str] = []
+    for name in sorted(set(live) & set(saved.tensors)):
+        rows, spec = saved.tensors[name], live[name].spec
+        previous = parts.get(rows.first.name)
+        if previous is None and not spec.registered and spec.is_sharded and rows.first.global_shape is not None:
+            boxes = [[list(span) for span in entry.ranges or ()] for _, entry in rows.entries]
+            previous = [list(rows.first.global_shape), boxes]
+        if previous is not None and not spec.problem and spec.flat is None and previous != spec.serialized_chunks:
+            found.append(
+                f"{name} was saved with ranges {previous[1]} of {previous[0]} "
+                f"but now has {spec.serialized_chunks[1]} of {spec.serialized_chunks[0]}"
+            )
+    return found
+
+
+def _entries(item: TensorItem) -> list[TensorEntry]:
+    return sorted((row.entry for row in item.siblings), key=lambda entry: entry.ranges or ())
+
+
+def _optimizer_differences(trees: Any, state: TrainingState) -> list[str]:
+    if not isinstance(trees, list) or not all(isinstance(each, dict) for each in trees):
+        raise FormatError("the auxiliary state has no valid list of optimizers.")
+    # Older checkpoints have only the optimizers that were passed to attach(), not further ones inside them.
+    given = [tree.attached_as for tree in state.optimizers if tree.attached_as]
+    older = [each.get("class") for each in trees if "wrapper" not in each] == given and len(trees) == len(given)
+    if len(trees) != len(state.optimizers) and not older:
+        return [f"{len(trees)} optimizers were saved but {len(state.optimizers)} are attached"]
+    found: list[str] = []
+    for tree, saved in zip(state.optimizers, trees, strict=False):
+        what = f"optimizer {tree.index}"
+        kind = type(tree.optimizer).__name__
+        if saved["class"] not in (kind, tree.attached_as):
+            found.append(f"{what} was {saved['class']} but is now {kind}")
+        groups = len(tree.optimizer.param_groups)
+        if len(saved["groups"]) != groups:
+            found.append(f"{what} had {len(saved['groups'])} parameter groups but now has {groups}")
+        saved_names = {name for group in saved["params"] for name in group}
+        live_names = {name for name, _ in tree.params}
+        found += [f"{what} no longer has the saved parameter {name}" for name in sorted(saved_names - live_names)]
+        found += [
+            f"{what} has the parameter {name}, which was not saved with it" for name in sorted(live_names - saved_names)
+        ]
+        if saved_names == live_names and len(saved["groups"]) == groups:
+            found += _moved_between_groups(what, tree.group_param_names, saved["params"])
+    return found
+
+
+def _moved_between_groups(what: str, now: Sequence[Sequence[str]], was: Sequence[Sequence[str]]) -> list[str]:
+    """Report parameters that moved to another group, and would therefore load that group's options."""
+    group_of = {name: g for g, names in enumerate(was) for name in names}
+    return [
+        f"{what} has the parameter {name} in group {g}, but it was saved in group {group_of[name]}"
+        for g, names in enumerate(now)
+        for name in names
+        if group_of[name] != g
+    ]
+
+
+# ---------------------------------------------------------------- bytes
+
+
+def _write(saved: _SavedTensors, stored: str, entry: TensorEntry, target: torch.Tensor, name: str) -> None:
+    """Copy saved bytes into `target`, which may have any strides and be on any device."""
+    target = collapse_expanded(target, name)
+    if entry.nbytes == 0:
+        return
+    direct = target.device.type == "cpu" and not target.is_conj() and not target.is_neg()
+    if direct and tuple(target.stride()) == _strides(entry):
+        saved.image.copy_into(stored, target.data_ptr(), entry.nbytes)
+    else:
+        with torch.no_grad():
+            target.copy_(_read_tensor(saved, _SavedChunks(((stored, entry),)), torch.device("cpu")))
+
+
+def _bump_versions(live: torch.Tensor, local: torch.Tensor) -> None:
+    """Increment the version counters after a raw memory write, so that autograd and the mutation check see it."""
+    for tensor in (live, local):  # a DTensor's local tensor has its own counter
+        if not tensor.is_inference():
+            increment_version(tensor)
+
+
+def _strides(entry: TensorEntry) -> tuple[int, ...]:
+    return entry.strides if entry.strides is not None else row_major_strides(entry.shape)
+
+
+def _read_tensor(saved: _SavedTensors, rows: _SavedChunks, device: torch.device) -> torch.Tensor:
+    """Return a new tensor with the saved elements and strides."""
+    first = rows.first
+    dtype = dtype_of(first.dtype)
+    if dtype is None:
+        raise FormatError(
+            f"tensor {first.name!r} has dtype {first.dtype}, which torch {torch.__version__} does not support."
+        )
+    strides = _strides(first) if len(rows.entries) == 1 else row_major_strides(rows.shape)
+    tensor = torch.empty_strided(rows.shape, strides, dtype=dtype, device="cpu")
+    address = tensor.data_ptr()
+    for stored, entry in rows.entries:
+        if entry.nbytes:
+            saved.image.copy_into(stored, address, entry.nbytes)
+            address += entry.nbytes
+    return tensor.to(device)
+
+
+# ---------------------------------------------------------------- optimizers
+
+
+def _load_optimizer(
+    saved: _SavedTensors, tree: OptimizerTree, saved_optimizer: Mapping[str, Any], live: Mapping[str, TensorItem]
+) -> None:
+    """Load an optimizer's options and state. Existing state tensors are filled in place; missing ones are created."""
+    state = tree.state
+    overrides = saved_optimizer.get("odd", {})
+    params = dict(tree.params)
+    values: dict[str, dict[Any, Any]] = {}
+    if "whole" in saved_optimizer:
+        tree.is_opaque = True
+        values = {name: from_tree(value) for name, value in saved_optimizer["whole"].items()}
+    else:
+        nested = _referenced(saved_optimizer.get("other", {}))
+        for name, rows in saved.tensors.items():
+            owner = owner_of(name, tree.prefix, params)
+            if owner is not None and name not in nested:
+                key = name[len(tree.prefix) + len(owner) + 1 :]
+                existing = state[params[owner]].get(key) if params[owner] in state else None
+                ordered = rows.ordered_like(live.get(f"model.{owner}"))
+                values.setdefault(owner, {})[key] = _tensor(
+                    saved, ordered, params[owner], overrides.get(name), existing, name
+                )
+        for owner, others in saved_optimizer.get("other", {}).items():
+            for key, value in others.items():
+                values.setdefault(owner, {})[key] = _resolve(value, saved, params[owner], overrides)
+    install(
+        tree, values, [from_tree(options) for options in saved_optimizer["groups"]], saved_optimizer.get("free", {})
+    )
+
+
+def install(
+    tree: OptimizerTree,
+    values: Mapping[str, Mapping[Any, Any]],
+    options: Sequence[Mapping[str, Any]],
+    global_state: Mapping[Any, Any],
+) -> None:
+    """Load state into an optimizer through its own `load_state_dict`.
+
+    Args:
+        tree: The optimizer.
+        values: The state of each parameter, by name.
+        options: The options of each group.
+        global_state: The state that is not keyed by a parameter, as saved.
+    """
+    optimizer = tree.optimizer
+    params = dict(tree.params)
+    tensor_options = [
+        {k: v for k, v in group.items() if isinstance(v, torch.Tensor)} for group in optimizer.param_groups
+    ]
+    numbers = {name: number for number, (name, _) in enumerate(tree.params)}
+    groups = _groups(optimizer, options)
+    state: dict[Any, Any] = {numbers[owner]: dict(value) for owner, value in values.items() if owner in numbers}
+    state.update({key: from_tree(value) for key, value in global_state.items()})
+    by_param = {params[owner]: dict(value) for owner, value in values.items() if owner in params}
+    if tree.is_wrapper or tree.custom_format:  # CustomState calls load_state_dict() in the optimizer's own format
+        tree.state.clear()
+        tree.state.update({**by_param, **{key: state[key] for key in global_state}})
+        for group, saved in zip(optimizer.param_groups, options, strict=True):
+            group.update(saved)
+    else:
+        with preserve_containers(optimizer):
+            optimizer.load_state_dict({"state": state, "param_groups": groups})
+        undo_casts(tree.state, by_param)
+    _restore_tensor_options(optimizer, tensor_options)
+
+
+@contextmanager
+def preserve_containers(optimizer: Any) -> Iterator[None]:
+    """Keep the identity of `state` and `param_groups`: `load_state_dict()` replaces them, but wrappers alias them."""
+    state, groups = optimizer.state, optimizer.param_groups
+    own = {param for group in groups for param in group["params"]}
+    # The optimizers of a container can share one `state`.
+    siblings = {key: value for key, value in state.items() if isinstance(key, torch.Tensor) and key not in own}
+    yield
+    if "state" not in vars(optimizer) or "param_groups" not in vars(optimizer):
+        return
+    for old, new in zip([state, *groups], [optimizer.state, *optimizer.param_groups], strict=True):
+        if old is not new:
+            old.clear()
+            old.update(new)
+    state.update(siblings)
+    optimizer.state, optimizer.param_groups = state, groups
+
+
+def owner_of(name: str, prefix: str, params: Container[str]) -> str | None:
+    """Return the parameter that a saved state tensor belongs to: the longest name that is a prefix of its own."""
+    if not name.startswith(prefix):
+        return None
+    rest = name[len(prefix) :]
+    end = rest.rfind(".")
+    while end > 0:
+        if rest[:end] in params:
+            return rest[:end]
+        end = rest.rfind(".", 0, end)
+    return None
+
+
+def _referenced(value: object) -> set[str]:
+    """Return the names of tensors nested in containers. They are loaded through their references."""
+    if isinstance(value, dict):
+        if value.get(KIND) == "reference":
+            return {value["value"]}
+        return {name for item in value.values() for name in _referenced(item)}
+    if isinstance(value, list | tuple):
+        return {name for item in value for name in _referenced(item)}
+    return set()
+
+
+def _resolve(value: object, saved: _SavedTensors, param: torch.Tensor, overrides: Mapping[str, Any]) -> object:
+    """Return an auxiliary-state value with its references replaced by the saved tensors."""
+
+    def tensor(name: str) -> torch.Tensor:
+        if name not in saved.tensors:
+            raise FormatError(f"the auxiliary state refers to tensor {name!r}, which is not in the shard.")
+        return _tensor(saved, saved.tensors[name], param, overrides.get(name), None, name)
+
+    return with_tensors(value, tensor)
+
+
+def with_tensors(value: object, tensor: Callable[[str], torch.Tensor]) -> object:
+    """Return an auxiliary-state value with each tensor reference replaced by `tensor(name)`."""
+    if isinstance(value, dict) and value.get(KIND) == "reference":
+        return tensor(value["value"])
+    if isinstance(value, dict) and KIND not in value:
+        return {key: with_tensors(item, tensor) for key, item in value.items()}
+    if isinstance(value, list):
+        return [with_tensors(item, tensor) for item in value]
+    if isinstance(value, tuple):
+        return tuple(with_tensors(item, tensor) for item in value)
+    return from_tree(value)
+
+
+def _tensor(
+    saved: _SavedTensors,
+    rows: _SavedChunks,
+    param: torch.Tensor,
+    override: Mapping[str, Any] | None,
+    existing: object,
+    name: str,
+) -> torch.Tensor:
+    """Load a state tensor into `existing` if it is compatible, or else into a new tensor with the saved placement."""
+    override = override or {}
+    if isinstance(existing, torch.Tensor) and is_dtensor(existing) == _was_dtensor(rows, param, override):
+        local = collapse_expanded(local_tensor(existing, name), name)
+        if tuple(local.shape) == rows.shape and local.dtype == dtype_of(rows.first.dtype) and len(rows.entries) == 1:
+            _write(saved, *rows.entries[0], local, name)
+            _bump_versions(existing, existing._local_tensor if is_dtensor(existing) else existing)
+            return existing
+    device = torch.device("cpu") if override.get("device") == "cpu" else local_tensor(param, name).device
+    fresh = _read_tensor(saved, rows, device)
+    if not _was_dtensor(rows, param, override):
+        return fresh
+    from torch.distributed.tensor import DTensor
+
+    mesh = param.device_mesh  # type: ignore[attr-defined]
+    if "placements" in override:
+        placements = [decode_placement(each) for each in override["placements"]]
+    else:
+        placements = param.placements  # type: ignore[attr-defined]
+    shape = torch.Size(override.get("shape", param.shape))
+    stride = row_major_strides(shape) if "shape" in override else param.stride()
+    return DTensor.from_local(fresh, mesh, placements, run_check=False, shape=shape, stride=stride)
+
+
+def _was_dtensor(rows: _SavedChunks, param: torch.Tensor, override: Mapping[str, Any]) -> bool:
+    """Return True if a state tensor was saved from a DTensor (see `_optimizers.placement_of`)."""
+    if not is_dtensor(param) or override.get("plain"):
+        return False
+    return "placements" in override or (len(rows.shape) > 0 and rows.shape == tuple(local_tensor(param, "").shape))
+
+
+def decode_placement(encoded: Any) -> Any:
+    """Decode a DTensor placement from plain data (see `_optimizers.placement_of`)."""
+    from torch.distributed.tensor import Partial, Replicate, Shard
+    from torch.distributed.tensor.placement_types import _StridedShard
+
+    kind = encoded[0]
+    if kind == "replicate":
+        return Replicate()
+    if kind == "partial":
+        return Partial(encoded[1])
+    return Shard(encoded[1]) if encoded[2] == 1 else _StridedShard(encoded[1], split_factor=encoded[2])
+
+
+def _groups(optimizer: Any, options: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:
+    """Return the saved options of each group, with the live optimizer's parameter indices."""
+    groups = []
+    number = 0
+    for live, saved in zip(optimizer.param_groups, options, strict=True):
+        count = len(live["params"])
+        groups.append({**saved, "params": list(range(number, number + count))})
+        number += count
+    return groups
+
+
+def undo_casts(state: Mapping[Any, Any], values: Mapping[torch.Tensor, Mapping[Any, Any]]) -> None:
+    """Undo the conversions made by `load_state_dict`.
+
+    It casts floating-point state to the parameter's dtype, which truncates the fp32 state of a bf16 parameter. It also
+    turns strings into the repr of a generator.
+    """
+    for param, given in values.items():
+        loaded = state.get(param)
+        if loaded is None:
+            continue
+        for key, value in given.items():
+            now = loaded.get(key)
+            if isinstance(value, torch.Tensor) and isinstance(now, torch.Tensor) and now is not value:
+                if now.dtype != value.dtype or now.device != value.device:
+                    loaded[key] = value
+            elif isinstance(value, dict | list | tuple | str) and _was_cast(value, now):
+                loaded[key] = value
+
+
+def _was_cast(given: object, now: object) -> bool:
+    if isinstance(given, torch.Tensor) and isinstance(now, torch.Tensor):
+        return given.dtype != now.dtype or given.device != now.device
+    if isinstance(given, str):
+        return given != now
+    if isinstance(given, dict) and isinstance(now, dict):
+        return any(_was_cast(value, now.get(key)) for key, value in given.items())
+    if isinstance(given, list | tuple) and isinstance(now, list | tuple):
+        return any(_was_cast(a, b) for a, b in zip(given, now, strict=False))
+    return False
+
+
+def _restore_tensor_options(optimizer: Any, tensor_options: list[dict[str, torch.Tensor]]) -> None:
+    """Keep the identity of tensor-valued options, such as the learning rate of a compiled or captured step."""
+    with torch.no_grad():
+        for group, tensors in zip(optimizer.param_groups, tensor_options, strict=True):
+            for key, tensor in tensors.items():
+                value = group.get(key)
+                if isinstance(value, torch.Tensor) and value.shape == tensor.shape:
+                    tensor.copy_(value)
+                elif isinstance(value, int | float) and tensor.dim() == 0:
+                    tensor.fill_(value)
+                else:
+                    continue
+                group[key] = tensor

@@ -1,0 +1,1 @@
+"""Finding and naming the state of models, optimizers and other objects."""

@@ -1,0 +1,51 @@
+"""User objects saved with a checkpoint: LR schedulers, a GradScaler, counters and generators."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+
+from baft_client.adapter.extra import ExtraState as PlainExtraState
+from baft_torch._device.device_reads import DeviceReads, state_dict_of
+from baft_torch._state.aux_state import from_tree, to_tree
+from baftd.errors import UsageError
+
+__all__ = ["ExtraState"]
+
+
+class ExtraState(PlainExtraState):
+    """The values of `attach(extra=)`, with added support for tensors and `torch.Generator`."""
+
+    def __init__(self, values: Mapping[str, Any] | None) -> None:
+        """Read every value once. Raise UsageError or StateTreeError, with its path, if one cannot be saved."""
+        given = dict(values or {})
+        self._generators = {name: value for name, value in given.items() if isinstance(value, torch.Generator)}
+        for name, value in given.items():
+            if isinstance(value, torch.nn.Module):
+                raise UsageError(
+                    f"extra[{name!r}] is a module: training would block while its tensors are copied.",
+                    hint="Pass it to attach() in the list of models.",
+                )
+            if isinstance(value, torch.optim.Optimizer):
+                hint = "Pass it to attach() in the list of optimizers."
+                raise UsageError(f"extra[{name!r}] is an optimizer.", hint=hint)
+        others = {name: value for name, value in given.items() if name not in self._generators}
+        super().__init__(others, to_tree=to_tree, from_tree=from_tree)
+
+    @property
+    def objects(self) -> Mapping[str, Any]:
+        """Return the attached values by name, without generators."""
+        return self._values
+
+    def state(self, reads: DeviceReads | None = None) -> dict[str, object]:
+        """Return all values as plain data. See `to_tree` for `reads`."""
+        return {
+            name: to_tree(value if isinstance(value, dict) else state_dict_of(value), f"extra.{name}", reads)
+            for name, value in self._values.items()
+        }
+
+    def generators(self) -> dict[str, torch.Generator]:
+        """Return the generators among the values. They are saved with the rest of the RNG state."""
+        return {f"extra.{name}": value for name, value in self._generators.items()}

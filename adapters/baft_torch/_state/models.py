@@ -1,0 +1,351 @@
+"""Enumerate and name the tensors of the attached modules."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from operator import getitem, is_
+from typing import Any, TypeAlias
+
+import torch
+from torch import nn
+
+from baft_torch._device.tensors import is_dtensor
+from baft_torch._layout.layout import JobLayout, TensorOrigin
+from baft_torch._layout.pipeline import Pipeline
+from baft_torch._state.pretrained import describe_model, find_pretrained
+from baftd.errors import UsageError
+from baftd.formats.pretrained import AUX_KEY, PretrainedModel, encode_models
+
+__all__ = ["ModelLike", "ModelTree", "NamedTensor"]
+
+ModelLike: TypeAlias = "nn.Module | Sequence[nn.Module] | Mapping[str, nn.Module]"
+
+_WRAPPERS = ("_orig_mod", "_checkpoint_wrapped_module")
+"""Attribute names that torch.compile and activation checkpointing insert into a tensor's path."""
+
+
+@dataclass
+class NamedTensor:
+    """A model tensor and its saved name."""
+
+    name: str
+    tensor: torch.Tensor
+    origin: TensorOrigin
+
+
+@dataclass
+class _Root:
+    prefix: str
+    module: nn.Module
+    origin: TensorOrigin
+    """Origin of the module's parameters."""
+    ignored: frozenset[str]
+    """Parameters that DistributedDataParallel ignores."""
+    broadcast: bool
+    """True if DistributedDataParallel broadcasts the buffers from its first rank before each forward pass."""
+
+    replicas: int | None
+    """Data-parallel degree according to DistributedDataParallel or `fully_shard`, or None if unknown."""
+
+    @property
+    def unreplicated_origin(self) -> TensorOrigin:
+        """Return the origin of buffers and ignored parameters, which are not kept equal across ranks."""
+        return replace(self.origin, replicated=False)
+
+
+class ModelTree:
+    """All parameters, persistent buffers and extra states of the attached modules.
+
+    It keeps the parameter objects seen outside the forward pass, because FSDP2 swaps in unsharded ones during it.
+    """
+
+    def __init__(
+        self, models: ModelLike, schedule: Any = None, *, world: int = 1, layout: JobLayout | None = None
+    ) -> None:
+        """Scan the modules. `layout` is the user's description of the job, if any.
+
+        Raises:
+            UsageError: An object is not a module or is repeated, the layout does not match the modules, or two tensors
+                have the same name.
+        """
+        self.layout = layout if layout is not None else JobLayout(world=world)
+        modules = _modules(models)
+        self.pipeline = Pipeline.from_modules([module for _, module in modules], schedule, self.layout)
+        self.given = [module for _, module in modules]
+        """The modules passed to attach(), including their wrappers."""
+        self._roots = [self._root(prefix, module) for prefix, module in modules]
+        self._parameters: dict[str, NamedTensor] = {}
+        self._holders: list[tuple[dict[str, Any], int]] = []
+        self._slots: list[tuple[dict[str, Any], str, object]] = []
+        self._extra: list[tuple[str, nn.Module]] = []
+        self._buffers: list[tuple[str, dict[str, Any], str, TensorOrigin]] = []
+        self.broadcast_buffers: list[str] = []
+        """Buffers that DistributedDataParallel broadcasts from its first rank before each forward pass."""
+        self._holder_columns: list[list[Any]] = []
+        self._slot_columns: list[list[Any]] = []
+        self._pretrained: dict[str, bytes] = {}
+        self._pretrained_version: int | None = None
+        self._pretrained_shapes: list[tuple[str, torch.Size, bool]] | None = None
+        self.reshard_fsdp()
+        self.walk()
+
+    def reshard_fsdp(self) -> None:
+        """Free the unsharded parameters that an earlier forward pass, such as an evaluation, left in FSDP2 modules.
+
+        They are not part of the state and would not reflect values loaded into the shards. Call this outside the
+        forward pass.
+        """
+        for root in self._roots:
+            for module in root.module.modules():
+                if callable(getattr(module, "_get_fsdp_state", None)):
+                    module.reshard()  # type: ignore[operator]
+
+    def walk(self) -> None:
+        """Rescan the modules. Call this outside the forward pass, when `changed()` returns True."""
+        before, self._parameters = self._parameters, {}
+        self._holders, self._slots, self._extra, self._buffers = [], [], [], []
+        self.broadcast_buffers = []
+        self._paths: dict[str, str] = {}
+        for root in self._roots:
+            for path, module in root.module.named_modules(remove_duplicate=False):
+                self._visit(root, path, module, before)
+        self._local_paths = {*self._paths.values(), *(f"{name}._extra_state" for name, _ in self._extra)}
+        # `changed()` runs at every snapshot; columns let it compare without a Python loop.
+        self._holder_columns = [[each[i] for each in self._holders] for i in range(2)]
+        self._slot_columns = [[each[i] for each in self._slots] for i in range(3)]
+
+    def _visit(self, root: _Root, path: str, module: nn.Module, before: dict[str, NamedTensor]) -> None:
+        inner = ".".join(part for part in path.split(".") if part and part not in _WRAPPERS)
+        inner = f"{inner}." if inner else ""
+        for holder in (module._parameters, module._buffers, module._modules):
+            self._holders.append((holder, len(holder)))
+        self._slots += [(module._modules, key, child) for key, child in module._modules.items()]
+        for key, spec in module._parameters.items():
+            if spec is None:
+                self._slots.append((module._parameters, key, None))
+                continue
+            parameter: torch.Tensor = spec
+            name = self._name(root, inner + key, parameter)
+            known = before.get(name)
+            if known is not None and is_dtensor(known.tensor) and not is_dtensor(parameter):
+                parameter = known.tensor  # temporarily unsharded; FSDP2 restores the sharded one
+            else:
+                self._slots.append((module._parameters, key, parameter))
+            ignored = f"{path}.{key}".lstrip(".") in root.ignored
+            self._parameters[name] = NamedTensor(name, parameter, root.unreplicated_origin if ignored else root.origin)
+        for key, buffer in module._buffers.items():
+            if key in module._non_persistent_buffers_set:
+                continue
+            if buffer is None:
+                self._slots.append((module._buffers, key, None))
+            else:
+                name = self._name(root, inner + key, buffer)
+                self._buffers.append((name, module._buffers, key, root.unreplicated_origin))
+                if root.broadcast and f"{path}.{key}".lstrip(".") not in root.ignored:
+                    self.broadcast_buffers.append(name)
+        if type(module).get_extra_state is not nn.Module.get_extra_state:
+            if getattr(module.set_extra_state, "__func__", None) is nn.Module.set_extra_state:
+                raise UsageError(
+                    f"{type(module).__name__} defines get_extra_state() but not set_extra_state(), so its "
+                    "checkpoints could not be loaded.",
+                    hint="Define set_extra_state().",
+                )
+            self._extra.append(((root.prefix + inner).rstrip("."), module))
+
+    def _name(self, root: _Root, path: str, tensor: torch.Tensor) -> str:
+        name = self.layout.name(root.prefix, path, tensor, root.origin)
+        local = root.prefix + path
+        if self._paths.setdefault(name, local) != local:
+            raise UsageError(
+                f"attach(names=) maps both {local!r} and {self._paths[name]!r} on this rank to the name {name!r}.",
+                hint="A global name must identify one tensor. Include the layer, expert or stage index in it.",
+            )
+        return name
+
+    def changed(self) -> bool:
+        """Return True if a parameter or buffer was added, removed or replaced since `walk()`."""
+        containers, counts = self._holder_columns
+        if list(map(len, containers)) != counts:
+            return True
+        holders, keys, values = self._slot_columns
+        try:
+            if all(map(is_, map(getitem, holders, keys), values)):
+                return False
+        except KeyError:
+            return True
+        return any(
+            holder.get(key) is not tensor and not (is_dtensor(tensor) and not is_dtensor(holder.get(key)))
+            for holder, key, tensor in self._slots
+        )
+
+    @property
+    def roots(self) -> dict[str, nn.Module]:
+        """Return the attached modules by name, without DDP and compile wrappers."""
+        return {root.prefix.rstrip("."): root.module for root in self._roots}
+
+    def is_saved(self, root: str, key: str) -> bool:
+        """Return True if `key` in the `state_dict()` of `roots[root]` names a tensor or extra state found here."""
+        path = ".".join([root, *(part for part in key.split(".") if part not in _WRAPPERS)])
+        return path in self._local_paths
+
+    def parameters(self) -> list[NamedTensor]:
+        """Return every parameter once per name. Tied parameters have several names."""
+        return list(self._parameters.values())
+
+    def buffers(self) -> Iterator[NamedTensor]:
+        """Yield the current persistent buffers. The forward pass may replace them."""
+        for name, holder, key, origin in self._buffers:
+            tensor = holder.get(key)
+            if tensor is not None:
+                yield NamedTensor(name, tensor, origin)
+
+    def extra_states(self) -> dict[str, Any]:
+        """Return the result of `get_extra_state()` by module name, for the modules that define it."""
+        return {name: module.get_extra_state() for name, module in self._extra}
+
+    def set_extra_states(self, states: Mapping[str, Any]) -> list[str]:
+        """Call `set_extra_state()` on the modules. Return the names in `states` that match no module."""
+        for name, module in self._extra:
+            if name in states:
+                module.set_extra_state(states[name])
+        return sorted(set(states) - {name for name, _ in self._extra})
+
+    def pretrained_state(self, version: int) -> dict[str, bytes]:
+        """Return the auxiliary state that describes the Hugging Face models, or an empty dict if there are none.
+
+        It is built by the first call, because trainers still edit the configuration when training starts. It is built
+        again only if `version` has changed and a parameter was added, removed, resized or unfrozen.
+        """
+        if version != self._pretrained_version:
+            shapes = [(name, each.tensor.shape, each.tensor.requires_grad) for name, each in self._parameters.items()]
+            if shapes != self._pretrained_shapes:
+                models = list(self._describe_pretrained())
+                self._pretrained = {AUX_KEY: encode_models(models)} if models else {}
+            self._pretrained_version, self._pretrained_shapes = version, shapes
+        return self._pretrained
+
+    def _describe_pretrained(self) -> Iterator[PretrainedModel]:
+        seen: set[int] = set()
+        for root in self._roots:
+            for parts, model in find_pretrained(root.module):
+                if id(model) in seen:
+                    continue
+                seen.add(id(model))
+                inner = "".join(f"{part}." for part in parts if part not in _WRAPPERS)
+                prefix = root.prefix + inner
+                names = {path[len(prefix) :]: name for name, path in self._paths.items() if path.startswith(prefix)}
+                parameters = {key: self._parameters[n].tensor for key, n in names.items() if n in self._parameters}
+                path = prefix.removeprefix("model.") if root.origin.stage is None else inner
+                yield describe_model(model, path.rstrip("."), prefix, names, parameters)
+
+    @property
+    def stages(self) -> tuple[int, ...]:
+        """Return this rank's pipeline stages in ascending order."""
+        return tuple(sorted(self.pipeline.stages.values()))
+
+    @property
+    def prefixed_stages(self) -> tuple[int, ...]:
+        """Return the stages that appear as "stage<k>." in tensor names. There are none if `names` is given."""
+        return self.stages if self.layout.names is None else ()
+
+    @property
+    def data_parallel(self) -> int | None:
+        """Return the data-parallel degree, or None if it is unknown."""
+        if self.layout.parallel is not None:
+            return self.layout.parallel.dp
+        if self.layout.world == 1:
+            return 1
+        for root in self._roots:
+            if root.replicas is not None:
+                return root.replicas
+        return self.pipeline.stage_ranks if self.pipeline.stage_ranks == 1 else None
+
+    def coordinates(self) -> dict[str, int]:
+        """Return this rank's coordinate on each named axis of the job.
+
+        They come from `parallel`, or else from the first device mesh that spans all ranks. Smaller meshes are ignored,
+        because all ranks must report the same axes.
+        """
+        if self.layout.parallel is not None:
+            return self.layout.coordinates
+        for named in (*self._parameters.values(), *self.buffers()):
+            if is_dtensor(named.tensor):
+                mesh = _root_mesh(named.tensor.device_mesh)
+                names, coordinate = mesh.mesh_dim_names, mesh.get_coordinate()
+                if names and coordinate is not None and mesh.size() == self.layout.world:
+                    return {name: int(index) for name, index in zip(names, coordinate, strict=True)}
+        return {}
+
+    def _root(self, prefix: str, module: nn.Module) -> _Root:
+        stage = self.pipeline.stage_of(module)
+        ranks = self.layout.world if stage is None else self.pipeline.stage_ranks
+        prefix = f"model.{prefix}" if stage is None else f"model.stage{stage}."
+        ignored: frozenset[str] = frozenset()
+        replicated = broadcast = False
+        replicas = None
+        while True:
+            if isinstance(module, nn.parallel.DistributedDataParallel):
+                size = replicas = module.process_group.size()
+                replicated = size == ranks or ranks is None
+                has_global_names = self.layout.parallel is not None or self.layout.names is not None
+                broadcast = module.broadcast_buffers and size > 1 and (replicated or has_global_names)
+                ignored = frozenset(module.parameters_to_ignore)
+                module = module.module
+            elif isinstance(module, nn.parallel.DataParallel):
+                module = module.module
+            elif isinstance(getattr(module, "_orig_mod", None), nn.Module):
+                module = module._orig_mod  # type: ignore[assignment]
+            else:
+                origin = TensorOrigin(stage, replicated, ranks)
+                return _Root(prefix, module, origin, ignored, broadcast, replicas or _fsdp_replicas(module))
+
+
+def _root_mesh(mesh: Any) -> Any:
+    """Return the root of a sub-mesh, or `mesh` itself if it has none or torch does not expose it."""
+    root = getattr(mesh, "_get_root_mesh", None)
+    if callable(root):
+        return root()
+    registry = getattr(inspect.getmodule(type(mesh)), "_mesh_resources", None)  # where torch 2.6 keeps the roots
+    return registry.get_root_mesh(mesh) if registry is not None and hasattr(registry, "get_root_mesh") else mesh
+
+
+def _fsdp_replicas(module: nn.Module) -> int | None:
+    """Return the data-parallel degree of a module sharded with `fully_shard`, or None for other modules."""
+    readers: list[Any] = [getattr(each, "_get_fsdp_state", None) for each in module.modules()]
+    states = [read() for read in readers if callable(read)]
+    sizes = [group.mesh_info.mesh.size() for state in states for group in _fsdp_param_groups(state)]
+    return int(max(sizes)) if sizes else None  # experts may use a smaller mesh
+
+
+def _fsdp_param_groups(state: Any) -> list[Any]:
+    """Return the parameter groups of an FSDP2 module. Older versions of torch have at most one."""
+    groups = (
+        state._fsdp_param_groups
+        if hasattr(state, "_fsdp_param_groups")
+        else [getattr(state, "_fsdp_param_group", None)]
+    )
+    return [group for group in groups if group is not None]
+
+
+def _modules(models: ModelLike) -> list[tuple[str, nn.Module]]:
+    """Return the modules passed to attach(), each with the name prefix that follows "model."."""
+    if isinstance(models, nn.Module):
+        items: list[tuple[str, nn.Module]] = [("", models)]
+    elif isinstance(models, Mapping):
+        items = [(f"{key}.", module) for key, module in models.items()]
+    elif isinstance(models, Sequence):
+        items = [("" if len(models) == 1 else f"{i}.", module) for i, module in enumerate(models)]
+    else:
+        raise UsageError(
+            f"invalid model: expected a torch.nn.Module or a list or dict of modules, got {type(models).__name__}."
+        )
+    for prefix, module in items:
+        if not isinstance(module, nn.Module):
+            raise UsageError(
+                f"invalid model {prefix.rstrip('.')!r}: expected a torch.nn.Module, got {type(module).__name__}."
+            )
+    if len({id(module) for _, module in items}) != len(items):
+        raise UsageError("the same module was passed to attach() twice.")
+    return items

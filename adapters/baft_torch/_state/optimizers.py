@@ -1,0 +1,297 @@
+"""Enumerate an optimizer's state: its tensors, named after their parameters, and its non-tensor values.
+
+torch creates optimizer state lazily, as one dict per parameter at that parameter's first update. Tensors in these dicts
+are registered individually and copied in the background. Numbers, None and containers are auxiliary state, in which a
+nested tensor is replaced by a reference to its name. Sparse tensors change size at every step, so they are auxiliary
+state too.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+
+from baft_torch._device.device_reads import DeviceReads
+from baft_torch._device.tensors import is_dtensor, is_sparse, local_tensor
+from baft_torch._state.aux_state import KIND, to_tree
+from baft_torch._state.unwrap import inner_optimizers, is_zero
+from baftd.errors import UsageError
+
+__all__ = ["MAX_STRUCTURE_CHANGES", "OptimizerTree", "StateTensor", "placement_of"]
+
+MAX_STRUCTURE_CHANGES = 5
+"""Number of consecutive step boundaries with a changed set of state tensors after which an optimizer is saved
+opaquely.
+"""
+
+
+@dataclass(frozen=True)
+class StateTensor:
+    """One tensor of an optimizer's state."""
+
+    name: str
+    tensor: torch.Tensor
+    param: torch.Tensor
+    param_name: str
+
+
+class OptimizerTree:
+    """The state of one optimizer.
+
+    `name_of(param, group, index)` returns a parameter's name. It uses the group and index for parameters that no module
+    owns.
+    """
+
+    def __init__(self, index: int, optimizer: Any, name_of: Callable[[torch.Tensor, int, int], str]) -> None:
+        self.index = index
+        self.optimizer = optimizer
+        self.is_opaque = isinstance(optimizer, torch.optim.LBFGS)
+        """True if the entire state is saved as auxiliary state, because its set of tensors changes from step to
+        step.
+        """
+        self.is_wrapper = False
+        """The optimizer contains other optimizers, which have their own trees."""
+        self.attached_as: str | None = type(optimizer).__name__
+        """Class of the object passed to attach(), which older checkpoints record. None for a further inner one."""
+        self.custom_format = False
+        """`load_state_dict()` needs more than "state" and "param_groups"."""
+        self.params: list[tuple[str, torch.Tensor]] = []
+        self.tensors: list[StateTensor] = []
+        self._name_of = name_of
+        self._groups: list[list[str]] = []
+        self._dicts: list[tuple[dict[Any, Any], int]] = []
+        self._slots: list[tuple[dict[Any, Any], Any, Any]] = []
+        self._non_tensors: list[tuple[str, dict[Any, Any], Any]] = []
+        self._nested: list[torch.Tensor] = []
+        self._placement_overrides: dict[str, Any] = {}
+        self._ids: list[int] = []
+        self._state_ids: list[int] = []
+        self._consecutive_changes = 0
+        self._zero = is_zero(optimizer)
+        if self._zero and getattr(optimizer, "_overlap_with_ddp", False):
+            raise UsageError(
+                f"optimizer {index} is a ZeroRedundancyOptimizer with overlap_with_ddp=True, which is unsupported: "
+                "it updates parameters during the backward pass without calling optimizer hooks.",
+                hint="Use overlap_with_ddp=False.",
+            )
+        self.walk()
+
+    @property
+    def state(self) -> dict[Any, Any]:
+        """Return the state of the parameters that this rank updates. ZeroRedundancyOptimizer keeps it in `optim`."""
+        found: dict[Any, Any] = self.optimizer.optim.state if self._zero else self.optimizer.state
+        return found
+
+    @property
+    def kind(self) -> str:
+        """Return the optimizer's class name, or that of the local optimizer for ZeroRedundancyOptimizer."""
+        return type(self.optimizer.optim if self._zero else self.optimizer).__name__
+
+    def owns(self, param: torch.Tensor) -> bool:
+        """Return True if this rank updates `param`.
+
+        With ZeroRedundancyOptimizer, only one rank does and has its state.
+        """
+        return not self._zero or bool(self.optimizer._param_to_rank[param] == self.optimizer.rank)
+
+    @property
+    def group_param_names(self) -> list[list[str]]:
+        """Return the parameter names of each group."""
+        return self._groups
+
+    @property
+    def prefix(self) -> str:
+        """Return the prefix of this optimizer's tensor names."""
+        return f"optim.{self.index}."
+
+    def walk(self) -> None:
+        """Rescan the state and the parameter groups."""
+        before = [each.name for each in self.tensors]
+        state = self.state
+        self.params, self.tensors, self._groups = [], [], []
+        self._dicts, self._slots, self._non_tensors, self._nested, self._placement_overrides = [], [], [], [], {}
+        for g, group in enumerate(self.optimizer.param_groups):
+            names = [self._name_of(param, g, i) for i, param in enumerate(group["params"])]
+            self._groups.append(names)
+            self.params += zip(names, group["params"], strict=True)
+        self._ids = self._param_ids()
+        self._state_ids = list(map(id, state.values()))
+        if self.is_opaque:
+            return
+        for name, param in self.params:
+            if param in state:  # state is a defaultdict, so indexing would create the entry
+                self._walk_param(name, param, state[param])
+        self._track_structure_change(before, [each.name for each in self.tensors])
+
+    def _walk_param(self, name: str, param: torch.Tensor, state: dict[Any, Any]) -> None:
+        self._dicts.append((state, len(state)))
+        for key, value in state.items():
+            path = f"{self.prefix}{name}.{key}"
+            if isinstance(value, torch.Tensor) and isinstance(key, str) and not is_sparse(value):
+                self._add(path, value, param, name)
+                self._slots.append((state, key, value))
+                continue
+            self._non_tensors.append((name, state, key))
+            if isinstance(key, str):
+                for inner, tensor in _nested_tensors(value, path):
+                    self._add(inner, tensor, param, name)
+                    self._nested.append(tensor)
+
+    def _add(self, path: str, tensor: torch.Tensor, param: torch.Tensor, param_name: str) -> None:
+        self.tensors.append(StateTensor(path, tensor, param, param_name))
+        override = placement_of(tensor, param)
+        if override:
+            self._placement_overrides[path] = override
+
+    def _track_structure_change(self, before: list[str], after: list[str]) -> None:
+        self._consecutive_changes = self._consecutive_changes + 1 if before and before != after else 0
+        if self._consecutive_changes >= MAX_STRUCTURE_CHANGES:
+            self.is_opaque = True
+            self.tensors, self._slots, self._non_tensors, self._dicts, self._nested, self._placement_overrides = (
+                [],
+                [],
+                [],
+                [],
+                [],
+                {},
+            )
+
+    def changed(self) -> bool:
+        """Return True if a tensor or parameter was added, removed or replaced since `walk()`."""
+        if self._ids != self._param_ids():
+            return True
+        if self.is_opaque:
+            return False
+        for state, count in self._dicts:  # plain loops: this runs at every snapshot, and generators are slower
+            if len(state) != count:
+                return True
+        for state, key, tensor in self._slots:
+            if state.get(key) is not tensor:
+                return True
+        if list(map(id, self.state.values())) != self._state_ids and self._dicts_replaced():
+            return True
+        if not self._non_tensors:
+            self._consecutive_changes = 0
+            return False
+        nested = [t for name, state, key in self._non_tensors for _, t in _nested_tensors(state.get(key), "")]
+        same = len(nested) == len(self._nested) and all(a is b for a, b in zip(nested, self._nested, strict=True))
+        if same:
+            self._consecutive_changes = 0
+        return not same
+
+    def _dicts_replaced(self) -> bool:
+        """Return True if per-parameter dicts were added, removed or replaced, as `load_state_dict()` does."""
+        state = self.state
+        return [id(state[param]) for _, param in self.params if param in state] != [id(d) for d, _ in self._dicts]
+
+    def _only_delegates(self) -> bool:
+        """Return True if a wrapper has no state or learning rates apart from those of its inner optimizers."""
+        inner = {id(group) for each in inner_optimizers(self.optimizer) for group in getattr(each, "param_groups", ())}
+        return not self.state and all(id(group) in inner or "lr" not in group for group in self.optimizer.param_groups)
+
+    def _param_ids(self) -> list[int]:
+        return [id(param) for group in self.optimizer.param_groups for param in group["params"]]
+
+    def aux_state(self, reads: DeviceReads | None = None) -> dict[str, Any]:
+        """Return the group options and the non-tensor state as plain data.
+
+        These keys of the result are part of the checkpoint format: "whole" is the entire state of an opaque optimizer,
+        "other" the non-tensor state by parameter, "free" the state that is not keyed by a parameter, and "odd" the
+        placement overrides (see `placement_of`).
+        """
+        where = f"optimizer[{self.index}]"
+        found: dict[str, Any] = {
+            "class": type(self.optimizer).__name__,
+            **({"inner": self.kind} if self._zero else {}),
+            "params": self._groups,
+            "groups": [
+                to_tree({key: v for key, v in group.items() if key != "params"}, f"{where}.param_groups[{g}]", reads)
+                for g, group in enumerate(self.optimizer.param_groups)
+            ],
+        }
+        if self.is_wrapper:
+            found["wrapper"] = "stateless" if self._only_delegates() else "stateful"
+        if self.is_opaque:
+            names: dict[Any, str] = dict(enumerate(name for name, _ in self.params))
+            if self.is_wrapper:
+                packed = {name: self.state[param] for name, param in self.params if param in self.state}
+            else:
+                packed = self.optimizer.state_dict()["state"]
+            found["whole"] = {
+                names.get(key, key): to_tree(v, f"{where}.state.{key}", reads) for key, v in packed.items()
+            }
+            return found
+        other: dict[str, dict[Any, Any]] = {}
+        for name, state, key in self._non_tensors:
+            value = state[key]
+            if value is not None and type(value) not in (int, float, bool, str):
+                if isinstance(key, str):
+                    value = _with_references(value, f"{self.prefix}{name}.{key}")
+                value = to_tree(value, f"{where}.state.{name}.{key}", reads)
+            other.setdefault(name, {})[key] = value
+        free = {
+            key: to_tree(value, f"{where}.state.{key}", reads)
+            for key, value in self.state.items()
+            if not isinstance(key, torch.Tensor)
+        } if len(self.state) != len(self._dicts) else {}  # fmt: skip
+        for field, value in (("other", other), ("free", free), ("odd", self._placement_overrides)):
+            if value:
+                found[field] = value
+        return found
+
+
+def placement_of(tensor: torch.Tensor, param: torch.Tensor) -> dict[str, Any] | None:
+    """Describe how a state tensor's placement differs from its parameter's.
+
+    Return None in the usual case: the same device type, and the same sharding if the shapes are equal.
+    """
+    override: dict[str, Any] = {}
+    if tensor.device.type != param.device.type:
+        override["device"] = tensor.device.type
+    same_shape = is_dtensor(param) and tensor.dim() > 0 and tensor.shape == param.shape
+    if is_dtensor(tensor):
+        placements = [_encode_placement(each) for each in tensor.placements]
+        usual = same_shape and placements == [_encode_placement(each) for each in param.placements]  # type: ignore[attr-defined]
+        if not usual:
+            override["placements"] = placements
+            override["shape"] = list(tensor.shape)
+    elif is_dtensor(param) and tensor.dim() > 0 and tensor.shape == local_tensor(param, "").shape:
+        override["plain"] = True
+    return override or None
+
+
+def _encode_placement(placement: Any) -> list[Any]:
+    """Encode a DTensor placement as plain data: kind, dimension and split factor."""
+    if placement.is_replicate():
+        return ["replicate"]
+    if placement.is_partial():
+        return ["partial", placement.reduce_op]
+    return ["shard", placement.dim, getattr(placement, "split_factor", 1)]
+
+
+def _nested_tensors(value: object, path: str) -> Iterator[tuple[str, torch.Tensor]]:
+    """Yield (name, tensor) for the dense tensors nested in a container."""
+    if isinstance(value, torch.Tensor):
+        if not is_sparse(value):
+            yield path, value
+    elif isinstance(value, dict):
+        for key, item in value.items():
+            yield from _nested_tensors(item, f"{path}.{key}")
+    elif isinstance(value, list | tuple):
+        for i, item in enumerate(value):
+            yield from _nested_tensors(item, f"{path}.{i}")
+
+
+def _with_references(value: object, path: str) -> object:
+    """Return `value` with each nested dense tensor replaced by a reference to its name."""
+    if isinstance(value, torch.Tensor) and not is_sparse(value):
+        return {KIND: "reference", "value": path}
+    if type(value) is dict:
+        return {key: _with_references(item, f"{path}.{key}") for key, item in value.items()}
+    if type(value) in (list, tuple):
+        items = [_with_references(item, f"{path}.{i}") for i, item in enumerate(value)]  # type: ignore[arg-type,var-annotated]
+        return items if type(value) is list else tuple(items)
+    return value

@@ -1,0 +1,109 @@
+"""Capture and restore, as plain data, every RNG that a training step may use."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import numpy as np
+import torch
+
+from baft_client.adapter import rng
+from baft_torch._device.devices import current_device, is_available
+from baftd.errors import FormatError
+
+__all__ = ["capture", "capture_cpu", "capture_generators", "capture_host", "preserved", "restore"]
+
+_BUILT_IN_DEVICE_TYPES = ("cuda", "xpu", "hpu", "mps", "mtia")
+
+
+def capture(generators: dict[str, torch.Generator]) -> dict[str, Any]:
+    """Return the state of the global Python, NumPy, torch and device RNGs, and of `generators` by name.
+
+    This does not advance any generator.
+    """
+    state = capture_host(generators)
+    for kind in (*_BUILT_IN_DEVICE_TYPES, torch._C._get_privateuse1_backend_name()):
+        module: Any = vars(torch).get(kind)
+        if hasattr(module, "get_rng_state") and getattr(module, "is_initialized", module.is_available)():
+            current, *others = [module.get_rng_state(each).numpy().tobytes() for each in _devices(kind)]
+            state[kind] = {"current": current, "others": others}
+    return state
+
+
+def _devices(kind: str) -> list[torch.device]:
+    """Return the devices of a type with the current one first, since a rank may resume on a different one."""
+    if not is_available(kind):
+        return []
+    current = current_device(kind)
+    count = torch.get_device_module(kind).device_count()
+    return [current, *(torch.device(kind, index) for index in range(count) if index != current.index)]
+
+
+def capture_host(generators: dict[str, torch.Generator]) -> dict[str, Any]:
+    """Return the result of `capture` without the global device RNGs."""
+    state = rng.capture()
+    state["torch"] = capture_cpu()
+    if generators:
+        state["generators"] = capture_generators(generators)
+    return state
+
+
+def capture_cpu() -> bytes:
+    """Return the state of torch's default CPU generator."""
+    return torch.get_rng_state().numpy().tobytes()
+
+
+def capture_generators(generators: dict[str, torch.Generator]) -> dict[str, bytes]:
+    """Return the state of `generators` by name."""
+    return {name: each.get_state().numpy().tobytes() for name, each in generators.items()}
+
+
+def restore(state: dict[str, Any], generators: dict[str, torch.Generator]) -> list[str]:
+    """Restore the result of `capture`. Return a message for each generator that could not be restored."""
+    missed: list[str] = []
+    try:
+        rng.restore(state)
+        torch.set_rng_state(_tensor(state["torch"]))
+    except (KeyError, TypeError, ValueError, RuntimeError) as error:
+        raise FormatError(f"cannot restore the saved RNG state: {error}.") from error
+    for kind, saved in state.items():
+        if kind == "cuda" and isinstance(saved, list):  # release 0.1.0 saved the states by device index
+            missed += _restore_devices(kind, saved, sorted(_devices(kind), key=lambda device: device.index))
+        elif isinstance(saved, dict) and saved.keys() == {"current", "others"}:
+            missed += _restore_devices(kind, [saved["current"], *saved["others"]], _devices(kind))
+    for name, saved in state.get("generators", {}).items():
+        if name in generators:
+            generators[name].set_state(_tensor(saved))
+        else:
+            missed.append(
+                f"the checkpoint has the state of generator {name!r}, but this run has no generator of that name"
+            )
+    return missed
+
+
+def _restore_devices(kind: str, states: list[bytes], devices: list[torch.device]) -> list[str]:
+    for saved, device in zip(states, devices, strict=False):
+        torch.get_device_module(kind).set_rng_state(_tensor(saved), device)
+    # A Philox state ends with its 64-bit offset, which is zero if the generator was never used.
+    return [
+        f"the checkpoint has the RNG state of {kind.upper()} device {index}, but this run has no such device, "
+        "so dropout and other random operations will differ from an uninterrupted run"
+        for index in range(len(devices), len(states))
+        if not states[index].endswith(bytes(8))
+    ]
+
+
+@contextmanager
+def preserved(generators: dict[str, torch.Generator]) -> Iterator[None]:
+    """Undo any random draws made inside the block."""
+    before = capture(generators)
+    try:
+        yield
+    finally:
+        restore(before, generators)
+
+
+def _tensor(data: bytes) -> torch.Tensor:
+    return torch.from_numpy(np.frombuffer(data, dtype=np.uint8).copy())

@@ -1,0 +1,418 @@
+"""Expose the training state to a session as byte sources, built once and refreshed at each step boundary.
+
+Stable tensors (parameters and optimizer state) are read by pointer until the staging barrier. Volatile tensors
+(buffers, and tensors that must first be made contiguous) are copied at the step boundary. Each boundary only checks the
+cached structure, in tight loops over bound methods. A structure that has changed is scanned again, and its unchanged
+tensors keep their entries and sources.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
+from fnmatch import fnmatchcase
+from typing import Any
+
+import torch
+
+from baft_client.source import Source
+from baft_torch._device.device_reads import DeviceReads
+from baft_torch._device.tensors import collapse_expanded, freeze_storage, is_dtensor, local_tensor
+from baft_torch._layout.layout import ShardSpec, base_name
+from baft_torch._state.aux_state import to_tree
+from baft_torch._state.items import TensorItem, items_of
+from baft_torch._state.models import ModelTree
+from baft_torch._state.optimizers import OptimizerTree
+from baftd.checkpoint.serialization.shard import TensorEntry
+from baftd.errors import UsageError
+
+__all__ = ["LARGE_BUFFER", "TensorItem", "TrainingState"]
+
+FINGERPRINT_TENSORS = 32
+"""Number of tensors whose version counters are sampled at every step boundary. It is small because this also runs on
+steps without a snapshot.
+"""
+LARGE_BUFFER = 16 << 20
+"""Buffer size in bytes above which the user is warned that copying it stalls training."""
+
+_UNCHANGING = torch.empty(0)
+
+
+class TrainingState:
+    """All tensors and auxiliary values of the attached models and optimizers."""
+
+    def __init__(
+        self,
+        models: ModelTree,
+        optimizers: Sequence[Any],
+        stable: Sequence[str] = (),
+        *,
+        redundant: Sequence[torch.Tensor] = (),
+    ) -> None:
+        """Scan the models and optimizers.
+
+        Args:
+            models: The attached modules.
+            optimizers: The optimizers that own state.
+            stable: `fnmatch` patterns for buffers that only updates modify.
+            redundant: Optimizer parameters that repeat the models' weights. Only their optimizer state is saved.
+
+        Raises:
+            UsageError: A pattern matches no buffer.
+            UnsupportedTensor: A tensor cannot be saved.
+        """
+        self.models = models
+        self._patterns = tuple(stable)
+        self._redundant = {id(param) for param in redundant}
+        self._known: dict[str, TensorItem] = {}
+        self._names: dict[int, str] = {}
+        self._index_param_names()
+        self.optimizers = [OptimizerTree(i, optimizer, self._name_of) for i, optimizer in enumerate(optimizers)]
+        self.items: list[TensorItem] = []
+        self._aliases: list[tuple[torch.Tensor, torch.Tensor]] = []
+        self.registrations = 0
+        """Number of times the set of tensor names, types or shapes has changed."""
+        self._incomplete = False
+        self.rebuild()
+        models.layout.check_used([item.entry.name for item in self.items])
+        buffers = [buffer.name for buffer in models.buffers()]
+        for pattern in self._patterns:
+            if not any(fnmatchcase(name, pattern) for name in buffers):
+                raise UsageError(
+                    f"stable={pattern!r} matches no buffer.",
+                    hint=f"The buffers are: {', '.join(buffers[:20]) or 'none'}. Parameters are always stable.",
+                )
+
+    # ------------------------------------------------------------ names
+
+    def _index_param_names(self) -> None:
+        self._names = {}
+        for named in self.models.parameters():
+            self._names.setdefault(id(named.tensor), named.name)
+
+    def _name_of(self, param: torch.Tensor, group: int, index: int) -> str:
+        name = self._names.get(id(param))
+        # A parameter that no attached module owns is named by its position in the optimizer.
+        return f"group{group}.{index}" if name is None else name.removeprefix("model.")
+
+    # ------------------------------------------------------------ registration
+
+    def rebuild(self) -> None:
+        """Register every tensor of the models and optimizers."""
+        self._items_by_memory: dict[tuple[Any, ...], TensorItem] = {}
+        self._aliases = []
+        self._shard_specs: dict[int, ShardSpec] = {}
+        known, self._known = self._known, {}
+        stable: list[TensorItem] = []
+        volatile: list[TensorItem] = []
+
+        def add(items: Iterable[TensorItem]) -> None:
+            for item in items:
+                (stable if item.entry.kind == "stable" else volatile).append(item)
+
+        layout = self.models.layout
+        for named in self.models.parameters():
+            spec = layout.shard_spec(named.name, named.tensor, named.origin)
+            self._shard_specs.setdefault(id(named.tensor), spec)
+            add(self._register(known, named.name, named.tensor, spec, "stable"))
+        for tree in self.optimizers:
+            for name, param in tree.params:
+                if id(param) not in self._shard_specs:
+                    spec = layout.unattached_shard_spec(f"{tree.prefix}{name}", param)
+                    self._shard_specs[id(param)] = spec
+                    if id(param) not in self._redundant:
+                        add(self._register(known, f"{tree.prefix}{name}", param, spec, "stable"))
+            for each in tree.tensors:
+                spec = layout.state_shard_spec(
+                    each.name, each.tensor, self._shard_specs[id(each.param)], each.param.shape
+                )
+                add(self._register(known, each.name, each.tensor, spec, "stable"))
+        for named in self.models.buffers():
+            kind = "stable" if self._is_stable_buffer(named.name) else "volatile"
+            spec = layout.shard_spec(named.name, named.tensor, named.origin)
+            add(self._register(known, named.name, named.tensor, spec, kind))
+        if [item.entry for item in self.items] != [item.entry for item in stable + volatile]:
+            self.registrations += 1
+        self.items = stable + volatile
+        self._index(len(stable))
+
+    def _is_stable_buffer(self, name: str) -> bool:
+        return any(fnmatchcase(name, pattern) for pattern in self._patterns)
+
+    def _register(
+        self, known: dict[str, TensorItem], name: str, live: torch.Tensor, spec: ShardSpec, kind: str
+    ) -> Sequence[TensorItem]:
+        """Return a tensor's items, or none if it is tied to a registered tensor and is recorded as its alias."""
+        base = base_name(name, self.models.prefixed_stages)
+        items = items_of(name, base, live, spec, kind)
+        head = items[0]
+        if head.extent.nbytes and len(items) == 1:
+            memory = (head.local.device, head.local.data_ptr(), head.extent)
+            tied = self._items_by_memory.get(memory)
+            if tied is not None:
+                if name not in (tied.entry.name, *tied.entry.aliases):
+                    tied.source.entry = replace(tied.entry, aliases=(*tied.entry.aliases, name))
+                    tied.source.entry = self._same_entry(known, tied)
+                self._aliases.append((head.local, tied.local))
+                return ()
+            self._items_by_memory[memory] = head
+        for item in items:
+            self._known[item.stored_name] = item
+            item.source.entry = self._same_entry(known, item)
+            self._update_address(item)
+        return items
+
+    @staticmethod
+    def _same_entry(known: dict[str, TensorItem], item: TensorItem) -> TensorEntry:
+        """Reuse the previous scan's entry if it is equal, since the session detects changes by entry identity."""
+        old = known.get(item.stored_name)
+        return old.entry if old is not None and old.entry == item.entry else item.entry
+
+    @staticmethod
+    def _update_address(item: TensorItem) -> None:
+        source = item.source
+        source.device = item.copy_source.device.type != "cpu"
+        source.address = item.address() if item.entry.nbytes else 0
+        source.keep = item.copy_source.untyped_storage()
+        if item.entry.kind == "stable":
+            freeze_storage(item.copy_source)
+
+    def _index(self, stable: int) -> None:
+        """Cache the accessors used at every step boundary: pointers, sizes, shapes, and versions of stable tensors."""
+        locals_ = [item.local for item in self.items]
+        self._sources = [item.source for item in self.items]
+        self._stable_count = stable
+        self._stable_locals = locals_[:stable]
+        self._pointer_of = [t.data_ptr for t in locals_]
+        # An inference tensor has no version counter, and cannot be written outside of inference mode.
+        self._versioned = [_UNCHANGING if t.is_inference() else t for t in self._stable_locals]
+        counters = [i for i in range(stable, len(locals_)) if not locals_[i].is_floating_point()]
+        self._fingerprint_indices = [
+            *range(0, len(locals_), -(-len(locals_) // FINGERPRINT_TENSORS) or 1),
+            *counters[:FINGERPRINT_TENSORS],
+        ]
+        self._numel_of = [t.numel for t in self._stable_locals]
+        self._stride_of = [t.stride for t in locals_]
+        self._pointers = [read() for read in self._pointer_of]
+        self._strides = [read() for read in self._stride_of]
+        self._shapes = [t.shape for t in locals_]
+        self._locals = locals_
+        self._dtensors = [(item.live, item.local) for item in self.items if is_dtensor(item.live)]
+        self.accelerator = next((t.device for t in locals_ if not t.is_cpu), None)
+        """The device of the first tensor outside host memory, if any."""
+        self.copied_devices = {item.local.device for item in self.items if item.source.device and item.entry.nbytes}
+        """The devices from which snapshots copy asynchronously."""
+        self._freezable = self._find_freezable(self.items[:stable])
+        self._staged = [item for item in self.items if item.staging is not None and item is item.siblings[0]]
+        self._alias_pointers = [(a.data_ptr, b.data_ptr) for a, b in self._aliases]
+        self._buffers = list(self.models.buffers())
+        indices = {id(item): i for i, item in enumerate(self.items)}
+        self._item_indices = {item.entry.name: indices[id(item)] for item in self.items}
+        self._layout_metadata = self._build_layout_metadata()
+
+    def _find_freezable(self, stable: Sequence[TensorItem]) -> list[tuple[Source, torch.Tensor]]:
+        """Return the device tensors that are frozen unless they require gradients: weights without optimizer state."""
+        on_device = [item for item in stable if item.source.device and not item.live.is_inference()]
+        if not on_device:
+            return []
+        weights = {id(named.tensor) for named in self.models.parameters()}
+        weights -= {id(each.param) for tree in self.optimizers for each in tree.tensors}
+        return [(item.source, item.live) for item in on_device if id(item.live) in weights]
+
+    # ------------------------------------------------------------ at every step boundary
+
+    def refresh(self) -> list[Source]:
+        """Return the current sources, stable ones first.
+
+        The list and its sources are reused at the next step boundary. Volatile and staged contents are valid only until
+        training continues. Raises UnsupportedTensor if a new tensor cannot be saved.
+        """
+        self.track_changes()
+        pointers = [read() for read in self._pointer_of]
+        if pointers != self._pointers:
+            moved = [item for item, new, old in zip(self.items, pointers, self._pointers, strict=True) if new != old]
+            if any(item.was_converted() for item in moved):
+                self._incomplete = True
+                return self.refresh()
+            for item in moved:
+                self._update_address(item)
+            self._pointers = pointers
+        for source, identity in zip(self._sources, self.identities(pointers), strict=False):
+            source.identity = identity
+        for source, live in self._freezable:
+            # Writing a DTensor increments its own version, but not that of its local tensor.
+            source.frozen, source.revision = not live.requires_grad, live._version
+        if self._staged:
+            with torch.inference_mode():  # allows the copy in whichever mode the staging tensor was created
+                for item in self._staged:
+                    assert item.staging is not None
+                    item.staging.copy_(collapse_expanded(local_tensor(item.live, item.entry.name), item.entry.name))
+        return self._sources
+
+    def fingerprint(self) -> tuple[tuple[int, int], ...]:
+        """Return the address and version counter of a sample of tensors and of integer buffers, such as batch counters.
+
+        The result changes when weights are averaged, loaded or replaced, and after a forward pass in training mode. It
+        does not reflect writes through `.data`, or optimizer updates, which the hooks report.
+        """
+        marked = [self._locals[i] for i in self._fingerprint_indices]
+        return tuple([(t.data_ptr(), 0 if t.is_inference() else t._version) for t in marked])
+
+    def stable_fingerprint(self) -> list[tuple[int, int]]:
+        """Return the part of `fingerprint()` that a forward pass does not change."""
+        marks = zip(self._fingerprint_indices, self.fingerprint(), strict=True)
+        return [mark for index, mark in marks if index < self._stable_count]
+
+    def volatile_buffers(self) -> dict[str, torch.Tensor]:
+        """Return writable views of the buffers that a forward pass may change, by name."""
+        return {
+            each.name: collapse_expanded(local_tensor(each.tensor, each.name), each.name)
+            for each in self.models.buffers()
+            if not self._is_stable_buffer(each.name)
+        }
+
+    def identities(self, pointers: Iterable[int] | None = None) -> Iterator[tuple[int, ...]]:
+        """Return (pointer, element count, version counter) of each stable tensor in order, for the mutation check."""
+        if pointers is None:
+            pointers = [read() for read in self._pointer_of[: self._stable_count]]
+        numels = [read() for read in self._numel_of]
+        versions = [t._version for t in self._versioned]
+        return zip(pointers, numels, versions, strict=False)
+
+    def track_changes(self) -> None:
+        """Rescan whatever has changed since the last step boundary."""
+        models_changed = self._incomplete or self.models.changed()
+        # If anything below raises, the trees look current although the items are not: start over next time.
+        self._incomplete = True
+        if models_changed:
+            self.models.walk()
+            self._index_param_names()
+        changed = [tree for tree in self.optimizers if models_changed or tree.changed()]
+        for tree in changed:
+            tree.walk()
+        if models_changed or changed or not self._same_tensors():
+            self.rebuild()
+        self._incomplete = False
+
+    def _same_tensors(self) -> bool:
+        """Return True if every tensor is the same object with the same shape, and tied tensors are still tied.
+
+        A buffer that was replaced by one with the same metadata counts as unchanged, and its item is updated.
+        """
+        return (
+            self._track_replaced_buffers()
+            and all(live._local_tensor is local for live, local in self._dtensors)
+            and all(a() == b() for a, b in self._alias_pointers)
+            and [t.shape for t in self._locals] == self._shapes
+            and [read() for read in self._stride_of] == self._strides
+        )
+
+    def _track_replaced_buffers(self) -> bool:
+        """Update the items of buffers that the forward pass replaced. Return False if a full rescan is needed."""
+        buffers = list(self.models.buffers())
+        if len(buffers) != len(self._buffers):
+            return False
+        for i, (old, new) in enumerate(zip(self._buffers, buffers, strict=True)):
+            if old.tensor is new.tensor:
+                continue
+            index = self._item_indices.get(new.name, -1)
+            if old.name != new.name or index < self._stable_count or type(new.tensor) is not torch.Tensor:
+                return False
+            item = self.items[index]
+            if item.entry.aliases or item.staging is not None or not _same_metadata(item.local, new.tensor):
+                return False
+            item.live = item.local = self._locals[index] = new.tensor
+            self._pointer_of[index], self._stride_of[index] = new.tensor.data_ptr, new.tensor.stride
+            self._pointers[index] = -1  # makes refresh() read the new address
+            self._buffers[i] = new
+        return True
+
+    # ------------------------------------------------------------ auxiliary state and warnings
+
+    def aux_state(self, reads: DeviceReads | None = None) -> dict[str, Any]:
+        """Return the optimizers' options and scalars and the modules' extra states as plain data."""
+        found: dict[str, Any] = {"optimizers": [tree.aux_state(reads) for tree in self.optimizers]}
+        extra = self.models.extra_states()
+        if extra:
+            found["modules"] = to_tree(extra, "model", reads)
+        found.update(self._layout_metadata)
+        found.update(self.models.pretrained_state(self.registrations))
+        return found
+
+    def _build_layout_metadata(self) -> dict[str, Any]:
+        """Return the metadata that resharding needs in addition to the tensor entries."""
+        metadata: dict[str, Any] = {}
+        if self.models.prefixed_stages:
+            metadata["stages"] = list(self.models.prefixed_stages)
+        if self.data_parallel is not None:
+            metadata["data_parallel"] = self.data_parallel
+        if self.models.broadcast_buffers:
+            metadata["broadcast_buffers"] = list(self.models.broadcast_buffers)
+        blockers = {item.entry.name: item.spec.reshard_blocker for item in self.items if item.spec.reshard_blocker}
+        if blockers:
+            metadata["not_transferable"] = blockers
+        parts = {
+            item.entry.name: item.spec.serialized_chunks
+            for item in self.items
+            if item.spec.reshard_blocker and not item.spec.problem
+        }
+        if parts:
+            metadata["parts"] = json.dumps(parts)  # one string is cheaper to encode at every step boundary
+        return metadata
+
+    def rank_local_warnings(self) -> list[tuple[str, str, int]]:
+        """Return (first name, reason, count) for tensors that look sharded but are saved as rank-local."""
+        found: dict[str, list[str]] = {}
+        for item in self.items:
+            if item.spec.remark and item is item.siblings[0]:
+                found.setdefault(item.spec.remark, []).append(item.entry.name)
+        return [(names[0], remark, len(names)) for remark, names in found.items()]
+
+    # ------------------------------------------------------------ layout information for resharding
+
+    @property
+    def stages(self) -> tuple[int, ...]:
+        """Return this rank's pipeline stages that appear as "stage<k>." in its tensor names."""
+        return self.models.prefixed_stages
+
+    @property
+    def stage_count(self) -> int:
+        """Return the total number of stages, or 0 if there is no pipeline or the number is unknown."""
+        return self.models.pipeline.count
+
+    @property
+    def data_parallel(self) -> int | None:
+        """Return the data-parallel degree, or None if it is unknown."""
+        return self.models.data_parallel
+
+    def shard_spec(self, param: torch.Tensor) -> ShardSpec:
+        """Return this rank's shard of a parameter of an attached model or optimizer."""
+        return self._shard_specs[id(param)]
+
+    def state_shard_spec(self, param: torch.Tensor, shape: Sequence[int]) -> ShardSpec:
+        """Return the shard that this rank would hold of `param`'s state tensor with the saved global `shape`."""
+        spec = self.shard_spec(param)
+        return spec if len(shape) and tuple(shape) == spec.shape else self.models.layout.derived_state_spec(shape, spec)
+
+    def large_buffers(self) -> list[tuple[str, int]]:
+        """Return the name and size in bytes of volatile tensors above LARGE_BUFFER, whose copies stall training."""
+        return [
+            (item.entry.name, item.entry.nbytes)
+            for item in self.items
+            if item.entry.kind == "volatile" and item.entry.nbytes > LARGE_BUFFER
+        ]
+
+    def by_name(self) -> dict[str, TensorItem]:
+        """Return the first item of every live tensor, by name and by alias. `siblings` holds its other items."""
+        heads = [item for item in self.items if item is item.siblings[0]]
+        return {name: item for item in heads for name in (item.entry.name, *item.entry.aliases)}
+
+
+def _same_metadata(a: torch.Tensor, b: torch.Tensor) -> bool:
+    """Return True if two plain tensors would have the same entry."""
+    return (
+        type(a) is torch.Tensor
+        and (a.dtype, a.shape, a.stride(), a.device, a.layout) == (b.dtype, b.shape, b.stride(), b.device, b.layout)
+        and not (b.is_conj() or b.is_neg())
+    )
