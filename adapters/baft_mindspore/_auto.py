@@ -11,10 +11,11 @@ from typing import Any
 import mindspore as ms
 from mindspore.communication import GlobalComm, get_group_size, get_rank
 
-from baft_client.adapter.auto_attach.training import Training, is_attached_by_script, refuse
+from baft_client.adapter.auto_attach.training import Training, is_attached_by_script
 from baft_mindspore._callback import BaftCallback, find_optimizers
+from baft_mindspore._checkpointer import Checkpointer
 from baft_mindspore._framework import disable_dataset_warmup
-from baft_mindspore._group import broadcast_bytes
+from baft_mindspore._group import any_rank, broadcast_bytes
 from baft_mindspore._hyperparameters import format_options
 from baft_mindspore._versions import check_versions
 from baftd.errors import UsageError
@@ -30,6 +31,16 @@ class _AutoCallback(BaftCallback):
     def __init__(self, model: Any, training: Training) -> None:
         super().__init__(training.job, model, extra=training.extra)
         self._training = training
+
+    def _connect(self, params: Any) -> Checkpointer | None:
+        connect = super()._connect
+
+        def attach() -> None:
+            self.ckpt = connect(params)
+
+        self._training.set_up(_ENTRY_POINT, attach, self.finish)
+        ckpt, self.ckpt = self.ckpt, None
+        return ckpt
 
     def on_train_step_end(self, run_context: Any) -> None:
         progress = run_context.original_args()
@@ -51,13 +62,12 @@ def train(model: Any, original: Callable[..., Any], /, *args: Any, **kwargs: Any
         return original(*args, **kwargs)
     if is_attached_by_script(_ENTRY_POINT, callbacks):
         return original(*args, **kwargs)
-    if error := _find_unsupported(model, callbacks):
-        refuse(_ENTRY_POINT, error)
-        return original(*args, **kwargs)
+    _check_supported(model, callbacks)
 
     training = Training()
     rank, world = (int(get_rank()), int(get_group_size())) if GlobalComm.INITED else (0, 1)
-    training.claim(partial(_describe, model, call.arguments), rank=rank, world=world, broadcast=broadcast_bytes)
+    describe = partial(_describe, model, call.arguments)
+    training.claim(describe, rank=rank, world=world, broadcast=broadcast_bytes, any_rank=any_rank)
     overrides = {name: vars(model)[name] for name in _WRAPPED_METHODS if name in vars(model)}
     call.arguments["callbacks"] = [*callbacks, _AutoCallback(model, training)]
     try:
@@ -79,19 +89,15 @@ def build(model: Any, original: Callable[..., Any], /, *args: Any, **kwargs: Any
     return original(*args, **kwargs)
 
 
-def _find_unsupported(model: Any, callbacks: list[Any]) -> UsageError | None:
-    try:
-        check_versions()
-        for name in (*_WRAPPED_METHODS, "_optimizer", "_train_network"):
-            if not hasattr(model, name):
-                raise UsageError(f"MindSpore {ms.__version__} is not supported: it has no Model.{name}.")
-        find_optimizers(model._optimizer, model._train_network)
-    except UsageError as error:
-        return error
+def _check_supported(model: Any, callbacks: list[Any]) -> None:
+    check_versions()
+    for name in (*_WRAPPED_METHODS, "_optimizer", "_train_network"):
+        if not hasattr(model, name):
+            raise UsageError(f"MindSpore {ms.__version__} is not supported: it has no Model.{name}.")
+    find_optimizers(model._optimizer, model._train_network)
     if any(type(each).__module__.startswith("mindformers.") for each in callbacks):
         hint = "Add `type: BaftCheckpoint` to the callbacks in its YAML file."
-        return UsageError("MindFormers needs its own integration.", hint=hint)
-    return None
+        raise UsageError("MindFormers needs its own integration.", hint=hint)
 
 
 def _describe(model: Any, arguments: dict[str, Any]) -> dict[str, Any]:

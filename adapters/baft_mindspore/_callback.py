@@ -243,16 +243,10 @@ class BaftCallback(Callback):  # type: ignore[misc]
             )
         if self.ckpt is not None:
             return
-        network = params.train_network
-        optimizers = find_optimizers(params.optimizer, network)
-        extra = scalers_of(network) | self._extra
-        ckpt = attach(network, optimizers, job=self.job, extra=extra, launches=False, **self._attach)
+        ckpt = self._connect(params)
+        if ckpt is None:
+            return
         try:
-            compiled_on_cpu = ms.get_context("mode") == ms.GRAPH_MODE and ms.get_context("device_target") == "CPU"
-            if compiled_on_cpu and not ckpt.has_launch_gate:
-                for number, optimizer in enumerate(optimizers):
-                    insert_gates(network, optimizer, ckpt.gate(number))
-                self._network = network
             if self._restore(ckpt, params.list_callback):
                 self._undo_begin_hooks = ckpt.remember()
             if _seeds.fix_data_seed(ckpt.incarnation):
@@ -262,6 +256,23 @@ class BaftCallback(Callback):  # type: ignore[misc]
             ckpt.close()
             raise
         self.ckpt = ckpt
+
+    def _connect(self, params: Any) -> Checkpointer | None:
+        """Attach to the daemon and gate the updates. A subclass returns None to let `Model` train without baftd."""
+        network = params.train_network
+        optimizers = find_optimizers(params.optimizer, network)
+        extra = scalers_of(network) | self._extra
+        ckpt = attach(network, optimizers, job=self.job, extra=extra, launches=False, **self._attach)
+        try:
+            compiled_on_cpu = ms.get_context("mode") == ms.GRAPH_MODE and ms.get_context("device_target") == "CPU"
+            if compiled_on_cpu and not ckpt.has_launch_gate:
+                self._network = network
+                for number, optimizer in enumerate(optimizers):
+                    insert_gates(network, optimizer, ckpt.gate(number))
+        except BaseException:
+            ckpt.close()
+            raise
+        return ckpt
 
     def _restore(self, ckpt: Checkpointer, callbacks: Sequence[Any]) -> int:
         """Load the job's checkpoint, including the counters of `callbacks`, and return its step."""
@@ -368,6 +379,10 @@ def _wrap_train_process(
             model.build(train_dataset, sink_size=args[0] if sinks else -1, epoch=epoch, sink_mode=sinks)
         callback.begin_run(cb_params)
         order = list_callback._callbacks
+        if callback.ckpt is None:
+            order.remove(callback)
+            process(epoch, train_dataset, list_callback, cb_params, *rest)
+            return
         order.sort(key=lambda one: one is callback)
         steps = int(train_dataset.get_dataset_size())
         if sinks and args[0] > 0:

@@ -8,7 +8,7 @@ import numpy as np
 
 from baft_client.process.group import GroupIdentity, agree_on_identity
 
-__all__ = ["broadcast_bytes", "identify"]
+__all__ = ["any_rank", "broadcast_bytes", "identify"]
 
 
 def identify(rank: int | None = None, world: int | None = None) -> GroupIdentity:
@@ -22,6 +22,14 @@ def identify(rank: int | None = None, world: int | None = None) -> GroupIdentity
     if not GlobalComm.INITED:
         return GroupIdentity(rank, world, None)
     return agree_on_identity(int(get_rank()), int(get_group_size()), broadcast_bytes, rank=rank, world=world)
+
+
+def any_rank(flags: list[bool]) -> list[bool]:
+    """Return, for each flag, whether it is set on any rank."""
+    from mindspore import Tensor, ops
+
+    counts: Any = ops.AllReduce()(Tensor(np.array(flags, np.float32)))  # the CPU backend reduces only float32
+    return [bool(count) for count in counts.asnumpy()]
 
 
 def broadcast_bytes(own: bytes) -> bytes:

@@ -25,6 +25,8 @@ ATTEMPT_VARIABLE = "BAFT_AUTO_ATTACH_ATTEMPT"
 
 STARTED, IMPORTED, ATTACHED, REFUSED, NOTE = "started", "imported", "attached", "refused", "note"
 """Kinds of record."""
+ABANDONED = "abandoned"
+"""The kind of record for a job that may have attached, but whose training then ran without it."""
 
 ENTRY_POINTS = {
     "transformers.trainer": ("Trainer", ("train",), "baft_torch.integrations.transformers._auto"),
@@ -47,7 +49,7 @@ def record(kind: str, text: str = "") -> None:
             file.write(data)
     except FileExistsError:
         pass
-    except OSError as error:  # for example, on another host
+    except (KeyError, OSError) as error:  # the script has cleared its environment, or runs on another host
         if kind not in (STARTED, IMPORTED):
             print(f"baftd: the report of --auto-attach will be incomplete: {error}", file=sys.stderr, flush=True)
 
@@ -59,6 +61,34 @@ def report_unprotected(entry_point: str, reason: str) -> None:
     record(REFUSED, message)
 
 
+def fall_back(entry_point: str, error: Exception, reason: str = "") -> None:
+    """Report that `error` leaves a training without checkpoints. Raise it if the `strict` setting is on."""
+    report_unprotected(entry_point, reason or _format_error(error))
+    if _is_strict():
+        raise error
+
+
+def _format_error(error: Exception) -> str:
+    if type(error).__module__ == "baftd.errors":
+        return str(error)
+    from traceback import extract_tb
+
+    place = "".join(f" at {frame.filename}:{frame.lineno}" for frame in extract_tb(error.__traceback__)[-1:])
+    return (
+        f"baftd's set-up failed{place} ({type(error).__name__}: {error}). Check that baftd supports this version of "
+        "the framework. --strict true shows the traceback."
+    )
+
+
+def _is_strict() -> bool:
+    from importlib import import_module
+
+    try:
+        return bool(import_module("baftd.settings").load_settings().strict)
+    except Exception:  # noqa: BLE001  baftd is missing or misconfigured here, which may be the error being reported
+        return os.environ.get("BAFTD_STRICT", "").lower() in ("1", "true", "yes", "on")
+
+
 def install() -> None:
     """Start watching imports, if this process runs under `baftd run --auto-attach`."""
     enabled = all(os.environ.get(name) for name in (JOB_VARIABLE, DIRECTORY_VARIABLE, RUN_VARIABLE, ATTEMPT_VARIABLE))
@@ -67,7 +97,14 @@ def install() -> None:
     record(STARTED)
     sys.meta_path.insert(0, _Finder())
     for name in _HOOKS.keys() & sys.modules.keys():  # imported by a .pth file
-        _HOOKS[name](sys.modules[name])
+        _run_hook(name, sys.modules[name])
+
+
+def _run_hook(name: str, module: Any) -> None:
+    try:
+        _HOOKS[name](module)
+    except Exception as error:  # noqa: BLE001  the script's import must succeed
+        fall_back(f"training with {name.partition('.')[0]}", error)
 
 
 class _Finder:
@@ -102,7 +139,7 @@ class _Loader:
     def exec_module(self, module: Any) -> None:
         module.__loader__ = module.__spec__.loader = self._loader
         self._loader.exec_module(module)
-        _HOOKS[module.__name__](module)
+        _run_hook(module.__name__, module)
 
 
 def _wrap_entry_points(module: Any) -> None:
@@ -119,28 +156,49 @@ def _wrap_entry_points(module: Any) -> None:
 
 
 def _route_to_adapter(original: Callable[..., Any], adapter: str, name: str, entry_point: str) -> Callable[..., Any]:
+    """Return a method that runs `original` through the adapter, or directly if the adapter fails before calling it.
+
+    An adapter therefore refuses a training by raising. Set-up that has to wait until the framework has started uses
+    `Training.set_up()` instead.
+    """
     from functools import wraps
     from importlib import import_module
 
     @wraps(original)
     def wrapper(self: Any, *args: Any, **kwargs: Any) -> Any:
-        call = original.__get__(self)
+        call, attributes = original.__get__(self), dict(vars(self))
+        hook, started = None, False
+
+        @wraps(call)
+        def start(*args: Any, **kwargs: Any) -> Any:
+            nonlocal started
+            started = True
+            attributes.clear()  # they must not keep a replaced model alive
+            return call(*args, **kwargs)
+
         try:
             hook = getattr(import_module(adapter), name)
+            return hook(self, start, *args, **kwargs)
         except Exception as error:  # an unsupported framework version can fail in any way
-            reason = (
-                f"{sys.executable} cannot load baftd's integration ({type(error).__name__}: {error}). Install the "
-                "same baftd as that of `baftd run`, and a supported framework version, in that environment."
-            )
-            if name != "build":
-                report_unprotected(entry_point, reason)
-            if os.environ.get("BAFTD_STRICT", "").lower() in ("1", "true", "yes", "on"):
+            if started:
                 raise
-        else:
-            return hook(self, call, *args, **kwargs)
-        return call(*args, **kwargs)
+            for added in vars(self).keys() - attributes.keys():  # adapters install their hooks as instance attributes
+                del vars(self)[added]
+            vars(self).update(attributes)
+            if name != "build":  # the train() that follows reports it
+                fall_back(entry_point, error, "" if hook else _format_import_error(error))
+        return start(*args, **kwargs)
 
     return wrapper
+
+
+def _format_import_error(error: Exception) -> str:
+    if type(error).__module__ == "baftd.errors":
+        return str(error)
+    return (
+        f"{sys.executable} cannot load baftd's integration ({type(error).__name__}: {error}). Install the same baftd "
+        "as that of `baftd run`, and a supported framework version, in that environment."
+    )
 
 
 def _record_sessions(module: Any) -> None:
@@ -166,8 +224,8 @@ def _load_mindspore_adapter(module: Any) -> None:
     if sys.version_info >= (3, 10) and find_spec("baft_mindspore"):
         try:
             __import__("baft_mindspore")
-        except ImportError:
-            return  # Model.train() reports it
+        except Exception:  # noqa: BLE001  Model.train() imports it again, and reports the error
+            return
 
 
 _HOOKS: dict[str, Callable[[Any], None]] = {

@@ -115,7 +115,7 @@ class AutoAttach:
             return [text for found, text in kinds if found == kind and text]
 
         return AttachReport(
-            attached=texts(hooks.ATTACHED),
+            attached=[job for job in texts(hooks.ATTACHED) if job not in texts(hooks.ABANDONED)],
             refused=texts(hooks.REFUSED),
             notes=texts(hooks.NOTE),
             imported=texts(hooks.IMPORTED),

@@ -70,7 +70,9 @@ class Script:
     def _run(self, directory: str, env: dict[str, str]) -> Run:
         (self.dirs.base / directory).mkdir(exist_ok=True)
         env = {**env, "SCENARIO": json.dumps(self.scenario)}
-        return self._jobs.run(env=env, timeout=300, script=self._name, directory=directory)
+        if (world := self.scenario.get("world", 1)) > 1:  # the ranks exist already, as under torchrun
+            env.update(TORCHELASTIC_RUN_ID="test", GROUP_RANK="0")
+        return self._jobs.run(world=world, env=env, timeout=300, script=self._name, directory=directory)
 
 
 def results(directory: Path, key: str) -> list[Any]:
@@ -261,17 +263,36 @@ def test_callback_that_attaches_is_left_alone(script: Any) -> None:
     ("name", "scenario", "reason"),
     [
         ("lightning", {"swa": True}, "StochasticWeightAveraging"),
+        ("lightning", {"fault": "attach"}, "but not set_extra_state()"),
+        ("lightning", {"fault": "state_of_rank_1", "world": 2}, "cannot save the Trainer's state"),
+        pytest.param("lightning", {"fault": "state"}, "cannot save the Trainer's state", marks=full),
+        pytest.param("lightning", {"fault": "describe", "world": 2}, "NotImplementedError: no description", marks=full),
+        ("mindspore", {"fault": "attach"}, "rank"),
         pytest.param("transformers", {"trainer": "custom_loop"}, "replaces Trainer's training loop", marks=full),
     ],
 )
 def test_unsupported_configuration(script: Any, name: str, scenario: dict[str, Any], reason: str) -> None:
     job = script(name, **scenario)
-    assert job.run(BAFTD_STRICT="true").codes == [1]
+    assert set(job.run(BAFTD_STRICT="true").codes) == {1}
     assert not job.weights
     assert "is NOT checkpointed" in job.run().check().output
-    assert job.weights
+    assert job.weights == job.reference()
     assert not job.report.attached
     assert reason in job.report.summary()
+
+
+def test_interrupted_job_that_cannot_be_attached_stops_the_script(script: Any) -> None:
+    job = script("lightning")
+    job.run(kill_at="0:9").check_killed()
+    job.scenario["fault"] = "state"
+    assert job.run().codes == [1]
+    job.scenario["fault"] = "attach"
+    run = job.run()
+    assert (run.codes, job.weights) == ([1], [])
+    assert "stops instead of training from the beginning" in run.output
+    del job.scenario["fault"]
+    job.run().check()
+    assert_resumed(job.steps[0])
 
 
 @full

@@ -13,9 +13,15 @@ import pytest
 
 from scripts.harness.daemon import Daemon
 from scripts.harness.zygote import Zygote
-from tests.support.framework_jobs import Jobs, Run
+from tests.support.framework_jobs import Jobs, Run, framework_path
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+full = pytest.mark.full
+all_versions = pytest.mark.parametrize(
+    "zygote",
+    [pytest.param(None, id="newest"), pytest.param("2.4", marks=full), pytest.param("2.5", marks=full)],
+    indirect=True,
+)
 
 PROGRAM = "tests.support.programs.lightning_job"
 
@@ -23,8 +29,10 @@ _references: dict[str, Run] = {}
 
 
 @pytest.fixture(scope="module")
-def zygote() -> Iterator[Zygote]:
-    with Zygote(PROGRAM) as running:
+def zygote(request: pytest.FixtureRequest) -> Iterator[Zygote]:
+    version = getattr(request, "param", None)
+    _references.clear()
+    with Zygote(PROGRAM, path=[framework_path(f"lightning-{version}")] if version else []) as running:
         yield running
 
 
@@ -58,10 +66,14 @@ def check_kills(jobs: Jobs, steps: list[int], **config: Any) -> Run:
     return run
 
 
-@pytest.mark.parametrize("world", [1, 2])
-@pytest.mark.parametrize("loader", ["plain", "stateful"])
-def test_kills_mid_epoch_and_at_epoch_end(jobs: Jobs, loader: str, world: int) -> None:
+@all_versions
+@pytest.mark.parametrize(
+    ("loader", "world"),
+    [("plain", 1), ("stateful", 2), pytest.param("plain", 2, marks=full), pytest.param("stateful", 1, marks=full)],
+)
+def test_kills_mid_epoch_and_at_epoch_end(jobs: Jobs, request: pytest.FixtureRequest, loader: str, world: int) -> None:
     run = check_kills(jobs, [4, 6], loader=loader, world=world)
+    assert run.reports[0]["version"].startswith(request.node.callspec.params["zygote"] or "")
     assert run.reports[0]["result"]["step"] == 12
     assert "inexact" not in run.output
 
@@ -83,9 +95,14 @@ VARIANTS: dict[str, tuple[list[int], dict[str, Any]]] = {
     "hooks_change_weights": ([4, 10], {"features": ["mutating_hooks"]}),
     "fully_shard": ([6], {"features": ["fully_shard"], "world": 2}),
 }
+SLOW_VARIANTS = (
+    "pytorch_lightning", "mid_epoch_validation", "several_loaders", "prefetched_stateful_stream", "persistent_workers",
+    "two_optimizers", "hooks_change_weights",
+)  # fmt: skip
 
 
-@pytest.mark.parametrize("name", VARIANTS)
+@all_versions
+@pytest.mark.parametrize("name", [pytest.param(each, marks=() if each in SLOW_VARIANTS else full) for each in VARIANTS])
 def test_variants_resume_exactly(jobs: Jobs, name: str) -> None:
     steps, config = VARIANTS[name]
     check_kills(jobs, steps, **config)
@@ -105,6 +122,7 @@ def test_kill_with_the_default_interval(jobs: Jobs) -> None:
     assert_resumed(jobs.run(job="gpt", env=env), reference(jobs))
 
 
+@full
 def test_kill_without_waiting_for_the_commit(jobs: Jobs) -> None:
     jobs.run(job="gpt", save_at=2, stop_after=9, commit=False).check_killed()
     run = jobs.run(job="gpt").check()
@@ -113,12 +131,14 @@ def test_kill_without_waiting_for_the_commit(jobs: Jobs) -> None:
     assert_resumed(run, reference(jobs), step)
 
 
+@full
 def test_exception_and_interrupt_keep_the_checkpoints(jobs: Jobs) -> None:
     assert "training failed" in jobs.run(job="gpt", stop_after=2, stop_with="error").output
     assert jobs.run(job="gpt", stop_after=4, stop_with="interrupt").codes == [1]
     assert_resumed(jobs.run(job="gpt"), reference(jobs), 4)
 
 
+@all_versions
 def test_an_exception_saves_the_last_step(jobs: Jobs) -> None:
     run = jobs.run(job="gpt", stop_after=3, stop_with="error", commit=False, env={"BAFTD_INTERVAL": "50 steps"})
     assert "training failed" in run.output
@@ -143,6 +163,7 @@ def test_finished_job_reruns_and_extends_with_weight_averaging(jobs: Jobs) -> No
     assert_resumed(jobs.run(job="gpt", **config(11)), reference(jobs, **config(11)), 6)
 
 
+@all_versions
 def test_more_epochs_extend_a_finished_job(jobs: Jobs) -> None:
     jobs.run(job="gpt", trainer={"max_epochs": 1}).check()
     assert "no steps remain" in jobs.run(job="gpt", trainer={"max_epochs": 1}).check().output
@@ -154,6 +175,7 @@ def test_the_first_run_warns_of_a_metric_that_is_not_saved(jobs: Jobs) -> None:
     assert run.output.count("the metric 'losses' keeps a list") == 1
 
 
+@all_versions
 def test_early_stopping_and_best_models_survive(jobs: Jobs) -> None:
     config = {"features": ["best", "early_stopping"], "trainer": {"max_epochs": 9}}
     jobs.run(job="gpt", stop_after=9, directory="version_0", **config).check_killed()
@@ -163,11 +185,13 @@ def test_early_stopping_and_best_models_survive(jobs: Jobs) -> None:
     assert_resumed(jobs.run(job="gpt", directory="version_2", **config), expected)
 
 
+@all_versions
 def test_model_checkpoint_keeps_its_cadence(jobs: Jobs) -> None:
     check_kills(jobs, [3], features=["every_3"])
     assert {path.name for path in (jobs.dirs.base / "out").iterdir()} == {f"step={n}.ckpt" for n in (3, 6, 9, 12)}
 
 
+@all_versions
 def test_ckpt_path(jobs: Jobs) -> None:
     config = {"features": ["every_3"]}
     expected = jobs.run(directory="files", **config).check()
@@ -189,10 +213,14 @@ def test_ckpt_path(jobs: Jobs) -> None:
     assert "ckpt_path_newer" in run.output
 
 
+@full
+@all_versions
 def test_second_fit_is_a_job_of_its_own(jobs: Jobs) -> None:
     check_kills(jobs, [6], features=["second_fit"], trainer={"max_epochs": 1})
 
 
+@full
+@all_versions
 def test_tuner_validate_and_fast_dev_run_do_not_attach(jobs: Jobs) -> None:
     invalid = "not a job name!"  # attach() would reject it
     jobs.run(job=invalid, features=["lr_find", "validate", "no_fit"]).check()
@@ -201,6 +229,7 @@ def test_tuner_validate_and_fast_dev_run_do_not_attach(jobs: Jobs) -> None:
     check_kills(jobs, [6], features=["lr_find", "validate"])
 
 
+@full
 def test_pinned_save_and_fresh(jobs: Jobs) -> None:
     jobs.run(job="gpt", features=["pin"]).check()
     assert_resumed(jobs.run(job="gpt", baft={"fresh": True}), reference(jobs), 0)
@@ -214,6 +243,7 @@ def test_reshard_restarts_the_interrupted_epoch(jobs: Jobs) -> None:
     assert "beginning of epoch 1" in run.output
 
 
+@full
 def test_launcher_that_starts_the_ranks_from_the_trainer(jobs: Jobs) -> None:
     config = {"trainer": {"devices": 2, "strategy": "ddp_fork"}, "features": ["pickle"]}
     assert jobs.run(job="gpt", stop_after=6, **config).codes == [1]
@@ -229,6 +259,7 @@ def test_launcher_that_starts_the_ranks_from_the_trainer(jobs: Jobs) -> None:
         ("custom_strategy", "does not support OtherStrategy"),
         ("unsavable", "cannot save the Trainer"),
         ("old_version", "_batches_that_stepped is missing"),
+        ("version_2_3", "does not support Lightning 2.3.3. baftd is tested with Lightning 2.4 to 2.6"),
     ],
 )
 def test_refused_before_the_first_step(jobs: Jobs, feature: str, message: str) -> None:

@@ -82,6 +82,51 @@ def test_environment_without_baftd(auto: AutoAttach, bare_python: str, tmp_path:
     assert f"{bare_python} cannot load baftd's integration" in report.summary()
 
 
+def write_adapter(path: Path, body: str) -> None:
+    package = path / "baft_torch" / "integrations" / "transformers"
+    package.mkdir(parents=True)
+    (package / "_auto.py").write_text(f"def train(trainer, original, x):\n    {body}\n")
+
+
+def test_adapter_that_fails_before_training_is_undone(auto: AutoAttach, bare_python: str, tmp_path: Path) -> None:
+    write_framework(
+        tmp_path, "class Trainer:\n    def train(self, x): return x, vars(self), sys.exc_info()[0]\nimport sys"
+    )
+    write_adapter(tmp_path, "trainer.hook = trainer.own = 'hook'; trainer._renamed_in_this_version")
+    code = "from transformers.trainer import Trainer; t = Trainer(); t.own = 1; print(t.train(3))"
+    result = run(auto, tmp_path, bare_python, "-c", code)
+    assert (result.returncode, result.stdout) == (0, "(3, {'own': 1}, None)\n")
+    assert "is NOT checkpointed" in result.stderr
+    assert "_auto.py:2 (AttributeError" in auto.report().summary()
+    strict = run(auto, tmp_path, bare_python, "-c", code, BAFTD_STRICT="true")
+    assert (strict.returncode, strict.stdout) == (1, "")
+
+
+def test_training_that_fails_is_not_run_again(auto: AutoAttach, bare_python: str, tmp_path: Path) -> None:
+    write_framework(tmp_path, "class Trainer:\n    def train(self, x): print('started'); raise KeyError(x)\n")
+    write_adapter(tmp_path, "return original(x)")
+    result = run(auto, tmp_path, bare_python, "-c", TRAIN)
+    assert (result.returncode, result.stdout) == (1, "started\n")
+    assert result.stderr.endswith("KeyError: 3\n")
+    assert not auto.report().refused
+
+
+def test_failing_import_hook_does_not_fail_the_import(auto: AutoAttach, bare_python: str, tmp_path: Path) -> None:
+    write_framework(
+        tmp_path, "class Frozen(type):\n    __setattr__ = None\nclass Trainer(metaclass=Frozen):\n    train = abs"
+    )
+    result = run(auto, tmp_path, bare_python, "-c", TRAIN)
+    assert (result.returncode, result.stdout) == (0, "3\n")
+    assert "training with transformers is NOT checkpointed" in result.stderr
+
+
+def test_script_that_clears_its_environment(auto: AutoAttach, bare_python: str, tmp_path: Path) -> None:
+    write_framework(tmp_path)
+    result = run(auto, tmp_path, bare_python, "-c", f"import os; os.environ.clear(); {TRAIN}")
+    assert (result.returncode, result.stdout) == (0, "6\n")
+    assert "is NOT checkpointed" in result.stderr
+
+
 def test_framework_without_the_entry_point(auto: AutoAttach, bare_python: str, tmp_path: Path) -> None:
     write_framework(tmp_path, "")
     assert run(auto, tmp_path, bare_python, "-c", "import transformers.trainer").returncode == 0

@@ -10,7 +10,7 @@ import torch
 import torch.distributed as dist
 
 from baft_client.adapter.auto_attach.training import Training
-from baft_torch._dist.group import broadcast_bytes
+from baft_torch._dist.group import broadcast_bytes, collective_device
 
 __all__ = ["claim_job", "describe_model", "describe_optimizers", "script_seed"]
 
@@ -23,7 +23,14 @@ def claim_job(training: Training, describe: Callable[[], Mapping[str, Any]], dev
     """Choose the training's job. Every rank of the default process group must call this."""
     is_distributed = dist.is_available() and dist.is_initialized()
     rank, world = (dist.get_rank(), dist.get_world_size()) if is_distributed else (0, 1)
-    training.claim(describe, rank=rank, world=world, broadcast=partial(broadcast_bytes, dist, None, device))
+    broadcast = partial(broadcast_bytes, dist, None, device)
+    training.claim(describe, rank=rank, world=world, broadcast=broadcast, any_rank=partial(_any_rank, device))
+
+
+def _any_rank(device: torch.device, flags: list[bool]) -> list[bool]:
+    counts = torch.tensor(flags, dtype=torch.int32, device=collective_device(None, device))
+    dist.all_reduce(counts)
+    return [bool(count) for count in counts.tolist()]
 
 
 def describe_model(model: torch.nn.Module) -> dict[str, Any]:

@@ -266,7 +266,8 @@ class ProbeMixin:
             "best": best and [Path(best.best_model_path).name, sorted(Path(each).name for each in best.best_k_models)],
         }
         if trainer.is_global_zero or "RANK" in os.environ:
-            report(result=result, first_steps=self.first_steps, rows=vars(trainer.logger).get("rows"))
+            rows, version = vars(trainer.logger).get("rows"), PACKAGES[self.config.package].__version__
+            report(result=result, first_steps=self.first_steps, rows=rows, version=version)
 
 
 class OtherStrategy(lightning.pytorch.strategies.Strategy):
@@ -353,6 +354,8 @@ def main() -> None:
     torch.manual_seed(1 + int(os.environ.get("RANK", 0)))
     if "old_version" in config.features:
         del trainer.fit_loop.epoch_loop._batches_that_stepped
+    if "version_2_3" in config.features:
+        pl.__version__ = "2.3.3"
     if "lr_find" in config.features:
         module.lr = 0.01
         pl.tuner.Tuner(trainer).lr_find(module, datamodule=data, num_training=3, update_attr=False)

@@ -11,11 +11,11 @@ from typing import Any
 from torch.utils.data import Dataset
 
 from baft_client.adapter.auto_attach.signature import digest_values, public_scalars
-from baft_client.adapter.auto_attach.training import Training, is_attached_by_script, refuse
+from baft_client.adapter.auto_attach.training import Training, is_attached_by_script
 from baft_torch.integrations._auto_attach import claim_job, describe_model, describe_optimizers, script_seed
 from baft_torch.integrations.lightning._callback import BaftCallback
 from baft_torch.integrations.lightning._fit import FitHooks
-from baft_torch.integrations.lightning._support import check_trainer
+from baft_torch.integrations.lightning._support import callbacks_of_type, check_trainer, check_version, is_custom
 from baftd.errors import UsageError
 
 __all__ = ["fit"]
@@ -33,24 +33,31 @@ class _AutoCallback(BaftCallback):
         self._options = replace(self._options, extra=self._training.extra)
 
     def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
-        # The module's configure_callbacks() has run by now.
-        others = [each for each in trainer.callbacks if each is not self]
-        if _has_baft_callback(others) or is_attached_by_script(_ENTRY_POINT, [pl_module, *others]):
-            trainer.callbacks = others
-            return
-        try:
-            check_trainer(trainer)
-        except UsageError as error:
-            trainer.callbacks = others
-            refuse(_ENTRY_POINT, error)
-            return
-        self._fit = FitHooks(trainer, self.job, self._options)
+        self._set_up(partial(self._track, trainer, pl_module), self._remove_hooks)
 
     def on_fit_start(self, trainer: Any, pl_module: Any) -> None:
         if self._fit is not None:
-            claim_job(self._training, partial(self._describe, trainer, pl_module), trainer.strategy.root_device)
-            self._fit.rename(self._training.job)
-            self._fit.install()
+            self._set_up(partial(self._claim, self._fit, trainer, pl_module), self._remove_hooks)
+
+    def _set_up(self, action: Callable[[], object], undo: Callable[[], object]) -> bool:
+        return self._training.set_up(_ENTRY_POINT, action, undo)
+
+    def _track(self, trainer: Any, module: Any) -> None:
+        # The module's configure_callbacks() has run by now.
+        others = [each for each in trainer.callbacks if each is not self]
+        if _has_baft_callback(others) or is_attached_by_script(_ENTRY_POINT, [module, *others]):
+            trainer.callbacks = others
+            return
+        check_trainer(trainer)
+        for tuner in callbacks_of_type(trainer, "LearningRateFinder", "BatchSizeFinder"):
+            if any(is_custom(tuner, hook) for hook in dir(tuner) if hook.startswith("on_train_")):
+                raise UsageError(f"{type(tuner).__name__} tunes in the middle of training.", hint="Tune before fit().")
+        self._fit = FitHooks(trainer, self.job, self._options, self._set_up)
+
+    def _claim(self, fit: FitHooks, trainer: Any, module: Any) -> None:
+        claim_job(self._training, partial(self._describe, trainer, module), trainer.strategy.root_device)
+        fit.rename(self._training.job)
+        fit.install()
 
     def on_train_batch_end(self, trainer: Any, *args: Any, **kwargs: Any) -> None:
         ends_last_epoch = trainer.is_last_batch and trainer.current_epoch + 1 == trainer.max_epochs
@@ -81,6 +88,7 @@ class _AutoCallback(BaftCallback):
 
 def fit(trainer: Any, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     """Run one `fit()` call as a job of its own, and leave the trainer's callbacks as they were."""
+    check_version(trainer)
     is_tuner_run = any(getattr(each, "_early_exit", False) for each in trainer.callbacks)
     is_dry_run = trainer.fast_dev_run or trainer.limit_train_batches == 0
     if is_tuner_run or is_dry_run or _has_baft_callback(trainer.callbacks):

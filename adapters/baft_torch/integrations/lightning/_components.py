@@ -7,7 +7,7 @@ from copy import deepcopy
 from typing import Any
 
 from baft_torch._device.device_reads import state_dict_of
-from baft_torch.integrations.lightning._support import Warn, lightning_of, overrides
+from baft_torch.integrations.lightning._support import Warn, callbacks_of_type, lightning_of, overrides
 
 __all__ = ["ComponentState"]
 
@@ -25,7 +25,7 @@ class ComponentState:
         self._warn = warn
         self._lightning = lightning_of(trainer)
         self._use_hooks = checkpoint_hooks and overrides(trainer, "on_save_checkpoint", "on_load_checkpoint")
-        self.averaging = self._callbacks_of_type("WeightAveraging")
+        self.averaging = callbacks_of_type(trainer, "WeightAveraging")
         """Callbacks with an averaged model. That model is attached directly instead of being saved by their hooks."""
 
     def state(self) -> dict[str, Any]:
@@ -35,8 +35,8 @@ class ComponentState:
         return {
             "callbacks": callbacks,
             "model_checkpoints": {
-                each.state_key: {name: getattr(each, name) for name in _MODEL_CHECKPOINT_FIELDS}
-                for each in self._callbacks_of_type("ModelCheckpoint")
+                each.state_key: {name: getattr(each, name) for name in _MODEL_CHECKPOINT_FIELDS if hasattr(each, name)}
+                for each in callbacks_of_type(trainer, "ModelCheckpoint")
             },
             "datamodule": None if trainer.datamodule is None else trainer.datamodule.state_dict(),
             "precision": self._precision_state(),
@@ -73,14 +73,11 @@ class ComponentState:
 
     def stop_requested(self) -> bool:
         """Return True if the restored EarlyStopping or Timer state has ended training on any rank."""
-        remaining = [each.time_remaining() for each in self._callbacks_of_type("Timer")]
+        remaining = [each.time_remaining() for each in callbacks_of_type(self._trainer, "Timer")]
         stop = any(each is not None and each <= 0 for each in remaining) or any(
-            each.stopping_reason_message for each in self._callbacks_of_type("EarlyStopping")
+            map(_has_stopped, callbacks_of_type(self._trainer, "EarlyStopping"))
         )
         return bool(self._trainer.strategy.reduce_boolean_decision(stop, all=False))
-
-    def _callbacks_of_type(self, name: str) -> list[Any]:
-        return [each for each in self._trainer.callbacks if isinstance(each, getattr(self._lightning.callbacks, name))]
 
     def _hook_callbacks(self) -> list[Any]:
         return [each for each in self._trainer.callbacks if each not in self.averaging]
@@ -109,3 +106,10 @@ class ComponentState:
             "lr_schedulers": [],
             module.CHECKPOINT_HYPER_PARAMS_KEY: dict(module.hparams),
         }
+
+
+def _has_stopped(early_stopping: Any) -> bool:
+    if hasattr(early_stopping, "stopping_reason_message"):
+        return bool(early_stopping.stopping_reason_message)
+    # Before Lightning 2.6, a `stopped_epoch` of 0 is also the initial value.
+    return bool(early_stopping.stopped_epoch or early_stopping.wait_count >= max(early_stopping.patience, 1))

@@ -7,10 +7,11 @@ own restart logic stays off: a resumed loop starts the saved epoch normally, and
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, TypeAlias
 
 from baft_torch import Checkpointer, attach
 from baft_torch._state import rng as _rng
@@ -23,6 +24,14 @@ from baftd.errors import BaftError, UsageError
 from baftd.telemetry import get_logger
 
 __all__ = ["FitHooks", "FitOptions"]
+
+SetUp: TypeAlias = Callable[[Callable[[], object], Callable[[], object]], bool]
+"""Runs a set-up action. If that fails, it raises, or calls the second function and returns False."""
+
+
+def _set_up_or_raise(action: Callable[[], object], undo: Callable[[], object]) -> bool:
+    action()
+    return True
 
 
 @dataclass(frozen=True)
@@ -38,17 +47,21 @@ class FitOptions:
 class FitHooks:
     """Checkpoints one call of `Trainer.fit()`."""
 
-    def __init__(self, trainer: Any, job: str, options: FitOptions) -> None:
+    def __init__(self, trainer: Any, job: str, options: FitOptions, set_up: SetUp = _set_up_or_raise) -> None:
         self.checkpointer: Checkpointer | None = None
         self.save_requests: list[dict[str, Any]] = []
         self._trainer = trainer
         self._job = job
         self._options = options
+        self._set_up = set_up
         self._lightning = lightning_of(trainer)
         self._log = get_logger("torch").bind(job=job, rank=trainer.global_rank)
         self._warned: set[str] = set()
         self._hooks = MethodHooks()
+        self._run_hooks = MethodHooks()
+        """What is installed only while the fit loop runs."""
         self._data = TrainingData(trainer, self._hooks, self._warn)
+        self._resumed = False
         self._previous_global_step = 0
         self._step_ends_with_epoch = False
         self._has_epoch_start_hooks = False
@@ -73,26 +86,18 @@ class FitHooks:
                 "BaftCallback does not support a tuner run in the middle of training.", hint="Tune before fit()."
             )
         trainer, loop = self._trainer, self._trainer.fit_loop
-        optimizers = [each for each in trainer.optimizers if type(each).__name__ != "_MockOptimizer"]
-        with MethodHooks() as hooks:
-            self._state = TrainerState(trainer, self._data, hooks, self._warn, self._options.checkpoint_hooks)
-            self._accumulation = ManualAccumulation(optimizers, hooks)
-            extra = self._state.extra()
-            if reserved := sorted(extra.keys() & self._options.extra.keys()):
-                raise UsageError(f"extra uses names that BaftCallback reserves: {reserved}.", hint="Rename them.")
-            extra.update(self._options.extra)
-            checkpointer = attach(self._state.models, optimizers, job=self._job, extra=extra, **self._options.attach)
-            self.checkpointer = hooks.enter_context(checkpointer)
-            hooks.callback(setattr, self, "checkpointer", None)
-            hooks.enter_context(self._data.watched(checkpointer.waits))
-            resumed = self._resume(checkpointer)
+        with self._run_hooks as hooks:
+            if not self._set_up(self._attach, self._abandon):
+                run()
+                return
+            self._resumed = self._resume()
             self._previous_global_step = trainer.global_step
             hooks.wrap(loop, "on_run_start", self._on_train_start)
             hooks.wrap(loop, "on_advance_end", self._on_epoch_end)
             hooks.wrap(loop.epoch_loop, "on_run_start", self._on_epoch_start)
             hooks.wrap(loop.epoch_loop, "on_advance_end", self._on_batch_end)
             hooks.wrap(loop.epoch_loop.val_loop, "run", self._validate)
-            if resumed and loop.done:
+            if self._resumed and loop.done:
                 self._warn(
                     "already_trained",
                     f"no steps remain: the job finished at step {trainer.global_step}. To train again, use a new job "
@@ -107,12 +112,39 @@ class FitHooks:
             if self.save_requests:
                 self._warn("save_not_taken", "request_save() was called after the last step had ended")
 
-    def _resume(self, checkpointer: Checkpointer) -> bool:
+    def _attach(self) -> None:
+        trainer, hooks = self._trainer, self._run_hooks
+        optimizers = [each for each in trainer.optimizers if type(each).__name__ != "_MockOptimizer"]
+        self._state = TrainerState(trainer, self._data, hooks, self._warn, self._options.checkpoint_hooks)
+        self._accumulation = ManualAccumulation(optimizers, hooks)
+        extra = self._state.extra()
+        if reserved := sorted(extra.keys() & self._options.extra.keys()):
+            raise UsageError(f"extra uses names that BaftCallback reserves: {reserved}.", hint="Rename them.")
+        extra.update(self._options.extra)
+        self.checkpointer = attach(self._state.models, optimizers, job=self._job, extra=extra, **self._options.attach)
+        hooks.push(self._detach)
+        hooks.enter_context(self._data.watched(self.checkpointer.waits))
+
+    def _detach(self, *error: Any) -> None:
+        checkpointer, self.checkpointer = self.checkpointer, None
+        if checkpointer is not None:
+            checkpointer.__exit__(*error)
+
+    def _abandon(self) -> None:
+        """Let the fit continue without baftd."""
+        checkpointer, self.checkpointer = self.checkpointer, None
+        self._run_hooks.close()
+        self._hooks.close()
+        if checkpointer is not None:
+            checkpointer.close()
+
+    def _resume(self) -> bool:
         """Continue from the newer of baftd's checkpoint and `ckpt_path`. Return True if that is baftd's."""
         trainer = self._trainer
         path, file_step = trainer.ckpt_path, trainer.global_step
         rng = _rng.capture({})
-        step = checkpointer.resume(**self._options.resume)
+        assert self.checkpointer is not None
+        step = self.checkpointer.resume(**self._options.resume)
         if path and 0 < step < file_step:
             self._warn(
                 "ckpt_path_newer",
@@ -120,7 +152,10 @@ class FitHooks:
                 "Lightning does not restore the RNG state or the exact data position. Omit ckpt_path to resume exactly",
             )
             # resume() has overwritten the weights. Lightning has already loaded this file with the caller's options.
-            trainer._checkpoint_connector.restore(path, weights_only=False)
+            restore = trainer._checkpoint_connector.restore
+            restore(
+                path, **({"weights_only": False} if "weights_only" in inspect.signature(restore).parameters else {})
+            )
             _rng.restore(rng, {})
         elif step:
             if path and file_step:
@@ -137,12 +172,13 @@ class FitHooks:
     def _on_train_start(self, on_run_start: Callable[[], None]) -> None:
         on_run_start()
         self._state.finish_restore(mid_epoch=False)
-        self._state.check_savable()
+        set_up = _set_up_or_raise if self._resumed else self._set_up
+        set_up(self._state.check_savable, self._abandon)
         self._has_epoch_start_hooks = overrides(self._trainer, "on_train_epoch_start")
 
     def _on_epoch_start(self, on_run_start: Callable[[Any], None], fetcher: Any) -> None:
-        on_run_start(fetcher)
-        self._state.finish_restore(mid_epoch=True)
+        with self._state.starting_epoch():
+            on_run_start(fetcher)
 
     def _validate(self, run: Callable[[], Any]) -> Any:
         assert self.checkpointer is not None

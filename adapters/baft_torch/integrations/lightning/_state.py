@@ -188,9 +188,10 @@ class TrainerState:
                 hint="Resume with the number of ranks that saved it.",
             )
         epoch_loop = loop.epoch_loop
-        for each in (loop, epoch_loop, epoch_loop.val_loop):
-            each.on_iteration_done()  # clears the restart flags that loading ckpt_path has set
-        loop._combined_loader_states_to_load = []
+        for each in (loop, epoch_loop, epoch_loop.val_loop):  # clear the restart flags that loading ckpt_path has set
+            each._restarting = False
+            if hasattr(each, "on_iteration_done"):  # Lightning 2.5 added more of them
+                each.on_iteration_done()
         saved = {name: each["state"] for name, each in loaded.items()}
         if loaded["progress"]["unfinished_epoch"] is not None:
             unfinished = {name: each["unfinished_epoch"] for name, each in loaded.items()}
@@ -211,12 +212,20 @@ class TrainerState:
                 f"the number of ranks, loaders or batches has changed, so training continues from the beginning of "
                 f"epoch {trainer.current_epoch}",
             )
-        loop._resuming_from_checkpoint = (
-            self._restoring_mid_epoch
-        )  # Lightning then leaves the iterator to finish_restore()
         self._restoring = saved
         if overrides(trainer, "on_train_start", *(["on_train_epoch_start"] if self._restoring_mid_epoch else [])):
             self._undo_start_hooks = self._back_up()
+
+    @contextmanager
+    def starting_epoch(self) -> Iterator[None]:
+        """Continue an interrupted epoch after the block. Within it, keep Lightning from starting another data pass."""
+        if not (self._restoring and self._restoring_mid_epoch):
+            yield
+            return
+        self._loop.epoch_loop.restarting = True
+        yield
+        self._loop.epoch_loop.restarting = False
+        self.finish_restore(mid_epoch=True)
 
     def finish_restore(self, *, mid_epoch: bool) -> None:
         """Complete a restore that continues at this point: before an epoch or, with `mid_epoch`, before a fetch."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import re
 from collections.abc import Callable
 from importlib import import_module
 from operator import attrgetter
@@ -10,20 +11,26 @@ from typing import Any, TypeAlias
 
 from baftd.errors import UsageError
 
-__all__ = ["PACKAGES", "Warn", "check_trainer", "lightning_of", "overrides"]
+__all__ = [
+    "PACKAGES", "Warn", "callbacks_of_type", "check_trainer", "check_version", "is_custom", "lightning_of", "overrides",
+]  # fmt: skip
 
 Warn: TypeAlias = Callable[[str, str], None]
 """Logs a warning, given its event name and message."""
 
 PACKAGES = ("lightning.pytorch", "pytorch_lightning")
+_OWN_MODULES = ("lightning.", "pytorch_lightning.", "lightning_fabric.")
+
+MIN_VERSION = (2, 4)
+_VERSION_HINT = "baftd is tested with Lightning 2.4 to 2.6: pip install 'lightning>=2.4,<2.7'."
 
 # No callback hook runs between the end of validation and the next fetch, and Lightning's own restart logic is not
 # exact, so the integration depends on these private attributes.
 _PRIVATE_API = {
     "fit_loop": (
-        "run reset setup_data on_run_start on_advance_end on_run_end on_iteration_done epoch_progress max_batches "
-        "_can_stop_early _combined_loader _combined_loader_states_to_load _data_fetcher _last_train_dl_reload_epoch "
-        "_load_combined_loader_states _restarting _resuming_from_checkpoint _should_reload_train_dl"
+        "run reset setup_data on_run_start on_advance_end on_run_end epoch_progress max_batches _can_stop_early "
+        "_combined_loader _data_fetcher _last_train_dl_reload_epoch _load_combined_loader_states _restarting "
+        "_should_reload_train_dl"
     ),
     "fit_loop.epoch_loop": (
         "on_run_start on_advance_end batch_progress scheduler_progress automatic_optimization.optim_progress "
@@ -38,7 +45,7 @@ _PRIVATE_API = {
 }
 
 _UNSUPPORTED_CALLBACKS = {
-    "StochasticWeightAveraging": ("replaces the LR scheduler", "Use Lightning's WeightAveraging callback instead."),
+    "StochasticWeightAveraging": ("replaces the LR scheduler", "Use the WeightAveraging callback of Lightning 2.6."),
     "BaseFinetuning": (
         "adds parameter groups",
         "Give the optimizer all parameters up front, and change requires_grad in on_train_epoch_start.",
@@ -53,14 +60,33 @@ def lightning_of(trainer: Any) -> Any:
     return import_module(next(name for name in PACKAGES if f"{name}.trainer.trainer" in modules))
 
 
+def callbacks_of_type(trainer: Any, *names: str) -> list[Any]:
+    """Return the instances of Lightning's callback classes `names`. This version of Lightning may lack a class."""
+    kinds = tuple(getattr(lightning_of(trainer).callbacks, name, ()) for name in names)
+    return [each for each in trainer.callbacks if isinstance(each, kinds)]
+
+
+def is_custom(owner: Any, name: str) -> bool:
+    """Return True if `owner` has a method `name` whose implementation is from outside Lightning."""
+    method = getattr(owner, name, None)
+    return callable(method) and not str(getattr(method, "__module__", "")).startswith(_OWN_MODULES)
+
+
 def overrides(trainer: Any, *hooks: str) -> bool:
-    """Return True if the module or a callback has an implementation of one of `hooks` from outside Lightning."""
-    methods = [getattr(owner, hook) for owner in (trainer.lightning_module, *trainer.callbacks) for hook in hooks]
-    return any(not str(getattr(method, "__module__", "")).startswith(PACKAGES) for method in methods)
+    """Return True if the module or a callback has its own implementation of one of `hooks`."""
+    return any(is_custom(owner, hook) for owner in (trainer.lightning_module, *trainer.callbacks) for hook in hooks)
+
+
+def check_version(trainer: Any) -> None:
+    """Raise UsageError if Lightning is too old. A newer version is accepted if it has the attributes in use."""
+    version = lightning_of(trainer).__version__
+    if tuple(map(int, re.findall(r"\d+", version)[:2])) < MIN_VERSION:
+        raise UsageError(f"BaftCallback does not support Lightning {version}.", hint=_VERSION_HINT)
 
 
 def check_trainer(trainer: Any) -> None:
     """Raise UsageError if training with `trainer` could not be resumed correctly."""
+    check_version(trainer)
     lightning = lightning_of(trainer)
     for path in (f"{owner}.{name}" for owner, names in _PRIVATE_API.items() for name in names.split()):
         try:
@@ -68,17 +94,16 @@ def check_trainer(trainer: Any) -> None:
         except AttributeError:
             raise UsageError(
                 f"BaftCallback does not support Lightning {lightning.__version__}: Trainer.{path} is missing.",
-                hint="Install Lightning 2.6.",
+                hint=_VERSION_HINT,
             ) from None
     _check_strategy(trainer.strategy, lightning.strategies)
     for name, (effect, hint) in _UNSUPPORTED_CALLBACKS.items():
-        for callback in trainer.callbacks:
-            if isinstance(callback, getattr(lightning.callbacks, name)):
-                raise UsageError(
-                    f"BaftCallback does not support {type(callback).__name__}: it {effect} during training, so a "
-                    "restart could not load the checkpoint.",
-                    hint=hint,
-                )
+        if found := callbacks_of_type(trainer, name):
+            raise UsageError(
+                f"BaftCallback does not support {type(found[0]).__name__}: it {effect} during training, so a restart "
+                "could not load the checkpoint.",
+                hint=hint,
+            )
     if "dataloader_iter" in inspect.signature(trainer.lightning_module.training_step).parameters:
         raise UsageError(
             "BaftCallback does not support training_step(dataloader_iter): it cannot tell which batches were trained.",

@@ -32,6 +32,8 @@ BY_ORDER_VARIABLE = "BAFT_AUTO_ATTACH_BY_ORDER"
 
 _ADAPTERS = ("baft_torch", "baft_mindspore", "baft_client")
 
+_OTHER_RANK_FAILED = "baftd's set-up failed on another rank, whose output has the cause."
+
 _positions = itertools.count()
 
 
@@ -39,7 +41,8 @@ class Training:
     """One call of a framework's training entry point.
 
     Create it in the process that runs the script; it can be pickled for the ranks that this process spawns. Then call
-    `claim()` on all ranks, `on_step()` for every step, and `finish()` if the call returns.
+    `claim()` on all ranks, `on_step()` for every step, and `finish()` if the call returns. Once the framework's entry
+    point is running, everything up to `resume()` belongs in `set_up()`.
 
     Attributes:
         job: The job name, which is final after `claim()`.
@@ -60,9 +63,17 @@ class Training:
         self._resumed: TrainingRecord | None = None
         self._has_stepped = False
         self._is_at_limit = False
+        self._was_interrupted = False
+        self._any_rank: Callable[[list[bool]], list[bool]] = list
 
     def claim(
-        self, describe: Callable[[], Mapping[str, Any]], *, rank: int, world: int, broadcast: Callable[[bytes], bytes]
+        self,
+        describe: Callable[[], Mapping[str, Any]],
+        *,
+        rank: int,
+        world: int,
+        broadcast: Callable[[bytes], bytes],
+        any_rank: Callable[[list[bool]], list[bool]] = list,
     ) -> None:
         """Choose the job on rank 0 and share the choice.
 
@@ -71,21 +82,64 @@ class Training:
             rank: Rank of this process.
             world: Number of ranks.
             broadcast: Returns rank 0's bytes on every rank.
+            any_rank: Returns, for each flag, whether it is set on any rank.
+
+        Raises:
+            UsageError: Rank 0 failed. That rank raises its own error.
         """
-        if rank == 0:
-            signature = make_signature(**describe(), argv=self._argv)
-            position = None if self._in_pool and world == 1 else self._position
-            self._record = TrainingRecord(signature, position, os.environ[hooks.RUN_VARIABLE], self._owner)
-            self.extra[TRAINING_RECORD] = self
-            try:
-                self._select(self._record, load_settings().state_dir)
-            except OSError:  # for example, a container without the daemon's state_dir
-                self._select(self._record, Path(os.environ[hooks.DIRECTORY_VARIABLE]))
-        if world > 1:
-            self._number = int.from_bytes(broadcast(self._number.to_bytes(16, "little")), "little")
+        number = 0
+        try:
+            if rank == 0:
+                self._choose_job(describe, world)
+                number = self._number
+        finally:  # the other ranks are waiting
+            if world > 1:
+                number = int.from_bytes(broadcast(number.to_bytes(16, "little")), "little")
+                self._any_rank = any_rank
+        if not number:
+            raise UsageError(_OTHER_RANK_FAILED)
+        self._number = number
         self.job = job_name(self._base, self._number)
         if rank == 0:
             print(f"baftd: auto-attach: checkpointing this training as job {self.job}", file=sys.stderr, flush=True)
+
+    def set_up(self, entry_point: str, action: Callable[[], object], undo: Callable[[], object]) -> bool:
+        """Run a part of baftd's set-up. If it fails on any rank, undo the set-up on all ranks and report it.
+
+        Never pass `resume()`: a script whose checkpoint is refused must stop instead of training from the beginning.
+
+        Args:
+            entry_point: Name of the framework's call, for the report.
+            action: The set-up. All ranks must reach its collectives, so they have to come before whatever may fail.
+            undo: Removes all hooks and closes the checkpointer, including what `action` left half done.
+
+        Returns:
+            True on success. After False, the caller continues the framework's training without baftd.
+
+        Raises:
+            Exception: The error of `action`, if `strict` is on or the job has an interrupted run to resume.
+        """
+        error: Exception | None = None
+        try:
+            action()
+        except Exception as caught:  # noqa: BLE001  reported or raised below
+            error = caught
+        failed, was_interrupted = self._any_rank([error is not None, self._was_interrupted])
+        if not failed:
+            return True
+        error = error or UsageError(_OTHER_RANK_FAILED)
+        undo()
+        if was_interrupted:
+            _warn(
+                f"job {self.job} was interrupted and can no longer be attached, so the script stops instead of "
+                "training from the beginning. Fix the error below, or use a new job name."
+            )
+            raise error
+        if self._number:
+            hooks.record(hooks.ABANDONED, self.job)
+        self._record = None
+        hooks.fall_back(entry_point, error)
+        return False
 
     def on_step(self, *, is_last: bool) -> None:
         """Record that the job has progress, and whether this step reaches its limit. Call it before the snapshot."""
@@ -125,6 +179,16 @@ class Training:
                 "trained with. If the script splits or generates its data randomly, set a seed first."
             )
 
+    def _choose_job(self, describe: Callable[[], Mapping[str, Any]], world: int) -> None:
+        signature = make_signature(**describe(), argv=self._argv)
+        position = None if self._in_pool and world == 1 else self._position
+        self._record = TrainingRecord(signature, position, os.environ[hooks.RUN_VARIABLE], self._owner)
+        self.extra[TRAINING_RECORD] = self
+        try:
+            self._select(self._record, load_settings().state_dir)
+        except OSError:  # for example, a container without the daemon's state_dir
+            self._select(self._record, Path(os.environ[hooks.DIRECTORY_VARIABLE]))
+
     def _select(self, record: TrainingRecord, root: Path) -> None:
         self._registry = Registry(root / ".auto-attach" / self._base)
         with self._registry.locked():
@@ -133,6 +197,7 @@ class Training:
             self._number = self._position + 1 if self._by_order else select_job(record, records, in_use)
             previous = records.get(self._number)
             if previous is not None and previous.state != "new":
+                self._was_interrupted = previous.state == "started"
                 # Keep the signature until a step is trained: the resume may yet be refused.
                 self._registry.write(self._number, replace(previous, owner=record.owner))
                 return
@@ -178,9 +243,7 @@ class Training:
 
 def refuse(entry_point: str, error: UsageError) -> None:
     """Report that a training cannot be checkpointed. Raise `error` if the `strict` setting is on."""
-    hooks.report_unprotected(entry_point, str(error))
-    if load_settings().strict:
-        raise error
+    hooks.fall_back(entry_point, error)
 
 
 def is_attached_by_script(entry_point: str, owners: Iterable[object]) -> bool:

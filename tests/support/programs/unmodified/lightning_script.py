@@ -1,5 +1,6 @@
 """Train with Lightning: 2 epochs of 6 steps per stage."""
 
+import argparse
 import importlib
 import os
 
@@ -9,6 +10,8 @@ from torch.utils.data import DataLoader, Subset, TensorDataset
 
 options = probe.scenario()
 pl = importlib.import_module(options.get("package", "lightning.pytorch"))
+fault = options.get("fault")
+"""The part of baftd's set-up that fails."""
 
 
 class Model(pl.LightningModule):
@@ -16,6 +19,15 @@ class Model(pl.LightningModule):
         super().__init__()
         self.lr = lr
         self.net = torch.nn.Sequential(torch.nn.Linear(4, 8), torch.nn.Dropout(0.1), torch.nn.Linear(8, 4))
+
+    def extra_repr(self):
+        if fault == "describe":
+            raise NotImplementedError("no description")
+        return ""
+
+    def on_save_checkpoint(self, checkpoint):
+        if fault == "state" or (fault == "state_of_rank_1" and self.global_rank == 1):
+            checkpoint["options"] = argparse.Namespace()
 
     def training_step(self, batch, batch_idx):
         return (self.net(batch[0]) - batch[0]).square().mean()
@@ -29,6 +41,10 @@ class Model(pl.LightningModule):
         from baft_torch.integrations.lightning import BaftCallback
 
         return [BaftCallback(options["explicit"])]
+
+
+if fault == "attach":
+    Model.get_extra_state = lambda self: {}
 
 
 class Probe(pl.Callback):
@@ -89,6 +105,7 @@ def main():
         if options.get("tune"):
             pl.tuner.Tuner(trainer).lr_find(model, loader, num_training=25, min_lr=1e-4, max_lr=1e-1)
         trainer.fit(model, loader, ckpt_path="last" if options.get("own_checkpoints") else None)
+        assert not {"run", "setup_data", "on_advance_end"} & vars(trainer.fit_loop).keys()
 
 
 if __name__ == "__main__":

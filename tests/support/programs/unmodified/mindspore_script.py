@@ -1,5 +1,7 @@
 """Train with MindSpore: 2 epochs of 6 steps per stage."""
 
+import os
+
 import mindspore as ms
 import numpy as np
 import probe
@@ -36,6 +38,8 @@ def main():
             optimizer = nn.Adam(network.trainable_params(), options.get("rates", [1e-2] * 4)[stage])
             model = Model(network, nn.MSELoss(), optimizer, metrics={"mae"})
         callbacks = Probe(stage, rank)
+        if options.get("fault") == "attach":
+            os.environ.update(RANK="5", WORLD_SIZE="2")
         if options.get("explicit"):
             from baft_mindspore import BaftCallback
 
