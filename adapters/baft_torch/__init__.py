@@ -69,7 +69,9 @@ def attach(
             snapshots are copied in its pipeline bubbles. `close()` removes the instrumentation.
         dataloader: A loader with `state_dict()` and `load_state_dict()`, such as `StatefulDataLoader`. Not needed if
             the loop uses `ckpt.batches()`.
-        extra: Other state to save, by name: LR schedulers, a `GradScaler`, generators or dicts of plain data.
+        extra: Other state to save, by name: LR schedulers, a `GradScaler`, generators, dicts of plain data, or further
+            modules such as an EMA model. A module is saved like `model`, with tensor names that begin with
+            `"extra.<name>."`.
         rank: Rank of this process. Defaults to, and is checked against, the process group and the launcher.
         world: World size. Its default and checks are the same as for `rank`.
         strict: If True, snapshot errors are raised by the next call instead of only logged. None uses the setting.
@@ -119,7 +121,7 @@ def attach(
     device = next((param.device for param in params if not param.is_cpu), None)
     with new_session(job, group, rank, world, device=device, settings=settings, strict=strict, audit=audit) as session:
         job_layout = JobLayout(session.rank, session.world, resolve_parallel(parallel, session), names, layout)
-        models = ModelTree(model, schedule, world=session.world, layout=job_layout)
+        models = ModelTree(model, schedule, world=session.world, layout=job_layout, extra=extras.modules)
         state = TrainingState(models, optimizers.optimizers, stable)
         describe_rank(session, state)
         return Checkpointer(session, state, optimizers, dataloader, extras, group, schedule=schedule)

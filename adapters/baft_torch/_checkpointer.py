@@ -7,6 +7,8 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
+from torch import nn
+
 from baft_client.adapter.epoch_loop import EpochLoopChecks
 from baft_client.loop import LoopCheckpointer
 from baft_client.restore.checkpoint_reader import SavedShards
@@ -84,6 +86,10 @@ class Checkpointer(LoopCheckpointer):
             tree.is_wrapper = tree.optimizer in optimizers.wrappers
             given = optimizers.given[tree.index : tree.index + 1]
             tree.attached_as = type(given[0]).__name__ if given else None
+        state.set_extra_modules(extra.modules)
+        self._optional_modules: dict[str, nn.Module] = {}
+        """Modules that `resume()` adds and loads if the checkpoint has them. Integrations set it before `resume()`."""
+        self._indirectly_saved: list[Callable[[], Iterable[object]]] = []
         self._data = DataState(loader, self._warn_once)
         self._custom = CustomState(state, optimizers, self._warn_once)
         self._hooks: UpdateHooks = UpdateHooks(optimizers.optimizers, self._before_update, optimizers.wrappers)
@@ -273,6 +279,17 @@ class Checkpointer(LoopCheckpointer):
         """Return the number of steps completed since the job began, or 0 before `resume()`."""
         return super().steps if self._since_resume else self._resume_step or super().steps
 
+    def _add_module(self, name: str, module: nn.Module) -> None:
+        """Save `module` from the next step boundary on, as if it were in `extra`. Call this between steps.
+
+        A restart must have it in `_optional_modules`.
+        """
+        self._state.set_extra_modules({**self._state.models.extra_modules, name: module})
+
+    def _saved_elsewhere(self, objects: Callable[[], Iterable[object]]) -> None:
+        """Exempt objects that an integration saves indirectly, and what they hold, from the unsaved-state search."""
+        self._indirectly_saved.append(objects)
+
     def _report(self, findings: Iterable[tuple[str, str]]) -> None:
         for event, message in findings:
             self._warn_once(event, message)
@@ -401,11 +418,32 @@ class Checkpointer(LoopCheckpointer):
 
     def _load(self, resumed: Resumed) -> None:
         if resumed.shards is not None:
-            with self._optimizers_as_saved(resumed.shards.small(0)):
+            aux_states = [resumed.shards.small(rank) for rank in range(resumed.shards.world)]
+            with self._modules_as_saved(aux_states), self._optimizers_as_saved(aux_states[0]):
                 self._load_resharded(resumed.shards)
         elif resumed.image is not None:
-            with self._optimizers_as_saved(resumed.image.small):
+            with self._modules_as_saved([resumed.image.small]), self._optimizers_as_saved(resumed.image.small):
                 self._load_own_shard(resumed.image)
+
+    @contextmanager
+    def _modules_as_saved(self, aux_states: Sequence[Any]) -> Iterator[None]:
+        """Attach exactly those of the further modules that the checkpoint has, while it is loaded."""
+        state, attached = self._state, self._state.models.extra_modules
+        saved = {name for each in aux_states for name in _check_format(each).get("extra_modules", ())}
+        loaded = {name: module for name, module in (self._optional_modules | attached).items() if name in saved}
+        state.set_extra_modules(loaded)
+        state.track_changes()
+        try:
+            yield
+        finally:
+            state.set_extra_modules(attached | loaded)
+            state.track_changes()
+        for name in attached:
+            if name not in saved and not any(name in each.get("extra", {}) for each in aux_states):
+                self._warn_once(
+                    "state_not_loaded",
+                    f"the checkpoint has no module {name!r}, so it keeps its current values. It is saved from now on",
+                )
 
     @contextmanager
     def _optimizers_as_saved(self, aux_state: Any) -> Iterator[None]:
@@ -459,7 +497,7 @@ class Checkpointer(LoopCheckpointer):
             aux_states,
             self._state,
             rank=self.rank,
-            extra=self._extra.names,
+            extra=self._extra.names | {name for name in self._extra.modules if name in aux_states[0].get("extra", {})},
             loader=self._data.attached is not None,
             reducer=self._reducer,
         )
@@ -481,7 +519,7 @@ class Checkpointer(LoopCheckpointer):
         self._state.rebuild()
         return (
             self._data.matches(aux_state)
-            and set(aux_state.get("extra", {})) == self._extra.names
+            and set(aux_state.get("extra", {})) - set(self._extra.modules) == self._extra.names
             and not find_mismatches(image, self._state, aux_state)
         )
 

@@ -14,10 +14,12 @@ from baftd.display import join_limited
 from baftd.errors import LayoutError, UsageError
 from baftd.formats.dcp_state import StoredStateDict, find_model_key, flat_key, is_stored_state_dict
 
-__all__ = ["AUX_KIND", "MODEL_PREFIX", "TorchState"]
+__all__ = ["AUX_KIND", "EXTRA_PREFIX", "MODEL_PREFIX", "TorchState"]
 
 MODEL_PREFIX = "model."
 """Prefix of the names under which `baft_torch` saves parameters and buffers."""
+EXTRA_PREFIX = "extra."
+"""Prefix of the tensors of the modules in `attach(extra=)`."""
 AUX_KIND = "baft.kind"
 """Key that marks a wrapped value in the auxiliary state of `baft_torch`."""
 

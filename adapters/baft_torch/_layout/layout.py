@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Container, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from fnmatch import fnmatchcase
 from math import prod
@@ -38,6 +38,7 @@ __all__ = [
     "TensorOrigin",
     "base_name",
     "dtensor_shard_spec",
+    "tensor_name",
     "unregistered_chunks",
     "unsharded",
 ]
@@ -76,6 +77,14 @@ def base_name(name: str, stages: Collection[int]) -> str:
     if match is None or int(match[2]) not in stages:
         return name
     return (match[1] or "") + name[match.end() :]
+
+
+def tensor_name(param: str, tensors: Container[str]) -> str:
+    """Return the tensor name of an optimizer's parameter, given the names of all `tensors`.
+
+    Optimizers name a parameter of the model without "model.", and one of a module in `extra` by its full name.
+    """
+    return param if param.startswith("extra.") and param in tensors else f"model.{param}"
 
 
 @dataclass(frozen=True)
@@ -140,6 +149,8 @@ class TensorOrigin:
     """True if DistributedDataParallel keeps the tensor equal on all ranks that have its name."""
     stage_ranks: int | None = None
     """Number of ranks that hold this stage (the world size without a pipeline), or None if unknown."""
+    described: bool = True
+    """False if `parallel` and `names` do not apply, so that other ranks may use its name for a different tensor."""
 
 
 @dataclass(frozen=True)
@@ -189,6 +200,8 @@ class JobLayout:
         replicas. It also includes the group size, so that names never match across different numbers of experts per
         rank.
         """
+        if not origin.described:
+            return prefix + path
         if self.names is None:
             return f"{prefix}{self._expert_prefix(tensor, origin)}{path}"
         local = prefix + path
@@ -222,7 +235,7 @@ class JobLayout:
             return explicit
         if is_dtensor(tensor):
             return self._from_dtensor(name, tensor, origin)
-        if self.parallel is not None:
+        if self.parallel is not None and origin.described:
             spec = self._from_megatron_attributes(name, tensor, origin)
             if spec is not None:
                 return spec
@@ -269,14 +282,15 @@ class JobLayout:
     def _from_dtensor(self, name: str, tensor: Any, origin: TensorOrigin) -> ShardSpec:
         spec = dtensor_shard_spec(name, tensor)
         ranks = int(tensor.device_mesh.size())
-        if not spec.registered or self.parallel is not None or self.names is not None:
+        if not spec.registered or (origin.described and (self.parallel is not None or self.names is not None)):
             return spec
         if origin.stage_ranks is None or ranks == origin.stage_ranks:
             return spec
         where = "" if origin.stage is None else " of its stage"
+        remedy = "attach(parallel=) or attach(names=)" if origin.described else "attach(layout=)"
         return spec.as_rank_local(
             remark=f"its device mesh covers {ranks} of the {origin.stage_ranks} ranks{where}, so other ranks may use "
-            "its name for a different tensor (pass attach(parallel=) or attach(names=) to resolve this)"
+            f"its name for a different tensor (pass {remedy} to resolve this)"
         )
 
     def _from_megatron_attributes(self, name: str, tensor: torch.Tensor, origin: TensorOrigin) -> ShardSpec | None:

@@ -40,19 +40,24 @@ class CustomState:
                 )
         self._state = state
         self._warn = warn
-        self._models = state.models.roots
         self._wrappers = {f"wrapper.{i}": each for i, each in enumerate(optimizers.wrappers)}
         self._trees = {f"optim.{tree.index}": tree for tree in state.optimizers if not tree.is_wrapper}
         # ZeroRedundancyOptimizer.state_dict() needs a collective; its local optimizer's does not.
         local = {name: t.optimizer.optim if is_zero(t.optimizer) else t.optimizer for name, t in self._trees.items()}
-        self._objects: dict[str, Any] = {**self._models, **local, **self._wrappers}
+        self._optimizers: dict[str, Any] = {**local, **self._wrappers}
+        self._index_objects()
         self._initial = {name: dict(vars(each)) for name, each in self._wrappers.items()}
         self._skipped_keys: dict[str, set[Any]] = {}
         """For each object with custom entries, the `state_dict()` keys that are not saved here."""
         self._registered: set[int] = set()
 
+    def _index_objects(self) -> None:
+        self._models = self._state.models.roots  # integrations can add modules
+        self._objects: dict[str, Any] = {**self._models, **self._optimizers}
+
     def check(self) -> None:
         """Find the `state_dict()` entries that the registered tensors omit. Call after every registration."""
+        self._index_objects()
         self._registered = {_storage(item.local) for item in self._state.items}
         for tree in self._state.optimizers:
             self._registered.update(_storage(t) for t in _tensors(tree.state) if tree.is_opaque or is_sparse(t))
@@ -174,6 +179,7 @@ class CustomState:
 
     def load(self, saved: Mapping[str, Any]) -> None:
         """Restore the result of `state()`. Call after loading tensors."""
+        self._index_objects()
         for name, parts in saved.items():
             if name not in self._objects:
                 self._warn("state_not_loaded", f"the checkpoint has custom state of {name}, which is not attached")

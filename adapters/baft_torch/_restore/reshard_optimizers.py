@@ -15,7 +15,7 @@ from typing import Any
 import torch
 
 from baft_torch._device.tensors import is_dtensor, local_tensor
-from baft_torch._layout.layout import unsharded
+from baft_torch._layout.layout import tensor_name, unsharded
 from baft_torch._layout.placements import Chunk
 from baft_torch._restore.restore import decode_placement, install, with_tensors
 from baft_torch._restore.saved_state import SavedGroup, SavedParam, SavedState, format_ranks, param_base
@@ -75,7 +75,7 @@ def plan_optimizer(saved: SavedState, state: TrainingState, tree: OptimizerTree)
     names = state.by_name()
     for name, param in tree.params:
         base = param_base(name, tree.index, stages)
-        item = names.get(f"model.{name}") or names.get(f"{tree.prefix}{name}")
+        item = names.get(tensor_name(name, names)) or names.get(f"{tree.prefix}{name}")
         all_names = () if item is None else (item.entry.name, *item.entry.aliases)
         bases = [param_base(n.removeprefix("model."), tree.index, stages) for n in all_names]
         params = saved.params(name, base)

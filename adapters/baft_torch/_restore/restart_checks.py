@@ -31,6 +31,7 @@ class RestartChecks:
         self._state = state
         self._extra = extra
         self._optimizers = optimizers
+        self._modules = set(state.models.extra_modules)
         self._structure = self._read_structure()
         self._probes = {name: probe for name, value in extra.items() if (probe := _isolated_copy(value)) is not None}
         self._scheduled_groups = -1
@@ -60,10 +61,11 @@ class RestartChecks:
     def structure(self) -> Iterator[tuple[str, str]]:
         """Yield (event, message) if tensors or parameter groups were added, removed or resized since `resume()`."""
         before, now = self._structure, self._read_structure()
+        added = tuple(f"extra.{name}." for name in self._state.models.extra_modules if name not in self._modules)
         changes = [
             f"{name}: {before.get(name, 'absent')} -> {now.get(name, 'absent')}"
             for name in {**before, **now}
-            if before.get(name) != now.get(name)
+            if before.get(name) != now.get(name) and not name.startswith(added)
         ]
         if changes:
             yield (

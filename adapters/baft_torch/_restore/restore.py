@@ -18,7 +18,7 @@ import torch
 from torch.autograd.graph import increment_version
 
 from baft_torch._device.tensors import collapse_expanded, is_dtensor, local_tensor
-from baft_torch._layout.layout import unregistered_chunks
+from baft_torch._layout.layout import tensor_name, unregistered_chunks
 from baft_torch._state.aux_state import KIND, from_tree
 from baft_torch._state.optimizers import OptimizerTree
 from baft_torch._state.state import TensorItem, TrainingState
@@ -339,7 +339,7 @@ def _load_optimizer(
             if owner is not None and name not in nested:
                 key = name[len(tree.prefix) + len(owner) + 1 :]
                 existing = state[params[owner]].get(key) if params[owner] in state else None
-                ordered = rows.ordered_like(live.get(f"model.{owner}"))
+                ordered = rows.ordered_like(live.get(tensor_name(owner, live)))
                 values.setdefault(owner, {})[key] = _tensor(
                     saved, ordered, params[owner], overrides.get(name), existing, name
                 )

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Protocol
 
-from baft_torch._layout.layout import base_name, unregistered_chunks
+from baft_torch._layout.layout import base_name, tensor_name, unregistered_chunks
 from baft_torch._restore.restore import owner_of
 from baft_torch._restore.targets import Reader
 from baft_torch._state.aux_state import KIND
@@ -172,9 +172,10 @@ class SavedState:
 
     def was_sharded(self, name: str) -> bool:
         """Return True if the parameter of an optimizer state tensor was sharded when it was saved."""
+        owner = self._owners.get(self._bases.get(name, name), "")
         return any(
             holder.entry.ranges is not None and holder.entry.shape != holder.entry.global_shape
-            for holder in self.tensors.holders(f"model.{self._owners.get(self._bases.get(name, name), '')}")
+            for holder in self.tensors.holders(tensor_name(owner, self._bases))
         )
 
     def base_of(self, name: str, rank: int) -> str:
@@ -233,7 +234,7 @@ class SavedState:
                     param.placement_overrides[key] = override
                 param.local[key] = param.local.get(key, True) and bool(override.get("plain"))
                 if override.get("plain"):
-                    self._local.append((rank, index, param, key, f"model.{owner}"))
+                    self._local.append((rank, index, param, key, tensor_name(owner, self._bases)))
             if entry.aliases and _optimizer_of(entry.name) is None:
                 all_names = [base_name(n, stages).removeprefix("model.") for n in (entry.name, *entry.aliases)]
                 for name in all_names:

@@ -1,4 +1,4 @@
-"""User objects saved with a checkpoint: LR schedulers, a GradScaler, counters and generators."""
+"""User objects saved with a checkpoint: LR schedulers, a GradScaler, counters, generators and further modules."""
 
 from __future__ import annotations
 
@@ -10,33 +10,32 @@ import torch
 from baft_client.adapter.extra import ExtraState as PlainExtraState
 from baft_torch._device.device_reads import DeviceReads, state_dict_of
 from baft_torch._state.aux_state import from_tree, to_tree
-from baftd.errors import UsageError
+from baftd.errors import ModelMismatch, UsageError
 
 __all__ = ["ExtraState"]
 
 
 class ExtraState(PlainExtraState):
-    """The values of `attach(extra=)`, with added support for tensors and `torch.Generator`."""
+    """The values of `attach(extra=)`, with added support for tensors, modules and `torch.Generator`."""
 
     def __init__(self, values: Mapping[str, Any] | None) -> None:
         """Read every value once. Raise UsageError or StateTreeError, with its path, if one cannot be saved."""
         given = dict(values or {})
         self._generators = {name: value for name, value in given.items() if isinstance(value, torch.Generator)}
+        self.modules = {name: value for name, value in given.items() if isinstance(value, torch.nn.Module)}
+        """The modules among the values. They are saved as tensors, with the model."""
         for name, value in given.items():
-            if isinstance(value, torch.nn.Module):
-                raise UsageError(
-                    f"extra[{name!r}] is a module: training would block while its tensors are copied.",
-                    hint="Pass it to attach() in the list of models.",
-                )
+            if not isinstance(name, str):
+                raise UsageError(f"extra has the key {name!r}, which is not a string.")
             if isinstance(value, torch.optim.Optimizer):
                 hint = "Pass it to attach() in the list of optimizers."
                 raise UsageError(f"extra[{name!r}] is an optimizer.", hint=hint)
-        others = {name: value for name, value in given.items() if name not in self._generators}
+        others = {name: value for name, value in given.items() if name not in self._generators | self.modules}
         super().__init__(others, to_tree=to_tree, from_tree=from_tree)
 
     @property
     def objects(self) -> Mapping[str, Any]:
-        """Return the attached values by name, without generators."""
+        """Return the attached values by name, without generators and modules."""
         return self._values
 
     def state(self, reads: DeviceReads | None = None) -> dict[str, object]:
@@ -45,6 +44,16 @@ class ExtraState(PlainExtraState):
             name: to_tree(value if isinstance(value, dict) else state_dict_of(value), f"extra.{name}", reads)
             for name, value in self._values.items()
         }
+
+    def load(self, saved: Mapping[str, Any], *, allow_missing: bool = False) -> None:
+        """Load the values. A module also loads a `state_dict()` that a wrapper object saved under its name."""
+        super().load({k: v for k, v in saved.items() if k not in self.modules}, allow_missing=allow_missing)
+        for name, module in self.modules.items():
+            if name in saved:
+                try:
+                    module.load_state_dict(from_tree(saved[name]))
+                except RuntimeError as error:
+                    raise ModelMismatch(f"the saved extra[{name!r}] is not a state of this module: {error}") from error
 
     def generators(self) -> dict[str, torch.Generator]:
         """Return the generators among the values. They are saved with the rest of the RNG state."""

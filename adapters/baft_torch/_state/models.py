@@ -18,9 +18,12 @@ from baft_torch._state.pretrained import describe_model, find_pretrained
 from baftd.errors import UsageError
 from baftd.formats.pretrained import AUX_KEY, PretrainedModel, encode_models
 
-__all__ = ["ModelLike", "ModelTree", "NamedTensor"]
+__all__ = ["EXTRA_PREFIX", "ModelLike", "ModelTree", "NamedTensor"]
 
 ModelLike: TypeAlias = "nn.Module | Sequence[nn.Module] | Mapping[str, nn.Module]"
+
+EXTRA_PREFIX = "extra."
+"""Prefix of the tensors of the modules in `attach(extra=)`. Those of the model begin with "model."."""
 
 _WRAPPERS = ("_orig_mod", "_checkpoint_wrapped_module")
 """Attribute names that torch.compile and activation checkpointing insert into a tensor's path."""
@@ -62,9 +65,15 @@ class ModelTree:
     """
 
     def __init__(
-        self, models: ModelLike, schedule: Any = None, *, world: int = 1, layout: JobLayout | None = None
+        self,
+        models: ModelLike,
+        schedule: Any = None,
+        *,
+        world: int = 1,
+        layout: JobLayout | None = None,
+        extra: Mapping[str, nn.Module] | None = None,
     ) -> None:
-        """Scan the modules. `layout` is the user's description of the job, if any.
+        """Scan the modules. `layout` is the user's description of the job, and `extra` has further modules by name.
 
         Raises:
             UsageError: An object is not a module or is repeated, the layout does not match the modules, or two tensors
@@ -75,7 +84,10 @@ class ModelTree:
         self.pipeline = Pipeline.from_modules([module for _, module in modules], schedule, self.layout)
         self.given = [module for _, module in modules]
         """The modules passed to attach(), including their wrappers."""
-        self._roots = [self._root(prefix, module) for prefix, module in modules]
+        self._model_roots = [self._root(f"model.{prefix}", module) for prefix, module in modules]
+        self._roots = list(self._model_roots)
+        self.extra_modules: dict[str, nn.Module] = {}
+        """The further modules that are saved, by their names in `attach(extra=)`."""
         self._parameters: dict[str, NamedTensor] = {}
         self._holders: list[tuple[dict[str, Any], int]] = []
         self._slots: list[tuple[dict[str, Any], str, object]] = []
@@ -89,7 +101,19 @@ class ModelTree:
         self._pretrained_version: int | None = None
         self._pretrained_shapes: list[tuple[str, torch.Size, bool]] | None = None
         self.reshard_fsdp()
+        self.set_extra_modules(extra or {})
         self.walk()
+
+    def set_extra_modules(self, modules: Mapping[str, nn.Module]) -> None:
+        """Replace the further modules. Call `walk()` afterwards."""
+        self.extra_modules = dict(modules)
+        # Stage indices and `names` make only the model's names global.
+        described = not self.stages and self.layout.names is None
+        roots = [self._root(f"{EXTRA_PREFIX}{name}.", module) for name, module in modules.items()]
+        for root in roots:
+            root.origin = replace(root.origin, described=described)
+        self._roots = [*self._model_roots, *roots]
+        _reshard_fsdp(roots)
 
     def reshard_fsdp(self) -> None:
         """Free the unsharded parameters that an earlier forward pass, such as an evaluation, left in FSDP2 modules.
@@ -97,10 +121,7 @@ class ModelTree:
         They are not part of the state and would not reflect values loaded into the shards. Call this outside the
         forward pass.
         """
-        for root in self._roots:
-            for module in root.module.modules():
-                if callable(getattr(module, "_get_fsdp_state", None)):
-                    module.reshard()  # type: ignore[operator]
+        _reshard_fsdp(self._roots)
 
     def walk(self) -> None:
         """Rescan the modules. Call this outside the forward pass, when `changed()` returns True."""
@@ -157,6 +178,11 @@ class ModelTree:
     def _name(self, root: _Root, path: str, tensor: torch.Tensor) -> str:
         name = self.layout.name(root.prefix, path, tensor, root.origin)
         local = root.prefix + path
+        if name.startswith(EXTRA_PREFIX) and (name in self._paths or f"model.{name}" in self._paths):
+            raise UsageError(
+                f"the tensor name {name!r} of a module in extra is also used by another attached module.",
+                hint="Choose another key for the module in extra.",
+            )
         if self._paths.setdefault(name, local) != local:
             raise UsageError(
                 f"attach(names=) maps both {local!r} and {self._paths[name]!r} on this rank to the name {name!r}.",
@@ -228,7 +254,7 @@ class ModelTree:
 
     def _describe_pretrained(self) -> Iterator[PretrainedModel]:
         seen: set[int] = set()
-        for root in self._roots:
+        for root in self._model_roots:
             for parts, model in find_pretrained(root.module):
                 if id(model) in seen:
                     continue
@@ -257,7 +283,7 @@ class ModelTree:
             return self.layout.parallel.dp
         if self.layout.world == 1:
             return 1
-        for root in self._roots:
+        for root in self._model_roots:
             if root.replicas is not None:
                 return root.replicas
         return self.pipeline.stage_ranks if self.pipeline.stage_ranks == 1 else None
@@ -271,7 +297,7 @@ class ModelTree:
         if self.layout.parallel is not None:
             return self.layout.coordinates
         for named in (*self._parameters.values(), *self.buffers()):
-            if is_dtensor(named.tensor):
+            if is_dtensor(named.tensor) and not named.name.startswith(EXTRA_PREFIX):
                 mesh = _root_mesh(named.tensor.device_mesh)
                 names, coordinate = mesh.mesh_dim_names, mesh.get_coordinate()
                 if names and coordinate is not None and mesh.size() == self.layout.world:
@@ -279,9 +305,9 @@ class ModelTree:
         return {}
 
     def _root(self, prefix: str, module: nn.Module) -> _Root:
-        stage = self.pipeline.stage_of(module)
+        stage = None if prefix.startswith(EXTRA_PREFIX) else self.pipeline.stage_of(module)
         ranks = self.layout.world if stage is None else self.pipeline.stage_ranks
-        prefix = f"model.{prefix}" if stage is None else f"model.stage{stage}."
+        prefix = prefix if stage is None else f"model.stage{stage}."
         ignored: frozenset[str] = frozenset()
         replicated = broadcast = False
         replicas = None
@@ -300,6 +326,13 @@ class ModelTree:
             else:
                 origin = TensorOrigin(stage, replicated, ranks)
                 return _Root(prefix, module, origin, ignored, broadcast, replicas or _fsdp_replicas(module))
+
+
+def _reshard_fsdp(roots: Sequence[_Root]) -> None:
+    for root in roots:
+        for module in root.module.modules():
+            if callable(getattr(module, "_get_fsdp_state", None)):
+                module.reshard()  # type: ignore[operator]
 
 
 def _root_mesh(mesh: Any) -> Any:

@@ -9,7 +9,7 @@ tensors keep their entries and sources.
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from fnmatch import fnmatchcase
 from typing import Any
@@ -22,7 +22,7 @@ from baft_torch._device.tensors import collapse_expanded, freeze_storage, is_dte
 from baft_torch._layout.layout import ShardSpec, base_name
 from baft_torch._state.aux_state import to_tree
 from baft_torch._state.items import TensorItem, items_of
-from baft_torch._state.models import ModelTree
+from baft_torch._state.models import EXTRA_PREFIX, ModelTree
 from baft_torch._state.optimizers import OptimizerTree
 from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.errors import UsageError
@@ -98,6 +98,12 @@ class TrainingState:
 
     # ------------------------------------------------------------ registration
 
+    def set_extra_modules(self, modules: Mapping[str, torch.nn.Module]) -> None:
+        """Replace the modules that are saved in addition to the model. The next `track_changes()` registers them."""
+        if modules != self.models.extra_modules:
+            self.models.set_extra_modules(modules)
+            self._incomplete = True
+
     def rebuild(self) -> None:
         """Register every tensor of the models and optimizers."""
         self._items_by_memory: dict[tuple[Any, ...], TensorItem] = {}
@@ -113,7 +119,8 @@ class TrainingState:
 
         layout = self.models.layout
         for named in self.models.parameters():
-            spec = layout.shard_spec(named.name, named.tensor, named.origin)
+            shared = self._shard_specs.get(id(named.tensor)) if named.name.startswith(EXTRA_PREFIX) else None
+            spec = shared or layout.shard_spec(named.name, named.tensor, named.origin)
             self._shard_specs.setdefault(id(named.tensor), spec)
             add(self._register(known, named.name, named.tensor, spec, "stable"))
         for tree in self.optimizers:
@@ -343,6 +350,8 @@ class TrainingState:
     def _build_layout_metadata(self) -> dict[str, Any]:
         """Return the metadata that resharding needs in addition to the tensor entries."""
         metadata: dict[str, Any] = {}
+        if self.models.extra_modules:
+            metadata["extra_modules"] = list(self.models.extra_modules)
         if self.models.prefixed_stages:
             metadata["stages"] = list(self.models.prefixed_stages)
         if self.data_parallel is not None:

@@ -26,7 +26,7 @@ from baftd.convert.rank_files import PlannedFile, write_files
 from baftd.convert.shard_files import ExportContext, Progress, ShardLocation, open_export
 from baftd.convert.tensor_reader import TensorReader
 from baftd.convert.to_safetensors import FILE_LIMIT, ExportResult, group_by_size
-from baftd.convert.torch_state import AUX_KIND, MODEL_PREFIX, TorchState
+from baftd.convert.torch_state import AUX_KIND, EXTRA_PREFIX, MODEL_PREFIX, TorchState
 from baftd.display import join_limited
 from baftd.errors import UsageError
 from baftd.formats.dcp_state import KeyPath, StoredStateDict, flat_key
@@ -157,13 +157,16 @@ class _StateDictBuilder:
         state = self._state
         self._saved += [((*root, key), name) for name, key in state.weights().items()]
         for name, values in _by_name(aux.get("modules", {}) for aux in state.aux_states).items():
-            self._add_optional((*root, state.key_of(f"{name}._extra_state")), values)
+            if not name.startswith(EXTRA_PREFIX):
+                self._add_optional((*root, state.key_of(f"{name}._extra_state")), values)
 
     def add_extra(self, step: int) -> None:
         """Add the step and the values of `attach(extra=)`."""
         self._add(("step",), step)
         for name, values in _by_name(aux.get("extra", {}) for aux in self._state.aux_states).items():
             self._add_optional(("extra", name), values)
+        if self._state.names(EXTRA_PREFIX):
+            self.notes.append("The modules in attach(extra=) are not exported. --format safetensors includes them.")
         self.notes.append("RNG states and the data position are not exported.")
 
     def add_optimizers(self, root: KeyPath) -> None:
@@ -188,7 +191,8 @@ class _StateDictBuilder:
                 f"{len(others)} tensors that get_state_dict() has no key for, such as master weights, are not "
                 f"exported: {join_limited(others, 2)}."
             )
-        if any(not name.startswith("model") for aux in self._state.aux_states for name in aux.get("custom", {})):
+        modules = ("model", EXTRA_PREFIX)
+        if any(not name.startswith(modules) for aux in self._state.aux_states for name in aux.get("custom", {})):
             self.notes.append("Optimizer state other than `state` and `param_groups` is not exported.")
 
     def _check_optimizer(self, index: int, ranks: Sequence[Mapping[str, Any]]) -> None:

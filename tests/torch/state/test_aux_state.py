@@ -178,7 +178,6 @@ def test_grad_scaler_averages_generators_and_dicts() -> None:
 def test_extra_refuses_what_would_not_be_saved() -> None:
     for value, why in (
         (5, "no state_dict"),
-        (nn.Linear(2, 2), "list of models"),
         (_optimizer(), "list of optimizers"),
         ([1], "no state_dict"),
     ):

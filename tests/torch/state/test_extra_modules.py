@@ -1,0 +1,141 @@
+"""A module in `extra` is saved as tensors, like the model."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from types import SimpleNamespace
+from typing import Any
+from uuid import uuid4
+
+import pytest
+import torch
+from torch import nn
+from torch.optim import Adam
+from torch.optim.swa_utils import AveragedModel
+
+from baft_torch._layout.layout import JobLayout
+from baft_torch._state.models import ModelTree
+from baft_torch._state.state import TrainingState
+from baftd.checkpoint.sharding.mesh import ParallelDescription
+from baftd.errors import ModelMismatch, UsageError
+from scripts.harness.daemon import Daemon
+from tests.support.torch_jobs import attach, make_model, shared_daemon, update, weights
+
+
+@pytest.fixture(scope="module")
+def daemon() -> Iterator[Daemon]:
+    with shared_daemon() as running:
+        yield running
+
+
+@pytest.fixture
+def job() -> str:
+    return uuid4().hex
+
+
+def _events(caplog: pytest.LogCaptureFixture) -> set[str]:
+    return {each.getMessage().split()[1] for each in caplog.records if "torch" in each.name}
+
+
+def _one_step(daemon: Daemon, job: str, extra: dict[str, Any], optional: Any = None, **options: Any) -> None:
+    model = make_model(0)
+    optimizer = Adam(model.parameters())
+    with attach(daemon, job, model, optimizer, extra=extra, strict=True) as ckpt:
+        ckpt._optional_modules = optional or {}
+        ckpt.resume(**options)
+        update(model, optimizer)
+        ckpt.step()
+        ckpt.save(durable=False)
+
+
+@pytest.mark.parametrize("reshard", [False, True])
+def test_averaged_and_trained_modules_resume_exactly(
+    daemon: Daemon, job: str, reshard: bool, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr("baft_torch.Checkpointer._matches_layout", lambda *_: False)
+
+    def run(name: str, seed: int, steps: int) -> Any:
+        model, head = make_model(seed), make_model(seed + 10)
+        average, optimizer = AveragedModel(model), Adam([*model.parameters(), *head.parameters()])
+        with attach(daemon, name, model, optimizer, extra={"ema": average, "head": head}, strict=True) as ckpt:
+            for _ in range(ckpt.resume(reshard=reshard), steps):
+                sum(param.square().sum() for param in head.parameters()).backward()
+                update(model, optimizer)
+                average.update_parameters(model)
+                ckpt.step()
+            ckpt.save(durable=False)
+            assert ckpt._aux_state(None)["extra"] == {}
+        return [weights(each) for each in (model, head, average)]
+
+    run(job, 0, 2)
+    assert run(job, 1, 4) == run(f"{job}-reference", 0, 4)
+    assert not _events(caplog)
+
+
+def test_shared_parameters_are_saved_once() -> None:
+    model = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2))
+    state = TrainingState(ModelTree(model, extra={"ref": nn.Sequential(model[0], nn.Linear(2, 2, bias=False))}), [])
+    entries = {item.entry.name: item.entry.aliases for item in state.items}
+    assert entries["model.0.weight"] == ("extra.ref.0.weight",)
+    assert [name for name in entries if name.startswith("extra.")] == ["extra.ref.1.weight"]
+
+
+@pytest.mark.parametrize(("degrees", "replicated"), [("dp=2", True), ("pp=2", False)])
+def test_pipeline_stages_are_not_taken_for_replicas(degrees: str, replicated: bool) -> None:
+    layout = JobLayout(0, 2, ParallelDescription.parse(degrees))
+    state = TrainingState(ModelTree(nn.Linear(2, 2), layout=layout, extra={"ema": nn.Linear(2, 2)}), [])
+    assert state.by_name()["extra.ema.weight"].spec.registered is replicated
+
+
+def test_ambiguous_names_are_refused() -> None:
+    extra = {"a": nn.ModuleDict({"b": nn.Linear(2, 2)}), "a.b": nn.Linear(2, 2)}
+    with pytest.raises(UsageError, match=r"extra\.a\.b\.weight"):
+        ModelTree(nn.Linear(2, 2), extra=extra)
+
+
+@pytest.mark.parametrize("reshard", [False, True])
+def test_module_can_join_a_job_but_not_leave_it(
+    daemon: Daemon, job: str, reshard: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    first, second = make_model(1), make_model(2)
+    _one_step(daemon, job, {})
+    _one_step(daemon, job, {"ema": first}, reshard=reshard)
+    assert _events(caplog) == {"event=state_not_loaded"}
+    _one_step(daemon, job, {"ema": second}, reshard=reshard)
+    assert weights(second) == weights(make_model(1))
+    with pytest.raises(ModelMismatch, match=r"extra\.ema\..* was saved"):
+        _one_step(daemon, job, {}, reshard=reshard)
+
+
+@pytest.mark.parametrize("reshard", [False, True])
+def test_module_loads_what_a_wrapper_saved_as_auxiliary_state(
+    daemon: Daemon, job: str, reshard: bool, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Releases 0.1.0 and 0.2.0 accepted a module in `extra` only inside such a wrapper."""
+    monkeypatch.setattr("baft_torch.Checkpointer._matches_layout", lambda *_: False)
+    saved, loaded = make_model(1), make_model(2)
+    _one_step(daemon, job, {"ema": SimpleNamespace(state_dict=saved.state_dict, load_state_dict=saved.load_state_dict)})
+    _one_step(daemon, job, {"ema": loaded}, reshard=reshard)
+    assert weights(loaded) == weights(saved)
+    assert not _events(caplog)
+
+
+def test_optional_module_is_loaded_once_it_was_added(
+    daemon: Daemon, job: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    model, added, loaded = make_model(0), make_model(1), make_model(2)
+    optimizer = Adam(model.parameters())
+    _one_step(daemon, job, {}, {"ref": added})
+    with attach(daemon, job, model, optimizer, strict=True) as ckpt:
+        ckpt._optional_modules = {"ref": added}
+        ckpt.resume()
+        assert not ckpt._state.models.extra_modules
+        update(model, optimizer)
+        ckpt.step()
+        update(model, optimizer)
+        ckpt._add_module("ref", added)
+        ckpt.step()
+        ckpt.save(durable=False)
+    _one_step(daemon, job, {}, {"ref": loaded})
+    assert weights(loaded) == weights(added)
+    assert not _events(caplog)
