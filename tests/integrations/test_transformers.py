@@ -11,19 +11,20 @@ import pytest
 from scripts.harness.daemon import Daemon
 from scripts.harness.zygote import Zygote
 from tests.support.framework_jobs import Jobs
-from tests.support.transformers_jobs import Trainers
+from tests.support.transformers_jobs import VERSIONS, Trainers, version_path
 
 pytestmark = pytest.mark.slow
 
 PROGRAM = "tests.support.programs.transformers_job"
 EVERY_STEPS = {"eval_strategy": "steps", "eval_steps": 2, "save_strategy": "steps", "save_steps": 2}
 EVERY_EPOCH = {"eval_strategy": "epoch", "save_strategy": "epoch", "logging_strategy": "epoch"}
+FULL = pytest.mark.full
 RARELY = {"BAFTD_INTERVAL": "1000 steps"}
 
 
-@pytest.fixture(scope="module")
-def zygote() -> Iterator[Zygote]:
-    with Zygote(PROGRAM) as server:
+@pytest.fixture(scope="module", params=VERSIONS)
+def zygote(request: pytest.FixtureRequest) -> Iterator[Zygote]:
+    with Zygote(PROGRAM, path=version_path(request.param)) as server:
         yield server
 
 
@@ -44,16 +45,18 @@ def test_resumes_on_two_ranks(trainers: Trainers) -> None:
 
 def test_resumes_with_fsdp2(trainers: Trainers) -> None:
     # Trainer cannot save a full state dict on a CPU.
-    fsdp = {"version": 2, "state_dict_type": "SHARDED_STATE_DICT"}
+    fsdp = {"version": 2, "state_dict_type": "SHARDED_STATE_DICT", "sync_module_states": False}
     args = EVERY_EPOCH | {"fsdp": True, "fsdp_config": fsdp, "eval_strategy": "steps", "eval_steps": 2}
     trainers.check_resume([4, 6], "evaluate", world=2, samples=56, args=args, enable={"strict": True}, env=RARELY)
 
 
+@pytest.mark.full
 def test_refuses_fsdp1(trainers: Trainers) -> None:
     args = {"fsdp": True, "fsdp_config": {"version": 1, "sync_module_states": False}}
     assert "FSDP version 1" in trainers.finish(world=2, args=args)["error"]
 
 
+@pytest.mark.full
 def test_resumes_with_the_default_interval(trainers: Trainers) -> None:
     trainers.check_resume([6], env={"BAFTD_INTERVAL": "auto"})
 
@@ -64,6 +67,7 @@ def test_an_exception_saves_the_last_step(trainers: Trainers) -> None:
     assert (report["starts"], report["result"]) == ([3], trainers.reference())
 
 
+@pytest.mark.full
 def test_resumes_after_a_kill_that_does_not_wait_for_the_commit(trainers: Trainers) -> None:
     trainers.run(kill=2).check_killed()
     trainers.run(kill=10, commit=False).check_killed()
@@ -76,12 +80,15 @@ def test_resumes_after_a_kill_that_does_not_wait_for_the_commit(trainers: Traine
     ("kills", "config"),
     [
         pytest.param([2, 4, 6], {"stream": True, "args": {"max_steps": 10}}, id="stream"),
-        pytest.param([7], {"args": {"train_sampling_strategy": "group_by_length"}}, id="global-rng-sampler"),
+        pytest.param(
+            [7], {"args": {"train_sampling_strategy": "group_by_length"}}, id="global-rng-sampler", marks=FULL
+        ),
         pytest.param([7], {"args": {"dataloader_num_workers": 1}}, id="workers"),
         pytest.param(
             [7],
             {"collator": "plain", "enable": {"replay_data": False}, "args": {"dataloader_num_workers": 1}},
             id="workers-without-replay",
+            marks=FULL,
         ),
         pytest.param(
             [4, 6],
@@ -90,10 +97,13 @@ def test_resumes_after_a_kill_that_does_not_wait_for_the_commit(trainers: Traine
                 "args": {"dataloader_num_workers": 1, "dataloader_persistent_workers": True, "eval_strategy": "epoch"},
             },
             id="persistent-workers",
+            marks=FULL,
         ),
-        pytest.param([3, 7], {"collator": "seeded", "model_init": True}, id="seeded-collator-and-model-init"),
+        pytest.param(
+            [3, 7], {"collator": "seeded", "model_init": True}, id="seeded-collator-and-model-init", marks=FULL
+        ),
         pytest.param([2, 5], {"end_epoch": 2}, id="epoch-ended-by-callback"),
-        pytest.param([5], {"scaler": True}, id="grad-scaler"),
+        pytest.param([5], {"scaler": True}, id="grad-scaler", marks=FULL),
         pytest.param(
             [6],
             {"trainer": "small_memory", "args": {"auto_find_batch_size": True, "per_device_train_batch_size": 5}},
@@ -106,7 +116,7 @@ def test_resumes_exactly(trainers: Trainers, kills: list[int], config: dict[str,
     assert "not reproduced" not in run.output
 
 
-@pytest.mark.parametrize("kill_in", ["step", "evaluate", "save"])
+@pytest.mark.parametrize("kill_in", [pytest.param("step", marks=FULL), "evaluate", pytest.param("save", marks=FULL)])
 def test_completes_the_evaluation_and_save_of_the_resumed_step(trainers: Trainers, kill_in: str) -> None:
     # With a long interval, the only snapshot is the one forced at the kill, after part of the step's work.
     args = EVERY_STEPS | {
@@ -149,6 +159,7 @@ def test_each_completed_train_call_is_a_job_of_its_own(trainers: Trainers) -> No
     assert report["result"] == trainers.reference(calls=2)
 
 
+@pytest.mark.full
 def test_train_continues_after_a_keyboard_interrupt(trainers: Trainers) -> None:
     report = trainers.finish(interrupt=6, enable={"fresh": True})
     assert report["starts"] == [0, 6]
@@ -194,6 +205,7 @@ def test_a_changed_batch_size_needs_ignore_data_skip(trainers: Trainers) -> None
     assert trainers.finish(args=args | {"ignore_data_skip": True})["steps"] == list(range(7, 22))
 
 
+@pytest.mark.full
 def test_keeps_the_newest_entries_of_a_long_log_history(trainers: Trainers) -> None:
     trainers.run(log_entries=8000, kill=6).check_killed()
     run = trainers.run(log_entries=8000).check()
@@ -203,6 +215,7 @@ def test_keeps_the_newest_entries_of_a_long_log_history(trainers: Trainers) -> N
     assert "event=log_history_truncated" in run.output
 
 
+@pytest.mark.full
 def test_warns_if_the_data_has_changed(trainers: Trainers) -> None:
     trainers.run(kill=6).check_killed()
     assert "was not reproduced" in trainers.run(data_seed=5).check().output

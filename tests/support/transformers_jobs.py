@@ -3,11 +3,21 @@
 from __future__ import annotations
 
 import json
+from pathlib import Path
 from typing import Any
 
-from tests.support.framework_jobs import Jobs, Run
+import pytest
+
+from tests.support.framework_jobs import Jobs, Run, framework_path
+
+VERSIONS = ["newest", *(pytest.param(name, marks=pytest.mark.full) for name in ("oldest", "middle"))]
 
 _references: dict[str, Any] = {}
+
+
+def version_path(version: str) -> list[Path]:
+    """Return the module search path that selects one of `VERSIONS` of transformers."""
+    return [] if version == "newest" else [framework_path(f"transformers-{version}")]
 
 
 class Trainers:

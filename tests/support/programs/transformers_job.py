@@ -205,6 +205,10 @@ def build_trainer(config: dict[str, Any], script: Script) -> Any:
     }  # fmt: skip
     if "fsdp" in arguments:
         allow_fsdp_on_cpu()
+        # transformers 4 takes these only from the environment, where `accelerate launch` puts them.
+        os.environ.update({f"FSDP_{key.upper()}": str(value) for key, value in arguments["fsdp_config"].items()})
+    if "train_sampling_strategy" in arguments and not hasattr(Seq2SeqTrainingArguments, "train_sampling_strategy"):
+        arguments[arguments.pop("train_sampling_strategy")] = True
     args = Seq2SeqTrainingArguments(**arguments)
     model = build_model()
     if config.get("lora"):

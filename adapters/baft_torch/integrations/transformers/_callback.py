@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Callable
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -133,7 +132,7 @@ class BaftCallback(TrainerCallback):  # type: ignore[misc]
                 self._trainer, self.job, self._options, fresh=fresh, unusable_request=self._unusable_request
             )
             try:
-                result = self._run.execute(partial(original, batch_size, **kwargs))
+                result = self._run.execute(original, batch_size, **kwargs)
             except BatchSizeFoundError as found:
                 batch_size = found.batch_size
             else:

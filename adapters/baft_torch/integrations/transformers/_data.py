@@ -131,7 +131,8 @@ class DataPosition:
         assert self._epoch_rng is not None
         self._resume_rng = self._capture_rng()
         loader = self._loader
-        custom = type(self._trainer).get_resumed_dataloader is not Trainer.get_resumed_dataloader
+        inherited = getattr(Trainer, "get_resumed_dataloader", None)  # added in transformers 5.26
+        custom = inherited is not None and type(self._trainer).get_resumed_dataloader is not inherited
         indexed = isinstance(loader, DataLoader) and not isinstance(loader.dataset, IterableDataset)
         if custom:
             skipped = self.batches

@@ -10,17 +10,18 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from dataclasses import dataclass
-from functools import partial
 from typing import Any
 
 from transformers.trainer_utils import has_length
 
 import baft_torch
 from baft_torch._state.unwrap import unwrap_optimizers
+from baft_torch._util.patching import MethodHooks
 from baft_torch.integrations import deepspeed
 from baft_torch.integrations.transformers._data import DataPosition
+from baft_torch.integrations.transformers._loop import loop_class
 from baft_torch.integrations.transformers._state import LoopState
-from baft_torch.integrations.transformers._support import check_loop_attributes, override
+from baft_torch.integrations.transformers._support import check_loop_attributes
 from baftd.errors import BaftError, UsageError
 from baftd.telemetry import get_logger
 
@@ -47,19 +48,6 @@ class BatchSizeFoundError(Exception):
         self.batch_size = batch_size
 
 
-@dataclass
-class _StartEpoch:
-    """The start of Trainer's `range()` of epochs. Trainer asks for it before it creates the optimizer to load into."""
-
-    value: int = 0
-
-    def __index__(self) -> int:
-        return self.value
-
-    def __str__(self) -> str:
-        return str(self.value)
-
-
 class TrainingRun:
     """Attaches, resumes, steps and finishes a job from inside `Trainer._inner_training_loop`."""
 
@@ -73,35 +61,35 @@ class TrainingRun:
         self._unusable_request = unusable_request
         self._log = get_logger("transformers").bind(job=job, rank=trainer.args.process_index)
         self._warned: set[str] = set()
-        self._state = LoopState(trainer, self._warn)
+        self._hooks = MethodHooks()
+        self._loop = loop_class()(trainer, self._hooks, self._prepare)
+        self._state = LoopState(trainer, self._loop, self._warn)
         self._session = ExitStack()
-        self._start_epoch = _StartEpoch()
+        self._overridden_args = ExitStack()
         self._resuming = False
-        self._eval_on_start = trainer.args.eval_on_start
-        self._results: dict[str, Any] = {}
-        """The latest gradient norm and learning rate, which Trainer keeps only in local variables."""
+        self._skips_epoch = False
+        """True if the resumed epoch has no steps left."""
+        self._epoch: int | None = None
         self._last_step = 0
         self._epoch_first_step = 0
         self._previous_runtime = 0.0
         self._started = time.monotonic()
 
-    def execute(self, loop: Callable[[], Any]) -> Any:
+    def execute(self, original: Method, batch_size: int | None, **kwargs: Any) -> Any:
         """Run the training loop. After an exception, release the session and keep the checkpoints."""
-        hooks = override(
-            self._trainer,
-            _init_training_state=self._init_training_state,
-            _prepare_for_training=self._prepare_for_training,
-            _run_epoch=self._run_epoch,
-            _finalize_training=self._finalize_training,
-            _get_grad_norm=partial(self._keep_result, "grad_norm"),
-            _get_learning_rate=partial(self._keep_result, "learning_rate"),
-        )
+        trainer, handler = self._trainer, self._trainer.callback_handler
+        self._arguments = kwargs
         try:
-            with hooks, self._session:
-                return loop()
+            with self._hooks as hooks, self._overridden_args, self._session:
+                hooks.wrap(handler, "on_train_begin", self._on_train_begin)
+                hooks.wrap(handler, "on_epoch_begin", self._on_epoch_begin)
+                hooks.wrap(trainer, "get_batch_samples", self._get_batch_samples)
+                # Finish first: `load_best_model_at_end` replaces the weights of the last step.
+                hooks.wrap(trainer, "_load_best_model", self._finish_before)
+                hooks.wrap(handler, "on_train_end", self._finish_before)
+                return self._loop.run(original, batch_size, **kwargs)
         finally:
             self.checkpointer = None
-            self._trainer.args.eval_on_start = self._eval_on_start
 
     def end_step(self, control: Any) -> None:
         """Record the step that Trainer has just completed and start its snapshot. A second call does nothing."""
@@ -121,7 +109,7 @@ class TrainingRun:
             },
             local={
                 "data": self._data.state(),
-                "results": {k: float(v) for k, v in self._results.items() if logged and v is not None},
+                "results": {k: float(v) for k, v in self._loop.results().items() if logged and v is not None},
                 "runtime": self._previous_runtime + time.monotonic() - self._started,
             },
         )
@@ -134,53 +122,53 @@ class TrainingRun:
 
     # ------------------------------------------------------------ wrappers of Trainer methods
 
-    def _keep_result(self, name: str, original: Method, *args: Any, **kwargs: Any) -> Any:
-        self._results[name] = original(*args, **kwargs)
-        return self._results[name]
-
-    def _init_training_state(
-        self, original: Method, max_steps: int, steps_per_epoch: int, *args: Any
-    ) -> tuple[_StartEpoch, int]:
-        self._steps_per_epoch = steps_per_epoch
-        self._start_epoch.value, batches = original(max_steps, steps_per_epoch, *args)
-        return self._start_epoch, batches
-
-    def _prepare_for_training(self, original: Method, max_steps: int, loader: Any, checkpoint: str | None) -> Any:
+    def _prepare(self, loader: Any) -> None:
         trainer, options = self._trainer, self._options
-        model, loader = original(max_steps, loader, checkpoint)
+        check_loop_attributes(trainer)
         self._data = DataPosition(trainer, loader, options.extra, self._warn, replay=options.replay_data)
         self._batching = {
             "global_batch_size": trainer.get_total_train_batch_size(trainer.args),
-            "steps_per_epoch": self._steps_per_epoch if has_length(loader) else None,
+            "steps_per_epoch": self._loop.steps_per_epoch if has_length(loader) else None,
             "batch_size": trainer._train_batch_size,
             "world_size": trainer.args.world_size,
         }
-        self.checkpointer = self._session.enter_context(self._attach(model))
+        self.checkpointer = self._session.enter_context(self._attach(trainer.model_wrapped))
         step = self.checkpointer.resume(fresh=self._fresh, **options.resume)
-        if self._prefer_snapshot(step, checkpoint):
+        if self._prefer_snapshot(step, self._arguments.get("resume_from_checkpoint")):
             self._resume()
         self._last_step, self._started = trainer.state.global_step, time.monotonic()
-        return model, loader
+        self._epoch_first_step = self._last_step - self._loop.steps
 
-    def _run_epoch(self, original: Method, **loop: Any) -> None:
-        trainer, epoch = self._trainer, loop["epoch"]
-        check_loop_attributes(trainer)
-        loop["epochs_trained"] = self._start_epoch.value
-        with override(trainer, get_batch_samples=self._get_batch_samples):
-            if self._resuming:
-                self._resuming = False
-                self._resume_epoch(original, loop)
-                return
-            skipped = loop["steps_trained_in_current_epoch"] if epoch == self._start_epoch.value else 0
-            self._begin_epoch(epoch, skipped)
-            original(**loop)
+    def _on_train_begin(self, original: Method, *args: Any, **kwargs: Any) -> Any:
+        self._start_time = time.time()
+        control = original(*args, **kwargs)
+        if self._resuming:
+            self._override_arg("eval_on_start", False)  # it ran before step 1
+        return control
 
-    def _begin_epoch(self, epoch: int, skipped: int) -> None:
-        self._epoch_first_step = self._last_step - skipped // self._trainer.args.gradient_accumulation_steps
-        self._data.begin_epoch(epoch, skipped)
+    def _on_epoch_begin(self, original: Method, *args: Any, **kwargs: Any) -> Any:
+        trainer, is_first = self._trainer, self._epoch is None
+        self._overridden_args.close()
+        self._epoch = self._loop.epoch if self._epoch is None else self._epoch + 1
+        trainer.control = original(*args, **kwargs)
+        if is_first and self._resuming:
+            self._resume_epoch()
+        elif is_first:
+            self._data.begin_epoch(self._epoch, self._loop.steps * trainer.args.gradient_accumulation_steps)
+        else:
+            if self._skips_epoch:
+                self._data.skip_epoch()
+            self._epoch_first_step, self._skips_epoch = self._last_step, False
+            self._data.begin_epoch(self._epoch)
+        return trainer.control
 
     def _get_batch_samples(self, original: Method, iterator: Iterator[Any], *args: Any, **kwargs: Any) -> Any:
-        return original(self._data.track(iterator), *args, **kwargs)
+        return ([], None) if self._skips_epoch else original(self._data.track(iterator), *args, **kwargs)
+
+    def _override_arg(self, name: str, value: Any) -> None:
+        args = self._trainer.args
+        self._overridden_args.callback(setattr, args, name, getattr(args, name))
+        setattr(args, name, value)
 
     def _evaluate_paused(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         assert self.checkpointer is not None
@@ -192,11 +180,25 @@ class TrainingRun:
         with self.checkpointer.paused():
             return original(*args, **kwargs)
 
-    def _finalize_training(self, original: Method, trial: Any, num_train_samples: int, start_time: float) -> Any:
-        # Finish first: `load_best_model_at_end` replaces the weights of the last step.
+    def _finish_before(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         self.checkpointer = None
         self._session.close()
-        return original(trial, num_train_samples, start_time - self._previous_runtime)
+        return original(*args, **kwargs)
+
+    def _log_whole_job(self, original: Method, logs: dict[str, Any], *args: Any, **kwargs: Any) -> Any:
+        """Extend the final timing metrics to the earlier runs of the job."""
+        if "train_loss" in logs and (runtime := logs.get("train_runtime")):
+            logs["train_runtime"] = total = round(runtime + self._previous_runtime, 4)
+            for name in [name for name in logs if name.endswith("_per_second")]:
+                logs[name] = round(logs[name] * runtime / total, 3)
+        return original(logs, *args, **kwargs)
+
+    def _log_saved_results(self, original: Method, loss: Any, grad_norm: Any, *args: Any, **kwargs: Any) -> Any:
+        """Supply the resumed step's results, which the loop lacks, to the log entry at the end of its epoch."""
+        if self._trainer.state.global_step == self._resumed_step:
+            results = self._state.local.get("results", {})
+            grad_norm, kwargs["learning_rate"] = results.get("grad_norm"), results.get("learning_rate")
+        return original(loss, grad_norm, *args, **kwargs)
 
     # ------------------------------------------------------------ attach and resume
 
@@ -208,7 +210,7 @@ class TrainingRun:
         optimizer = model.basic_optimizer if trainer.is_deepspeed_enabled else trainer.optimizer
         if any(hasattr(each, "eval") for each in unwrap_optimizers(optimizer).optimizers):
             # Schedule-free optimizers rewrite the weights for evaluation.
-            self._session.enter_context(override(trainer, evaluate=self._evaluate_paused))
+            self._session.enter_context(MethodHooks()).wrap(trainer, "evaluate", self._evaluate_paused)
         if trainer.is_deepspeed_enabled:
             return deepspeed.attach(model, job=self._job, extra=extra, **options.attach)
         return baft_torch.attach(model, optimizer, job=self._job, extra=extra, **options.attach)
@@ -267,51 +269,41 @@ class TrainingRun:
             epoch, steps = step // now["steps_per_epoch"] if now["steps_per_epoch"] else epoch, 0
             self._warn("data_position_reset", "; ".join([*changes, f"step {step + 1} starts epoch {epoch} again"]))
         if epoch >= trainer.state.num_train_epochs:  # the limit was lowered
-            epoch, steps = trainer.state.num_train_epochs - 1, self._steps_per_epoch
+            epoch, steps = trainer.state.num_train_epochs - 1, self._loop.steps_per_epoch
         if step >= trainer.state.max_steps:
             self._warn(
                 "already_trained",
                 f"no steps remain: the job is at step {step}, and the limit is {trainer.state.max_steps}. To train "
                 "again, use a new job name or pass fresh=True to enable() once",
             )
-        self._start_epoch.value, self._epoch_first_step = epoch, step - steps
+        self._loop.seek(epoch, steps, self._reopen)
         self._previous_runtime = self._state.local.get("runtime", 0.0)
-        self._resuming = True
-        args.eval_on_start = False  # it ran before step 1
+        self._resuming, self._resumed_step = True, step
+        self._hooks.wrap(trainer, "log", self._log_whole_job)
+        self._hooks.wrap(trainer, "_maybe_log_save_evaluate", self._log_saved_results)
 
-    def _resume_epoch(self, run_epoch: Method, loop: dict[str, Any]) -> None:
-        """Do the resumed step's pending logging, evaluation and saving, then run the rest of its epoch."""
-        trainer, saved, local = self._trainer, self._state.shared, self._state.local
-        trainer.args.eval_on_start = self._eval_on_start
-        steps = self._last_step - self._epoch_first_step
+    def _resume_epoch(self) -> None:
+        """Do the resumed step's pending logging, evaluation and saving. Trainer then runs the rest of its epoch."""
+        trainer, saved, loop = self._trainer, self._state.shared, self._loop
         same_batches = saved["batching"] == self._batching
-        batches = saved["batches"] if same_batches and steps else steps * trainer.args.gradient_accumulation_steps
+        accumulation = trainer.args.gradient_accumulation_steps
+        batches = saved["batches"] if same_batches and loop.steps else loop.steps * accumulation
         self._state.restore_loop()
-        self._data.load(local.get("data"), loop["epoch"], batches, same_batches=same_batches)
+        self._data.load(self._state.local.get("data"), loop.epoch, batches, same_batches=same_batches)
         trainer.control.should_training_stop |= self._last_step >= trainer.state.max_steps
-        self._log_save_evaluate(loop)
-        if trainer.control.should_training_stop or trainer.control.should_epoch_stop or steps >= self._steps_per_epoch:
-            trainer.control = trainer.callback_handler.on_epoch_end(trainer.args, trainer.state, trainer.control)
-            self._log_save_evaluate(loop)
-            if not trainer.control.should_training_stop:
-                self._data.skip_epoch()
-        elif not steps:
-            self._begin_epoch(loop["epoch"], 0)
-            run_epoch(**loop | {"resume_from_checkpoint": None})
-        else:
-            # Trainer skips batches only if it has a checkpoint, from which it reads nothing but the RNG state.
-            with override(
-                trainer,
-                get_resumed_dataloader=lambda original, *_: self._data.reopen(original),
-                _load_rng_state=lambda *_: None,
-            ):
-                run_epoch(**loop | {"resume_from_checkpoint": self._job, "steps_trained_in_current_epoch": batches})
-
-    def _log_save_evaluate(self, loop: dict[str, Any]) -> None:
-        results = self._state.local.get("results", {})
-        self._trainer._maybe_log_save_evaluate(
-            self._trainer._tr_loss,
-            results.get("grad_norm"),
-            *(loop[name] for name in ("model", "trial", "epoch", "ignore_keys_for_eval", "start_time")),
-            learning_rate=results.get("learning_rate"),
+        ignored_keys = self._arguments.get("ignore_keys_for_eval")
+        trainer._maybe_log_save_evaluate(
+            loop.running_loss(), None, trainer.model_wrapped, None, loop.epoch, ignored_keys, self._start_time
         )
+        control = trainer.control
+        if loop.steps:
+            self._override_arg("ignore_data_skip", False)
+        else:
+            control.should_epoch_stop = False
+            self._data.begin_epoch(loop.epoch)
+        stops = control.should_training_stop or control.should_epoch_stop
+        self._skips_epoch = stops or loop.steps >= loop.steps_per_epoch
+
+    def _reopen(self, skip_batches: Method) -> Any:
+        self._overridden_args.close()
+        return () if self._skips_epoch else self._data.reopen(skip_batches)

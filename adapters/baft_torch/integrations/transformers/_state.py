@@ -8,11 +8,12 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
+import transformers.optimization
 from torch.optim.lr_scheduler import ReduceLROnPlateau
-from transformers.optimization import GreedyLR
 from transformers.trainer_callback import ExportableState
 
 from baft_torch.integrations.transformers._history import HistoryEncoder, decode_history
+from baft_torch.integrations.transformers._loop import Loop
 from baftd.errors import FormatError, ModelMismatch
 
 __all__ = ["LoopState"]
@@ -25,6 +26,8 @@ _STATE_FIELDS = (
 )  # fmt: skip
 _CONTROL_FLAGS = ("should_log", "should_evaluate", "should_save", "should_epoch_stop")
 """`should_training_stop` is left out, so that a job stopped by a time limit or a lower step limit can continue."""
+_METRIC_SCHEDULERS = (ReduceLROnPlateau, getattr(transformers.optimization, "GreedyLR", ReduceLROnPlateau))
+"""Schedulers that step after evaluation."""
 
 
 class LoopState:
@@ -35,12 +38,13 @@ class LoopState:
     that are equal on all ranks.
     """
 
-    def __init__(self, trainer: Any, warn: Callable[[str, str], None]) -> None:
+    def __init__(self, trainer: Any, loop: Loop, warn: Callable[[str, str], None]) -> None:
         self.shared: dict[str, Any] = {}
         self.local: dict[str, Any] = {}
         self._callbacks: dict[str, Any] = {}
         self._metrics: dict[str, Any] = {}
         self._trainer = trainer
+        self._loop = loop
         self._warn = warn
         self._history = HistoryEncoder()
         self._shared_history = HistoryEncoder(timings=False)
@@ -63,15 +67,15 @@ class LoopState:
             state={name: getattr(state, name) for name in _STATE_FIELDS},
             control={name: getattr(control, name) for name in _CONTROL_FLAGS},
         )
-        if isinstance(trainer.lr_scheduler, ReduceLROnPlateau | GreedyLR):  # these step after evaluation
+        if isinstance(trainer.lr_scheduler, _METRIC_SCHEDULERS):
             rates = [group["lr"] for group in trainer.optimizer.param_groups]
             self.shared["plateau"] = copy.deepcopy((trainer.lr_scheduler.state_dict(), rates))
         self.local.update(
             local,
-            loss=trainer._tr_loss.detach().clone(),
+            loss=self._loop.running_loss().detach().clone(),
             total_loss=trainer._total_loss_scalar,
             last_logged=trainer._globalstep_last_logged,
-            first_step=trainer._initial_global_step,
+            first_step=getattr(trainer, "_initial_global_step", 0),
             flos=trainer.current_flos,
             history=self._history.encode(state.log_history),
         )
@@ -107,6 +111,8 @@ class LoopState:
         """Restore `trainer.state`. Call this before `on_train_begin`, so that callbacks see the resumed step."""
         trainer, state = self._trainer, self._trainer.state
         vars(state).update(self.shared["state"])
+        trainer._globalstep_last_logged = trainer._initial_global_step = state.global_step
+        trainer._initial_num_input_tokens_seen = state.num_input_tokens_seen
         if state.best_model_checkpoint is not None and not os.path.isdir(state.best_model_checkpoint):
             self._warn("best_checkpoint_missing", f"{state.best_model_checkpoint} no longer exists and is ignored")
             state.best_model_checkpoint = None
@@ -129,7 +135,7 @@ class LoopState:
         trainer = self._trainer
         vars(trainer.control).update(self.shared["control"])
         if self.local:
-            trainer._tr_loss.copy_(self.local["loss"])
+            self._loop.running_loss().copy_(self.local["loss"])
             trainer._total_loss_scalar = self.local["total_loss"]
             trainer._globalstep_last_logged = self.local["last_logged"]
             trainer._initial_global_step = self.local["first_step"]
