@@ -76,6 +76,7 @@ def test_kills_mid_epoch_and_at_epoch_end(jobs: Jobs, request: pytest.FixtureReq
     assert run.reports[0]["version"].startswith(request.node.callspec.params["zygote"] or "")
     assert run.reports[0]["result"]["step"] == 12
     assert "inexact" not in run.output
+    assert "not_saved" not in run.output
 
 
 VARIANTS: dict[str, tuple[list[int], dict[str, Any]]] = {
@@ -93,11 +94,12 @@ VARIANTS: dict[str, tuple[list[int], dict[str, Any]]] = {
     "two_optimizers": ([14, 20], {"optimization": "manual"}),
     "grad_scaler": ([5], {"features": ["scaler"]}),
     "hooks_change_weights": ([4, 10], {"features": ["mutating_hooks"]}),
+    "hooks_change_entries": ([6], {"features": ["nested_entries", "teacher_in_hook"]}),
     "fully_shard": ([6], {"features": ["fully_shard"], "world": 2}),
 }
 SLOW_VARIANTS = (
     "pytorch_lightning", "mid_epoch_validation", "several_loaders", "prefetched_stateful_stream", "persistent_workers",
-    "two_optimizers", "hooks_change_weights",
+    "two_optimizers", "hooks_change_weights", "hooks_change_entries",
 )  # fmt: skip
 
 
@@ -173,6 +175,14 @@ def test_more_epochs_extend_a_finished_job(jobs: Jobs) -> None:
 def test_the_first_run_warns_of_a_metric_that_is_not_saved(jobs: Jobs) -> None:
     run = jobs.run(job="gpt", features=["list_metric"], trainer={"max_epochs": 1}).check()
     assert run.output.count("the metric 'losses' keeps a list") == 1
+
+
+def test_what_only_lightning_would_save_is_named_before_the_first_step(jobs: Jobs) -> None:
+    run = jobs.run(job="gpt", features=["other_writers", "unread_entry"], stop_after=0).check_killed()
+    assert "AnnotatingStrategy.optimizer_state(), AnnotatingIO.save_checkpoint()" in run.output
+    assert "puts into checkpoint['hyper_parameters'] is not saved" in run.output
+    run = jobs.run(job="other", baft={"checkpoint_hooks": False}, stop_after=0).check_killed()
+    assert "does not call Module_lightning.on_load_checkpoint()" in run.output
 
 
 @all_versions

@@ -9,6 +9,7 @@ import random
 import signal
 import warnings
 from collections.abc import Iterator
+from copy import deepcopy
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -105,6 +106,57 @@ def train_loader(config: Config, world: int) -> Any:
     return (StatefulDataLoader if config.loader == "stateful" else DataLoader)(samples, shuffle=True, **common)
 
 
+class Counter:
+    """State that changes the loss."""
+
+    count = 0
+
+    def next_factor(self) -> float:
+        self.count += 1
+        return 1 + self.count / 100
+
+
+NESTED_ENTRIES = (
+    lambda checkpoint: checkpoint["state_dict"],
+    lambda checkpoint: checkpoint["optimizer_states"][0],
+    lambda checkpoint: checkpoint["lr_schedulers"][1],
+    lambda checkpoint: checkpoint["loops"]["fit_loop"]["epoch_loop.batch_progress"],
+    lambda checkpoint: checkpoint["callbacks"].setdefault("Module", {}),
+)
+"""Entries of Lightning's checkpoint in which the module's hook stores a counter."""
+
+
+class CountingPrecision(Counter, lightning.pytorch.plugins.Precision):
+    def on_save_checkpoint(self, checkpoint: dict[str, Any]) -> None:
+        checkpoint["precision_count"] = self.count
+
+    def on_load_checkpoint(self, checkpoint: dict[str, Any]) -> None:
+        self.count = checkpoint["precision_count"]
+
+
+class CountingCallback(Counter, lightning.pytorch.Callback):
+    """Completes its `state_dict()` in the hook."""
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"count": None}
+
+    def on_save_checkpoint(self, trainer: Any, module: Any, checkpoint: dict[str, Any]) -> None:
+        checkpoint["callbacks"][self.state_key]["count"] = self.count
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        self.count = state["count"]
+
+
+class AnnotatingIO(lightning.pytorch.plugins.TorchCheckpointIO):
+    def save_checkpoint(self, checkpoint: dict[str, Any], *args: Any, **kwargs: Any) -> None:
+        super().save_checkpoint({**checkpoint, "note": 1}, *args, **kwargs)
+
+
+class AnnotatingStrategy(lightning.pytorch.strategies.SingleDeviceStrategy):
+    def optimizer_state(self, optimizer: Any) -> dict[str, Any]:
+        return {**super().optimizer_state(optimizer), "note": 1}
+
+
 class ModuleMixin:
     """The LightningModule, without the base class from either package."""
 
@@ -116,6 +168,9 @@ class ModuleMixin:
         self.losses = torchmetrics.CatMetric() if "list_metric" in config.features else None
         self.automatic_optimization = config.optimization == "automatic"
         self.scale = 1.0
+        self.counters = [Counter() for _ in NESTED_ENTRIES] if "nested_entries" in config.features else []
+        self.teacher = [deepcopy(self.net)] if {"teacher", "teacher_in_hook"} & {*config.features} else None
+        """In a list, so that it is no submodule."""
 
     def configure_model(self) -> None:
         if "fully_shard" in self.config.features:
@@ -137,6 +192,12 @@ class ModuleMixin:
     def training_step(self, batch: Any, index: int) -> torch.Tensor:
         inputs = torch.cat(batch) if isinstance(batch, list) else batch
         self.scale *= 0.99
+        for counter in [*self.counters, *self.trainer.callbacks, self.trainer.precision_plugin]:
+            if isinstance(counter, Counter):
+                inputs = inputs * counter.next_factor()
+        if self.teacher is not None:
+            torch._foreach_lerp_(list(self.teacher[0].state_dict().values()), list(self.net.state_dict().values()), 0.3)
+            inputs = inputs + self.teacher[0](inputs).detach()
         loss = (self.net(inputs) - inputs).pow(2).mean() * self.scale * self.trainer.datamodule.next_weight()
         self.mean(loss.detach())
         if self.losses is not None:
@@ -175,9 +236,23 @@ class ModuleMixin:
         checkpoint["scale"] = self.scale
         if "unsavable" in self.config.features:
             checkpoint["config"] = self.config
+        if "unread_entry" in self.config.features:
+            checkpoint["hyper_parameters"]["config"] = self.config
+        for counter, entry in zip(self.counters, NESTED_ENTRIES, strict=False):
+            entry(checkpoint)["count"] = torch.tensor(counter.count)
+        if "teacher_in_hook" in self.config.features:  # the file has the teacher's weights, for inference
+            weights = checkpoint["state_dict"]
+            weights.update({f"student.{name}": each for name, each in self.state_dict().items()})
+            weights.update(self.teacher[0].state_dict(prefix="net."))
 
     def on_load_checkpoint(self, checkpoint: dict[str, Any]) -> None:
         self.scale = checkpoint["scale"]
+        for counter, entry in zip(self.counters, NESTED_ENTRIES, strict=False):
+            counter.count = int(entry(checkpoint).pop("count"))
+        if "teacher_in_hook" in self.config.features:
+            weights = checkpoint["state_dict"]
+            self.teacher[0].load_state_dict({name: weights[f"net.{name}"] for name in self.net.state_dict()})
+            checkpoint["state_dict"] = {name: weights[f"student.{name}"] for name in self.state_dict()}
 
 
 class DataMixin:
@@ -301,10 +376,11 @@ CLASSES = {
 }
 
 
-def make_trainer(config: Config) -> Any:
+def make_trainer(config: Config, module: Any) -> Any:
     pl, features = PACKAGES[config.package], config.features
     _, _, logger, probe = CLASSES[config.package]
-    baft = None if config.job is None else BaftCallback(config.job, **config.baft)
+    extra = {"teacher": module.teacher[0]} if "teacher" in features else None
+    baft = None if config.job is None else BaftCallback(config.job, extra=extra, **config.baft)
     optional = {
         "best": lambda: pl.callbacks.ModelCheckpoint(config.directory, monitor="val_loss", mode="max", save_top_k=2),
         "every_3": lambda: pl.callbacks.ModelCheckpoint(
@@ -314,6 +390,7 @@ def make_trainer(config: Config) -> Any:
         "averaging": lambda: pl.callbacks.EMAWeightAveraging(decay=0.8),
         "swa": lambda: pl.callbacks.StochasticWeightAveraging(0.01),
         "finetuning": pl.callbacks.BackboneFinetuning,
+        "nested_entries": CountingCallback,
         "tqdm": pl.callbacks.TQDMProgressBar,
     }
     if "pickle" in features:
@@ -337,6 +414,10 @@ def make_trainer(config: Config) -> Any:
         arguments["strategy"] = pl.strategies.DDPStrategy(model_averaging_period=2)
     if "custom_strategy" in features:
         arguments["strategy"] = OtherStrategy()
+    if "nested_entries" in features:
+        arguments["plugins"] = [CountingPrecision()]
+    if "other_writers" in features:
+        arguments["strategy"] = AnnotatingStrategy(checkpoint_io=AnnotatingIO())
     if "scaler" in features:
         scaler = torch.amp.GradScaler("cpu", init_scale=4.0, growth_interval=3)
         arguments["plugins"] = [pl.plugins.MixedPrecision("16-mixed", "cpu", scaler)]
@@ -350,7 +431,8 @@ def main() -> None:
     logging.getLogger(pl.__name__).setLevel(logging.WARNING)
     pl.seed_everything(0)
     module_class, data_class, *_ = CLASSES[config.package]
-    module, data, trainer = module_class(config), data_class(config), make_trainer(config)
+    module, data = module_class(config), data_class(config)
+    trainer = make_trainer(config, module)
     torch.manual_seed(1 + int(os.environ.get("RANK", 0)))
     if "old_version" in config.features:
         del trainer.fit_loop.epoch_loop._batches_that_stepped

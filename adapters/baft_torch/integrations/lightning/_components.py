@@ -7,7 +7,8 @@ from copy import deepcopy
 from typing import Any
 
 from baft_torch._device.device_reads import state_dict_of
-from baft_torch.integrations.lightning._support import Warn, callbacks_of_type, lightning_of, overrides
+from baft_torch.integrations.lightning._checkpoint_hooks import CheckpointHooks
+from baft_torch.integrations.lightning._support import Warn, callbacks_of_type, lightning_of
 
 __all__ = ["ComponentState"]
 
@@ -24,24 +25,27 @@ class ComponentState:
         self._trainer = trainer
         self._warn = warn
         self._lightning = lightning_of(trainer)
-        self._use_hooks = checkpoint_hooks and overrides(trainer, "on_save_checkpoint", "on_load_checkpoint")
         self.averaging = callbacks_of_type(trainer, "WeightAveraging")
         """Callbacks with an averaged model. That model is attached directly instead of being saved by their hooks."""
+        self._hooks = CheckpointHooks(trainer, self.averaging, warn, enabled=checkpoint_hooks)
 
     def state(self) -> dict[str, Any]:
         """Return the state of all components."""
         trainer = self._trainer
-        callbacks = {each.state_key: state for each in trainer.callbacks if (state := each.state_dict())}
-        return {
-            "callbacks": callbacks,
+        components = {
+            "callbacks": {each.state_key: state for each in trainer.callbacks if (state := each.state_dict())},
             "model_checkpoints": {
                 each.state_key: {name: getattr(each, name) for name in _MODEL_CHECKPOINT_FIELDS if hasattr(each, name)}
                 for each in callbacks_of_type(trainer, "ModelCheckpoint")
             },
             "datamodule": None if trainer.datamodule is None else trainer.datamodule.state_dict(),
             "precision": self._precision_state(),
-            "hooks": self._run_save_hooks(callbacks) if self._use_hooks else None,
         }
+        return {**components, **self._hooks.save(components)}
+
+    def warn_about_omissions(self) -> None:
+        """Name the code that adds to Lightning's checkpoint, but not to `state()`."""
+        self._hooks.warn_about_uncalled()
 
     def _precision_state(self) -> Any:
         """Return the precision plugin's state, without waiting for the device if that is just its GradScaler's."""
@@ -51,12 +55,8 @@ class ComponentState:
 
     def load(self, saved: Mapping[str, Any]) -> None:
         """Restore the result of `state()`, which is not modified."""
-        trainer, saved = self._trainer, deepcopy(saved)
-        if self._use_hooks and saved["hooks"] is not None:
-            checkpoint = {**self._standard_entries(saved["callbacks"]), **saved["hooks"]}
-            trainer.lightning_module.on_load_checkpoint(checkpoint)
-            for callback in self._hook_callbacks():
-                callback.on_load_checkpoint(trainer, trainer.lightning_module, checkpoint)
+        trainer, saved = self._trainer, deepcopy(dict(saved))
+        self._hooks.load(saved)
         if saved["datamodule"] and trainer.datamodule is not None:
             trainer.datamodule.load_state_dict(saved["datamodule"])
         if saved["precision"]:
@@ -78,34 +78,6 @@ class ComponentState:
             map(_has_stopped, callbacks_of_type(self._trainer, "EarlyStopping"))
         )
         return bool(self._trainer.strategy.reduce_boolean_decision(stop, all=False))
-
-    def _hook_callbacks(self) -> list[Any]:
-        return [each for each in self._trainer.callbacks if each not in self.averaging]
-
-    def _run_save_hooks(self, callbacks: Mapping[str, Any]) -> dict[str, Any]:
-        """Call the `on_save_checkpoint` hooks and return the entries that they add."""
-        trainer = self._trainer
-        checkpoint = self._standard_entries(callbacks)
-        standard = set(checkpoint)
-        for callback in self._hook_callbacks():
-            callback.on_save_checkpoint(trainer, trainer.lightning_module, checkpoint)
-        trainer.lightning_module.on_save_checkpoint(checkpoint)
-        return {key: value for key, value in checkpoint.items() if key not in standard}
-
-    def _standard_entries(self, callbacks: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the entries that hooks expect in a checkpoint. Changes to them are ignored."""
-        trainer, module = self._trainer, self._trainer.lightning_module
-        return {
-            "epoch": trainer.current_epoch,
-            "global_step": trainer.global_step,
-            "pytorch-lightning_version": self._lightning.__version__,
-            "state_dict": module.state_dict(),
-            "callbacks": dict(callbacks),
-            "loops": {},
-            "optimizer_states": [],
-            "lr_schedulers": [],
-            module.CHECKPOINT_HYPER_PARAMS_KEY: dict(module.hparams),
-        }
 
 
 def _has_stopped(early_stopping: Any) -> bool:

@@ -23,7 +23,7 @@ from baft_torch._util.patching import MethodHooks
 from baft_torch.integrations.lightning._components import ComponentState
 from baft_torch.integrations.lightning._data import TrainingData
 from baft_torch.integrations.lightning._metrics import MetricState
-from baft_torch.integrations.lightning._support import Warn, overrides
+from baft_torch.integrations.lightning._support import TRACKERS, Warn, overrides
 from baftd.checkpoint.serialization.state_tree import validate
 from baftd.errors import FormatError, ModelMismatch, StateTreeError, UsageError
 
@@ -31,15 +31,6 @@ __all__ = ["TrainerState", "limit_reached"]
 
 VERSION = 1
 """Version of the saved state."""
-
-_TRACKERS = (
-    "epoch_progress",
-    "epoch_loop.batch_progress",
-    "epoch_loop.scheduler_progress",
-    "epoch_loop.automatic_optimization.optim_progress",
-    "epoch_loop.manual_optimization.optim_step_progress",
-    "epoch_loop.val_loop.batch_progress",
-)
 
 
 def limit_reached(trainer: Any) -> bool:
@@ -121,8 +112,9 @@ class TrainerState:
     # ------------------------------------------------------------ save
 
     def check_savable(self) -> None:
-        """Raise UsageError if a component's state cannot be saved. Call it after `on_train_start`."""
+        """Raise UsageError for state that cannot be saved, and name what is omitted. Call it after `on_train_start`."""
         self._set_readable(False)
+        self._components.warn_about_omissions()
         with _rng.preserved({}):
             state = self._components.state()
         try:
@@ -137,7 +129,7 @@ class TrainerState:
             self._warn(
                 "large_custom_state",
                 "callbacks or checkpoint hooks save large tensors, and training waits while they are copied. Register "
-                "them in the LightningModule, or use Lightning's WeightAveraging callback for averaged weights",
+                "them in the LightningModule, or pass the module that holds them as BaftCallback(extra={name: module})",
             )
 
     @contextmanager
@@ -153,8 +145,13 @@ class TrainerState:
     def record_unfinished_epoch(self) -> None:
         """Keep the current state in the last checkpoint. Call it when a limit is about to end the epoch early."""
         self._saving_mid_epoch = True
-        for name, section in self._sections.items():
-            section.unfinished_epoch = to_tree(section.capture(), name)
+        try:
+            states = [to_tree(section.capture(), name) for name, section in self._sections.items()]
+        except Exception as error:  # noqa: BLE001  a user's state_dict(). As in a snapshot, it must not stop training
+            self._warn("state_not_saved", f"a run with a higher limit will skip the rest of this epoch: {error!r}")
+            return
+        for section, state in zip(self._sections.values(), states, strict=True):
+            section.unfinished_epoch = state
 
     def _set_readable(self, readable: bool) -> None:
         for section in self._sections.values():
@@ -165,7 +162,7 @@ class TrainerState:
         return {
             "world": self._trainer.world_size,
             "mid_epoch": self._saving_mid_epoch,
-            "trackers": {path: attrgetter(path)(loop).state_dict() for path in _TRACKERS},
+            "trackers": {path: attrgetter(path)(loop).state_dict() for path in TRACKERS},
             "logger_step": loop.epoch_loop._batches_that_stepped,
             "val_logger_steps": dict(val_loop._seen_batches_per_dataloader),
             "validated": val_loop._has_run,

@@ -12,7 +12,8 @@ from typing import Any, TypeAlias
 from baftd.errors import UsageError
 
 __all__ = [
-    "PACKAGES", "Warn", "callbacks_of_type", "check_trainer", "check_version", "is_custom", "lightning_of", "overrides",
+    "PACKAGES", "TRACKERS", "Warn", "callbacks_of_type", "check_trainer", "check_version", "is_custom", "lightning_of",
+    "overrides",
 ]  # fmt: skip
 
 Warn: TypeAlias = Callable[[str, str], None]
@@ -23,6 +24,16 @@ _OWN_MODULES = ("lightning.", "pytorch_lightning.", "lightning_fabric.")
 
 MIN_VERSION = (2, 4)
 _VERSION_HINT = "baftd is tested with Lightning 2.4 to 2.6: pip install 'lightning>=2.4,<2.7'."
+
+TRACKERS = (
+    "epoch_progress",
+    "epoch_loop.batch_progress",
+    "epoch_loop.scheduler_progress",
+    "epoch_loop.automatic_optimization.optim_progress",
+    "epoch_loop.manual_optimization.optim_step_progress",
+    "epoch_loop.val_loop.batch_progress",
+)
+"""The fit loop's progress trackers. Their paths are also their keys in Lightning's checkpoint."""
 
 # No callback hook runs between the end of validation and the next fetch, and Lightning's own restart logic is not
 # exact, so the integration depends on these private attributes.
