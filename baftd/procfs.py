@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import os
 
-__all__ = ["file_id", "pid_namespace", "start_time", "stat_fields"]
+__all__ = ["SHIM_TITLE", "file_id", "pid_namespace", "start_time", "stat_fields"]
+
+SHIM_TITLE = b"baft-shim"
+"""Process name of the ancestor of every command that `baftd run` or `baftd check` starts."""
 
 
 def file_id(path: str | os.PathLike[str]) -> str:

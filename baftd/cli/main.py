@@ -25,6 +25,7 @@ __all__ = ["build_parser", "main"]
 
 VERBS = {
     "run": "run a training command, restart it on failure and save its last step",
+    "check": "prove that a training command resumes exactly after a kill",
     "start": "start the daemon on this node",
     "stop": "stop the daemon; training continues",
     "status": "show the state of the jobs and the daemon",

@@ -17,11 +17,11 @@ from typing import Any
 
 import baftd
 from baftd import syscalls
-from baftd.errors import BaftError
+from baftd.errors import BaftError, UsageError
 from baftd.launch import shim
 from baftd.launch.processes import Process, descendants, find_process
 
-__all__ = ["Attempt", "CannotExecute"]
+__all__ = ["Attempt", "CannotExecute", "check_command"]
 
 _SHIM_PROGRAM = (
     "import sys; sys.path = [*filter(None, sys.path), sys.argv[1]]; "  # the working directory must not shadow imports
@@ -44,8 +44,20 @@ class CannotExecute(Exception):
         super().__init__(f"cannot execute {program}: {os.strerror(code)}.{hint}")
 
 
+def check_command(command: Sequence[str], subcommand: str) -> None:
+    """Raise `UsageError` if `baftd SUBCOMMAND` has no command, or could not track its processes."""
+    if not command or not command[0]:
+        hint = f"Put it after `--`, as in `baftd {subcommand} -- python train.py`."
+        raise UsageError("no command was given.", hint=hint)
+    if Path("/proc/self").resolve().name != str(os.getpid()):
+        raise UsageError(
+            "/proc does not belong to this PID namespace, so the command's processes cannot be tracked.",
+            hint="Mount a new /proc in the namespace, for example with `unshare --mount-proc`.",
+        )
+
+
 class Attempt:
-    """A running command. It shares the terminal, standard streams and process group of this process.
+    """A running command. It shares the terminal, the process group and by default the standard streams of this process.
 
     Attributes:
         pid: PID of the command.
@@ -61,6 +73,8 @@ class Attempt:
         directory: Path,
         grace: float,
         ignored_signals: Iterable[int] = (),
+        output: int | None = None,
+        shim_variables: Mapping[str, str] | None = None,
     ) -> None:
         """Start the command.
 
@@ -70,6 +84,8 @@ class Attempt:
             directory: A directory to remove if this process dies.
             grace: Seconds between SIGTERM and SIGKILL if this process dies.
             ignored_signals: Signals that the command ignores until it installs a handler.
+            output: A descriptor for its stdout and stderr. If one is given, its stdin is empty.
+            shim_variables: Additions to the environment of the shims, which the command cannot change.
 
         Raises:
             CannotExecute: The program is missing or not executable.
@@ -86,7 +102,7 @@ class Attempt:
             "grace": grace,
             "ignored_signals": list(ignored_signals),
         }
-        self._group, self._session = _spawn_shims(specification)
+        self._group, self._session = _spawn_shims(specification, output, shim_variables or {})
         ready = select.select([self._session], [], [], _START_TIMEOUT)[0]
         report = shim.receive(self._session) if ready else None
         if report is None or report[0] != "started":
@@ -150,7 +166,9 @@ class Attempt:
         return message
 
 
-def _spawn_shims(specification: Mapping[str, object]) -> tuple[socket.socket, socket.socket]:
+def _spawn_shims(
+    specification: Mapping[str, object], output: int | None, variables: Mapping[str, str]
+) -> tuple[socket.socket, socket.socket]:
     """Start the shims and return the sockets to the group shim and to the session shim."""
     group, group_end = socket.socketpair(type=socket.SOCK_SEQPACKET)
     session, session_end = socket.socketpair(type=socket.SOCK_SEQPACKET)
@@ -164,6 +182,11 @@ def _spawn_shims(specification: Mapping[str, object]) -> tuple[socket.socket, so
             os.set_inheritable(descriptor, True)
         root = str(Path(baftd.__file__).parent.parent)
         arguments = [sys.executable, "-S", "-c", _SHIM_PROGRAM, root, *map(str, descriptors)]
-        os.posix_spawn(sys.executable, arguments, os.environ, setsigmask=signal.valid_signals())
+        streams: list[tuple[Any, ...]] = []
+        if output is not None:
+            streams = [(os.POSIX_SPAWN_DUP2, output, 1), (os.POSIX_SPAWN_DUP2, output, 2)]
+            streams.append((os.POSIX_SPAWN_OPEN, 0, os.devnull, os.O_RDONLY, 0))
+        environment = {**os.environ, **variables}
+        os.posix_spawn(sys.executable, arguments, environment, file_actions=streams, setsigmask=signal.valid_signals())
         stack.pop_all()
     return group, session

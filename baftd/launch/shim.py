@@ -29,11 +29,10 @@ from pathlib import Path
 from typing import Any
 
 from baftd.launch.processes import Terminator, descendants
-from baftd.procfs import stat_fields
+from baftd.procfs import SHIM_TITLE, stat_fields
 
 __all__ = ["main", "receive", "send"]
 
-_TITLE = b"baft-shim"
 _PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER = 1, 36
 _POLL_INTERVAL = 0.05
 _KILL_TIMEOUT = 60.0
@@ -78,11 +77,11 @@ def main(arguments: list[str]) -> None:
 def _set_title() -> None:
     """Rename this process, so that a signal meant for `baftd` or `python` by name is not mistaken for a broadcast."""
     with contextlib.suppress(OSError):
-        Path("/proc/self/comm").write_bytes(_TITLE)
+        Path("/proc/self/comm").write_bytes(SHIM_TITLE)
     fields = stat_fields(os.getpid()) or []
     start, end = map(int, fields[45:47]) if len(fields) > 46 else (0, 0)  # the memory behind /proc/self/cmdline
-    if start and end - start > len(_TITLE):
-        ctypes.memmove(start, _TITLE.ljust(end - start, b"\0"), end - start)
+    if start and end - start > len(SHIM_TITLE):
+        ctypes.memmove(start, SHIM_TITLE.ljust(end - start, b"\0"), end - start)
 
 
 def _take_signal(number: int) -> bool:

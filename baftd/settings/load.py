@@ -13,6 +13,7 @@ from typing import Any
 from baftd.errors import SettingsError
 from baftd.input_files import read_limited
 from baftd.limits import MAX_VALUE_LENGTH, SETTINGS_FILE
+from baftd.settings.isolation import isolate
 from baftd.settings.table import MAX_SOCKET_PATH, SETTINGS, Settings
 from baftd.text import decode_text, parse_toml, shorten, syntax_hint
 
@@ -79,7 +80,7 @@ def load_settings(
     for name, setting in SETTINGS.items():
         if name not in values and callable(setting.default):
             values[name] = setting.default(environ)
-    settings = Settings(**values, origins=origins)
+    settings = isolate(Settings(**values, origins=origins))
     _check_socket(settings)
     if settings.durable_dir is not None and settings.durable_url:
         raise SettingsError(

@@ -21,7 +21,7 @@ import re
 import sys
 import threading
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TextIO
 
@@ -33,6 +33,9 @@ else:
 __all__ = ["LEVELS", "Logger", "configure", "get_logger"]
 
 LEVELS = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING, "error": logging.ERROR}
+
+warning_observer: Callable[[str, Mapping[str, object]], None] | None = None
+"""Receives the name and fields of every warning and error, whatever the application's logging configuration."""
 
 _FIRST = ("job", "rank", "step")
 """Fields that always come first, in this order, so that lines are easy to compare."""
@@ -102,6 +105,8 @@ class Logger:
         self._write(logging.ERROR, name, fields, exception=True)
 
     def _write(self, level: int, name: str, fields: Mapping[str, object], *, exception: bool) -> None:
+        if warning_observer is not None and level >= logging.WARNING:
+            warning_observer(name, {**self._bound, **fields})
         if not self._logger.isEnabledFor(level):
             return
         merged = {**self._bound, **fields}

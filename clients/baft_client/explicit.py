@@ -123,6 +123,7 @@ class ExplicitSession(Session):
         """
         self._check_usable()
         self._handshake.close()
+        self._await_checked_commit()
         self._step, self._reserved_at = step, self._clock()
         self._report_problems()
         self._skips.raise_pending()
@@ -203,6 +204,8 @@ class ExplicitSession(Session):
             small=aux_state, writer=(identity.pid, identity.pid_start),
         )  # fmt: skip
         self._grant, self._snapshots.results.last_sealed = None, self._step
+        if self._probe is not None and self._probe.claim():
+            self._probe.sealed(self._step, *writer.contents(grant.slot, len(aux_state)), self.run_specific)
         self._counters.sealed += 1
         self._counters.bytes_copied += writer.nbytes
         self._state.outbox.post(

@@ -37,6 +37,7 @@ from baft_client.device.copier import StreamCopier
 from baft_client.engine.base import EngineHooks
 from baft_client.on_demand import COPY_TIMEOUT, OnDemandSaver
 from baft_client.process import fork_hooks, sigterm
+from baft_client.process.check_probe import CheckProbe
 from baft_client.process.exit_reason import current_error, describe_error, is_interrupted
 from baft_client.process.launcher import find_attempt_id, find_rank
 from baft_client.process.run_reporter import RunReporter
@@ -60,6 +61,7 @@ from baftd.launch.hang_detection import Phase
 from baftd.launch.rank_file import RankIdentity
 from baftd.procfs import start_time
 from baftd.settings import Settings, load_settings
+from baftd.settings.isolation import isolate
 from baftd.telemetry import get_logger
 from baftd.wire.messages import Leave, Saved, ScheduleInfo
 
@@ -146,6 +148,10 @@ class Session:
         )
         """Reports this rank's progress to `baftd run`."""
         self._state.is_waiting = self.run_reporter.is_waiting
+        self.run_specific: list[str] = []
+        """Glob patterns for auxiliary state that differs even after an exact resume. `baftd check` skips it."""
+        self._probe = CheckProbe.create(self.job, self.rank, self.world)
+        """Reports every snapshot to `baftd check`, if that started this process."""
 
     # ------------------------------------------------------------------------------------ set by adapters
 
@@ -266,6 +272,7 @@ class Session:
                 f"invalid settings=: expected a Settings object, got {type(settings).__name__}.",
                 hint="Create one with baftd.settings.load_settings(), or set BAFTD_* variables or baftd.toml instead.",
             )
+        settings = isolate(settings)
         rank_info = find_rank(os.environ, rank=rank, world=world, incarnation=incarnation)
         attempt_id = find_attempt_id(os.environ, rank_info.world, given=incarnation, random_bytes=secrets.token_bytes)
         strict = settings.strict if strict is None else strict
@@ -325,6 +332,8 @@ class Session:
         resumed = self._handshake.resume(fresh=fresh, takeover=takeover, reshard=reshard, timeout=timeout)
         self._step = self._resumed_step = resumed.step
         self.run_reporter.resumed(resumed.step, resumed.epoch)
+        if self._probe is not None:
+            self._probe.resumed(resumed.step)
         with self._state.changed:
             self._state.progress.record_commit(resumed.step)
         self._phase = "restoring"
@@ -494,9 +503,43 @@ class Session:
                 standby.stage(step, updates, sources, small, recheck, began)
                 standby.budget.record_staging(timer.elapsed())
 
-        forced = force or self.requested(step)
+        probe = self._probe if self._probe is not None and self._is_active and self._probe.claim() else None
+        forced = force or self.requested(step) or probe is not None
         with self.run_reporter.waiting():  # registration and forced snapshots wait for the daemon
-            return self._advance(step, begin, stage, force=forced, gathered=gathered)
+            outcome = self._advance(step, begin, stage, force=forced, gathered=gathered)
+            if probe is None:
+                return outcome
+            deadline = self._clock() + probe.timeout / 2
+            while outcome.code in ("no_slot", "not_divided") and self._clock() < deadline:
+                self._state.wait_for_change(0.05)
+                self._skips.withdraw_retryable_skip(step)
+                outcome = self._advance(step, begin, stage, force=True)
+            self._report_to_check(probe, updates)
+            return outcome
+
+    def _report_to_check(self, probe: CheckProbe, updates: int) -> None:
+        """Seal the snapshot that has just begun, if any, and report its contents and its commit."""
+        snapshot, writer = self._snapshots.snapshot, self._layout.writer
+        self.fence(updates)
+        self.wait_for_copies()
+        if snapshot is not None and writer is not None and self._snapshots.last_sealed == snapshot.step:
+            probe.sealed(
+                snapshot.step, *writer.contents(snapshot.slot, snapshot.header.small_length), self.run_specific
+            )
+        self._await_checked_commit()
+
+    def _await_checked_commit(self) -> None:
+        """Under `baftd check`, wait until the last snapshot is committed or aborted. The run may end here."""
+        probe = self._probe
+        if probe is None or probe.pending_step is None:
+            return
+        step, probe.pending_step = probe.pending_step, None
+        try:
+            self._saver.save(step, durable=False, timeout=probe.timeout, pin=None)
+        except Degraded as error:  # another rank has skipped the step, and has logged why
+            self._log.info("not_checked", step=step, why=str(error))
+        else:
+            probe.committed(step)
 
     def pass_by(self, step: int, *, standby: Standby | None = None, error: str = "") -> None:
         """Mark the end of a step that is not `due`, without collecting its state.
@@ -744,6 +787,7 @@ class Session:
         self.fence()
         self._timings.atypical = True
         with self.run_reporter.waiting():
+            self._await_checked_commit()
             return self._saver.save(self._step, durable=durable, timeout=timeout, pin=pin)
 
     def update_small(self, small: object) -> None:
@@ -772,6 +816,9 @@ class Session:
             return None
         self.run_reporter.set_phase(Phase.WAITING)
         try:
+            if self._probe is not None:
+                self._await_checked_commit()
+                self._probe.finishing()
             self._withdraw_standby()
             self._skips.abort_retryable_step()
             self._state.abort_retryable_step()

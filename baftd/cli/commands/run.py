@@ -15,7 +15,6 @@ import argparse
 import contextlib
 import os
 import sys
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 from baftd.cli.common.options import add_settings, duration_argument, job_name, resolve_settings
@@ -104,16 +103,12 @@ def run(arguments: argparse.Namespace) -> int:
 
 
 def _check_usage(arguments: argparse.Namespace, command: list[str]) -> None:
-    if not command or not command[0]:
-        raise UsageError("no command was given.", hint="Put it after `--`, as in `baftd run -- python train.py`.")
+    from baftd.launch.attempt import check_command
+
+    check_command(command, "run")
     if arguments.auto_attach and arguments.job is None:
         raise UsageError(
             "--auto-attach requires --job.", hint="Choose a name for the job. The same name resumes it later."
-        )
-    if Path("/proc/self").resolve().name != str(os.getpid()):
-        raise UsageError(
-            "/proc does not belong to this PID namespace, so the command's processes cannot be tracked.",
-            hint="Mount a new /proc in the namespace, for example with `unshare --mount-proc`.",
         )
 
 

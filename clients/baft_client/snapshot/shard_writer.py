@@ -300,6 +300,12 @@ class ShardWriter:
         target.file.write_header(header)
         return header, bytes(digests)
 
+    def contents(self, slot: int, aux_length: int) -> tuple[dict[str, npt.NDArray[np.uint8]], bytes]:
+        """Return a view of each tensor in a sealed slot, by its stored name, and the encoded auxiliary state."""
+        view, layout = self._slots[slot].view, self.layout
+        tensors = {each.stored_name: view[each.offset : each.offset + each.nbytes] for each in layout.by_index}
+        return tensors, view[layout.aux_offset : layout.aux_offset + aux_length].tobytes()
+
     def replace_aux_state(self, snapshot: Snapshot, small: bytes) -> None:
         """Replace the auxiliary state of a snapshot that is not sealed yet. `small` must fit the reserved space."""
         with snapshot.header_lock:

@@ -1,0 +1,156 @@
+"""Compare a killed and restarted run with an uninterrupted one.
+
+An *item* is one tensor, or one value of the auxiliary state, of one rank. If two runs without a restart disagree on an
+item, it is not deterministic, and proves nothing about the resume from that step on.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from baftd.check.trace import Trace
+
+__all__ = ["Comparison", "Difference", "Item", "Value", "choose_kill_index", "compare"]
+
+
+class Item(NamedTuple):
+    """A tensor or a value of the auxiliary state."""
+
+    rank: int
+    is_tensor: bool
+    name: str
+
+
+@dataclass(frozen=True)
+class Value:
+    """A value of the auxiliary state that differs. None means that it is absent."""
+
+    name: str
+    expected: str | None
+    actual: str | None
+
+
+@dataclass(frozen=True)
+class Difference:
+    """What differs at one step. `tensors` and `values` are those of `rank`, which is one of `ranks`."""
+
+    step: int
+    rank: int
+    ranks: list[int]
+    tensors: list[str]
+    values: list[Value]
+
+
+@dataclass(frozen=True)
+class Comparison:
+    """The result of `compare`."""
+
+    steps: list[int]
+    """The steps after the restart that were compared."""
+    first: Difference | None
+    """The first step at which the restarted run differs in an item that is deterministic."""
+    first_in_tensors: Difference | None
+    """The first at which it differs in such a tensor."""
+    nondeterminism: Difference | None
+    """The first step at which runs without a restart differ in a tensor."""
+    compared: frozenset[Item]
+    not_compared: frozenset[Item]
+    """Items that were left out at one step or more."""
+
+
+_Mismatches = dict[Item, tuple[str | None, str | None]]
+
+
+def choose_kill_index(steps: int) -> int:
+    """Return after how many of `steps` saved steps to kill: the largest prime in the first half, or 1.
+
+    Forgotten state with a period, such as a counter or a position in the data, is right by accident after any multiple
+    of that period.
+    """
+    return next((n for n in range(steps // 2, 1, -1) if all(n % d for d in range(2, int(n**0.5) + 1))), 1)
+
+
+def compare(reference: Trace, killed: Trace, restarted: Trace, controls: Sequence[Trace] = ()) -> Comparison:
+    """Compare the steps of `restarted`, which continues `killed`, with those of `reference`.
+
+    Args:
+        reference: An uninterrupted run. It must include the last step of `killed`.
+        killed: A second run from the beginning.
+        restarted: The run that resumed from the last step of `killed`.
+        controls: Further uninterrupted runs, which reveal nondeterminism after that step.
+    """
+    unstable_from: dict[Item, int] = {}
+    noise: dict[int, _Mismatches] = {}
+    for other in (killed, *controls):
+        for step in _common_steps(reference, other):
+            mismatches = _mismatches(_items(reference, step), _items(other, step))
+            noise.setdefault(step, {}).update(mismatches)
+            for item in mismatches:
+                unstable_from[item] = min(step, unstable_from.get(item, step))
+
+    kill_step = killed.steps[-1]
+    reference_at_kill, saved = _items(reference, kill_step), _items(killed, kill_step)
+    steps = [step for step in _common_steps(reference, restarted) if step > kill_step]
+    found: dict[int, _Mismatches] = {}
+    seen: set[Item] = set()
+    not_compared: set[Item] = set()
+    for step in steps:
+        expected, actual = _items(reference, step), _items(restarted, step)
+        seen |= expected.keys() | actual.keys()
+        for item, since in unstable_from.items():
+            if since > step:
+                continue
+            if since <= kill_step and item in saved and _is_constant(item, reference, reference_at_kill, steps):
+                expected[item] = saved[item]  # such as an unseeded generator that training does not use
+            elif item in expected or item in actual:
+                not_compared.add(item)
+                expected.pop(item, None)
+                actual.pop(item, None)
+        found[step] = _mismatches(expected, actual)
+
+    return Comparison(
+        steps=steps,
+        first=next(_differences(found, tensors_only=False), None),
+        first_in_tensors=next(_differences(found, tensors_only=True), None),
+        nondeterminism=next(_differences(noise, tensors_only=True), None),
+        compared=frozenset(seen - not_compared),
+        not_compared=frozenset(not_compared),
+    )
+
+
+def _common_steps(one: Trace, other: Trace) -> list[int]:
+    return sorted({*one.steps} & {*other.steps})
+
+
+def _items(trace: Trace, step: int) -> dict[Item, str]:
+    items = {}
+    for rank, state in trace.states[step].items():
+        items.update({Item(rank, True, name): digest for name, digest in state.tensors.items()})
+        items.update({Item(rank, False, name): value for name, value in state.values.items()})
+    return items
+
+
+def _is_constant(item: Item, trace: Trace, initial: dict[Item, str], steps: Sequence[int]) -> bool:
+    states = (trace.states[step].get(item.rank) for step in steps)
+    value = initial.get(item)
+    return all(each and (each.tensors if item.is_tensor else each.values).get(item.name) == value for each in states)
+
+
+def _mismatches(expected: dict[Item, str], actual: dict[Item, str]) -> _Mismatches:
+    pairs = {item: (expected.get(item), actual.get(item)) for item in (*expected, *actual)}
+    return {item: pair for item, pair in pairs.items() if pair[0] != pair[1]}
+
+
+def _differences(by_step: dict[int, _Mismatches], *, tensors_only: bool) -> Iterator[Difference]:
+    for step, mismatches in sorted(by_step.items()):
+        ranks = sorted({item.rank for item in mismatches if item.is_tensor or not tensors_only})
+        if not ranks:
+            continue
+        # Collectives spread wrong tensors to all ranks. One whose auxiliary state differs is closer to the cause.
+        rank = min((item.rank for item in mismatches if not item.is_tensor and item.rank in ranks), default=ranks[0])
+        own = {item: pair for item, pair in mismatches.items() if item.rank == rank}
+        tensors = [item.name for item in own if item.is_tensor]
+        values = [Value(item.name, *pair) for item, pair in own.items() if not item.is_tensor]
+        yield Difference(step, rank, ranks, tensors, values)

@@ -1,0 +1,134 @@
+"""The sequence of runs that make up a check."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from dataclasses import dataclass
+
+from msgspec.structs import replace
+
+from baftd.check.compare import choose_kill_index
+from baftd.check.launcher import Launcher, Run
+from baftd.check.protocol import Plan
+from baftd.check.verdict import Verdict, format_names, format_warning, judge, needs_control_run
+from baftd.errors import BaftError
+
+__all__ = ["Options", "run_check"]
+
+
+@dataclass(frozen=True)
+class Options:
+    """The options of `baftd check`."""
+
+    steps: int
+    kill_after: int | None
+    job: str | None
+    timeout: float
+
+
+def run_check(
+    options: Options,
+    open_launcher: Callable[[], AbstractContextManager[Launcher]],
+    *,
+    report: Callable[[str], None],
+    show_output: Callable[[str], None],
+) -> Verdict:
+    """Run the command without interruption, then with a kill and a restart, and judge the result.
+
+    Args:
+        options: What to check.
+        open_launcher: Provides a launcher with empty storage.
+        report: Prints a message about the progress.
+        show_output: Prints the end of the output of a run that failed.
+
+    Raises:
+        BaftError: A run without a restart failed, or saved too few steps to compare.
+    """
+
+    def require(run: Run, name: str, problem: BaftError | None) -> None:
+        if run.failure or problem is not None:
+            show_output(run.output)
+            raise _explain(run, name, options.job, problem)
+
+    plan = Plan(timeout=options.timeout, job=options.job)
+    report(f"run 1 of 3: {options.steps} steps without interruption.")
+    with open_launcher() as launcher:
+        reference = launcher.run(replace(plan, max_steps=options.steps), options.steps)
+    steps = reference.trace.steps
+    require(reference, "run 1", _too_short(steps, options))
+    if len(steps) < options.steps:
+        report(f"the training ended after {len(steps)} saved steps, so only those are checked.")
+    before_kill = options.kill_after or choose_kill_index(len(steps))
+    kill_step = steps[before_kill - 1]
+
+    with open_launcher() as launcher:
+        report(f"run 2 of 3: from the beginning again, with SIGKILL after step {kill_step}.")
+        killed = launcher.run(replace(plan, last_step=kill_step), before_kill)
+        require(killed, "run 2", _not_repeatable(killed.trace.steps, steps, kill_step))
+        report(f"run 3 of 3: restart, up to step {steps[-1]}.")
+        # If the training has ended by itself, the restart must do so too, so it is allowed one more step.
+        last_step = steps[-1] + (not reference.trace.reached_limit)
+        restarted = launcher.run(replace(plan, last_step=last_step), len(steps) - before_kill)
+    failure = restarted.failure and f"The restart {restarted.failure}."
+    if failure:
+        show_output(restarted.output)
+    runs = (reference.trace, killed.trace, restarted.trace)
+    verdict = judge(*runs, failure=failure)
+    if failure or not needs_control_run(verdict):
+        return verdict
+
+    report("the runs differ. One more without interruption shows whether the restart is the reason.")
+    with open_launcher() as launcher:
+        control = launcher.run(replace(plan, last_step=steps[-1]), len(steps))
+    require(control, "run 4", None)
+    return judge(*runs, [control.trace])
+
+
+def _too_short(steps: list[int], options: Options) -> BaftError | None:
+    needed = (options.kill_after or 1) + 1
+    if len(steps) >= needed:
+        return None
+    return BaftError(
+        f"the training ended too early: the check needs {needed} saved steps, and it saved {len(steps)}.",
+        hint="Let it train for longer, and check that it calls ckpt.step() at the end of every step.",
+    )
+
+
+def _not_repeatable(steps: list[int], expected: list[int], kill_step: int) -> BaftError | None:
+    if steps and steps[-1] == kill_step:
+        return None
+    return BaftError(
+        f"run 2 did not repeat run 1: it saved steps {format_names(map(str, steps)) or 'none'} instead of "
+        f"{format_names(str(step) for step in expected if step <= kill_step)}.",
+        hint="If the script resumes from files that it wrote itself, turn that off for the check.",
+    )
+
+
+def _explain(run: Run, name: str, job: str | None, problem: BaftError | None) -> BaftError:
+    """Return the most specific error for a run that failed, or that has `problem`."""
+    trace, ended = run.trace, run.failure or "exited"
+    if not trace.attached:
+        hint = run.auto_attach or (
+            "The script must call attach() or use an integration, from this version of baftd and on this node. For an "
+            "unmodified Transformers, Lightning or MindSpore script, pass --auto-attach."
+        )
+        return BaftError(f"{name}: the command {ended}, and never attached to baftd.", hint=" ".join(hint.split()))
+    if job is not None and job not in trace.attached:
+        return BaftError(
+            f"{name}: the command {ended}, and never attached as job {job}.",
+            hint=f"It attached as {format_names(trace.attached)}.",
+        )
+    warnings = list({each.event: format_warning(each) for each in trace.warnings}.values())
+    logged = f"baftd logged: {' | '.join(warnings[-3:])}" if warnings else ""
+    for sessions in trace.attached.values():
+        world = max(each.world for each in sessions.values())
+        if len(sessions) < world:
+            return BaftError(
+                f"{name}: the command {ended}, and only {len(sessions)} of {world} ranks attached.",
+                hint="All ranks must run on this node. Check a job of several nodes in a smaller configuration.",
+            )
+    if problem is not None and not run.failure:
+        return BaftError(problem.message, hint=f"{problem.hint} {logged}".strip())
+    progress = f"after step {trace.steps[-1]}" if trace.steps else "before its first saved step"
+    return BaftError(f"{name}: the command {ended}, {progress}.", hint=logged)

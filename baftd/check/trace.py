@@ -1,0 +1,71 @@
+"""The history of one run of the command, built from its ranks' records."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from baftd.check.protocol import Attached, Committed, Finished, Logged, Record, Resumed, State
+
+__all__ = ["Trace"]
+
+
+@dataclass
+class Trace:
+    """What the ranks of one run have reported. Only the checked job reports states."""
+
+    job: str = ""
+    """The checked job, once it has sealed a snapshot."""
+    attached: dict[str, dict[int, Attached]] = field(default_factory=dict)
+    """The sessions of all jobs, by job and rank."""
+    states: dict[int, dict[int, State]] = field(default_factory=dict)
+    """By step and rank."""
+    warnings: list[Logged] = field(default_factory=list)
+    _resumed: dict[str, int] = field(default_factory=dict)
+    _committed: set[int] = field(default_factory=set)
+    _finished: set[int] = field(default_factory=set)
+    _last_step: int | None = None
+
+    def add(self, record: Record) -> None:
+        """Apply a record. Those of one session must arrive in order."""
+        match record:
+            case Attached():
+                self.attached.setdefault(record.job, {})[record.rank] = record
+            case Resumed():
+                self._resumed.setdefault(record.job, record.step)
+            case State():
+                self.job = record.job
+                self.states.setdefault(record.step, {})[record.rank] = record
+            case Committed():
+                self._committed.add(record.step)
+                if record.is_last:
+                    self._last_step = record.step
+            case Finished():
+                self._finished.add(record.rank)
+            case Logged():
+                self.warnings.append(record)
+
+    @property
+    def world(self) -> int:
+        """Number of ranks of the checked job, or 0 if it is not known yet."""
+        return max((each.world for each in self.attached.get(self.job, {}).values()), default=0)
+
+    @property
+    def resumed_step(self) -> int:
+        """The step from which the checked job resumed."""
+        return self._resumed.get(self.job, 0)
+
+    @property
+    def steps(self) -> list[int]:
+        """The steps that were committed and that all ranks have reported, in order."""
+        world = self.world
+        return sorted(step for step in self._committed if len(self.states.get(step, ())) == world > 0)
+
+    @property
+    def reached_limit(self) -> bool:
+        """Whether the run has saved the last step of its plan."""
+        return self._last_step is not None and self._last_step in self.steps
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether the run has nothing more to report and waits for SIGKILL."""
+        return self.reached_limit or len(self._finished) == self.world > 0

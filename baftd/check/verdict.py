@@ -1,0 +1,202 @@
+"""Turn the runs of a check into a verdict and its likely causes."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Literal
+
+from baftd.check.compare import Comparison, Difference, compare
+from baftd.check.protocol import Logged
+from baftd.check.trace import Trace
+
+__all__ = ["Cause", "Verdict", "format_names", "format_warning", "judge", "needs_control_run"]
+
+UNSAVED_STATE = "unsaved_state"
+_MAX_NAMES = 4
+
+_VALUE_CAUSES = (
+    (
+        "data_position",
+        re.compile(r"(?<![a-z])(batch(es)?|data(set|loader)?|loader|sampler|epochs?)(?![a-z])"),
+        "The data position differs ({names}). The restart repeats or skips samples, or shuffles them differently. Let "
+        "baftd position the data, as `ckpt.batches(loader, epochs)` does, and fetch each batch in the step that uses "
+        "it.",
+    ),
+    (
+        "rng",
+        re.compile(r"(?<![a-z])(rngs?|random|generators?|seeds?)(?![a-z])"),
+        "The RNG state differs ({names}). The restart draws more or fewer random numbers. A loop that fetches the next "
+        "batch before the step ends does this: that batch is lost, and the restart draws another. Fetch it after "
+        "`ckpt.step()`. Other causes are a data iterator that starts over, and seeding or drawing after `resume()`.",
+    ),
+    (
+        "schedule",
+        re.compile(r"(?<![a-z])(lrs?|learning_rate|scheduler\d*|param_groups|groups)(?![a-z])"),
+        "The optimizer's settings differ ({names}). Pass the scheduler in `extra=`, or compute the schedule from the "
+        "step that `resume()` returns.",
+    ),
+    (
+        "saved_value",
+        re.compile(""),
+        "Saved values differ ({names}). Check that they are loaded, that nothing resets them after `resume()`, and "
+        "that they change before `ckpt.step()`, not after it.",
+    ),
+)
+"""Kinds of auxiliary state, recognized by the words in their paths. The first match applies."""
+
+_OUTSIDE_CHECKPOINT = (
+    "Tensors differ although the saved RNG state, data position and other values do not, so the step depends on "
+    "something that is not in the checkpoint: a batch that was fetched before `ckpt.step()` or `resume()`, a data "
+    "iterator or random generator of the script's own, a variable or attribute that carries over between steps, or an "
+    "update that follows `ckpt.step()`."
+)
+
+
+@dataclass(frozen=True)
+class Cause:
+    """A likely cause. `kind` is stable; `text` is for people."""
+
+    kind: str
+    text: str
+
+
+@dataclass(frozen=True, kw_only=True)
+class Verdict:
+    """The result of a check. The field names are those of `baftd check --json`."""
+
+    result: Literal["exact", "mismatch", "nondeterministic", "incomplete"]
+    job: str
+    world: int
+    steps: list[int]
+    """The steps that the uninterrupted run saved."""
+    killed_after: int
+    compared_steps: list[int] = field(default_factory=list)
+    compared_tensors: int = 0
+    compared_values: int = 0
+    not_compared_tensors: list[str] = field(default_factory=list)
+    not_compared_values: list[str] = field(default_factory=list)
+    difference: Difference | None = None
+    tensor_difference: Difference | None = None
+    nondeterminism: Difference | None = None
+    causes: list[Cause] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
+    """What baftd logged during the killed and the restarted run, other than the causes."""
+
+
+def needs_control_run(verdict: Verdict) -> bool:
+    """Return whether a difference could be nondeterminism that had not shown before the kill.
+
+    It is not if tensors agreed for several steps and then differ at the very step of the restart.
+    """
+    if verdict.difference is None:
+        return False
+    at_restart = verdict.difference.step == verdict.compared_steps[0] and bool(verdict.difference.tensors)
+    return not (at_restart and verdict.nondeterminism is None and verdict.killed_after != verdict.steps[0])
+
+
+def judge(
+    reference: Trace, killed: Trace, restarted: Trace, controls: Sequence[Trace] = (), *, failure: str = ""
+) -> Verdict:
+    """Judge the runs, which are those of `compare`. `failure` says why `restarted` failed, if it did."""
+    logged = [*killed.warnings, *restarted.warnings]
+    unsaved = _unsaved_state(each for each in (*reference.warnings, *logged) if each.job in (reference.job, killed.job))
+    verdict = Verdict(
+        result="mismatch",
+        job=killed.job,
+        world=killed.world,
+        steps=reference.steps,
+        killed_after=killed.steps[-1],
+        warnings=list({each.event: format_warning(each) for each in logged if each.event != UNSAVED_STATE}.values()),
+    )
+    if (cause := _not_resumed(killed, restarted)) is not None:
+        return replace(verdict, causes=[cause])
+
+    comparison = compare(reference, killed, restarted, controls)
+    verdict = _with_comparison(verdict, comparison)
+    causes = [Cause("restart_failed", failure)] if failure else _other_length(reference, restarted, comparison)
+    if comparison.first is not None:
+        causes += [*unsaved, *_value_causes(comparison.first)] or [Cause("outside_checkpoint", _OUTSIDE_CHECKPOINT)]
+    if causes:
+        return replace(verdict, causes=causes)
+    if verdict.not_compared_tensors:
+        return replace(verdict, result="nondeterministic", causes=unsaved)
+    return replace(verdict, result="incomplete" if unsaved else "exact", causes=unsaved)
+
+
+def _with_comparison(verdict: Verdict, comparison: Comparison) -> Verdict:
+    return replace(
+        verdict,
+        compared_steps=comparison.steps,
+        compared_tensors=sum(item.is_tensor for item in comparison.compared),
+        compared_values=sum(not item.is_tensor for item in comparison.compared),
+        not_compared_tensors=sorted({item.name for item in comparison.not_compared if item.is_tensor}),
+        not_compared_values=sorted({item.name for item in comparison.not_compared if not item.is_tensor}),
+        difference=comparison.first,
+        tensor_difference=comparison.first_in_tensors,
+        nondeterminism=comparison.nondeterminism,
+    )
+
+
+def _not_resumed(killed: Trace, restarted: Trace) -> Cause | None:
+    if not restarted.job:
+        return None
+    if restarted.job != killed.job:
+        text = f"The restart trained job {restarted.job}, not {killed.job}. Use the same job name in every run."
+    elif restarted.resumed_step != killed.steps[-1]:
+        text = (
+            f"The restart began at step {restarted.resumed_step}, not {killed.steps[-1]}. Check that it does not pass "
+            "`fresh=True`."
+        )
+    else:
+        return None
+    return Cause("not_resumed", text)
+
+
+def _other_length(reference: Trace, restarted: Trace, comparison: Comparison) -> list[Cause]:
+    expected, actual = reference.steps[-1], max(restarted.steps, default=0)
+    if actual < expected:
+        what = f"ended after step {actual}" if actual else "ended without saving a step"
+        text = f"The restart {what}, but the uninterrupted run reached step {expected}."
+    elif actual > expected and not reference.reached_limit:
+        text = f"The restart trained beyond step {expected}, at which the uninterrupted run ended."
+    elif not comparison.steps:
+        text = f"The restart saved steps {format_names(map(str, restarted.steps))}, and the uninterrupted run others."
+    else:
+        return []
+    return [Cause("step_count", f"{text} Check that the loop continues from the step that `resume()` returns.")]
+
+
+def _unsaved_state(logged: Iterable[Logged]) -> list[Cause]:
+    texts = {}
+    for each in logged:
+        if each.event == UNSAVED_STATE:
+            kind, name, note = (each.fields.get(key, "") for key in ("type", "name", "note"))
+            texts[kind, name] = f"{f'`{name}` ({kind})' if name else kind} is not saved: {note.rstrip('.')}."
+    return [Cause(UNSAVED_STATE, text) for text in texts.values()]
+
+
+def _value_causes(difference: Difference) -> list[Cause]:
+    """Explain the values that differ first. Those that differ later are usually consequences."""
+    names, causes = [value.name for value in difference.values], []
+    for kind, pattern, text in _VALUE_CAUSES:
+        matching = [name for name in names if pattern.search(name.lower())]
+        names = [name for name in names if name not in matching]
+        # Next to wrong tensors, a loss or a metric is a consequence too.
+        if matching and not (kind == "saved_value" and difference.tensors):
+            causes.append(Cause(kind, text.format(names=format_names(matching))))
+    return causes
+
+
+def format_names(names: Iterable[str]) -> str:
+    """List the first few names, and count the rest."""
+    listed = list(names)
+    more = len(listed) - _MAX_NAMES
+    return ", ".join(listed[:_MAX_NAMES]) + (f" and {more} more" if more > 0 else "")
+
+
+def format_warning(logged: Logged) -> str:
+    """Format a logged event on one line."""
+    prose = [logged.fields[key] for key in ("reason", "why", "note", "hint") if key in logged.fields]
+    return f"{logged.event}: {'; '.join(prose or (f'{key}={value}' for key, value in logged.fields.items()))}"
