@@ -93,8 +93,9 @@ VARIANTS: dict[str, tuple[list[int], dict[str, Any]]] = {
     "persistent_workers": ([4, 6], {"workers": 1, "persistent": True, "trainer": {"num_sanity_val_steps": 0}}),
     "two_optimizers": ([14, 20], {"optimization": "manual"}),
     "grad_scaler": ([5], {"features": ["scaler"]}),
-    "hooks_change_weights": ([4, 10], {"features": ["mutating_hooks"]}),
+    "hooks_change_weights": ([4, 10], {"features": ["mutating_hooks", "teacher"]}),
     "hooks_change_entries": ([6], {"features": ["nested_entries", "teacher_in_hook"]}),
+    "model_in_extra": ([6], {"features": ["teacher"], "world": 2}),
     "fully_shard": ([6], {"features": ["fully_shard"], "world": 2}),
 }
 SLOW_VARIANTS = (

@@ -171,6 +171,7 @@ class ModuleMixin:
         self.counters = [Counter() for _ in NESTED_ENTRIES] if "nested_entries" in config.features else []
         self.teacher = [deepcopy(self.net)] if {"teacher", "teacher_in_hook"} & {*config.features} else None
         """In a list, so that it is no submodule."""
+        self.generator, self.schedule = torch.Generator(), {"noise": 0.0}
 
     def configure_model(self) -> None:
         if "fully_shard" in self.config.features:
@@ -196,8 +197,8 @@ class ModuleMixin:
             if isinstance(counter, Counter):
                 inputs = inputs * counter.next_factor()
         if self.teacher is not None:
-            torch._foreach_lerp_(list(self.teacher[0].state_dict().values()), list(self.net.state_dict().values()), 0.3)
-            inputs = inputs + self.teacher[0](inputs).detach()
+            noise = self.schedule["noise"] * torch.rand(8, generator=self.generator)
+            inputs = inputs + self.teacher[0](inputs).detach() + noise
         loss = (self.net(inputs) - inputs).pow(2).mean() * self.scale * self.trainer.datamodule.next_weight()
         self.mean(loss.detach())
         if self.losses is not None:
@@ -218,8 +219,18 @@ class ModuleMixin:
     def validation_step(self, batch: torch.Tensor, index: int) -> None:
         self.log("val_loss", (self.net(batch) - batch).pow(2).mean(), on_step=True, on_epoch=True, sync_dist=True)
 
+    def on_train_batch_end(self, *args: Any) -> None:
+        if self.teacher is not None:
+            torch._foreach_lerp_(list(self.teacher[0].state_dict().values()), list(self.net.state_dict().values()), 0.3)
+            self.schedule["noise"] *= 0.9
+
     def on_train_start(self) -> None:
         torch.rand(1)
+        if self.teacher is not None:
+            self.teacher[0].load_state_dict(self.net.state_dict())
+        if "teacher" in self.config.features:
+            self.generator.manual_seed(1)
+            self.schedule["noise"] = 1.0
         if "mutating_hooks" in self.config.features:
             nn.init.zeros_(self.net[3].bias)
 
@@ -379,7 +390,9 @@ CLASSES = {
 def make_trainer(config: Config, module: Any) -> Any:
     pl, features = PACKAGES[config.package], config.features
     _, _, logger, probe = CLASSES[config.package]
-    extra = {"teacher": module.teacher[0]} if "teacher" in features else None
+    extra = None
+    if "teacher" in features:
+        extra = {"teacher": module.teacher[0], "generator": module.generator, "schedule": module.schedule}
     baft = None if config.job is None else BaftCallback(config.job, extra=extra, **config.baft)
     optional = {
         "best": lambda: pl.callbacks.ModelCheckpoint(config.directory, monitor="val_loss", mode="max", save_top_k=2),

@@ -32,7 +32,7 @@ class BaftCallback(*_BASES):  # type: ignore[misc]
 
     Args:
         job: Name of the job. After a `fit()` has completed, the next ones use `<job>-fit2`, `<job>-fit3` and so on.
-        extra: Other state to save, by name. See `baft_torch.attach`.
+        extra: Other state to save, by name, including further models. See `baft_torch.attach`.
         checkpoint_hooks: Call the `on_save_checkpoint` hooks of the module and callbacks at each step, and their
             `on_load_checkpoint` hooks on resume. Pass False if they write files or communicate between ranks.
         strict: Raise snapshot errors instead of only logging them. None uses the setting.

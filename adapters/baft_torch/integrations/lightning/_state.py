@@ -8,14 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from copy import deepcopy
-from itertools import chain
 from operator import attrgetter
 from typing import Any
 
 import torch
 
-from baft_torch._device.tensors import local_tensor
 from baft_torch._state import rng as _rng
 from baft_torch._state.aux_state import to_tree, walk_values
 from baft_torch._state.state import LARGE_BUFFER
@@ -23,6 +20,7 @@ from baft_torch._util.patching import MethodHooks
 from baft_torch.integrations.lightning._components import ComponentState
 from baft_torch.integrations.lightning._data import TrainingData
 from baft_torch.integrations.lightning._metrics import MetricState
+from baft_torch.integrations.lightning._start_hooks import back_up
 from baft_torch.integrations.lightning._support import TRACKERS, Warn, overrides
 from baftd.checkpoint.serialization.state_tree import validate
 from baftd.errors import FormatError, ModelMismatch, StateTreeError, UsageError
@@ -175,7 +173,7 @@ class TrainerState:
 
     # ------------------------------------------------------------ restore
 
-    def begin_restore(self) -> None:
+    def begin_restore(self, user_extra: Mapping[str, Any]) -> None:
         """Apply the state that `resume()` has loaded, and position the loop at the start of the saved epoch."""
         trainer, loop = self._trainer, self._loop
         loaded = {name: each.loaded for name, each in self._sections.items() if each.loaded}
@@ -211,7 +209,8 @@ class TrainerState:
             )
         self._restoring = saved
         if overrides(trainer, "on_train_start", *(["on_train_epoch_start"] if self._restoring_mid_epoch else [])):
-            self._undo_start_hooks = self._back_up()
+            averages = [each._average_model for each in self._components.averaging]
+            self._undo_start_hooks = back_up(trainer, averages, user_extra, self._warn)
 
     @contextmanager
     def starting_epoch(self) -> Iterator[None]:
@@ -260,41 +259,6 @@ class TrainerState:
                     setattr(each, flag, changed[name])
         if "components" in saved:
             self._components.load(saved["components"])
-
-    def _back_up(self) -> Callable[[], None]:
-        """Copy the weights, optimizer options and scheduler states. Return a function that puts them back."""
-        trainer = self._trainer
-        modules = [trainer.lightning_module, *(each._average_model for each in self._components.averaging)]
-        weights = {key: each.to("cpu", copy=True) for key, each in _local_tensors(modules)}
-        groups = [group for each in trainer.optimizers for group in each.param_groups]
-        options = [deepcopy({key: value for key, value in group.items() if key != "params"}) for group in groups]
-        schedulers = [(each.scheduler, deepcopy(each.scheduler.state_dict())) for each in trainer.lr_scheduler_configs]
-
-        def restore() -> None:
-            for key, tensor in _local_tensors(modules):
-                if key in weights and tensor.shape == weights[key].shape:
-                    tensor.copy_(weights[key])
-            for group, saved in zip(groups, options, strict=True):
-                if group.get("lr") != saved.get("lr"):
-                    self._warn(
-                        "start_hook_undone",
-                        "a start hook changed the learning rate after the resume, and the checkpoint's rate was put "
-                        "back. To change it, edit configure_optimizers() and pass BaftCallback(keep=('lr',))",
-                    )
-                group.update(saved)
-            for scheduler, state in schedulers:
-                scheduler.load_state_dict(state)
-
-        return restore
-
-
-def _local_tensors(modules: list[Any]) -> Iterator[tuple[tuple[int, str], torch.Tensor]]:
-    """Yield this rank's shard of every parameter and persistent buffer."""
-    for index, module in enumerate(modules):
-        persistent = module.state_dict().keys()
-        for name, tensor in chain(module.named_parameters(), module.named_buffers()):
-            if name in persistent or isinstance(tensor, torch.nn.Parameter):
-                yield (index, name), local_tensor(tensor, name)
 
 
 def _keep_model_checkpoints(final: Mapping[str, Any], unfinished: Mapping[str, Any]) -> None:
