@@ -8,7 +8,6 @@ from typing import Any
 from uuid import uuid4
 
 import pytest
-import torch
 from torch import nn
 from torch.optim import Adam
 from torch.optim.swa_utils import AveragedModel
