@@ -1,0 +1,67 @@
+"""Run `baftd check` as a user does."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from scripts.harness.daemon import ROOT
+
+CHECK = (sys.executable, "-m", "baftd.cli.main", "check")
+
+
+@dataclass
+class Checked:
+    code: int
+    out: str
+    err: str
+
+    @property
+    def document(self) -> dict[str, Any]:
+        document: dict[str, Any] = json.loads(self.out)
+        return document
+
+
+def check_environment(env: Mapping[str, str] | None = None) -> dict[str, str]:
+    """Return `env`, by default this process's environment, with the checkout and this Python's programs in reach."""
+    environment = dict(os.environ if env is None else env)
+    paths = [environment.get("PYTHONPATH"), *(str(ROOT / name) for name in ("", "clients", "adapters"))]
+    environment["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
+    environment["PATH"] = os.pathsep.join([str(Path(sys.executable).parent), environment.get("PATH", os.defpath)])
+    return {"OMP_NUM_THREADS": "1", **environment}
+
+
+def run_check(
+    command: Sequence[object],
+    *,
+    options: Sequence[str] = ("--steps", "6"),
+    env: Mapping[str, str] | None = None,
+    cwd: Path | None = None,
+    timeout: float = 1200,
+) -> Checked:
+    """Check `command` and return the exit code and the output."""
+    arguments = [*CHECK, *options, "--", *map(str, command)]
+    pipe = subprocess.PIPE
+    with subprocess.Popen(arguments, env=check_environment(env), cwd=cwd, stdout=pipe, stderr=pipe, text=True) as check:
+        try:
+            out, err = check.communicate(timeout=timeout)
+        finally:
+            check.terminate()  # unlike SIGKILL, this lets it clean up
+    return Checked(check.returncode, out, err)
+
+
+def assert_exact(
+    command: Sequence[object], *, options: Sequence[str] = ("--steps", "6"), **arguments: Any
+) -> dict[str, Any]:
+    """Assert that `command` resumes exactly, and return the JSON document. The arguments are those of `run_check`."""
+    checked = run_check(command, options=("--json", *options), **arguments)
+    assert checked.code == 0, checked.out + checked.err
+    assert checked.document["result"] == "exact"
+    assert checked.document["compared_tensors"] > 0
+    return checked.document
