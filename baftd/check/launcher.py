@@ -82,6 +82,8 @@ def open_launcher(command: Command, settings: Settings) -> Iterator[Launcher]:
         daemon = PrivateDaemon(cleanup, "check", settings.shm_dir, partial(_daemon_environment, settings))
         daemon.start()
         yield Launcher(command, daemon)
+    if daemon.interrupted:  # after the last wait
+        raise KeyboardInterrupt
 
 
 def _daemon_environment(settings: Settings, work: Path, shm: Path) -> dict[str, str]:
@@ -135,6 +137,7 @@ class Launcher:
 
     def _environment(self) -> Mapping[str, str]:
         environment = {name: value for name, value in os.environ.items() if name not in _SUPERVISOR_VARIABLES}
+        environment.setdefault("PYTHONUNBUFFERED", "1")  # SIGKILL would discard buffered output
         # These also confine a client of an older release, which does not know about the check.
         for variable in (SETTINGS[name].variable for name in ISOLATED_SETTINGS):
             environment[variable] = self._daemon.environment[variable]

@@ -13,7 +13,7 @@ from baftd.check.trace import Trace
 
 __all__ = ["Cause", "Verdict", "format_names", "format_warning", "judge", "needs_control_run"]
 
-UNSAVED_STATE = "unsaved_state"
+_UNSAVED_EVENTS = ("unsaved_state", "scheduler_not_saved")
 _MAX_NAMES = 4
 
 _VALUE_CAUSES = (
@@ -108,7 +108,9 @@ def judge(
         world=killed.world,
         steps=reference.steps,
         killed_after=killed.steps[-1],
-        warnings=list({each.event: format_warning(each) for each in logged if each.event != UNSAVED_STATE}.values()),
+        warnings=list(
+            {each.event: format_warning(each) for each in logged if each.event not in _UNSAVED_EVENTS}.values()
+        ),
     )
     if (cause := _not_resumed(killed, restarted)) is not None:
         return replace(verdict, causes=[cause])
@@ -171,10 +173,11 @@ def _other_length(reference: Trace, restarted: Trace, comparison: Comparison) ->
 def _unsaved_state(logged: Iterable[Logged]) -> list[Cause]:
     texts = {}
     for each in logged:
-        if each.event == UNSAVED_STATE:
-            kind, name, note = (each.fields.get(key, "") for key in ("type", "name", "note"))
+        if each.event in _UNSAVED_EVENTS:
+            kind, name = each.fields.get("type", "A scheduler"), each.fields.get("name", "")
+            note = each.fields.get("note") or each.fields.get("reason", "")
             texts[kind, name] = f"{f'`{name}` ({kind})' if name else kind} is not saved: {note.rstrip('.')}."
-    return [Cause(UNSAVED_STATE, text) for text in texts.values()]
+    return [Cause("unsaved_state", text) for text in texts.values()]
 
 
 def _value_causes(difference: Difference) -> list[Cause]:

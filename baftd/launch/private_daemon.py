@@ -45,7 +45,7 @@ class PrivateDaemon:
     ) -> None:
         self._cleanup = cleanup
         self._prefix = f"baftd-{name}-"
-        self._interrupted = False
+        self.interrupted = False
         # The handlers only set a flag, so that a signal cannot interrupt the cleanup or orphan a new process.
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
             if signal.getsignal(number) is not signal.SIG_IGN:
@@ -56,7 +56,7 @@ class PrivateDaemon:
         self._socket = Settings(run_dir=Path(self.environment["BAFTD_RUN_DIR"])).socket
 
     def _on_signal(self, *_: object) -> None:
-        self._interrupted = True
+        self.interrupted = True
 
     def _make_directory(self, parent: Path | None, hint: str) -> Path:
         try:
@@ -113,7 +113,7 @@ class PrivateDaemon:
         """Poll `is_done` and return False on timeout. Raise if a signal has arrived or the daemon has exited."""
         deadline = time.monotonic() + timeout
         while True:
-            if self._interrupted:
+            if self.interrupted:
                 raise KeyboardInterrupt
             if _has_exited(self._daemon):
                 raise BaftError(f"the temporary daemon exited: {self.log('daemon')}", hint="Run `baftd doctor`.")

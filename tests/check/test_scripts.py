@@ -1,0 +1,97 @@
+"""Run `baftd check` on the examples, which resume exactly, and on PyTorch scripts that forget state."""
+
+from __future__ import annotations
+
+import re
+import sys
+from importlib.util import find_spec
+from pathlib import Path
+
+import pytest
+
+from scripts.harness.daemon import ROOT
+from scripts.harness.redis_server import free_port
+from tests.support.check import assert_exact, check_environment, run_check
+
+pytestmark = pytest.mark.timeout(1500)
+slow, full = pytest.mark.slow, pytest.mark.full
+needs_mindspore = pytest.mark.skipif(find_spec("mindspore") is None, reason="MindSpore is not installed")
+
+EXAMPLES = ROOT / "scripts/examples"
+FORGETFUL = (sys.executable, ROOT / "tests/support/programs/forgetful_torch_job.py")
+PYTHON = (sys.executable,)
+TORCHRUN = (sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2")
+TWO_RANKS = ("sh", "-c", 'export WORLD_SIZE=2; RANK=0 "$@" & RANK=1 "$@"; wait', "sh", sys.executable)
+
+RUNS = [
+    pytest.param(PYTHON, "numpy_job.py", marks=slow),
+    pytest.param(PYTHON, "plain_torch.py", marks=full),
+    pytest.param(PYTHON, "finetune_gpt2.py text --batch-size 1 --block-size 8", marks=full),
+    pytest.param(TORCHRUN, "distributed_torch.py --kind ddp", marks=full),
+    pytest.param(TORCHRUN, "distributed_torch.py --kind fsdp2", marks=full),
+    pytest.param(TORCHRUN, "pipeline_gpt.py --width 32 --blocks 2", marks=full),
+    pytest.param(TWO_RANKS, "cluster_job.py", marks=full),
+    pytest.param(TWO_RANKS, "pangu_mindspore.py --width 32 --layers 2", marks=[full, needs_mindspore]),
+]
+
+
+@pytest.mark.parametrize(("launcher", "example"), RUNS, ids=lambda value: value if isinstance(value, str) else "")
+def test_the_examples_resume_exactly(launcher: tuple[str, ...], example: str, tmp_path: Path) -> None:
+    (tmp_path / "text").write_text("The quick brown fox jumps over the lazy dog. " * 4)
+    env = check_environment()
+    if launcher is TWO_RANKS:
+        env |= {"MASTER_PORT": str(free_port()), "BAFTD_INCARNATION": "ab" * 16}
+    script, *arguments = example.split()
+    document = assert_exact([*launcher, EXAMPLES / script, *arguments], env=env, cwd=tmp_path)
+    assert document["world"] == (1 if launcher is PYTHON else 2)
+
+
+def test_every_example_that_trains_is_checked() -> None:
+    attaching = re.compile(r"\battach(_arrays)?\(|BaftCallback\(|\benable\(")
+    training = {path.name for path in EXAMPLES.glob("*.py") if attaching.search(path.read_text())}
+    needs_ascend = {"pangu_ascend.py"}
+    assert training - needs_ascend == {str(run.values[1]).split()[0] for run in RUNS}
+
+
+@full
+def test_deduplicated_snapshots_are_compared() -> None:
+    env = check_environment() | {"MASTER_PORT": str(free_port()), "BAFTD_INCARNATION": "ab" * 16}
+    assert_exact(
+        [*TWO_RANKS, EXAMPLES / "cluster_job.py"], options=("--steps", "6", "--deduplicate", "always"), env=env
+    )
+
+
+@full
+@needs_mindspore
+def test_an_unmodified_script_under_msrun(tmp_path: Path) -> None:
+    command = ["msrun", "--worker_num=2", "--local_worker_num=2", "--master_addr=127.0.0.1"]
+    command += [f"--master_port={free_port()}", str(ROOT / "tests/support/programs/plain_mindspore_job.py")]
+    document = assert_exact(command, options=("--steps", "6", "--auto-attach"), cwd=tmp_path)
+    assert (document["job"], document["world"]) == ("check", 2)
+
+
+@full
+def test_the_script_is_exact_if_it_forgets_nothing() -> None:
+    assert_exact([*FORGETFUL, "nothing"])
+
+
+@pytest.mark.parametrize(
+    ("forgotten", "result", "kind", "words"),
+    [
+        pytest.param("batch", "mismatch", "rng", "fetches the next batch before the step ends", marks=slow),
+        pytest.param("scheduler", "mismatch", "unsaved_state", "`scheduler` (LambdaLR)", marks=full),
+        pytest.param("noise", "mismatch", "unsaved_state", "`noise` (Generator)", marks=full),
+        pytest.param("average", "incomplete", "unsaved_state", "`average` (Sequential)", marks=full),
+        pytest.param("loader", "mismatch", "rng", "a data iterator that starts over", marks=full),
+        pytest.param("progress", "mismatch", "outside_checkpoint", "a variable or attribute", marks=full),
+    ],
+)
+def test_forgotten_state_is_named(forgotten: str, result: str, kind: str, words: str) -> None:
+    checked = run_check([*FORGETFUL, forgotten], options=("--json", "--steps", "6"))
+    document = checked.document
+    assert (document.get("result"), checked.code) == (result, 4 if result == "mismatch" else 5), checked.out
+    assert document["causes"][0]["kind"] == kind, checked.out
+    assert words in document["causes"][0]["text"]
+    if result == "mismatch":
+        assert document["difference"]["step"] == 4
+        assert "model.0.weight" in document["tensor_difference"]["tensors"]

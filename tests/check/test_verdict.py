@@ -1,0 +1,157 @@
+"""The comparison and the verdict, on constructed runs."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+import numpy as np
+import pytest
+
+from baft_client.process.check_probe import flatten
+from baftd.check.compare import Difference, Value, choose_kill_index
+from baftd.check.protocol import Attached, Committed, Finished, Logged, Resumed, State
+from baftd.check.trace import Trace
+from baftd.check.verdict import Verdict, judge, needs_control_run
+
+Change = Callable[[int, int], dict[str, str]]
+"""Returns the items that deviate at a step and rank. Names in upper case are tensors."""
+
+ALL, BEFORE, AFTER = range(1, 7), range(1, 4), range(4, 7)
+
+
+def same(step: int, rank: int) -> dict[str, str]:
+    return {}
+
+
+def since(first: int, **items: str) -> Change:
+    return lambda step, rank: {name: f"{text}{step}" for name, text in items.items() if step >= first}
+
+
+def trace(steps: Iterable[int], change: Change = same, *, resumed: int = 0, job: str = "j", last: int = 6) -> Trace:
+    result = Trace()
+    for rank in range(2):
+        result.add(Attached(job, rank, 2, 100 + rank))
+        result.add(Resumed(job, rank, resumed))
+        for step in steps:
+            items = {"W": f"w{step}", "rng": f"r{step}", "lr": "0.1", **change(step, rank)}
+            tensors = {name: text for name, text in items.items() if name.isupper()}
+            result.add(State(job, rank, step, tensors, {name: items[name] for name in items if name not in tensors}))
+            result.add(Committed(job, rank, step, step == last))
+    return result
+
+
+def verdict(restarted: Change = same, killed: Change = same, control: Change | None = None) -> Verdict:
+    controls = [] if control is None else [trace(ALL, control)]
+    return judge(trace(ALL), trace(BEFORE, killed), trace(AFTER, restarted, resumed=3), controls)
+
+
+def kinds(found: Verdict) -> list[str]:
+    return [cause.kind for cause in found.causes]
+
+
+def test_equal_runs_are_exact() -> None:
+    found = verdict()
+    assert (found.result, found.compared_steps, found.compared_tensors) == ("exact", [4, 5, 6], 2)
+    assert not needs_control_run(found)
+
+
+def test_the_rank_whose_values_differ_is_reported() -> None:
+    found = verdict(lambda step, rank: {"W": "x", **({"lr": "0.2"} if rank else {})})
+    assert found.difference == Difference(4, 1, [0, 1], ["W"], [Value("lr", "0.1", "0.2")])
+    assert not needs_control_run(found)
+
+
+@pytest.mark.parametrize(
+    ("name", "kind"),
+    [
+        ("batches.epoch_rng.torch", "data_position"),
+        ("loader.position._num_yielded", "data_position"),
+        ("rng.generators.noise", "rng"),
+        ("optimizers[0].groups[0].lr", "schedule"),
+        ("extra.metadata.already", "outside_checkpoint"),
+    ],
+)
+def test_values_name_the_cause(name: str, kind: str) -> None:
+    assert kinds(verdict(since(4, W="x", **{name: "x"}))) == [kind]
+
+
+def test_a_value_that_differs_before_the_tensors_is_the_cause() -> None:
+    found = verdict(lambda step, rank: {"best": "x"} | since(6, W="x", rng="x")(step, rank))
+    assert found.difference is not None
+    assert found.tensor_difference is not None
+    assert (found.difference.step, found.tensor_difference.step, kinds(found)) == (4, 6, ["saved_value"])
+
+
+def test_nondeterministic_tensors_leave_the_rest_to_compare() -> None:
+    found = verdict(since(4, W="x"), since(2, W="y"))
+    assert (found.result, found.not_compared_tensors, found.compared_values) == ("nondeterministic", ["W"], 4)
+    assert found.nondeterminism == Difference(2, 0, [0, 1], ["W"], [])
+    found = verdict(since(4, W="x", rng="x"), since(2, W="y"))
+    assert (found.result, kinds(found)) == ("mismatch", ["rng"])
+    assert needs_control_run(found)
+
+
+def test_a_control_run_reveals_late_nondeterminism_but_excuses_nothing_earlier() -> None:
+    assert needs_control_run(verdict(since(5, W="x")))
+    assert verdict(since(5, W="x"), control=same).result == "mismatch"
+    assert verdict(since(5, W="x"), control=since(5, W="y")).result == "nondeterministic"
+    assert verdict(since(5, W="x"), control=since(6, W="y")).result == "mismatch"
+
+
+def test_a_constant_that_differs_between_runs_must_keep_its_saved_value() -> None:
+    def unseeded(step: int, rank: int) -> dict[str, str]:
+        return {"lr": "0.5"}
+
+    found = verdict(unseeded, unseeded)
+    assert (found.result, found.not_compared_values) == ("exact", [])
+    assert verdict(same, unseeded).result == "mismatch"
+
+
+def test_unsaved_state_is_a_cause_and_prevents_exact() -> None:
+    reference = trace(ALL)
+    for rank in range(2):
+        reference.add(Logged("j", rank, "unsaved_state", {"type": "EMA", "name": "ema", "note": "add it"}))
+    reference.add(Logged("other", 0, "unsaved_state", {"type": "Other", "name": "", "note": "add it"}))
+    for change, result in ((same, "incomplete"), (since(4, W="x"), "mismatch")):
+        found = judge(reference, trace(BEFORE), trace(AFTER, change, resumed=3))
+        assert (found.result, [cause.text for cause in found.causes]) == (result, ["`ema` (EMA) is not saved: add it."])
+
+
+@pytest.mark.parametrize(
+    ("restarted", "kind"),
+    [
+        (trace(ALL), "not_resumed"),
+        (trace(ALL, job="j-2"), "not_resumed"),
+        (trace([4, 5], resumed=3), "step_count"),
+        (trace([], resumed=3), "step_count"),
+        (trace([7], resumed=3), "step_count"),
+    ],
+)
+def test_a_restart_that_trains_other_steps_is_a_mismatch(restarted: Trace, kind: str) -> None:
+    found = judge(trace(ALL), trace(BEFORE), restarted)
+    assert (found.result, kinds(found)) == ("mismatch", [kind])
+
+
+def test_a_restart_must_end_where_the_training_ended() -> None:
+    assert kinds(judge(trace(ALL, last=0), trace(BEFORE), trace(range(4, 8), resumed=3))) == ["step_count"]
+
+
+def test_a_step_counts_once_it_is_committed_and_all_ranks_have_reported_it() -> None:
+    run = trace([1])
+    run.add(State("j", 0, 2, {}, {}))
+    run.add(Committed("j", 0, 2, is_last=True))
+    run.add(Finished("j", 0))
+    assert (run.steps, run.is_waiting) == ([1], False)
+    run.add(State("j", 1, 2, {}, {}))
+    assert (run.steps, run.is_waiting) == ([1, 2], True)
+
+
+def test_the_kill_follows_a_prime_number_of_steps() -> None:
+    assert [choose_kill_index(steps) for steps in (2, 3, 4, 6, 9, 20, 200)] == [1, 1, 2, 3, 3, 7, 97]
+
+
+def test_flattening_keeps_every_difference() -> None:
+    values = [1, 1.0, True, "1", b"1", None, [], {}, [1], (1,), 0.0, -0.0, 1 << 99, np.ones(2), np.ones(2, "f4")]
+    values += ["a" * 99, "a" * 98 + "b", {"a": 1}, {"b": 1}, {1: 1}, {"1": 1}, [{"a": 1}], [{"a": 1}, 1]]
+    assert len({tuple(flatten({"x": value})) for value in values}) == len(values)
+    assert dict(flatten({"groups": [{"lr": 0.5}], "by_id": {3: None}})) == {"groups[0].lr": "0.5", "by_id[3]": "None"}
