@@ -15,6 +15,7 @@ from baft_client.restore.checkpoint_reader import SavedShards
 from baft_client.session import Session
 from baft_client.source import DeferredAuxState, Resumed, Source
 from baft_torch._data.data import DataState
+from baft_torch._data.loader import is_data_source
 from baft_torch._device.device_reads import DeviceReads, PinnedBuffers
 from baft_torch._device.devices import create_copier
 from baft_torch._device.tensors import has_nonzero_gradients
@@ -275,6 +276,14 @@ class Checkpointer(LoopCheckpointer):
         return self._data.cursor.epoch
 
     @property
+    def batch_index(self) -> int:
+        """Return the index of the current batch of `batches()` within its epoch, counted from 0.
+
+        Unlike `enumerate()`, it continues after a resume. Outside the loop, this is the index of the next batch.
+        """
+        return self._data.cursor.batch_index
+
+    @property
     def steps(self) -> int:
         """Return the number of steps completed since the job began, or 0 before `resume()`."""
         return super().steps if self._since_resume else self._resume_step or super().steps
@@ -498,6 +507,7 @@ class Checkpointer(LoopCheckpointer):
             self._state,
             rank=self.rank,
             extra=self._extra.names | {name for name in self._extra.modules if name in aux_states[0].get("extra", {})},
+            extra_loaders=[name for name, value in self._extra.objects.items() if is_data_source(value)],
             loader=self._data.attached is not None,
             reducer=self._reducer,
         )
@@ -508,7 +518,9 @@ class Checkpointer(LoopCheckpointer):
         if [each["params"] for each in nearest["optimizers"]] == [t.group_param_names for t in self._state.optimizers]:
             self._saved_hyperparameters = nearest.get("hyperparameters")
         if "batches" in nearest:
-            self._data.cursor.load(nearest["batches"], None)
+            self._data.load_resharded_batches(
+                nearest, keep_state=plan.common.keeps_batches_state, layout_change=plan.common.data_mismatch
+            )
         for message in plan.notes:
             self._warn_once("reshard", message)
         self._load_common(plan.common)

@@ -113,7 +113,7 @@ def test_resumes_after_a_kill_that_does_not_wait_for_the_commit(trainers: Traine
 )
 def test_resumes_exactly(trainers: Trainers, kills: list[int], config: dict[str, Any]) -> None:
     run = trainers.check_resume(kills, **config)
-    assert "not reproduced" not in run.output
+    assert "not reproduce" not in run.output
 
 
 @pytest.mark.parametrize("kill_in", [pytest.param("step", marks=FULL), "evaluate", pytest.param("save", marks=FULL)])
@@ -218,7 +218,7 @@ def test_keeps_the_newest_entries_of_a_long_log_history(trainers: Trainers) -> N
 @pytest.mark.full
 def test_warns_if_the_data_has_changed(trainers: Trainers) -> None:
     trainers.run(kill=6).check_killed()
-    assert "was not reproduced" in trainers.run(data_seed=5).check().output
+    assert "did not reproduce" in trainers.run(data_seed=5).check().output
 
 
 def test_reshards_with_the_same_global_batch_size(trainers: Trainers) -> None:

@@ -7,39 +7,36 @@ state it began with, and the trained batches are discarded. Both ways consume ra
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import numpy as np
 import torch
-import xxhash
-from torch.utils.data import DataLoader, IterableDataset
 
 from baft_torch._data.loader import (
     base_loader,
-    components,
     drop_initial_iterator,
     generators_of,
     has_initial_iterator,
     has_running_workers,
     has_state,
+    inner_loader,
     is_persistent,
     length_of,
     prepared_loader,
+    set_epoch,
     stream_is_stateless,
     unsaved_sampler,
 )
+from baft_torch._data.replay import END, LoaderReplay, Probes, SavedPass, batch_digest, carry_over, start_workers
 from baft_torch._state import rng as _rng
-from baft_torch._state.aux_state import from_tree, to_tree, walk_values
-from baftd.checkpoint.serialization.state_tree import encode
-from baftd.errors import FormatError, StateTreeError, UnsupportedTensor, UsageError
+from baft_torch._state.aux_state import from_tree, to_tree
+from baftd.errors import FormatError, UsageError
 
-__all__ = ["BatchCursor", "batch_digest"]
+__all__ = ["BatchCursor"]
 
 VERSION = 1
 """Version of the saved position."""
-
-_END = object()
 
 
 @dataclass
@@ -66,6 +63,8 @@ class _Position:
     """The loader's own `state_dict()` at the end of the previous epoch."""
     rng: dict[str, Any] | None = None
     """RNG state to continue with, where it differs from or adds to the checkpoint's."""
+    probes: Probes = field(default_factory=dict)
+    """Fetches of this epoch which test `loader`. They are optional, and are stored outside the position."""
 
 
 class BatchCursor:
@@ -77,6 +76,7 @@ class BatchCursor:
         self.saved_rng: Mapping[str, Any] | None = None
         """RNG state in the snapshot that the current pass through the loop body took, if any."""
         self._warn = warn
+        self._replay = LoaderReplay(None, warn, self._set_rng)
         self._position = _Position()
         self._rewind: _Position | None = None
         """The position at the last step, once later batches were fetched. A late `save()` must not count those."""
@@ -86,11 +86,17 @@ class BatchCursor:
         self._checkpoint_rng: Mapping[str, Any] = {}
         self._seekable = False
         self._yielded = False
+        self._in_loop_body = False
 
     @property
     def epoch(self) -> int:
         """Return the epoch in progress, counted from 0."""
         return self._position.epoch
+
+    @property
+    def batch_index(self) -> int:
+        """Return the index within the epoch of the batch in the loop body, or outside the loop of the next batch."""
+        return self._position.index - self._in_loop_body
 
     @property
     def at_epoch_start(self) -> bool:
@@ -104,31 +110,42 @@ class BatchCursor:
 
     def close(self) -> None:
         """Release the iterator, which stops its workers."""
-        self._iterator = self.loader = None
+        self._iterator = None
+        self._use(None)
 
     def state(self) -> dict[str, Any]:
-        """Return the position at the last step as plain data."""
+        """Return the entries for the auxiliary state, which hold the position at the last step."""
         position = self._rewind or self._position
         saved = {"version": VERSION, **vars(position)}
         if self._rewind is None and not self._restoring:
             saved["rng"] = {"generators": _rng.capture_generators(self._generators)}
             if self._seekable and position.index:
-                saved.update(loader=to_tree(self.loader.state_dict(), "dataloader"), previous_epoch=None)
-        return saved
+                saved["loader"] = to_tree(self.loader.state_dict(), "dataloader")
+        probes = dict(saved.pop("probes"))
+        return {"batches": saved, "batch_probes": probes} if probes else {"batches": saved}
 
-    def load(self, saved: Mapping[str, Any], rng: Mapping[str, Any] | None) -> None:
-        """Set the position to resume from. `rng` is the checkpoint's RNG state, or None after resharding."""
+    def load(self, saved: Mapping[str, Any], rng: Mapping[str, Any], probes: Probes | None = None) -> None:
+        """Set the position to resume from. `rng` is the checkpoint's RNG state."""
         fields = dict(saved)
         if (version := fields.pop("version", None)) != VERSION:
             raise FormatError(
                 f"unsupported data position in the checkpoint: expected version {VERSION}, got {version!r}.",
                 hint="Resume with the baftd version that wrote the checkpoint.",
             )
-        if rng is None:
-            fields.update(loader=None, previous_epoch=None, rng={"generators": _saved_generators(fields["rng"])})
-        self._position = _Position(**fields)
-        self._checkpoint_rng = {key: value for key, value in (rng or {}).items() if key != "generators"}
+        self._position = _Position(**fields, probes=dict(probes or {}))
+        self._checkpoint_rng = {key: value for key, value in rng.items() if key != "generators"}
         self.has_position = self._restoring = True
+
+    def discard_loader_state(self, layout_change: str) -> None:
+        """Continue by the number of batches alone. `layout_change` says why the batches differ now, if they do."""
+        position = self._position
+        position.loader, position.previous_epoch, position.probes = None, None, {}
+        if layout_change and position.index:
+            position.first_batch = None
+            self._replay.inexact(
+                f"{layout_change}, so epoch {position.epoch} continues by its number of batches alone, and some "
+                "samples may be repeated or skipped"
+            )
 
     def estimate(self, loader: Any, steps: int, saved: Any, rng: Mapping[str, Any]) -> None:
         """Derive a position for a checkpoint written without `batches()`. `saved` is its loader state, if any."""
@@ -161,12 +178,12 @@ class BatchCursor:
                 "no_batches",
                 f"ckpt.batches(loader, {epochs}) yields nothing: epochs is the job's total, and {self.epoch} are done",
             )
-        if getattr(loader, "num_workers", 0) and not getattr(loader, "in_order", True):
-            self._inexact("the loader has in_order=False, so a resume may repeat or skip batches. Set in_order=True")
+        LoaderReplay(loader, self._warn, self._set_rng).check_order()
 
     def iterate(self, loader: Any, epochs: int) -> Iterator[Any]:
         """Yield the remaining batches of the first `epochs` epochs."""
-        self.loader, self.has_position = loader, True
+        self._use(loader)
+        self.has_position = True
         self._generators = generators_of(loader)
         prepared = prepared_loader(loader)
         prefetches = prepared is not None  # Accelerate reads one batch ahead
@@ -174,7 +191,7 @@ class BatchCursor:
         if self._restoring and self.epoch + bool(self._position.index) <= epochs:
             self._restore()
         while self.epoch < epochs:
-            position, trained = self._position, self._rewind is None
+            position, trained, self._in_loop_body = self._position, self._rewind is None, False
             rng = _rng.capture(self._generators)
             if trained:
                 self._rewind = replace(position, rng=rng)
@@ -185,23 +202,31 @@ class BatchCursor:
                     drop_initial_iterator(loader)  # it was created from an RNG state that was not recorded
                 position.epoch_rng, position.length = rng, length_of(loader)
                 position.workers_running = has_running_workers(loader)
-                self._set_epoch(position.epoch)
+                set_epoch(loader, position.epoch)
                 self._iterator = iter(loader)
-            batch = next(self._iterator, _END)
-            if batch is _END:
+            if self._seekable:
+                batch = self._replay.fetch(self._iterator, position.index, position.probes, self._generators)
+            else:
+                batch = next(self._iterator, END)
+            if batch is END:
                 self._iterator = None
-                previous = to_tree(loader.state_dict(), "dataloader") if self._seekable else None
+                stateful = _stateful_loader(loader)
+                previous = None if stateful is None else to_tree(stateful.state_dict(), "dataloader")
                 self._position = _Position(position.epoch + 1, previous_epoch=previous)
                 if trained:
                     self._rewind = None
                 continue
             if not position.index:
                 position.first_batch = batch_digest(batch)
-            position.index += 1
+            position.index = index = position.index + 1
             position.prefetch_rng = rng if prefetches else None
-            self._yielded = True
+            self._yielded = self._in_loop_body = True
             self.saved_rng = None
-            yield batch
+            try:
+                yield batch
+            finally:
+                if self._position is position and position.index == index:  # a later call may have moved on
+                    self._in_loop_body = False
             self._check_rng_unused()
 
     def _check_rng_unused(self) -> None:
@@ -214,10 +239,9 @@ class BatchCursor:
                 "or run it inside torch.random.fork_rng()",
             )
 
-    def _set_epoch(self, epoch: int) -> None:
-        for part in components(self.loader).values():
-            if callable(getattr(part, "set_epoch", None)):
-                part.set_epoch(epoch)
+    def _use(self, loader: Any) -> None:
+        if loader is not self.loader:
+            self.loader, self._replay = loader, LoaderReplay(loader, self._warn, self._set_rng)
 
     def _set_rng(self, state: Mapping[str, Any]) -> None:
         generators = {name: each for name, each in _saved_generators(state).items() if name in self._generators}
@@ -235,29 +259,30 @@ class BatchCursor:
         if hasattr(loader, "next_iter_state"):
             base_loader(loader).next_iter_state = None  # left by attach(dataloader=) for an estimated position
         self._rescale()
-        if stream_is_stateless(loader, (position.loader, position.previous_epoch)):
+        stateful = _stateful_loader(loader)
+        if stateful is None or stream_is_stateless(stateful, (position.loader, position.previous_epoch)):
             position.loader = position.previous_epoch = None  # torchdata would replay it without restoring RNGs
-        seek = self._seekable and position.loader is not None
-        if seek:
-            self._set_epoch(position.epoch)
-            self._iterator = self._seek(position.loader)
+        saved = SavedPass(position.index, position.first_batch, rng, position.epoch_rng, position.prefetch_rng)
+        if self._seekable and position.loader is not None:
+            set_epoch(loader, position.epoch)
+            self._iterator = self._replay.seek(from_tree(position.loader), saved, position.probes)
         else:
-            if self._seekable and position.previous_epoch is not None:
-                self._set_epoch(position.epoch - 1)
-                if isinstance(loader, DataLoader):
-                    next(self._seek(position.previous_epoch), None)
-                else:
-                    loader.load_state_dict(from_tree(position.previous_epoch))
+            if position.previous_epoch is not None:
+                set_epoch(loader, position.epoch - 1)
+                state = from_tree(position.previous_epoch)
+                # A wrapper may end its pass before the loader inside it does.
+                exhausted = stateful is base_loader(loader) or bool(state.get("_iterator_finished"))
+                carry_over(stateful, state, exhausted=exhausted)
             elif is_persistent(loader) and (position.workers_running if position.index else position.epoch):
-                iter(base_loader(loader))  # starting workers draws a seed, reusing them does not
+                start_workers(loader)
             if position.index:
-                self._replay(rng)
-        workers = getattr(loader, "num_workers", 0)
-        if (seek and workers) or (is_persistent(loader) and position.epoch):
-            self._inexact(
-                "the batch order is restored, but the RNG state inside the loader's workers is not, so random "
-                "transforms, if any, differ from an uninterrupted run"
-            )
+                position.epoch_rng = position.epoch_rng or _rng.capture(self._generators)
+                self._set_rng(position.epoch_rng)
+                set_epoch(loader, position.epoch)
+                self._iterator = iter(loader)
+                self._replay.replay_pass(self._iterator, saved)
+        if is_persistent(loader) and position.epoch:
+            self._replay.report_worker_rng()
         self._set_rng(rng)
         position.loader = position.rng = None
         self._restoring = False
@@ -267,66 +292,21 @@ class BatchCursor:
         position, length = self._position, length_of(self.loader)
         if position.index and position.length and length is not None and length != position.length:
             index = position.index * length // position.length
-            self._inexact(
+            self._replay.inexact(
                 f"the loader had {position.length} batches and now has {length}. Epoch {position.epoch} continues "
                 f"after batch {index} instead of {position.index}, so some samples may be repeated or skipped"
             )
-            position.index, position.length = index, length
+            position.index, position.length, position.probes = index, length, {}
             position.loader = position.first_batch = position.prefetch_rng = position.previous_epoch = None
 
-    def _seek(self, saved: Any) -> Iterator[Any]:
-        state = from_tree(saved)
-        if isinstance(state, dict) and state.get("_iterator_finished"):
-            state["_iterator_finished"] = False  # otherwise iter() would start the next epoch
-        self.loader.load_state_dict(state)
-        return iter(self.loader)
 
-    def _replay(self, final_rng: Mapping[str, Any]) -> None:
-        position = self._position
-        position.epoch_rng = position.epoch_rng or _rng.capture(self._generators)
-        self._set_rng(position.epoch_rng)
-        self._set_epoch(position.epoch)
-        self._iterator = iter(self.loader)
-        after_first: dict[str, Any] = {}
-        after_last: dict[str, Any] = {}
-        for index in range(position.index):
-            if position.prefetch_rng and 0 < index == position.index - 1:
-                after_last = _rng.capture({})
-                self._set_rng(position.prefetch_rng)
-            batch = next(self._iterator, _END)
-            if batch is _END:
-                self._inexact(f"epoch {position.epoch} now has {index} batches, but {position.index} were trained")
-                return
-            if index == 0 and position.first_batch not in (None, batch_digest(batch)):
-                self._inexact(
-                    f"the loader did not reproduce the first batch of epoch {position.epoch}: the data has changed, or "
-                    "the sampler or dataset has state that is not saved. Derive such state from set_epoch()"
-                )
-            if index == 0:
-                after_first = _rng.capture({})
-        if isinstance(self.loader, DataLoader) and not isinstance(self.loader.dataset, IterableDataset):
-            return
-        for name, state in (after_last or _rng.capture({})).items():
-            if encode(state) not in (encode(after_first.get(name)), encode(final_rng.get(name))):
-                self._inexact(
-                    f"the data stream and the training step both draw from the global {name} RNG, so the rest of this "
-                    "epoch may differ. Give the dataset its own generator, seeded in set_epoch()"
-                )
-
-    def _inexact(self, message: str) -> None:
-        self._warn("dataloader_inexact", message)
+def _stateful_loader(loader: Any) -> Any:
+    """Return the loader, or the one that it wraps, if its state may decide the order of the next epoch."""
+    for each in (base_loader(loader), inner_loader(loader)):
+        if has_state(each):
+            return each if unsaved_sampler(each) is None else None
+    return None
 
 
 def _saved_generators(rng: Mapping[str, Any] | None) -> dict[str, bytes]:
     return dict((rng or {}).get("generators", {}))
-
-
-def batch_digest(batch: object) -> int | None:
-    """Hash the tensors, arrays and scalars in a batch. Return None if one of them cannot be serialized."""
-    kinds = (torch.Tensor, np.ndarray, int, float, str, bytes)
-    leaves = [item for _, item in walk_values(batch) if isinstance(item, kinds)]
-    try:
-        data = encode(to_tree([item.cpu() if isinstance(item, torch.Tensor) else item for item in leaves]))
-    except (StateTreeError, UnsupportedTensor):
-        return None
-    return int(xxhash.xxh3_64_intdigest(data))

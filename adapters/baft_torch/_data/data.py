@@ -125,7 +125,7 @@ class DataState:
         if self.attached is not None:
             found["loader"] = self.attached.state()
         if self.cursor.has_position:
-            found["batches"] = self.cursor.state()
+            found.update(self.cursor.state())
         return found
 
     def matches(self, aux_state: Mapping[str, Any]) -> bool:
@@ -140,7 +140,21 @@ class DataState:
         else:
             restore_rng()
         if "batches" in aux_state:
-            self.cursor.load(aux_state["batches"], aux_state.get("rng"))
+            self.cursor.load(aux_state["batches"], aux_state["rng"], aux_state.get("batch_probes"))
+
+    def load_resharded_batches(self, aux_state: Mapping[str, Any], *, keep_state: bool, layout_change: str) -> None:
+        """Load another rank's position in `batches()`, without the global RNG state.
+
+        Args:
+            aux_state: That rank's auxiliary state.
+            keep_state: Whether the loader's own state is valid in the new layout.
+            layout_change: Why the ranks now get other batches, or "" if they do not.
+        """
+        saved = aux_state["batches"]
+        rng = {"generators": (saved.get("rng") or {}).get("generators", {})}
+        self.cursor.load({**saved, "rng": rng}, {}, aux_state.get("batch_probes"))
+        if not keep_state:
+            self.cursor.discard_loader_state(layout_change)
 
     def resumed(self, step: int) -> int:
         """Finish `resume()` and return its result, which is a `ResumeStep` at an epoch's last batch."""

@@ -12,11 +12,18 @@ window opens.
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
 import torch
-from torch.utils.data import DataLoader, IterableDataset, RandomSampler, SubsetRandomSampler, WeightedRandomSampler
+from torch.utils.data import (
+    DataLoader,
+    Dataset,
+    IterableDataset,
+    RandomSampler,
+    SubsetRandomSampler,
+    WeightedRandomSampler,
+)
 
 from baft_torch._state.aux_state import from_tree, to_tree, walk_values
 from baft_torch._util.patching import override_method
@@ -28,8 +35,9 @@ if TYPE_CHECKING:
 
 __all__ = [
     "USE_BATCHES", "LoaderState", "base_loader", "components", "drop_initial_iterator", "generators_of",
-    "has_initial_iterator", "has_running_workers", "has_state", "is_persistent", "length_of", "prepared_loader",
-    "stream_is_stateless", "unsaved_sampler", "watch_loader",
+    "has_initial_iterator", "has_running_workers", "has_state", "inner_loader", "is_data_source", "is_map_style",
+    "is_persistent", "length_of", "prepared_loader", "set_epoch", "stream_is_stateless", "unsaved_sampler",
+    "watch_loader", "workers_of",
 ]  # fmt: skip
 
 USE_BATCHES = "Iterate with `for batch in ckpt.batches(loader, epochs)`"
@@ -183,6 +191,14 @@ def base_loader(loader: Any) -> Any:
     return loader.base_dataloader if hasattr(loader, "end_of_dataloader") else loader
 
 
+def inner_loader(loader: Any) -> Any:
+    """Return the DataLoader inside wrappers such as Accelerate's, Fabric's or a prefetcher, or else `loader` itself."""
+    if issubclass(type(loader), DataLoader):
+        return loader
+    found = {id(each): each for each in getattr(loader, "__dict__", {}).values() if isinstance(each, DataLoader)}
+    return inner_loader(*found.values()) if len(found) == 1 else loader
+
+
 def prepared_loader(loader: Any) -> Any:
     """Return the Accelerate loader that `loader` is or that a progress bar wraps, or None."""
     inner = getattr(loader, "__dict__", {}).get("iterable", loader)
@@ -200,19 +216,40 @@ def drop_initial_iterator(loader: Any) -> None:
         loader.load_state_dict({})
 
 
+def workers_of(loader: Any) -> int:
+    """Return the number of worker processes."""
+    return int(getattr(inner_loader(loader), "num_workers", 0) or 0)
+
+
 def is_persistent(loader: Any) -> bool:
     """Return True if the loader keeps its workers between passes."""
+    loader = inner_loader(loader)
     return isinstance(loader, DataLoader) and loader.persistent_workers and loader.num_workers > 0
 
 
 def has_running_workers(loader: Any) -> bool:
     """Return True if the loader's persistent workers have started."""
-    return is_persistent(loader) and loader._iterator is not None
+    return is_persistent(loader) and inner_loader(loader)._iterator is not None
+
+
+def is_map_style(loader: Any) -> bool:
+    """Return True if a sampler, and not the dataset, decides the order of the samples."""
+    loader = inner_loader(loader)
+    return isinstance(loader, DataLoader) and not isinstance(loader.dataset, IterableDataset)
 
 
 def has_state(loader: Any) -> bool:
     """Return True if the loader can save and load its position."""
     return all(callable(getattr(base_loader(loader), name, None)) for name in ("state_dict", "load_state_dict"))
+
+
+def is_data_source(value: object) -> bool:
+    """Return True for a loader, sampler, dataset or iterator, whose state is a position in this rank's data."""
+    if isinstance(value, Mapping):
+        return False
+    if isinstance(value, Iterable | Dataset) or hasattr(type(value), "__next__") or inner_loader(value) is not value:
+        return True
+    return "Loader" in type(value).__name__  # hand-written loaders often have only a method such as next_batch()
 
 
 def length_of(loader: Any) -> int | None:
@@ -232,6 +269,15 @@ def components(loader: Any) -> dict[str, Any]:
             if child is not None and all(child is not each for _, each in found):
                 found.append((name if part is loader else f"{path}.{name}", child))
     return dict(found)
+
+
+def set_epoch(loader: Any, epoch: int) -> None:
+    """Pass the epoch to every component of the loader that takes it."""
+    for part in components(loader).values():
+        if callable(getattr(part, "set_epoch", None)):
+            part.set_epoch(epoch)
+        if "_num_iter_calls" in getattr(part, "__dict__", {}):  # Fabric's loader passes this count to set_epoch()
+            part._num_iter_calls = epoch
 
 
 def generators_of(loader: Any) -> dict[str, torch.Generator]:

@@ -70,6 +70,7 @@ def plan_reshard(
     *,
     rank: int,
     extra: Collection[str] = (),
+    extra_loaders: Collection[str] = (),
     loader: bool = False,
     reducer: FlagReducer | None = None,
 ) -> ReshardPlan:
@@ -81,6 +82,7 @@ def plan_reshard(
         state: The live models and optimizers.
         rank: This process's rank in the new layout.
         extra: The names in `attach(extra=)`, without generators.
+        extra_loaders: Those of them whose state is a data position.
         loader: Whether a data loader is attached.
         reducer: Used to check that some rank loads each saved tensor. None skips the check.
 
@@ -102,7 +104,7 @@ def plan_reshard(
             plan.trees.append(planned)
             problems += tree_problems
     problems += _plan_reads(plan, rank)
-    problems += _plan_aux_state(plan, aux_states, state, extra, loader)
+    problems += _plan_aux_state(plan, aux_states, state, extra, extra_loaders, loader)
     problems += _find_unclaimed(plan, reducer, failed=bool(problems))
     if problems:
         raise _mismatch(problems, shards, rank, plan.hint)
@@ -271,6 +273,7 @@ def _plan_aux_state(
     aux_states: Mapping[int, Mapping[str, Any]],
     state: TrainingState,
     extra: Collection[str],
+    extra_loaders: Collection[str],
     loader: bool,
 ) -> list[str]:
     problems: list[str] = []
@@ -293,6 +296,7 @@ def _plan_aux_state(
         modules={base_name(name, state.stages): name for name in state.models.extra_states()},
         saved_modules=bases,
         data_mismatch=_data_position_mismatch(aux_states, state),
+        extra_loaders=extra_loaders,
     )
     return problems
 

@@ -7,7 +7,7 @@ initial values and are reported by name.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -27,6 +27,10 @@ class SharedState:
     rng: dict[str, Any] = field(default_factory=dict)
     """RNG state in the format of `_rng.capture`, without the generators that are not restored."""
     loader: Mapping[str, Any] | None = None
+    keeps_batches_state: bool = False
+    """Whether the state of the loader in `ckpt.batches()` is valid."""
+    data_mismatch: str = ""
+    """Why no loader's state is valid in the new layout, or "" if equal states are."""
     not_carried: tuple[str, ...] = ()
     """Sorted names of what is not restored: "extra.<name>", "modules.<name>", "rng.<generator>", "dataloader"."""
     reasons: dict[str, str] = field(default_factory=dict)
@@ -51,6 +55,7 @@ def select_shared_state(
     modules: Mapping[str, str],
     saved_modules: Mapping[int, Mapping[str, Any]],
     data_mismatch: str,
+    extra_loaders: Collection[str] = (),
 ) -> SharedState:
     """Split the auxiliary state of all saved ranks into what is restored and what is not.
 
@@ -59,8 +64,9 @@ def select_shared_state(
         modules: Live modules that have an extra state, as a map from base name to name.
         saved_modules: Extra states of modules, by rank and base name.
         data_mismatch: Why the saved data position is invalid in the new layout, or "" if it is valid.
+        extra_loaders: The names in `extra` whose state is a data position.
     """
-    shared = SharedState()
+    shared = SharedState(data_mismatch=data_mismatch)
     _merge_equal(
         shared, "extra", shared.extra, {rank: aux_state.get("extra", {}) for rank, aux_state in aux_states.items()}
     )
@@ -86,6 +92,13 @@ def select_shared_state(
             shared.mark_not_carried("dataloader", data_mismatch)
         else:
             shared.loader = next(iter(loaders.values()))
+    for name in extra_loaders:
+        if data_mismatch and name in shared.extra:
+            del shared.extra[name]
+            shared.mark_not_carried(f"extra.{name}", data_mismatch)
+    if positions := {rank: each["batches"] for rank, each in aux_states.items() if "batches" in each}:
+        own = {rank: [each.get("loader"), each.get("previous_epoch")] for rank, each in positions.items()}
+        shared.keeps_batches_state = not data_mismatch and all_equal(own)
     return shared
 
 

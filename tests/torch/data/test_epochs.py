@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pickle
 from collections.abc import Callable, Iterator
+from itertools import chain, pairwise
 from typing import Any
 from uuid import uuid4
 
@@ -63,6 +64,17 @@ class StatefulStream(IterableDataset[torch.Tensor]):
         vars(self).update(state)
 
 
+class Prefetcher:
+    """Reads one batch ahead, as wrappers do that copy the next batch to a device."""
+
+    def __init__(self, loader: Any) -> None:
+        self.loader = loader
+
+    def __iter__(self) -> Iterator[Any]:
+        for batch, _ in pairwise(chain(self.loader, [None])):
+            yield batch
+
+
 def prepared(loader: Any, **config: Any) -> Any:
     return Accelerator(cpu=True, dataloader_config=DataLoaderConfiguration(**config)).prepare(loader)
 
@@ -81,6 +93,8 @@ LOADERS: dict[str, Callable[[], Any]] = {
     "stateful_weighted": lambda: StatefulDataLoader(DATA, 2, sampler=WeightedRandomSampler([1.0] * 8, 8)),
     "stateful_distributed": lambda: StatefulDataLoader(DATA, sampler=StatefulDistributedSampler(DATA, 2, 1)),
     "stateful_workers": lambda: StatefulDataLoader(DATA, 2, shuffle=True, num_workers=1),
+    "prefetcher": lambda: Prefetcher(DataLoader(DATA, 2, shuffle=True)),
+    "accelerate_stateful_stream": lambda: prepared(DataLoader(StatefulStream(), 2), use_stateful_dataloader=True),
     "accelerate": lambda: prepared(DataLoader(Augmented(), 2, shuffle=True)),
     "accelerate_stream": lambda: prepared(DataLoader(Stream(), 2)),
     "accelerate_seedable": lambda: prepared(DataLoader(DATA, 2, shuffle=True), use_seedable_sampler=True, data_seed=1),
@@ -91,7 +105,7 @@ LOADERS: dict[str, Callable[[], Any]] = {
 def run_batches(
     daemon: Daemon, job: str, make: Callable[[], Any], stop: tuple[str, int], *, seed: int = 0, accumulate: int = 1
 ) -> tuple[list[Any], list[Any]]:
-    """Train until `stop` and save. Return the trained (epoch, batch) pairs and the weights."""
+    """Train until `stop` and save. Return the trained ((epoch, index), batch) pairs and the weights."""
     model, loader, seen = make_model(seed), make(), []
     optimizer = torch.optim.Adam(model.parameters())
     with attach(daemon, job, model, optimizer) as ckpt:
@@ -99,7 +113,7 @@ def run_batches(
         for batch in ckpt.batches(loader, stop[1] if stop[0] == "epochs" else EPOCHS):
             if stop == ("after_fetch", ckpt.steps):
                 break
-            seen.append((ckpt.epoch, batch.tolist()))
+            seen.append(((ckpt.epoch, ckpt.batch_index), batch.tolist()))
             if len(seen) % accumulate:
                 model(batch).sum().backward()
                 continue
@@ -111,11 +125,14 @@ def run_batches(
     return seen, weights(model)
 
 
+WIDER = ("list", "generator", "distributed", "workers", "stateful_weighted", "accelerate_stream", "accelerate_seedable")
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("kind", LOADERS)
+@pytest.mark.parametrize("kind", [pytest.param(k, marks=[pytest.mark.full] if k in WIDER else []) for k in LOADERS])
 def test_batches_resume_exactly(daemon: Daemon, job: str, kind: str, caplog: pytest.LogCaptureFixture) -> None:
     expected = run_batches(daemon, f"{job}-reference", LOADERS[kind], ("epochs", EPOCHS))
-    assert [epoch for epoch, _ in expected[0]] == [0] * 4 + [1] * 4 + [2] * 4
+    assert [position for position, _ in expected[0]] == [divmod(step, 4) for step in range(12)]
     stops = [("after_step", 2), ("after_step", 4), ("after_fetch", 6), ("epochs", 2), ("after_step", 9), ("epochs", 3)]
     seen = []
     for seed, stop in enumerate(stops):
@@ -175,6 +192,18 @@ def test_changed_data_is_reported(
     run_batches(daemon, job, lambda: DataLoader(DATA, 2), ("after_step", 2))
     assert len(run_batches(daemon, job, lambda: changed, ("epochs", 1))[0]) == remaining
     assert message in caplog.text
+
+
+def test_batch_index_outside_the_loop_is_that_of_the_next_batch(daemon: Daemon, job: str) -> None:
+    run_batches(daemon, job, LOADERS["shuffle"], ("after_step", 5))
+    model, loader = make_model(), LOADERS["shuffle"]()
+    with attach(daemon, job, model, torch.optim.Adam(model.parameters())) as ckpt:
+        ckpt.resume()
+        assert ckpt.batch_index == 1
+        for _ in ckpt.batches(loader, 2):
+            break
+        pairs = [(index, ckpt.batch_index) for index, _ in enumerate(ckpt.batches(loader, 2), ckpt.batch_index)]
+        assert (pairs, ckpt.epoch, ckpt.batch_index) == ([(2, 2), (3, 3)], 2, 0)
 
 
 def run_manual(daemon: Daemon, job: str, style: str, stop: int) -> Any:

@@ -560,6 +560,18 @@ def test_extra_and_loader_must_be_attached_as_they_were() -> None:
     assert plan.common.not_carried == ("dataloader", "extra.a")
 
 
+@pytest.mark.parametrize(("world", "kept"), [(1, True), (3, False)])
+def test_a_loader_follows_one_rule_wherever_it_is_passed(world: int, kept: bool) -> None:
+    position = {"read": 5}
+    saved = {"extra": {"data": position, "lr": {"n": 1}}, "loader": position, "batches": {"loader": position}}
+    images = [take(state_of(Seen(), []), **saved)]
+    options = {"extra": {"data", "lr"}, "extra_loaders": ["data"], "loader": True}
+    common = load(images, state_of(Seen(), [], world=world), **options).common
+    assert ["data" in common.extra, common.loader is not None, common.keeps_batches_state] == [kept] * 3
+    assert common.not_carried == (() if kept else ("dataloader", "extra.data"))
+    assert common.extra["lr"] == {"n": 1}
+
+
 def test_an_empty_parameter_group_keeps_its_options() -> None:
     def build(salt):
         module = stage(0, salt=salt)

@@ -8,11 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from typing import Any
 
-from torch.utils.data import DataLoader, IterableDataset
-
-from baft_torch._data.batches import batch_digest
 from baft_torch._data.loader import (
     components,
     generators_of,
@@ -24,16 +22,14 @@ from baft_torch._data.loader import (
     unsaved_sampler,
     watch_loader,
 )
+from baft_torch._data.replay import END, LoaderReplay, Probes, SavedPass, batch_digest, carry_over, start_workers
 from baft_torch._observe.waits import WaitTracker
 from baft_torch._state import rng as _rng
 from baft_torch._state.aux_state import to_tree
 from baft_torch._util.patching import MethodHooks
 from baft_torch.integrations.lightning._support import Warn
-from baftd.checkpoint.serialization.state_tree import encode
 
 __all__ = ["TrainingData"]
-
-_END = object()
 
 
 class TrackedLoader:
@@ -42,10 +38,11 @@ class TrackedLoader:
     def __init__(self, loader: Any, warn: Warn) -> None:
         self.loader = loader
         self.generators = _generators_of(loader)
-        self._warn = warn
+        self._replay = LoaderReplay(loader, warn, partial(_set_rng, generators=self.generators))
         self._seekable = has_state(loader) and unsaved_sampler(loader) is None and not _wrapped_samplers(loader)
         self._iterator: Iterator[Any] = iter(())
         self._pass: dict[str, Any] = {}
+        self._probes: Probes = {}
         self._keep_iterator = False
 
     def __len__(self) -> int:
@@ -61,6 +58,7 @@ class TrackedLoader:
             "iter_rng": _rng.capture(self.generators),
             "workers_running": has_running_workers(self.loader),
         }
+        self._probes = {}
         self._iterator = iter(())  # stops the previous pass's workers
         self._iterator = iter(self.loader)
         return self
@@ -69,8 +67,11 @@ class TrackedLoader:
         current = self._pass
         if not current["index"]:  # samplers draw their seed at the first fetch
             current["fetch_rng"] = _rng.capture(self.generators)
-        batch = next(self._iterator, _END)
-        if batch is _END:
+        if self._seekable:
+            batch = self._replay.fetch(self._iterator, current["index"], self._probes, self.generators)
+        else:
+            batch = next(self._iterator, END)
+        if batch is END:
             current["exhausted"] = True
             raise StopIteration
         if not current["index"]:
@@ -80,81 +81,41 @@ class TrackedLoader:
 
     def state(self) -> dict[str, Any]:
         """Return the position after the batches fetched so far."""
-        return {**self._pass, "loader": to_tree(self.loader.state_dict(), "dataloader") if self._seekable else None}
+        state = to_tree(self.loader.state_dict(), "dataloader") if self._seekable else None
+        return {**self._pass, "loader": state, "probes": dict(self._probes)}
 
     def restore_pass(self, saved: Mapping[str, Any], final_rng: Mapping[str, Any]) -> None:
         """Make the next `iter()` continue the saved pass. `final_rng` is the RNG state at the saved position."""
+        position = SavedPass(saved["index"], saved.get("first_batch"), final_rng, saved["iter_rng"])
+        self._probes = dict(saved.get("probes", {}))  # release 0.2.0 saved none
         if self._can_seek(saved):
-            _set_rng(saved["iter_rng"], self.generators)
-            self._iterator = self._seek(saved["loader"])
-            if getattr(self.loader, "num_workers", 0):
-                self._warn_about_workers()
+            self._iterator = self._replay.seek(saved["loader"], position, self._probes)
         else:
-            self._replay(saved, final_rng)
-        if getattr(self.loader, "num_workers", 0) and not getattr(self.loader, "in_order", True):
-            self._inexact("the loader has in_order=False, so batches may be repeated or skipped")
-        self._pass = {key: value for key, value in saved.items() if key != "loader"}
+            if saved["workers_running"] and is_persistent(self.loader):
+                start_workers(self.loader)
+                self._replay.report_worker_rng()
+            _set_rng(saved["iter_rng"], self.generators)
+            self._iterator = iter(self.loader)
+            if saved["index"]:
+                _set_rng(saved["fetch_rng"], self.generators)
+                self._replay.replay_pass(self._iterator, position)
+        self._replay.check_order()
+        self._pass = {key: value for key, value in saved.items() if key not in ("loader", "probes")}
         self._keep_iterator = True
 
     def restore_between_passes(self, saved: Mapping[str, Any]) -> None:
         """Restore the state that the loader carries from the saved pass into the next one."""
         if is_persistent(self.loader):
-            self._warn_about_workers()
-        if not self._can_seek(saved):
-            return
-        if not hasattr(self.loader, "next_iter_state"):
-            self.loader.load_state_dict(saved["loader"])
-            return
-        iterator = self._seek(saved["loader"])
-        # Samplers and datasets may apply a loaded state at their first fetch, which must not be the next pass's.
-        if saved["exhausted"] or saved["index"] == length_of(self.loader) or _is_map_style(self.loader):
-            next(iterator, None)
+            self._replay.report_worker_rng()
+        if self._can_seek(saved):
+            exhausted = saved["exhausted"] or saved["index"] == length_of(self.loader)
+            carry_over(self.loader, saved["loader"], exhausted=exhausted)
 
     def _can_seek(self, saved: Mapping[str, Any]) -> bool:
         if getattr(self.loader, "next_iter_state", None) is not None:
             self.loader.next_iter_state = None  # loaded by a DataModule or from ckpt_path
         state = saved["loader"]
         return self._seekable and state is not None and not stream_is_stateless(self.loader, state)
-
-    def _seek(self, state: Any) -> Iterator[Any]:
-        if isinstance(state, dict) and state.get("_iterator_finished"):
-            state = {**state, "_iterator_finished": False}  # otherwise iter() would start the next pass
-        self.loader.load_state_dict(state)
-        return iter(self.loader)
-
-    def _replay(self, saved: Mapping[str, Any], final_rng: Mapping[str, Any]) -> None:
-        if saved["workers_running"] and is_persistent(self.loader):
-            iter(self.loader)  # starting workers draws a seed, reusing them does not
-            self._warn_about_workers()
-        _set_rng(saved["iter_rng"], self.generators)
-        self._iterator = iter(self.loader)
-        if not saved["index"]:
-            return
-        _set_rng(saved["fetch_rng"], self.generators)
-        if saved["first_batch"] not in (batch_digest(next(self._iterator, None)), None):
-            self._inexact(
-                "the loader did not reproduce the first batch of the epoch: the data has changed, or the sampler or "
-                "dataset has state that is not saved"
-            )
-        after_first = _rng.capture({})
-        for index in range(1, saved["index"]):
-            if next(self._iterator, _END) is _END:
-                self._inexact(f"the loader now has {index} batches, but {saved['index']} were fetched")
-                return
-        if _is_map_style(self.loader):
-            return
-        for name, state in _rng.capture({}).items():
-            if encode(state) not in (encode(after_first.get(name)), encode(final_rng.get(name))):
-                self._inexact(
-                    f"the data stream and the training step both draw from the global {name} RNG, so the rest of this "
-                    "epoch may differ. Give the dataset its own generator"
-                )
-
-    def _warn_about_workers(self) -> None:
-        self._inexact("the RNG state inside the loader's workers is not restored, so random transforms, if any, differ")
-
-    def _inexact(self, message: str) -> None:
-        self._warn("dataloader_inexact", message)
 
 
 class TrainingData:
@@ -264,7 +225,7 @@ class TrainingData:
         self._val_loop._last_val_dl_reload_epoch = saved["val_reload_epoch"]
         for loader, running in zip(self._val_loaders(), saved["val_workers_running"], strict=False):
             if running and is_persistent(loader) and not has_running_workers(loader):
-                iter(loader)
+                start_workers(loader)
 
     def _val_loaders(self) -> list[Any]:
         combined = self._val_loop._combined_loader
@@ -347,7 +308,3 @@ def _generators_of(loader: Any) -> dict[str, Any]:
     for path, sampler in _wrapped_samplers(loader).items():
         found.update({f"{path}.{name}": each for name, each in generators_of(sampler).items()})
     return found
-
-
-def _is_map_style(loader: Any) -> bool:
-    return isinstance(loader, DataLoader) and not isinstance(loader.dataset, IterableDataset)

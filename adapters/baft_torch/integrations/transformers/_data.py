@@ -10,17 +10,14 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import torch
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import DataLoader
 from transformers import Trainer
 
-from baft_torch._data.batches import batch_digest
-from baft_torch._data.loader import base_loader, generators_of
+from baft_torch._data.loader import generators_of, is_map_style, is_persistent, workers_of
+from baft_torch._data.replay import END, LoaderReplay, SavedPass, batch_digest, start_workers
 from baft_torch._state import rng as _rng
-from baftd.checkpoint.serialization.state_tree import encode
 
 __all__ = ["DataPosition"]
-
-_END = object()
 
 
 class DataPosition:
@@ -35,6 +32,7 @@ class DataPosition:
         self._trainer = trainer
         self._loader = loader
         self._warn = warn
+        self._replay = LoaderReplay(loader, warn, self._restore_rng)
         self._replay_workers = replay
         self._fixed_generators = generators_of(loader) | {
             f"extra.{name}": value for name, value in extra.items() if isinstance(value, torch.Generator)
@@ -55,14 +53,10 @@ class DataPosition:
 
     def _restore_rng(self, state: Mapping[str, Any]) -> None:
         collator = self._trainer.data_collator
-        if getattr(collator, "seed", None) and hasattr(collator, "create_rng") and not self._workers:
+        if getattr(collator, "seed", None) and hasattr(collator, "create_rng") and not workers_of(self._loader):
             collator.create_rng()
         for message in _rng.restore(dict(state), self._generators()):
             self._warn("random_numbers", message)
-
-    @property
-    def _workers(self) -> int:
-        return getattr(self._loader, "num_workers", 0)
 
     def state(self) -> dict[str, Any]:
         """Return the RNG states and loader details as plain data."""
@@ -89,12 +83,14 @@ class DataPosition:
     def track(self, iterator: Iterator[Any]) -> Iterator[Any]:
         """Yield from the epoch's iterator and count the batches."""
         if self._resume_rng is not None:
-            self._replay(iterator)
+            first_batch = self._first_batch if self._to_replay == self.batches else None
+            saved = SavedPass(self._to_replay, first_batch, self._resume_rng, last_fetch_rng=self._fetch_rng)
+            self._replay.replay_pass(iterator, saved, may_end_early=self._fetch_rng is None)
             self._restore_rng(self._resume_rng)
             self._resume_rng = None
         while True:
             rng = _rng.capture_host(self._generators())
-            if (batch := next(iterator, _END)) is _END:
+            if (batch := next(iterator, END)) is END:
                 return
             if not self.batches:
                 self._first_batch = batch_digest(batch)
@@ -113,7 +109,7 @@ class DataPosition:
         if saved is None:
             return
         for key in saved["eval_loaders"]:
-            _start_workers(self._trainer.get_eval_dataloader(None if key == "eval" else key))
+            start_workers(self._trainer.get_eval_dataloader(None if key == "eval" else key))
         self._epoch_rng = saved["epoch_rng"]
         if same_batches:
             self._fetch_rng, self._first_batch = saved["fetch_rng"], saved["first_batch"]
@@ -121,10 +117,10 @@ class DataPosition:
 
     def skip_epoch(self) -> None:
         """Leave the loader as if the rest of this epoch had been read."""
-        if getattr(self._loader, "persistent_workers", False):
+        if is_persistent(self._loader):
             with _rng.preserved(self._generators()):
-                _start_workers(self._loader)
-            self._inexact("the RNG state of persistent workers is not restored, so random transforms may differ")
+                start_workers(self._loader)
+            self._replay.report_worker_rng()
 
     def reopen(self, skip_batches: Callable[[Any, int], Any]) -> Any:
         """Return the loader for the rest of this epoch. `track()` discards the trained batches that it still yields."""
@@ -133,61 +129,20 @@ class DataPosition:
         loader = self._loader
         inherited = getattr(Trainer, "get_resumed_dataloader", None)  # added in transformers 5.26
         custom = inherited is not None and type(self._trainer).get_resumed_dataloader is not inherited
-        indexed = isinstance(loader, DataLoader) and not isinstance(loader.dataset, IterableDataset)
+        indexed = isinstance(loader, DataLoader) and is_map_style(loader)
         if custom:
             skipped = self.batches
-        elif indexed and not (self._workers and self._replay_workers):
+        elif indexed and not (workers_of(self._loader) and self._replay_workers):
             skipped = max(self.batches - 2, 0)  # the first fetch runs the sampler, and the second reads ahead
         else:
             skipped = 0
         if self.epoch or skipped:
             self.skip_epoch()
-        if self._workers and not getattr(loader, "in_order", True):
-            self._inexact("dataloader_in_order is False, so batches may be repeated or skipped")
+        self._replay.check_order()
         if skipped and not custom and self._first_batch is not None:
             self._restore_rng(self._epoch_rng)
-            self._check_first_batch(next(iter(loader), None))
+            self._replay.check_first_batch(next(iter(loader), None), self._first_batch)
         self._to_replay = self.batches - skipped
         self._set_epoch()
         self._restore_rng(self._epoch_rng)
         return skip_batches(loader, skipped) if skipped else loader
-
-    def _replay(self, iterator: Iterator[Any]) -> None:
-        after_first: dict[str, Any] = {}
-        for index in range(self._to_replay):
-            if self._fetch_rng is not None and 0 < index == self._to_replay - 1:
-                self._check_stream_rng(after_first, self._fetch_rng)
-                self._restore_rng(self._fetch_rng)
-            if (batch := next(iterator, _END)) is _END:
-                if self._fetch_rng is not None:
-                    self._inexact(f"epoch {self.epoch} ended before the {self.batches} batches that were trained")
-                return
-            if index == 0:
-                after_first = _rng.capture_host({})
-                if self._to_replay == self.batches:
-                    self._check_first_batch(batch)
-
-    def _check_first_batch(self, batch: Any) -> None:
-        if self._first_batch not in (None, batch_digest(batch)):
-            self._inexact(
-                f"the first batch of epoch {self.epoch} was not reproduced: the data has changed, or the dataset, "
-                "sampler or collator has state that is not saved. Derive such state from set_epoch()"
-            )
-
-    def _check_stream_rng(self, after_first: Mapping[str, Any], expected: Mapping[str, Any]) -> None:
-        """Warn if the replay of an iterable dataset drew other random numbers than the original pass."""
-        if isinstance(getattr(self._loader, "dataset", None), IterableDataset):
-            for name, state in _rng.capture_host({}).items():
-                if encode(state) not in (encode(after_first[name]), encode(expected[name])):
-                    self._inexact(
-                        f"the data stream and the training step both draw from the global {name} RNG, so a stream "
-                        "that shuffles with it continues in another order. Give the dataset its own generator"
-                    )
-
-    def _inexact(self, message: str) -> None:
-        self._warn("dataloader_inexact", message)
-
-
-def _start_workers(loader: Any) -> None:
-    """Start persistent workers ahead of use: starting them draws a seed, but reusing them does not."""
-    iter(base_loader(loader))
