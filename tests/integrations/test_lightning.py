@@ -6,14 +6,19 @@ Unless a test says otherwise, there are 3 epochs of 7 batches with an accumulati
 from __future__ import annotations
 
 import json
+import os
+import sys
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from scripts.harness.daemon import Daemon
 from scripts.harness.zygote import Zygote
+from tests.support.check import assert_exact
 from tests.support.framework_jobs import Jobs, Run, framework_path
+from tests.support.programs.unmodified_job import SCRIPTS
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 full = pytest.mark.full
@@ -278,3 +283,15 @@ def test_refused_before_the_first_step(jobs: Jobs, feature: str, message: str) -
     assert run.codes == [1]
     assert "UsageError" in run.output
     assert message in run.output
+
+
+@full
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize(("auto_attach", "version"), [(False, None), (True, None), (True, "2.4")])
+def test_baftd_check_reports_exact(tmp_path: Path, auto_attach: bool, version: str | None) -> None:
+    scenario = {"default_outputs": True, "epochs": 3, "explicit": None if auto_attach else "gpt"}
+    env = {**os.environ, "SCENARIO": json.dumps(scenario)}
+    if version:
+        env["PYTHONPATH"] = str(framework_path(f"lightning-{version}"))
+    options = ["--steps", "14", "--kill-after", "8", *["--auto-attach"] * auto_attach]
+    assert_exact([sys.executable, SCRIPTS / "lightning_script.py"], options=options, env=env, cwd=tmp_path)

@@ -18,7 +18,7 @@ from baft_torch._state import rng as _rng
 from baft_torch._util.patching import MethodHooks
 from baft_torch.integrations.lightning._accumulation import ManualAccumulation
 from baft_torch.integrations.lightning._data import TrainingData
-from baft_torch.integrations.lightning._state import TrainerState, limit_reached
+from baft_torch.integrations.lightning._state import RUN_SPECIFIC, TrainerState, limit_reached
 from baft_torch.integrations.lightning._support import lightning_of, overrides
 from baftd.errors import BaftError, UsageError
 from baftd.telemetry import get_logger
@@ -123,6 +123,7 @@ class FitHooks:
         extra.update(self._options.extra)
         self.checkpointer = attach(self._state.models, optimizers, job=self._job, extra=extra, **self._options.attach)
         hooks.push(self._detach)
+        self.checkpointer._session.run_specific += RUN_SPECIFIC
         hooks.enter_context(self._data.watched(self.checkpointer.waits))
 
     def _detach(self, *error: Any) -> None:

@@ -25,10 +25,16 @@ from baft_torch.integrations.lightning._support import TRACKERS, Warn, overrides
 from baftd.checkpoint.serialization.state_tree import validate
 from baftd.errors import FormatError, ModelMismatch, StateTreeError, UsageError
 
-__all__ = ["TrainerState", "limit_reached"]
+__all__ = ["RUN_SPECIFIC", "TrainerState", "limit_reached"]
 
 VERSION = 1
 """Version of the saved state."""
+
+RUN_SPECIFIC = [
+    f"extra.lightning.components.*.{field}"
+    for field in ("dirpath", "*_model_path", "best_k_models*", "_last_checkpoint_saved", "time_elapsed.*")
+]
+"""Saved values that differ after an exact resume: Timer's clock, and paths in the logger's new directory."""
 
 
 def limit_reached(trainer: Any) -> bool:

@@ -97,9 +97,9 @@ def main():
             strategy=options.get("strategy", "auto"),
             max_epochs=options.get("epochs", 2),
             callbacks=callbacks,
-            logger=False,
+            logger=options.get("default_outputs", False),
             enable_progress_bar=False,
-            enable_checkpointing=bool(options.get("own_checkpoints")),
+            enable_checkpointing=bool(options.get("own_checkpoints") or options.get("default_outputs")),
             fast_dev_run=options.get("fast_dev_run", False),
         )
         if options.get("tune"):
