@@ -33,7 +33,8 @@ class _AutoCallback(BaftCallback):
         self._options = replace(self._options, extra=self._training.extra)
 
     def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
-        self._set_up(partial(self._track, trainer, pl_module), self._remove_hooks)
+        if stage == "fit":  # a hook may call test()
+            self._set_up(partial(self._track, trainer, pl_module), self._remove_hooks)
 
     def on_fit_start(self, trainer: Any, pl_module: Any) -> None:
         if self._fit is not None:
