@@ -4,6 +4,9 @@ Each epoch records its parent, the checkpoint that it resumed from. Following th
 *head*) gives the *lineage*: the head, then each ancestor up to the step at which training branched off. A checkpoint
 outside the lineage is *abandoned*. It is never selected automatically, and a later epoch may reuse its step number. If
 an operator opens an epoch from an abandoned checkpoint, that branch becomes the lineage again.
+
+A *provisional* epoch never trains, so it does not branch: its lineage is that of the epoch before it, whatever its
+parent. A daemon opens one to persist an older checkpoint while a newer one may still be on a node that is down.
 """
 
 from __future__ import annotations
@@ -342,9 +345,12 @@ class History:
             if known is None:  # An unknown ancestor: its limit is known, but its own ancestors are not.
                 break
             lineage.append(known)
-            if known.parent is None or known.parent.epoch in limits:
+            if known.token.is_provisional and epoch - 1 in self._epochs:
+                epoch, limit = epoch - 1, None
+            elif known.parent is None or known.parent.epoch in limits:
                 break
-            epoch, limit = known.parent.epoch, known.parent.step
+            else:
+                epoch, limit = known.parent.epoch, known.parent.step
         self._lineage, self._limits = tuple(lineage), limits
         if metadata.parent is not None:
             self._highest = max(self._highest, metadata.parent.step)

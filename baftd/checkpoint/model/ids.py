@@ -9,6 +9,7 @@ from baftd.errors import JobNameError, UsageError
 
 __all__ = [
     "MAX_WORLD",
+    "PROVISIONAL_SUFFIX",
     "CheckpointId",
     "FencingToken",
     "ReplicatedCheckpoint",
@@ -21,6 +22,9 @@ __all__ = [
 
 MAX_WORLD = 1 << 20
 """The maximum world size. A larger value is treated as an error."""
+
+PROVISIONAL_SUFFIX = b"nobranch".hex()
+"""The last 16 digits of the attempt ID of a provisional epoch; see `baftd.checkpoint.model.history`."""
 
 _JOB = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 _INCARNATION = re.compile(r"[0-9a-f]{32}")
@@ -79,6 +83,11 @@ class FencingToken:
         if self.epoch < 1:
             raise UsageError(f"invalid epoch: expected at least 1, got {self.epoch}")
         check_incarnation(self.incarnation)
+
+    @property
+    def is_provisional(self) -> bool:
+        """True if a daemon opened the epoch only to persist a checkpoint, and no rank will train in it."""
+        return self.incarnation.endswith(PROVISIONAL_SUFFIX)
 
 
 @dataclass(frozen=True, order=True)

@@ -1,8 +1,8 @@
 """Persisting a crashed job's newest restorable step after a node was lost with some of its shards.
 
 Only shards in slots can be written to the durable tier, so the step is first restored from replicas or parity, as by
-`baftd restore`. That opens an epoch and abandons the newer, incomplete steps, as restarting the job would. The restore
-lease is released before the write, so a restart never waits for storage.
+`baftd restore`. Its epoch is provisional and abandons nothing, so a restart still resumes from a newer step if the node
+returns with its memory. The restore lease is released before the write, so a restart never waits for storage.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import asyncio
 import secrets
 from collections.abc import Callable
 
-from baftd.checkpoint.model.ids import CheckpointId, FencingToken
+from baftd.checkpoint.model.ids import PROVISIONAL_SUFFIX, CheckpointId, FencingToken
 from baftd.checkpoint.recovery.planner import RestorePlan
 from baftd.daemon.durable.drain import newest_persistable
 from baftd.daemon.durable.persist import persist_newest
@@ -88,7 +88,7 @@ class ReplicaFlusher:
     async def _check_can_restore(
         self, job: LocalJob, survey: JobSurvey, plan: RestorePlan, newest: CheckpointId | None
     ) -> None:
-        """Raise `TryAgain` if a restore would fence running ranks, or abandon a step that is probably intact."""
+        """Raise `TryAgain` if a restore would fence running ranks, or if a newer step is probably intact."""
         if survey.live_trainers:
             raise TryAgain(f"{next(iter(survey.live_trainers))} is still running.")
         if survey.unreachable:
@@ -135,7 +135,7 @@ class ReplicaFlusher:
             await self._check_can_restore(job, survey, plan, newest_persistable(job))
             job.log.warning("crashed", step=plan.step, note="shards were lost; persisting the step from replicas")
             restored, plan, survey = await restorer.open_epoch(
-                job, secrets.token_hex(16), plan.world, chosen=(survey, plan)
+                job, secrets.token_hex(8) + PROVISIONAL_SUFFIX, plan.world, chosen=(survey, plan)
             )
         await restorer.load_shards(job, restored, plan, survey, world=None)
         return restored

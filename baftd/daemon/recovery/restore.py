@@ -393,9 +393,10 @@ class Restorer(Surveyor):
     async def _record_lineage(self, job: LocalJob, token: FencingToken, survey: JobSurvey, *, manual: bool) -> None:
         """Write the lineage tag to every store, unless the newest checkpoint is the right one to resume from anyway.
 
-        A manual restore always writes it, because it may undo the rollback that the present tag records.
+        A manual restore always writes it, because it may undo the rollback that the present tag records. A provisional
+        epoch leaves the lineage as it is.
         """
-        if not survey.inventories:
+        if not survey.inventories or token.is_provisional:
             return
         context = self._context
         history = await context.coordinator.history(job.name)

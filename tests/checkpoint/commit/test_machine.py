@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from baftd.checkpoint.commit.machine import CheckpointCommitted, CommitPolicy, JobCoordinator
 from baftd.checkpoint.model.history import BadSource, EpochConflict, History
-from baftd.checkpoint.model.ids import CheckpointId, FencingToken
+from baftd.checkpoint.model.ids import PROVISIONAL_SUFFIX, CheckpointId, FencingToken
 from baftd.checkpoint.model.metadata import (
     EpochMetadata,
     ShardAddress,
@@ -63,6 +63,26 @@ def test_what_is_beyond_the_branching_point_is_abandoned() -> None:
     assert found.is_abandoned(CheckpointId(1, 4))
     assert found.is_abandoned(CheckpointId(2, 6))
     assert not found.in_lineage(FencingToken(1, "f" * 32), 2)
+
+
+@pytest.mark.parametrize("parent", [(1, 5), (2, 6)])
+def test_a_provisional_epoch_abandons_nothing(parent):
+    found = history(None, (1, 5))
+    for epoch in (3, 4):
+        provisional = FencingToken(epoch, f"{epoch:016x}{PROVISIONAL_SUFFIX}")
+        found.open_epoch(provisional, world=2, parent=CheckpointId(*parent), expected=epoch - 1)
+    on_a_node = History()
+    on_a_node.overwrite(found.lineage)
+    for known in (found, on_a_node):
+        assert known.limits == {4: None, 3: None, 2: None, 1: 5}
+    found.open_epoch(token(5), world=2, parent=CheckpointId(2, 7), expected=4)
+    assert found.limits == {5: None, 2: 7, 1: 5}
+
+
+def test_a_provisional_epoch_keeps_its_parent_if_the_previous_epoch_is_unknown():
+    found = history(None)
+    found.merge([EpochMetadata(FencingToken(3, "0" * 16 + PROVISIONAL_SUFFIX), 2, CheckpointId(1, 5))])
+    assert found.limits == {3: None, 1: 5}
 
 
 def test_an_epoch_is_opened_by_compare_and_set() -> None:

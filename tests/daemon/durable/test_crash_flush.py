@@ -66,6 +66,23 @@ def test_job_restarts_during_the_flush(node_zygote):
         attempt.wait_committed(step + 3)
 
 
+def test_node_that_returns_after_its_lease_keeps_the_newer_step(node_zygote):
+    with Cluster(2, zygote=node_zygote, node_lease="2 s", copies_every="1 h") as cluster:
+        attempt = cluster.launch(NODES, steps=1_000_000, pause=0.02)
+        wait_until(lambda: cluster.committed("node-a", tier="peer") >= 1, "a replicated step")
+        replicated = cluster.committed("node-a", tier="peer")
+        newest = attempt.wait_committed(replicated + 3)
+        cluster["node-b"].daemon.kill()
+        attempt.kill()
+        wait_until(lambda: cluster.committed("node-a", tier="durable") == replicated, "the flush", timeout=45)
+        cluster["node-b"].daemon.start()
+        attempt = cluster.launch(NODES, steps=1_000_000, pause=0.02)
+        step = attempt.resumed()
+        assert step >= newest
+        assert attempt.source == "memory"
+        attempt.wait_committed(step + 3)
+
+
 def test_step_on_a_stopped_node_is_not_abandoned(node_zygote):
     """The stopped node keeps its memory, so `baftd stop` warns instead, with commands that work."""
     with Cluster(2, zygote=node_zygote, node_lease="2 s", copies_every="1 h") as cluster:
