@@ -170,15 +170,14 @@ prepare_mindspore() {
     fi
 }
 
-# prepare_frameworks [NAMES...]: install the lists in scripts/frameworks into .venv/frameworks/NAME, without
-# dependencies. Tests put that directory first on the path. These frameworks conflict with .venv, or change how other
-# libraries behave.
+# prepare_frameworks LISTS...: install each list NAME.txt into .venv/frameworks/NAME, without dependencies. Tests put
+# that directory first on the path. These frameworks conflict with .venv, or change how other libraries behave.
 prepare_frameworks() {
     local list name target
-    for list in scripts/frameworks/*.txt; do
+    for list in "$@"; do
         name=$(basename "$list" .txt)
         target=.venv/frameworks/$name
-        if [ $# -gt 0 ] && [[ " $* " != *" $name "* ]] || cmp -s "$list" "$target/.installed"; then
+        if cmp -s "$list" "$target/.installed"; then
             continue
         fi
         say "installing $name into $target"

@@ -20,7 +20,10 @@ prepare_devices
 prepare_prometheus
 prepare_browser
 prepare_mindspore
-prepare_frameworks
+prepare_frameworks scripts/frameworks/*.txt
+if [[ " $* " == *" --full "* ]]; then
+    prepare_frameworks scripts/frameworks/full/*.txt
+fi
 
 if [ "${1:-}" = "--prepare" ]; then
     exit 0
@@ -29,4 +32,6 @@ fi
 workers=$(($(nproc) < 8 ? $(nproc) : 8))
 # Idle OpenMP threads would spin on the cores that the other workers need.
 export OMP_NUM_THREADS=${OMP_NUM_THREADS:-1}
+# The tests start thousands of processes. Without a bytecode cache, each would compile the project again.
+unset PYTHONDONTWRITEBYTECODE
 exec .venv/bin/python -m pytest --numprocesses "$workers" --dist loadfile --max-worker-restart 0 "$@"
