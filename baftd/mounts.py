@@ -13,7 +13,7 @@ from functools import lru_cache
 
 from baftd.errors import Degraded
 
-__all__ = ["Mount", "PathChanged", "mount_of", "mount_table"]
+__all__ = ["DependencyChanged", "Mount", "mount_of", "mount_table"]
 
 
 @dataclass(frozen=True)
@@ -37,8 +37,8 @@ class Mount:
         return (self.point, self.fs_type) == (old.point, old.fs_type) and not old.exists()
 
 
-class PathChanged(Degraded):
-    """A path no longer leads to what the daemon was using.
+class DependencyChanged(Degraded):
+    """A path or an address no longer leads to what the daemon was using.
 
     Attributes:
         kind: The kind of host fault, such as "missing" or "replaced".
@@ -51,7 +51,7 @@ class PathChanged(Degraded):
         self.state = state
 
     @classmethod
-    def of(cls, old: Mount, new: Mount, *, path: str = "the directory") -> PathChanged:
+    def of(cls, old: Mount, new: Mount, *, path: str = "the directory") -> DependencyChanged:
         """Return the error for a path that led to the mount `old` and now leads to `new`."""
         accept = "or restart the daemon if the change is intended."
         if old.exists():

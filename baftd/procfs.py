@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 
-__all__ = ["SHIM_TITLE", "file_id", "pid_namespace", "start_time", "stat_fields"]
+__all__ = ["SHIM_TITLE", "file_id", "leads_to", "pid_namespace", "start_time", "stat_fields"]
 
 SHIM_TITLE = b"baft-shim"
 """Process name of the ancestor of every command that `baftd run` or `baftd check` starts."""
@@ -17,6 +17,12 @@ def file_id(path: str | os.PathLike[str]) -> str:
     except (FileNotFoundError, NotADirectoryError):
         return ""
     return f"{found.st_dev}:{found.st_ino}"
+
+
+def leads_to(path: str | os.PathLike[str], fd: int) -> bool:
+    """Return whether `path` still leads to the open file `fd`."""
+    found = os.fstat(fd)
+    return file_id(path) == f"{found.st_dev}:{found.st_ino}"
 
 
 def pid_namespace() -> int:

@@ -33,6 +33,7 @@ from baftd.memory.header import (
     pack_state,
     unpack_state,
 )
+from baftd.procfs import leads_to
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -176,10 +177,7 @@ class SlotFile:
 
     def is_linked(self) -> bool:
         """Return whether `path` still leads to this file."""
-        try:
-            return os.path.samestat(os.stat(self.path), os.fstat(self.fd))
-        except (FileNotFoundError, NotADirectoryError):
-            return False
+        return leads_to(self.path, self.fd)
 
     def duplicate(self) -> SlotFile:
         """Return another handle of the same file, which works even if it has been deleted."""

@@ -9,6 +9,7 @@ import os
 from pathlib import Path
 
 from baftd.errors import TryAgain, UsageError
+from baftd.procfs import leads_to
 
 __all__ = ["DaemonLock"]
 
@@ -56,10 +57,7 @@ class DaemonLock:
 
     def is_in_place(self) -> bool:
         """Return whether `path` still leads to the locked file."""
-        try:
-            return os.path.samestat(os.stat(self.path), os.fstat(self._fd))
-        except FileNotFoundError:
-            return False
+        return leads_to(self.path, self._fd)
 
     def release(self) -> None:
         """Release the lock and leave the file empty."""

@@ -21,7 +21,7 @@ from baftd.memory.arena import ArenaRoot
 from baftd.memory.budget import MemoryBudget
 from baftd.memory.preflight import MEMORY_FILE_SYSTEMS
 from baftd.memory.slot_file import SlotFile
-from baftd.mounts import PathChanged, mount_of
+from baftd.mounts import DependencyChanged, mount_of
 from baftd.procfs import file_id
 from baftd.settings import Settings
 from baftd.telemetry import get_logger
@@ -63,14 +63,14 @@ class ArenaCheck:
         self._directory = file_id(root.shm_dir)
 
     async def __call__(self) -> None:
-        """Raise `PathChanged` or `OSError` if the arena is not usable."""
+        """Raise `DependencyChanged` or `OSError` if the arena is not usable."""
         lost = [job.name for job in self._jobs.values() if not _is_intact(job)]
         if file_id(self._root.shm_dir) != self._directory:
             self._follow_path()
         probe_write(self._root.path if self._root.check() else self._root.shm_dir)
         if lost:
             self._restart()
-            raise PathChanged("missing", "was emptied", hint="The daemon is rebuilding it.")
+            raise DependencyChanged("missing", "was emptied", hint="The daemon is rebuilding it.")
 
     def _follow_path(self) -> None:
         """Accept another directory at the path, unless the tmpfs is unmounted, or covered while it holds a job."""
@@ -78,7 +78,7 @@ class ArenaCheck:
         was_bare = self._mount.fs_type not in MEMORY_FILE_SYSTEMS  # the daemon started before the tmpfs was mounted
         may_cover = (was_bare or not self._jobs) and mount.fs_type in MEMORY_FILE_SYSTEMS and self._mount.exists()
         if mount != self._mount and not mount.replaces(self._mount) and not may_cover:
-            raise PathChanged.of(self._mount, mount)
+            raise DependencyChanged.of(self._mount, mount)
         os.makedirs(self._root.shm_dir, exist_ok=True)
         self._mount, self._directory = mount, file_id(self._root.shm_dir)
 

@@ -10,14 +10,14 @@ import msgspec
 
 from baftd.checkpoint.model.membership import NodeInfo, running_nodes
 from baftd.daemon.durable.persist import persist_newest
-from baftd.daemon.host.watcher import BlockingProbe
+from baftd.daemon.host.watcher import BlockingProbe, registry_interval
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.state_store import StateStore
 from baftd.deadline import probe_write
 from baftd.display import join_limited
 from baftd.errors import Unreachable
-from baftd.mounts import PathChanged
+from baftd.mounts import DependencyChanged
 from baftd.storage.filesystem.store_id import StoreGuard
 from baftd.telemetry import get_logger
 
@@ -69,6 +69,7 @@ class DirectoryCheck:
         self._registered = registered
         self._restart = restart
         self._nodes: Sequence[NodeInfo] = ()
+        self._read_nodes_at = 0.0
         self._recreated = guard.recreated
 
     async def __call__(self) -> None:
@@ -89,7 +90,7 @@ class DirectoryCheck:
             context.log.warning("durable_dir_changed", path=guard.root, store=guard.store)
             self._restart()
         if lacking := _unshared(self._nodes):
-            raise PathChanged(
+            raise DependencyChanged(
                 "unshared",
                 f"is shared by other nodes, but leads to a different directory on {join_limited(lacking)}",
                 hint="Mount the shared file system there. If that directory is local on purpose, give it another path.",
@@ -106,9 +107,10 @@ class DirectoryCheck:
         """Update the list of the nodes that have this `durable_dir`."""
         context = self._context
         coordinator = context.coordinator
-        if coordinator.is_multi_node and coordinator.health().reachable:
+        if coordinator.is_multi_node and coordinator.health().reachable and context.clock() >= self._read_nodes_at:
             with contextlib.suppress(Unreachable):  # that is Redis's fault, and the last list serves
                 nodes = running_nodes(await coordinator.nodes())
+                self._read_nodes_at = context.clock() + registry_interval(len(nodes))
                 self._nodes = [node for node in nodes if node.store and node.durable_dir == self._guard.root]
                 self._guard.peer_stores = {node.store for node in self._nodes if node.name != context.node}
 

@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 
+from baftd.daemon.host.watcher import registry_interval
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.display import join_limited
 from baftd.errors import BaftError, Unreachable
-from baftd.mounts import PathChanged
+from baftd.mounts import DependencyChanged
 from baftd.wire.messages.nodes import CapacityReply, CapacityRequest
 
 __all__ = ["RedisCheck"]
@@ -16,7 +17,7 @@ __all__ = ["RedisCheck"]
 GRACE = 3.0
 """Seconds without Redis that are not a fault yet."""
 ASK_INTERVAL = 4.0
-"""Seconds between requests to the nodes whose leases have expired."""
+"""Seconds between requests to the nodes whose leases have expired, in a small cluster."""
 ASK_DURATION = 600.0
 """Seconds after which a node that has never answered them is left alone."""
 MAX_ASKED = 8
@@ -28,12 +29,13 @@ class RedisCheck:
     def __init__(self, context: DaemonContext) -> None:
         self._context = context
         self._working_since = self._checked_at = context.clock()
+        self._interval = ASK_INTERVAL
         self._ask_at = context.clock() + ASK_INTERVAL
         self._elsewhere: dict[str, float] = {}
         """When each node was last found to use another Redis."""
 
     async def __call__(self) -> None:
-        """Raise `PathChanged` if Redis is unavailable, or is not that of another node."""
+        """Raise `DependencyChanged` if Redis is unavailable, or is not that of another node."""
         context = self._context
         health, now = context.coordinator.health(), context.clock()
         if not self._is_renewing(now):
@@ -41,13 +43,13 @@ class RedisCheck:
         self._checked_at = now
         if not health.reachable:
             if health.away >= GRACE:
-                raise PathChanged(health.kind, f"is unavailable: {health.why.rstrip('.')}", hint=health.hint)
+                raise DependencyChanged(health.kind, f"is unavailable: {health.why.rstrip('.')}", hint=health.hint)
         elif now >= self._ask_at:
-            self._ask_at = now + ASK_INTERVAL
+            self._ask_at = now + self._interval
             context.tasks.start(self._ask_expired_nodes(), "check of expired leases")
-        self._elsewhere = {node: at for node, at in self._elsewhere.items() if now - at < 2.5 * ASK_INTERVAL}
+        self._elsewhere = {node: at for node, at in self._elsewhere.items() if now - at < 2.5 * self._interval}
         if self._elsewhere:
-            raise PathChanged(
+            raise DependencyChanged(
                 "unshared",
                 f"is not shared with {join_limited(sorted(self._elsewhere))}, which reaches another server or database",
                 hint="Give all nodes the same `redis` setting, and check where its address leads on each.",
@@ -68,6 +70,7 @@ class RedisCheck:
     async def _ask_expired_nodes(self) -> None:
         with contextlib.suppress(Unreachable):  # the next check reports that
             leases = sorted(await self._context.coordinator.nodes(), key=lambda lease: lease.silent)
+            self._interval = max(ASK_INTERVAL, registry_interval(len(leases)))
             names = [
                 lease.info.name
                 for lease in leases

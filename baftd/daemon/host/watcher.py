@@ -17,10 +17,10 @@ from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.faults import Dependency
 from baftd.deadline import HUNG_TIMEOUT, start_call
 from baftd.errors import BaftError, Degraded, TryAgain
-from baftd.mounts import Mount, PathChanged, mount_table
+from baftd.mounts import DependencyChanged, Mount, mount_table
 from baftd.wire.messages import HostFault
 
-__all__ = ["BlockingProbe", "Check", "HostWatcher", "classify", "fault_error"]
+__all__ = ["BlockingProbe", "Check", "HostWatcher", "classify", "fault_error", "registry_interval"]
 
 _FULL = ("full", "Free space there.")
 _DENIED = ("read_only", "Give the daemon's user access to it.")
@@ -48,11 +48,11 @@ _EFFECTS: dict[Dependency, str] = {
 def classify(dependency: Dependency, place: str, error: BaftError | OSError, *, with_effect: bool = True) -> HostFault:
     """Describe the error with which a dependency failed. `place` names it, as in "state_dir /var/lib/baftd"."""
     cause: BaseException | None = error
-    while cause is not None and not isinstance(cause, OSError | PathChanged):
+    while cause is not None and not isinstance(cause, OSError | DependencyChanged):
         cause = cause.__cause__
     if isinstance(error, TryAgain):  # another daemon holds the lock
         kind, state, hint = "shared", f"is in use: {error.message}", "Stop one of the two daemons."
-    elif isinstance(cause, PathChanged):
+    elif isinstance(cause, DependencyChanged):
         kind, state, hint = cause.kind, f"{cause.state}.", cause.hint
     elif isinstance(cause, OSError) and (cause is error or cause.errno is not None):
         kind, hint = _CAUSES.get(cause.errno, _OTHER)
@@ -146,3 +146,12 @@ class HostWatcher:
                 why = f"{fault.message} {fault.hint}"
                 context.log.warning("host_fault", dependency=fault.dependency, kind=fault.kind, why=why)
         return fault
+
+
+def registry_interval(nodes: int) -> float:
+    """Return the fewest seconds between a check's reads of the node registry.
+
+    Every node reads all entries, so a fixed interval would make the load on Redis grow with the square of the cluster.
+    The upper bound still lets a fault be reported within 30 s.
+    """
+    return min(nodes / 40, 15.0)

@@ -23,7 +23,7 @@ from baftd.coordination.files import OpenedLog
 from baftd.daemon.runtime.state_files import JournalFiles
 from baftd.deadline import HUNG_TIMEOUT, call_with_deadline
 from baftd.memory.journal import FileOps, is_worth_rewriting, parse_journal
-from baftd.mounts import Mount, PathChanged, mount_of
+from baftd.mounts import DependencyChanged, Mount, mount_of
 from baftd.telemetry import get_logger
 
 __all__ = ["IDENTITY_FILE", "StateAppeared", "StateStore"]
@@ -37,7 +37,7 @@ _NODE_FILES = (IDENTITY_FILE, ".activity.json", ".durable.json", ".memory.json")
 _JOB_FILES = ("coordinator.json", "history", "manifest")
 
 
-class StateAppeared(PathChanged):
+class StateAppeared(DependencyChanged):
     """A file system with this node's state was mounted over the directory that the daemon started with."""
 
 
@@ -126,7 +126,7 @@ class StateStore:
         return not self._blocked_for
 
     def check(self) -> None:
-        """Raise `PathChanged` or `OSError` if the directory is not in place or a write has failed. Blocks."""
+        """Raise `DependencyChanged` or `OSError` if the directory is not in place or a write has failed. Blocks."""
         self._check_place()
         if self._blocked_for > 2 * HUNG_TIMEOUT:
             raise TimeoutError(errno.ETIMEDOUT, os.strerror(errno.ETIMEDOUT))
@@ -230,7 +230,7 @@ class StateStore:
             return None
 
         if not self._is_broken:
-            with contextlib.suppress(OSError, PathChanged):  # `check` reports it, and memory has a copy
+            with contextlib.suppress(OSError, DependencyChanged):  # `check` reports it, and memory has a copy
                 return call_with_deadline(self.path, run, DISK_TIMEOUT)
         return None
 
@@ -255,7 +255,7 @@ class StateStore:
                 self._directories = found
 
     def _check_place(self) -> None:
-        """Raise `PathChanged` unless the path leads to this node's directory. Write it again if it was deleted."""
+        """Raise `DependencyChanged` unless the path leads to this node's directory. Rebuild it if it was deleted."""
         path = self.path / IDENTITY_FILE
         expected = self._identity
         found, mount = self._disk.read(path), mount_of(self.path)
@@ -271,11 +271,11 @@ class StateStore:
         assert self._mount is not None
         node = _node_in(found)
         if node is not None and node != _node_in(own):
-            raise PathChanged("shared", f"is also used by node {node}", hint="Give each node its own state_dir.")
+            raise DependencyChanged("shared", f"is also used by node {node}", hint="Give each node its own state_dir.")
         if mount != self._mount and not mount.replaces(self._mount):
             if node is not None and self._mount.exists():
                 raise StateAppeared("replaced", f"now leads to {mount}, which has this node's state")
-            raise PathChanged.of(self._mount, mount)
+            raise DependencyChanged.of(self._mount, mount)
         if node is None:
             self._log.warning("state_dir_emptied", path=self.path, note="writing it again from memory")
             self._identity = None
@@ -333,7 +333,7 @@ class StateStore:
         self._writing_since = time.monotonic()
         try:
             self._check_place()
-        except (OSError, PathChanged) as error:
+        except (OSError, DependencyChanged) as error:
             return error
         for path in paths:
             self._writing_since = time.monotonic()

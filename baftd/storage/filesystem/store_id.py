@@ -15,7 +15,7 @@ from collections.abc import Callable, Collection
 from typing import Literal
 
 from baftd.errors import FormatError
-from baftd.mounts import Mount, PathChanged, mount_of, mount_table
+from baftd.mounts import DependencyChanged, Mount, mount_of, mount_table
 from baftd.storage.base.manifests import StoreIdRecord
 from baftd.storage.base.os_errors import translating_os_errors
 from baftd.storage.base.paths import WriterIdentity
@@ -79,7 +79,7 @@ class StoreGuard:
         A read works without an ID, since the directory may be read-only or deleted on purpose.
 
         Raises:
-            PathChanged: The path leads somewhere else now.
+            DependencyChanged: The path leads somewhere else now.
             BaftError: The ID cannot be read or created.
         """
         with translating_os_errors("reading the durable directory's ID", self.root):
@@ -98,25 +98,27 @@ class StoreGuard:
         return self.store
 
     def _check_change(self, found: str, mount: Mount, access: str) -> None:
-        """Raise `PathChanged` unless the directory with the ID `found`, or without one, may be used."""
+        """Raise `DependencyChanged` unless the directory with the ID `found`, or without one, may be used."""
         if not self.store or found in self.peer_stores:
             return
         if mount.point != self.mount_point and all(one.point != self.mount_point for one in mount_table()):
             state = f"is not mounted: nothing is mounted at {self.mount_point}, so the path leads to {mount}"
-            raise PathChanged("missing", state, hint=f"Mount it again. {self._reset_hint}".strip(), path=self.root)
+            raise DependencyChanged(
+                "missing", state, hint=f"Mount it again. {self._reset_hint}".strip(), path=self.root
+            )
         if self._mount is None:  # the daemon was restarted, which accepts any other change
             return
         if found:
             if self._is_training():
                 hint = "Put the original back, or restart the daemon if the change is intended."
-                raise PathChanged("replaced", "now leads to a different directory", hint=hint, path=self.root)
+                raise DependencyChanged("replaced", "now leads to a different directory", hint=hint, path=self.root)
             return
         if mount != self._mount:
-            raise PathChanged.of(self._mount, mount, path=self.root)
+            raise DependencyChanged.of(self._mount, mount, path=self.root)
         if self._missing_since is None:
             self._missing_since = self._clock()
         if self._clock() - self._missing_since < RECREATE_DELAY and (access == "probe" or self._is_training()):
-            raise PathChanged(
+            raise DependencyChanged(
                 "missing",
                 f"was removed or emptied (it has no {STORE_ID_FILE})",
                 hint=f"Put it back, or the daemon creates it again: within {RECREATE_DELAY:g} s, or when a job starts.",

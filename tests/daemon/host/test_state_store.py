@@ -3,14 +3,17 @@
 import errno
 import os
 import threading
+from pathlib import Path
 
 import pytest
 
+from baftd.daemon.host.arena import check_still_mounted, record_mount
 from baftd.daemon.host.durable import load_guard
 from baftd.daemon.runtime import state_store
 from baftd.daemon.runtime.state_store import StateStore
+from baftd.errors import Degraded
 from baftd.memory.journal import FileOps, read_journal
-from baftd.mounts import PathChanged
+from baftd.mounts import DependencyChanged
 from scripts.harness.daemon import wait_until
 
 
@@ -86,7 +89,7 @@ def test_nothing_is_written_to_the_directory_of_another_node(store):
     wait_until((store.path / "node.json").exists, "the identity is written")
     (store.path / "node.json").write_text('{"node": "b"}')
     store.replace(store.path / "gpt/coordinator.json", b"{}")
-    with pytest.raises(PathChanged, match="is also used by node b"):
+    with pytest.raises(DependencyChanged, match="is also used by node b"):
         store.check()
     assert not (store.path / "gpt").exists()
 
@@ -97,6 +100,16 @@ def test_version_1_of_the_durable_record_detects_a_missing_mount(store, tmp_path
     store.put(store.path / ".durable.json", record.encode())
     guard = load_guard(str(durable), "a", store, lambda: False)
     for access in ("read", "write", "probe"):
-        with pytest.raises(PathChanged, match=r"is not mounted.*delete .*\.durable\.json"):
+        with pytest.raises(DependencyChanged, match=r"is not mounted.*delete .*\.durable\.json"):
             guard.check(access=access)
     assert not durable.exists()
+
+
+def test_version_1_of_the_memory_record_detects_a_missing_tmpfs(store):
+    record_mount(Path("/dev/shm"), store)
+    assert store.cached(store.path / ".memory.json") == b'{"version": 1, "path": "/dev/shm"}'
+    check_still_mounted(Path("/dev/shm"), store)
+    check_still_mounted(Path("/proc"), store)  # a path that was never recorded
+    store.put(store.path / ".memory.json", b'{"version": 1, "path": "/proc"}')
+    with pytest.raises(Degraded, match=r"is not mounted.*delete .*\.memory\.json"):
+        check_still_mounted(Path("/proc"), store)
