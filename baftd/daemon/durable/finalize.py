@@ -73,8 +73,8 @@ class CheckpointFinalizer:
         checkpoint = CheckpointId(origin.epoch, message.step)
         if mark := history.divergence(checkpoint):
             tag = divergence_tag(checkpoint, mark, time.time())
-            await self._context.workers.finalize(self._tier.put_tag, message.job, tag)
-        await self._context.workers.finalize(
+            await self._context.workers.durable_metadata(self._tier.put_tag, message.job, tag)
+        await self._context.workers.durable_metadata(
             lambda: self._tier.commit(
                 message.job,
                 checkpoint,

@@ -31,7 +31,7 @@ async def expired_checkpoints(
     in_use: Collection[CheckpointId],
 ) -> list[CheckpointId]:
     """Return the checkpoints of `found` to delete, and start the grace period of newly abandoned ones."""
-    settings, run, now = context.settings, context.workers.durable, time.time()
+    settings, run, now = context.settings, context.workers.durable_metadata, time.time()
     tags = await run(tier.tags, job)
     abandoned_at = {(tag.checkpoint, tag.detail): tag.created for tag in tags if tag.kind == ABANDONED}
     keep = {*in_use, *(tag.checkpoint for tag in tags if tag.kind == PIN)}

@@ -306,7 +306,7 @@ class DurableWriter:
     async def _delete_partial(self, job: LocalJob, checkpoint: CheckpointId) -> None:
         """Delete a checkpoint that other directories did not finalize, so that retention does not count on it."""
         self._partially_finalized.pop(job.name, None)
-        await self._context.workers.durable(self._tier.delete, job.name, checkpoint)
+        await self._context.workers.durable_metadata(self._tier.delete, job.name, checkpoint)
 
     def _record_failure(self, job: LocalJob, rank: int | None, checkpoint: CheckpointId, error: BaftError) -> None:
         self._aborted[job.name] = checkpoint
@@ -415,8 +415,8 @@ class DurableWriter:
             return
         workers = self._context.workers
         if self._is_shared:  # a lost node's leftovers would otherwise keep their checkpoint forever
-            await workers.durable(self._tier.sweep, job.name)
-        found = await workers.durable(lambda: list(self._tier.list(job.name)))
+            await workers.durable_metadata(self._tier.sweep, job.name)
+        found = await workers.durable_metadata(lambda: list(self._tier.list(job.name)))
         in_use = [*event.pinned, *(checkpoint for name, checkpoint, _ in self._running if name == job.name)]
         expired = await expired_checkpoints(
             self._context, self._tier, job.name, job.machine.history, found, in_use=in_use
@@ -427,7 +427,7 @@ class DurableWriter:
             ):  # A restore may select it; the next pass decides again.
                 return
             try:
-                freed = await workers.durable(
+                freed = await workers.durable_metadata(
                     lambda checkpoint=checkpoint: self._tier.delete(job.name, checkpoint, token=token)
                 )
             except TryAgain as busy:  # it is being read; the next pass retries

@@ -158,14 +158,14 @@ class WorkerPools:
 
         return await self._submit(self._device_pool, run)
 
-    async def durable(self, work: Callable[..., T], *args: Any, throttle: ThrottledWork | None = None) -> T:
-        """Run `work(*args)`, a durable write, in a low-priority thread. If given, `throttle` controls the priority."""
+    async def durable(self, work: Callable[..., T], *args: Any, throttle: ThrottledWork) -> T:
+        """Run `work(*args)`, a durable write, in a thread whose priority `throttle` controls."""
         return await self._run_lowered(self._durable, work, *args, throttle=throttle)
 
-    async def finalize(self, work: Callable[..., T], *args: Any) -> T:
-        """Run `work(*args)`, which finalizes a durable checkpoint, at the daemon's priority.
+    async def durable_metadata(self, work: Callable[..., T], *args: Any) -> T:
+        """Run `work(*args)`, which finalizes, lists or deletes durable checkpoints, at the daemon's priority.
 
-        It is short and awaited.
+        It needs little CPU time. At low priority on a busy host, it would hold the threads that urgent writes need.
         """
         return await self._run(self._durable, self.priorities.restore, work, *args)
 

@@ -252,13 +252,25 @@ def test_the_end_of_the_daemon_lets_all_go(workers: WorkerPools) -> None:
         return False
 
     async def story() -> bool:
-        task = asyncio.ensure_future(workers.durable(paced))
+        task = asyncio.ensure_future(workers.background(paced))
         assert await asyncio.to_thread(begun.wait, 10)
         workers.stop()
         return await asyncio.wait_for(task, 20)
 
     assert asyncio.run(story())
     assert workers.create_work("digest", 1, within=100.0).is_expedited, "what begins then is not held back either"
+
+
+def test_retention_does_not_inherit_the_low_priority_of_writes(workers):
+    if "raise" in workers.priorities.denied:
+        pytest.skip("this user cannot raise a thread's priority")
+
+    async def policies():
+        with workers.create_work("durable", 100 * THROTTLE_QUANTUM, within=10_000.0) as work:
+            write = await workers.durable(os.sched_getscheduler, 0, throttle=work)
+        return write, await workers.durable_metadata(os.sched_getscheduler, 0)
+
+    assert asyncio.run(policies()) == (os.SCHED_IDLE, os.sched_getscheduler(0))
 
 
 def test_the_hard_limit_holds_for_raised_work_too() -> None:
