@@ -14,6 +14,14 @@ from baftd.check.trace import Trace
 __all__ = ["Cause", "Verdict", "format_names", "format_warning", "judge", "needs_control_run"]
 
 _UNSAVED_EVENTS = ("unsaved_state", "scheduler_not_saved")
+"""Warnings about state that training has been seen to change."""
+_EVENT_CAUSES = {
+    "state_not_saved": "unsaved_state",
+    "dataloader_inexact": "data_position",
+    "dataloader_not_resumable": "data_position",
+    "rng_used_after_step": "rng",
+}
+"""Warnings that are often harmless, and the kind of cause that they are if the runs differ."""
 _MAX_NAMES = 4
 
 _VALUE_CAUSES = (
@@ -119,7 +127,10 @@ def judge(
     verdict = _with_comparison(verdict, comparison)
     causes = [Cause("restart_failed", failure)] if failure else _other_length(reference, restarted, comparison)
     if comparison.first is not None:
-        causes += [*unsaved, *_value_causes(comparison.first)] or [Cause("outside_checkpoint", _OUTSIDE_CHECKPOINT)]
+        warned = {format_warning(each): _EVENT_CAUSES[each.event] for each in logged if each.event in _EVENT_CAUSES}
+        likely = [*unsaved, *(Cause(kind, text) for text, kind in warned.items()), *_value_causes(comparison.first)]
+        causes += likely or [Cause("outside_checkpoint", _OUTSIDE_CHECKPOINT)]
+        verdict = replace(verdict, warnings=[text for text in verdict.warnings if text not in warned])
     if causes:
         return replace(verdict, causes=causes)
     if verdict.not_compared_tensors:
@@ -184,12 +195,17 @@ def _value_causes(difference: Difference) -> list[Cause]:
     """Explain the values that differ first. Those that differ later are usually consequences."""
     names, causes = [value.name for value in difference.values], []
     for kind, pattern, text in _VALUE_CAUSES:
-        matching = [name for name in names if pattern.search(name.lower())]
+        matching = [name for name in names if pattern.search(_identifiers(name))]
         names = [name for name in names if name not in matching]
         # Next to wrong tensors, a loss or a metric is a consequence too.
         if matching and not (kind == "saved_value" and difference.tensors):
             causes.append(Cause(kind, text.format(names=format_names(matching))))
     return causes
+
+
+def _identifiers(path: str) -> str:
+    """Return the parts of a path that are names in code. A key such as `Callback{'every_n_epochs': 1}` is data."""
+    return " ".join(part for part in re.sub(r"\[.*?\]", "", path.lower()).split(".") if part.isidentifier())
 
 
 def format_names(names: Iterable[str]) -> str:

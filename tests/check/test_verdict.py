@@ -69,6 +69,7 @@ def test_the_rank_whose_values_differ_is_reported() -> None:
         ("rng.generators.noise", "rng"),
         ("optimizers[0].groups[0].lr", "schedule"),
         ("extra.metadata.already", "outside_checkpoint"),
+        ("callbacks.Saver{'every_n_epochs': 1}.best", "outside_checkpoint"),
     ],
 )
 def test_values_name_the_cause(name: str, kind: str) -> None:
@@ -98,13 +99,25 @@ def test_a_control_run_reveals_late_nondeterminism_but_excuses_nothing_earlier()
     assert verdict(since(5, W="x"), control=since(6, W="y")).result == "mismatch"
 
 
-def test_a_constant_that_differs_between_runs_must_keep_its_saved_value() -> None:
+def test_a_constant_that_differs_between_runs_is_compared_with_its_saved_value() -> None:
     def unseeded(step: int, rank: int) -> dict[str, str]:
         return {"lr": "0.5"}
 
     found = verdict(unseeded, unseeded)
     assert (found.result, found.not_compared_values) == ("exact", [])
-    assert verdict(same, unseeded).result == "mismatch"
+    found = verdict(lambda step, rank: {"lr": "0.7"}, unseeded)  # a value of the process, like its PID
+    assert (found.result, found.not_compared_values) == ("exact", ["lr"])
+    runs = [trace(steps, lambda *_, text=text: {"F": text}, resumed=3) for steps, text in ((ALL, "a"), (BEFORE, "b"))]
+    assert judge(*runs, trace(AFTER, lambda *_: {"F": "c"}, resumed=3)).result == "mismatch"
+
+
+def test_a_warning_is_a_cause_only_if_the_runs_differ() -> None:
+    killed = trace(BEFORE)
+    killed.add(Logged("j", 0, "state_not_saved", {"reason": "a hook"}))
+    found = judge(trace(ALL), killed, trace(AFTER, resumed=3))
+    assert (found.result, found.causes, found.warnings) == ("exact", [], ["state_not_saved: a hook"])
+    found = judge(trace(ALL), killed, trace(AFTER, since(4, W="x"), resumed=3))
+    assert (kinds(found), found.causes[0].text, found.warnings) == (["unsaved_state"], "state_not_saved: a hook", [])
 
 
 def test_unsaved_state_is_a_cause_and_prevents_exact() -> None:
