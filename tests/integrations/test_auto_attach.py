@@ -268,6 +268,7 @@ def test_callback_that_attaches_is_left_alone(script: Any) -> None:
         pytest.param("lightning", {"fault": "state"}, "cannot save the Trainer's state", marks=full),
         pytest.param("lightning", {"fault": "describe", "world": 2}, "NotImplementedError: no description", marks=full),
         ("mindspore", {"fault": "attach"}, "rank"),
+        pytest.param("transformers", {"fault": "attach"}, "but not set_extra_state()", marks=full),
         pytest.param("transformers", {"trainer": "custom_loop"}, "replaces Trainer's training loop", marks=full),
     ],
 )

@@ -23,14 +23,19 @@ RARELY = {"BAFTD_INTERVAL": "1000 steps"}
 
 
 @pytest.fixture(scope="module", params=VERSIONS)
-def zygote(request: pytest.FixtureRequest) -> Iterator[Zygote]:
-    with Zygote(PROGRAM, path=version_path(request.param)) as server:
+def version(request: pytest.FixtureRequest) -> str:
+    return str(request.param)
+
+
+@pytest.fixture(scope="module")
+def zygote(version: str) -> Iterator[Zygote]:
+    with Zygote(PROGRAM, path=version_path(version)) as server:
         yield server
 
 
 @pytest.fixture
-def trainers(zygote: Zygote, daemon: Daemon) -> Trainers:
-    return Trainers(Jobs(zygote, PROGRAM, daemon.dirs))
+def trainers(zygote: Zygote, daemon: Daemon, version: str) -> Trainers:
+    return Trainers(Jobs(zygote, PROGRAM, daemon.dirs), version)
 
 
 def test_resumes_in_the_middle_and_at_the_end_of_an_epoch(trainers: Trainers) -> None:
@@ -134,6 +139,19 @@ def test_resumes_a_subclass_with_peft_whose_optimizer_swaps_weights(trainers: Tr
     again = trainers.run(**config).check()
     assert "no steps remain" in again.output
     assert again.reports[0]["result"] == trainers.reference(**config)
+
+
+@pytest.mark.parametrize("world", [1, pytest.param(2, marks=FULL)])
+def test_saves_what_a_subclass_adds_and_only_the_models_that_change(trainers: Trainers, world: int) -> None:
+    run = trainers.check_resume([1, 6], trainer="distilling", world=world, samples=28 * world)
+    assert run.reports[0]["models"] == ["trainer.average"]
+    assert not any(event in run.output for event in ("unsaved_state", "state_not_loaded", "torn"))
+
+
+@pytest.mark.full
+def test_saves_a_model_in_extra(trainers: Trainers) -> None:
+    run = trainers.check_resume([6], trainer="distilling", enable={"teacher": True})
+    assert run.reports[0]["models"] == ["teacher", "trainer.average"]
 
 
 def test_completes_the_end_of_an_epoch(trainers: Trainers) -> None:

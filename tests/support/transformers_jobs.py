@@ -21,8 +21,9 @@ def version_path(version: str) -> list[Path]:
 
 
 class Trainers:
-    def __init__(self, jobs: Jobs) -> None:
+    def __init__(self, jobs: Jobs, version: str = "newest") -> None:
         self.jobs = jobs
+        self.version = version
         self.output = jobs.dirs.base / "output"
 
     def run(self, **config: Any) -> Run:
@@ -34,7 +35,7 @@ class Trainers:
     def references(self, **config: Any) -> Any:
         """Return each rank's result of an uninterrupted run without baftd."""
         config = {name: value for name, value in config.items() if name not in ("env", "enable")}
-        key = json.dumps(config, sort_keys=True)
+        key = json.dumps([self.version, config], sort_keys=True)
         if key not in _references:
             run = self.run(**config, job=None, output=f"reference-{len(_references)}").check()
             _references[key] = [report["result"] for report in run.reports]

@@ -125,6 +125,44 @@ class CustomLoopTrainer(Trainer):
         self.callback_handler.on_train_begin(args, self.state, self.control)
 
 
+class Warmup(TrainerCallback):
+    """Creates its state when training begins."""
+
+    def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        self.weight = 0.0
+
+    def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        self.weight += 0.1
+
+    def on_save(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        Path(args.output_dir, "weight").write_text(str(self.weight))
+
+
+class DistillingTrainer(Trainer):
+    """Has a frozen teacher, an average of the model that it updates before the forward pass, and its own state."""
+
+    def __init__(self, **kwargs: Any) -> None:
+        super().__init__(**kwargs)
+        self.frozen, self.average = (build_model().eval().requires_grad_(False) for _ in range(2))
+        self.warmup = Warmup()
+        self.add_callback(self.warmup)
+        self.baseline = 0.0
+
+    def compute_loss(self, model: Any, inputs: Any, **kwargs: Any) -> Any:
+        if self.state.global_step >= 2:
+            for average, param in zip(self.average.parameters(), self.model.parameters(), strict=True):
+                average.data.lerp_(param.data, 0.5)
+        outputs = model(**inputs)
+        self.baseline = 0.9 * self.baseline + 0.1 * outputs.loss.item()
+        target = self.frozen(**inputs).logits + self.average(**inputs).logits
+        return outputs.loss * self.baseline + self.warmup.weight * (outputs.logits - target).square().mean()
+
+    def _load_optimizer_and_scheduler(self, checkpoint: str | None) -> None:
+        super()._load_optimizer_and_scheduler(checkpoint)
+        if checkpoint is not None:
+            self.baseline = float(Path(checkpoint, "baseline").read_text())
+
+
 class Script(TrainerCallback):
     """Records the steps of this process and injects the events that the options ask for."""
 
@@ -134,6 +172,7 @@ class Script(TrainerCallback):
         self.starts: list[int] = []
         self.steps: list[int] = []
         self.pinned = ""
+        self.other_models: list[str] = []
 
     def _event(self, name: str, step: int) -> None:
         if self.config.get("kill") == step and self.config.get("kill_in", "step") == name:
@@ -157,6 +196,9 @@ class Script(TrainerCallback):
         if state.global_step == 1:
             values = random.Random(0)
             state.log_history += [{"x": values.randbytes(64).hex()} for _ in range(self.config.get("log_entries", 0))]
+        if self.baft is not None:
+            self.other_models = sorted(self.baft.checkpointer._state.models.extra_modules)
+        control.should_training_stop |= self.config.get("stop") == state.global_step
         control.should_epoch_stop = self.config.get("end_epoch") == state.global_step
         if self.baft is not None and self.config.get("interrupt") == state.global_step:
             self.baft.save(durable=False)
@@ -215,7 +257,10 @@ def build_trainer(config: dict[str, Any], script: Script) -> Any:
         model = peft.get_peft_model(
             model, peft.LoraConfig(r=2, target_modules=["c_attn"], lora_dropout=0.1, fan_in_fan_out=True)
         )
-    kinds = {"custom": CustomTrainer, "small_memory": SmallMemoryTrainer, "custom_loop": CustomLoopTrainer}
+    kinds = {
+        "custom": CustomTrainer, "small_memory": SmallMemoryTrainer, "custom_loop": CustomLoopTrainer,
+        "distilling": DistillingTrainer,
+    }  # fmt: skip
     collators = {"plain": plain_collate, "seeded": SeededCollator()}
     data = samples(config.get("samples", 28), config.get("data_seed", 1))
     trainer = kinds.get(config.get("trainer", ""), Trainer)(
@@ -229,7 +274,8 @@ def build_trainer(config: dict[str, Any], script: Script) -> Any:
     if config.get("scaler"):  # Accelerate creates a scaler only on an accelerator
         trainer.accelerator.scaler = torch.amp.GradScaler("cpu", init_scale=2.0**10, growth_interval=3)
     if config.get("job"):
-        script.baft = enable(trainer, job=config["job"], **config.get("enable", {}))
+        extra = {"extra": {"teacher": trainer.frozen}} if config.get("enable", {}).pop("teacher", False) else {}
+        script.baft = enable(trainer, job=config["job"], **config.get("enable", {}), **extra)
     trainer.add_callback(script)
     return trainer
 
@@ -266,4 +312,6 @@ def main() -> None:
     else:
         if torch.distributed.is_initialized():
             torch.distributed.barrier()
-        report(result=result, starts=script.starts, steps=script.steps, pinned=script.pinned)
+        report(
+            result=result, starts=script.starts, steps=script.steps, pinned=script.pinned, models=script.other_models
+        )

@@ -46,7 +46,8 @@ def enable(
     Args:
         trainer: A `transformers.Trainer` or an instance of a subclass.
         job: Name of the job. After a `train()` call has completed, the next uses `"<job>-train2"`, and so on.
-        extra: Other state to save, as in `baft_torch.attach()`. Names that start with "trainer." are reserved.
+        extra: Other state and further models to save, as in `baft_torch.attach()`. Names that start with "trainer."
+            are reserved. Modules in attributes of the trainer or of a callback are saved anyway once they change.
         replay_data: With data loader workers, reload the epoch's trained batches on resume, so that random transforms
             in the workers are reproduced. If False, skip them in the sampler, which is faster and keeps their order.
         fresh: Start from step 0, or from `resume_from_checkpoint`, even if the job has checkpoints.

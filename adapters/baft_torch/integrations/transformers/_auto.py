@@ -8,7 +8,7 @@ from typing import Any
 
 from transformers import Trainer
 
-from baft_client.adapter.auto_attach.training import Training, is_attached_by_script, refuse
+from baft_client.adapter.auto_attach.training import Training, is_attached_by_script
 from baft_torch.integrations._auto_attach import claim_job, describe_model, describe_optimizers
 from baft_torch.integrations.transformers._callback import BaftCallback
 from baft_torch.integrations.transformers._run import Options
@@ -30,6 +30,9 @@ class _AutoCallback(BaftCallback):
         self._training.on_step(is_last=state.global_step >= state.max_steps)
         super().on_step_end(args, state, control, **kwargs)
 
+    def _set_up(self, action: Callable[[], object], undo: Callable[[], object]) -> bool:
+        return self._training.set_up(_ENTRY_POINT, action, undo)
+
     def train_once(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Run a `train()` call that is already in progress, then remove the callback and its wrappers."""
         handler = self._trainer.callback_handler
@@ -48,9 +51,7 @@ def train(trainer: Any, original: Callable[..., Any], /, *args: Any, **kwargs: A
         return original(*args, **kwargs)
     if is_attached_by_script(_ENTRY_POINT, [trainer, *callbacks]):
         return original(*args, **kwargs)
-    if error := _find_unsupported(trainer, trial=args[1] if len(args) > 1 else kwargs.get("trial")):
-        refuse(_ENTRY_POINT, error)
-        return original(*args, **kwargs)
+    _check_supported(trainer, trial=args[1] if len(args) > 1 else kwargs.get("trial"))
 
     training = Training()
     claim_job(training, partial(_describe, trainer), trainer.args.device)
@@ -59,19 +60,15 @@ def train(trainer: Any, original: Callable[..., Any], /, *args: Any, **kwargs: A
     return result
 
 
-def _find_unsupported(trainer: Any, trial: Any) -> UsageError | None:
-    try:
-        check_trainer(trainer)
-        check_configuration(trainer, trial)
-    except UsageError as error:
-        return error
+def _check_supported(trainer: Any, trial: Any) -> None:
+    check_trainer(trainer)
+    check_configuration(trainer, trial)
     for kind in type(trainer).__mro__[: type(trainer).__mro__.index(Trainer)]:
         code = getattr(vars(kind).get("_inner_training_loop"), "__code__", None)
         if code is not None and "_inner_training_loop" not in code.co_names and not code.co_freevars:
-            return UsageError(
+            raise UsageError(
                 f"{kind.__name__} replaces Trainer's training loop.", hint="Use baft_torch.attach() in that loop."
             )
-    return None
 
 
 def _describe(trainer: Any) -> dict[str, Any]:

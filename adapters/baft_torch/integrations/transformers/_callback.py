@@ -75,7 +75,7 @@ class BaftCallback(TrainerCallback):  # type: ignore[misc]
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         """Refuse a training loop that bypassed the integration."""
-        if self._run is None or self._run.checkpointer is None:
+        if self._run is None or (self._run.checkpointer is None and not self._run.is_abandoned):
             raise UsageError(
                 f"{type(self._trainer).__name__} replaces Trainer's training loop, so baftd cannot resume it.",
                 hint="Call the inherited _inner_training_loop(), or use baft_torch.attach() in the custom loop.",
@@ -91,6 +91,10 @@ class BaftCallback(TrainerCallback):  # type: ignore[misc]
         """Start the step's snapshot if one is due."""
         assert self._run is not None
         self._run.end_step(control)
+
+    def _set_up(self, action: Callable[[], object], undo: Callable[[], object]) -> bool:
+        action()
+        return True
 
     def _train(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         if "resume_from_checkpoint" in kwargs:
@@ -129,8 +133,9 @@ class BaftCallback(TrainerCallback):  # type: ignore[misc]
         while True:
             fresh = self._fresh and self.job not in self._started_jobs
             self._run = TrainingRun(
-                self._trainer, self.job, self._options, fresh=fresh, unusable_request=self._unusable_request
-            )
+                self._trainer, self.job, self._options, self._set_up,
+                fresh=fresh, unusable_request=self._unusable_request,
+            )  # fmt: skip
             try:
                 result = self._run.execute(original, batch_size, **kwargs)
             except BatchSizeFoundError as found:

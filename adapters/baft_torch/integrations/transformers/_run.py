@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 from transformers.trainer_utils import has_length
@@ -18,8 +19,10 @@ import baft_torch
 from baft_torch._state.unwrap import unwrap_optimizers
 from baft_torch._util.patching import MethodHooks
 from baft_torch.integrations import deepspeed
+from baft_torch.integrations.transformers._additions import Additions
 from baft_torch.integrations.transformers._data import DataPosition
 from baft_torch.integrations.transformers._loop import loop_class
+from baft_torch.integrations.transformers._models import OtherModels, unwrap_engine
 from baft_torch.integrations.transformers._state import LoopState
 from baft_torch.integrations.transformers._support import check_loop_attributes
 from baftd.errors import BaftError, UsageError
@@ -28,6 +31,8 @@ from baftd.telemetry import get_logger
 __all__ = ["BatchSizeFoundError", "Options", "TrainingRun"]
 
 Method = Callable[..., Any]
+SetUp = Callable[[Callable[[], object], Callable[[], object]], bool]
+"""Called as `set_up(action, undo)`. It returns False if `action` failed and training should go on without baftd."""
 
 
 @dataclass(frozen=True)
@@ -51,10 +56,15 @@ class BatchSizeFoundError(Exception):
 class TrainingRun:
     """Attaches, resumes, steps and finishes a job from inside `Trainer._inner_training_loop`."""
 
-    def __init__(self, trainer: Any, job: str, options: Options, *, fresh: bool, unusable_request: str = "") -> None:
+    def __init__(
+        self, trainer: Any, job: str, options: Options, set_up: SetUp, *, fresh: bool, unusable_request: str = ""
+    ) -> None:
         """Prepare a run. `unusable_request` says why a requested Trainer checkpoint cannot be loaded, if so."""
         self.checkpointer: baft_torch.Checkpointer | None = None
+        self.is_abandoned = False
+        """True if the set-up failed and Trainer continues without baftd."""
         self._trainer = trainer
+        self._set_up = set_up
         self._job = job
         self._options = options
         self._fresh = fresh
@@ -67,6 +77,7 @@ class TrainingRun:
         self._session = ExitStack()
         self._overridden_args = ExitStack()
         self._resuming = False
+        self._lacks_other_models = False
         self._skips_epoch = False
         """True if the resumed epoch has no steps left."""
         self._epoch: int | None = None
@@ -77,16 +88,10 @@ class TrainingRun:
 
     def execute(self, original: Method, batch_size: int | None, **kwargs: Any) -> Any:
         """Run the training loop. After an exception, release the session and keep the checkpoints."""
-        trainer, handler = self._trainer, self._trainer.callback_handler
         self._arguments = kwargs
         try:
             with self._hooks as hooks, self._overridden_args, self._session:
-                hooks.wrap(handler, "on_train_begin", self._on_train_begin)
-                hooks.wrap(handler, "on_epoch_begin", self._on_epoch_begin)
-                hooks.wrap(trainer, "get_batch_samples", self._get_batch_samples)
-                # Finish first: `load_best_model_at_end` replaces the weights of the last step.
-                hooks.wrap(trainer, "_load_best_model", self._finish_before)
-                hooks.wrap(handler, "on_train_end", self._finish_before)
+                hooks.wrap(self._trainer.callback_handler, "on_train_begin", self._on_train_begin)
                 return self._loop.run(original, batch_size, **kwargs)
         finally:
             self.checkpointer = None
@@ -97,6 +102,9 @@ class TrainingRun:
         if self.checkpointer is None or step <= self._last_step:
             return
         self._last_step = step
+        for name in self._models.end_step(self.checkpointer):
+            if self._lacks_other_models:
+                self._warn("state_not_loaded", f"{name} changes during training, but the resumed checkpoint lacked it")
         # Reading the gradient norm synchronizes with the device, so do it only if Trainer may log it.
         logged = control.should_log or trainer.args.logging_strategy == "epoch"
         self._state.record(
@@ -106,6 +114,7 @@ class TrainingRun:
                 "epoch_steps": step - self._epoch_first_step,
                 "batches": self._data.batches,
                 "batching": self._batching,
+                "models_change_early": self._models.change_early,
             },
             local={
                 "data": self._data.state(),
@@ -114,15 +123,49 @@ class TrainingRun:
             },
         )
         self.checkpointer.step(step - self.checkpointer.steps)
+        if self._models.change_early:
+            with self.checkpointer.paused():  # completes the copy
+                pass
 
     def _warn(self, event: str, note: str) -> None:
         if note not in self._warned:
             self._warned.add(note)
             self._log.warning(event, note=note)
 
+    def _report_unsaved(self, value: Any, name: str, reason: str) -> None:
+        if self._trainer.args.process_index == 0:
+            self._log.warning(
+                "unsaved_state",
+                type=type(value).__name__,
+                name=name,
+                note=f"{name} is part of this trainer's own checkpoints but not of baftd's: {reason}. If it changes "
+                'during training, add enable(trainer, extra={"name": obj}), where obj is a module or has state_dict() '
+                "and load_state_dict()",
+            )
+
     # ------------------------------------------------------------ wrappers of Trainer methods
 
     def _prepare(self, loader: Any) -> None:
+        trainer, handler, hooks = self._trainer, self._trainer.callback_handler, self._hooks
+        if not self._set_up(partial(self._connect, loader), self._abandon):
+            return
+        checkpointer = self.checkpointer
+        assert checkpointer is not None
+        hooks.wrap(handler, "on_epoch_begin", self._on_epoch_begin)
+        hooks.wrap(handler, "on_pre_optimizer_step", self._on_pre_optimizer_step)
+        hooks.wrap(trainer, "get_batch_samples", self._get_batch_samples)
+        # Finish first: `load_best_model_at_end` replaces the weights of the last step.
+        hooks.wrap(trainer, "_load_best_model", self._finish_before)
+        hooks.wrap(handler, "on_train_end", self._finish_before)
+        self._models.offer(checkpointer)
+        step = checkpointer.resume(fresh=self._fresh, **self._options.resume)
+        self._models.begin(checkpointer, change_early=self._state.shared.get("models_change_early", False))
+        if self._prefer_snapshot(step, self._arguments.get("resume_from_checkpoint")):
+            self._resume()
+        self._last_step, self._started = trainer.state.global_step, time.monotonic()
+        self._epoch_first_step = self._last_step - self._loop.steps
+
+    def _connect(self, loader: Any) -> None:
         trainer, options = self._trainer, self._options
         check_loop_attributes(trainer)
         self._data = DataPosition(trainer, loader, options.extra, self._warn, replay=options.replay_data)
@@ -133,15 +176,23 @@ class TrainingRun:
             "world_size": trainer.args.world_size,
         }
         self.checkpointer = self._session.enter_context(self._attach(trainer.model_wrapped))
-        step = self.checkpointer.resume(fresh=self._fresh, **options.resume)
-        if self._prefer_snapshot(step, self._arguments.get("resume_from_checkpoint")):
-            self._resume()
-        self._last_step, self._started = trainer.state.global_step, time.monotonic()
-        self._epoch_first_step = self._last_step - self._loop.steps
+        self.checkpointer._saved_elsewhere(self._state.saved_objects)
+        additions = Additions(trainer, options.extra, lambda *_: None)  # reported after `on_train_begin`
+        self._models = OtherModels(trainer, options.extra, additions.models)
+
+    def _abandon(self) -> None:
+        self.is_abandoned, self.checkpointer = True, None
+        self._session.close()
 
     def _on_train_begin(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         self._start_time = time.time()
         control = original(*args, **kwargs)
+        if self.checkpointer is None:
+            return control
+        self._state.additions = Additions(self._trainer, self._options.extra, self._report_unsaved)
+        for name, module in self._state.additions.models.items():
+            if not self._models.covers(module):
+                self._report_unsaved(module, name, "a module must exist on all ranks before train() to be restored")
         if self._resuming:
             self._override_arg("eval_on_start", False)  # it ran before step 1
         return control
@@ -161,6 +212,11 @@ class TrainingRun:
             self._epoch_first_step, self._skips_epoch = self._last_step, False
             self._data.begin_epoch(self._epoch)
         return trainer.control
+
+    def _on_pre_optimizer_step(self, original: Method, *args: Any, **kwargs: Any) -> Any:
+        control = original(*args, **kwargs)
+        self._models.before_update()
+        return control
 
     def _get_batch_samples(self, original: Method, iterator: Iterator[Any], *args: Any, **kwargs: Any) -> Any:
         return ([], None) if self._skips_epoch else original(self._data.track(iterator), *args, **kwargs)
@@ -204,7 +260,7 @@ class TrainingRun:
 
     def _attach(self, model: Any) -> baft_torch.Checkpointer:
         trainer, options = self._trainer, self._options
-        extra = {**options.extra, **self._state.extra()}
+        extra = {name: unwrap_engine(value) for name, value in options.extra.items()} | self._state.extra()
         if not trainer.is_deepspeed_enabled or model.lr_scheduler is None:  # an engine's scheduler is saved with it
             extra["trainer.lr_scheduler"] = trainer.lr_scheduler
         optimizer = model.basic_optimizer if trainer.is_deepspeed_enabled else trainer.optimizer
@@ -279,6 +335,7 @@ class TrainingRun:
         self._loop.seek(epoch, steps, self._reopen)
         self._previous_runtime = self._state.local.get("runtime", 0.0)
         self._resuming, self._resumed_step = True, step
+        self._lacks_other_models = "models_change_early" not in saved  # as in release 0.2.0
         self._hooks.wrap(trainer, "log", self._log_whole_job)
         self._hooks.wrap(trainer, "_maybe_log_save_evaluate", self._log_saved_results)
 
@@ -288,9 +345,10 @@ class TrainingRun:
         same_batches = saved["batching"] == self._batching
         accumulation = trainer.args.gradient_accumulation_steps
         batches = saved["batches"] if same_batches and loop.steps else loop.steps * accumulation
-        self._state.restore_loop()
+        self._state.restore_loop(same_batches=same_batches and loop.steps == saved["epoch_steps"])
         self._data.load(self._state.local.get("data"), loop.epoch, batches, same_batches=same_batches)
         trainer.control.should_training_stop |= self._last_step >= trainer.state.max_steps
+        trainer.model_wrapped.train()  # as the step left it; TRL chooses the metrics to log by the mode
         ignored_keys = self._arguments.get("ignore_keys_for_eval")
         trainer._maybe_log_save_evaluate(
             loop.running_loss(), None, trainer.model_wrapped, None, loop.epoch, ignored_keys, self._start_time

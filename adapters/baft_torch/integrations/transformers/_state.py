@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import copy
 import os
-from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
@@ -12,6 +11,8 @@ import transformers.optimization
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 from transformers.trainer_callback import ExportableState
 
+from baft_torch.integrations.transformers import _trl
+from baft_torch.integrations.transformers._additions import Additions, named_callbacks
 from baft_torch.integrations.transformers._history import HistoryEncoder, decode_history
 from baft_torch.integrations.transformers._loop import Loop
 from baftd.errors import FormatError, ModelMismatch
@@ -28,6 +29,8 @@ _CONTROL_FLAGS = ("should_log", "should_evaluate", "should_save", "should_epoch_
 """`should_training_stop` is left out, so that a job stopped by a time limit or a lower step limit can continue."""
 _METRIC_SCHEDULERS = (ReduceLROnPlateau, getattr(transformers.optimization, "GreedyLR", ReduceLROnPlateau))
 """Schedulers that step after evaluation."""
+_ADDITIONS = "additions"
+"""The key of the additions among the callbacks' states. Release 0.2.0 neither writes nor reads it."""
 
 
 class LoopState:
@@ -41,6 +44,8 @@ class LoopState:
     def __init__(self, trainer: Any, loop: Loop, warn: Callable[[str, str], None]) -> None:
         self.shared: dict[str, Any] = {}
         self.local: dict[str, Any] = {}
+        self.additions: Additions | None = None
+        """Set once `on_train_begin` has run, since callbacks create their state there."""
         self._callbacks: dict[str, Any] = {}
         self._metrics: dict[str, Any] = {}
         self._trainer = trainer
@@ -57,6 +62,11 @@ class LoopState:
             "trainer.callbacks": self._callbacks,
             "trainer.metrics": self._metrics,
         }
+
+    def saved_objects(self) -> list[Any]:
+        """Return the live objects whose state is recorded."""
+        additions = self.additions.objects() if self.additions else []
+        return [*(callback for _, callback in self._stateful_callbacks()), *additions]
 
     def record(self, control: Any, shared: Mapping[str, Any], local: Mapping[str, Any]) -> None:
         """Record the trainer's state, together with the caller's `shared` and rank-`local` values."""
@@ -78,20 +88,18 @@ class LoopState:
             first_step=getattr(trainer, "_initial_global_step", 0),
             flos=trainer.current_flos,
             history=self._history.encode(state.log_history),
+            trl=_trl.capture(trainer),
         )
         if trainer.args.world_size > 1:
             self._metrics["history"] = self._shared_history.encode(state.log_history)
         self._callbacks.clear()
         for name, callback in self._stateful_callbacks():
             self._callbacks[name] = copy.deepcopy(callback.state().get("attributes", {}))
+        if self.additions is not None:
+            self._callbacks[_ADDITIONS] = self.additions.state()
 
     def _stateful_callbacks(self) -> Iterator[tuple[str, Any]]:
-        seen: Counter[str] = Counter()
-        for callback in self._trainer.callback_handler.callbacks:
-            if isinstance(callback, ExportableState):
-                name = type(callback).__name__
-                yield f"{name}.{seen[name]}", callback
-                seen[name] += 1
+        return ((name, each) for name, each in named_callbacks(self._trainer) if isinstance(each, ExportableState))
 
     def check_loaded(self) -> None:
         """Raise an error unless the loaded checkpoint has a Trainer state that this version can read."""
@@ -130,8 +138,11 @@ class LoopState:
             for group, rate in zip(trainer.optimizer.param_groups, rates, strict=True):
                 group["lr"] = rate
 
-    def restore_loop(self) -> None:
-        """Restore the values that Trainer and callbacks reset when training begins."""
+    def restore_loop(self, *, same_batches: bool) -> None:
+        """Restore the values that Trainer and callbacks reset when training begins.
+
+        `same_batches` is False if the next batches are not those that the saved run would have trained on.
+        """
         trainer = self._trainer
         vars(trainer.control).update(self.shared["control"])
         if self.local:
@@ -143,3 +154,10 @@ class LoopState:
         for name, callback in self._stateful_callbacks():
             for attribute, value in copy.deepcopy(self._callbacks.get(name, {})).items():
                 setattr(callback, attribute, value)
+        if self.additions is not None and (names := self.additions.load(self._callbacks.get(_ADDITIONS, {}))):
+            self._warn(
+                "state_not_loaded",
+                f"not restored, because either the checkpoint or this trainer lacks it: {', '.join(names)}",
+            )
+        if not _trl.restore(trainer, self.local.get("trl", {}), same_batches=same_batches):
+            self._warn("state_not_loaded", "the completions in use at the resumed step are generated again")

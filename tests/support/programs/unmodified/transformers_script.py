@@ -33,8 +33,14 @@ class CustomLoop(transformers.Trainer):
         self.callback_handler.on_train_begin(self.args, self.state, self.control)
 
 
+class WriteOnlyState(GPT2LMHeadModel):
+    def get_extra_state(self):
+        return 1
+
+
 def make_model():
-    return GPT2LMHeadModel(GPT2Config(vocab_size=32, n_embd=16, n_layer=1, n_head=2, bos_token_id=0, eos_token_id=0))
+    kind = WriteOnlyState if options.get("fault") == "attach" else GPT2LMHeadModel
+    return kind(GPT2Config(vocab_size=32, n_embd=16, n_layer=1, n_head=2, bos_token_id=0, eos_token_id=0))
 
 
 def make_trainer(stage, model):
