@@ -93,6 +93,7 @@ VARIANTS: dict[str, tuple[list[int], dict[str, Any]]] = {
     "stream": ([4, 7], {"loader": "stream"}),
     "stateful_stream": ([3, 5], {"loader": "endless", "trainer": {"limit_train_batches": 6}}),
     "prefetched_stateful_stream": ([5], {"loader": "endless", "trainer": {"max_steps": 8, "val_check_interval": 4}}),
+    "replayed_stateful_dataset": ([4, 6], {"loader": "drifting"}),
     "reloaded_loader": ([6, 8], {"loader": "subset", "trainer": {"reload_dataloaders_every_n_epochs": 2}}),
     "workers": ([6], {"workers": 1}),
     "persistent_workers": ([4, 6], {"workers": 1, "persistent": True, "trainer": {"num_sanity_val_steps": 0}}),
@@ -114,6 +115,12 @@ SLOW_VARIANTS = (
 def test_variants_resume_exactly(jobs: Jobs, name: str) -> None:
     steps, config = VARIANTS[name]
     check_kills(jobs, steps, **config)
+
+
+@full
+def test_loader_whose_state_cannot_be_saved_is_replayed(jobs: Jobs) -> None:
+    assert "state_dict() is not saved" in jobs.run(job="other", loader="unsavable_stream", stop_after=0).output
+    check_kills(jobs, [6], loader="unsavable_stream")
 
 
 def test_no_checkpoint_while_another_optimizer_accumulates(jobs: Jobs) -> None:

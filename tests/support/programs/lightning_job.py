@@ -66,6 +66,24 @@ class Samples(Dataset):
         return self.data[index] + 0.1 * torch.randn(8) if self.noise else self.data[index]
 
 
+class DriftingSamples(Samples):
+    """Has state that continues across epochs."""
+
+    def __init__(self, size: int) -> None:
+        super().__init__(size)
+        self.reads = 0
+
+    def __getitem__(self, index: int) -> torch.Tensor:
+        self.reads += 1
+        return self.data[index] + self.reads / 100
+
+    def state_dict(self) -> dict[str, int]:
+        return {"reads": self.reads}
+
+    def load_state_dict(self, state: dict[str, int]) -> None:
+        self.reads = state["reads"]
+
+
 class Stream(IterableDataset):
     """Has no length, and shuffles with the global RNG when a pass begins."""
 
@@ -90,6 +108,14 @@ class EndlessStream(IterableDataset):
         self.position = state["position"]
 
 
+class UnsavableStream(Stream):
+    def state_dict(self) -> dict[str, Any]:
+        return {"source": Config()}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        raise AssertionError("this state cannot have been saved")
+
+
 def train_loader(config: Config, world: int) -> Any:
     """Return a loader with 7 batches per rank."""
     common = {"batch_size": 4, "num_workers": config.workers, "persistent_workers": config.persistent}
@@ -101,6 +127,10 @@ def train_loader(config: Config, world: int) -> Any:
         return DataLoader(Stream(), **common)
     if config.loader == "endless":
         return StatefulDataLoader(EndlessStream(), **common)
+    if config.loader == "unsavable_stream":
+        return StatefulDataLoader(UnsavableStream(), **common)
+    if config.loader == "drifting":  # the loader's state omits this sampler's order, so it is replayed
+        return StatefulDataLoader(DriftingSamples(28), sampler=torch.utils.data.RandomSampler(range(28)), **common)
     if config.loader == "subset":
         return DataLoader(torch.utils.data.Subset(Samples(60), random.sample(range(60), 28)), shuffle=True, **common)
     return (StatefulDataLoader if config.loader == "stateful" else DataLoader)(samples, shuffle=True, **common)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
+from copy import deepcopy
 from functools import partial
 from typing import Any
 
@@ -28,6 +29,8 @@ from baft_torch._state import rng as _rng
 from baft_torch._state.aux_state import to_tree
 from baft_torch._util.patching import MethodHooks
 from baft_torch.integrations.lightning._support import Warn
+from baftd.checkpoint.serialization.state_tree import validate
+from baftd.errors import UsageError
 
 __all__ = ["TrainingData"]
 
@@ -40,6 +43,10 @@ class TrackedLoader:
         self.generators = _generators_of(loader)
         self._replay = LoaderReplay(loader, warn, partial(_set_rng, generators=self.generators))
         self._seekable = has_state(loader) and unsaved_sampler(loader) is None and not _wrapped_samplers(loader)
+        dataset = getattr(loader, "dataset", None)
+        self._dataset = dataset if has_state(loader) and not self._seekable and has_state(dataset) else None
+        """A dataset whose state is part of the loader's. A replay has to begin from it."""
+        self._warn = warn
         self._iterator: Iterator[Any] = iter(())
         self._pass: dict[str, Any] = {}
         self._probes: Probes = {}
@@ -57,6 +64,7 @@ class TrackedLoader:
             "exhausted": False,
             "iter_rng": _rng.capture(self.generators),
             "workers_running": has_running_workers(self.loader),
+            "iter_dataset": self._read_state(self._dataset),
         }
         self._probes = {}
         self._iterator = iter(())  # stops the previous pass's workers
@@ -81,8 +89,8 @@ class TrackedLoader:
 
     def state(self) -> dict[str, Any]:
         """Return the position after the batches fetched so far."""
-        state = to_tree(self.loader.state_dict(), "dataloader") if self._seekable else None
-        return {**self._pass, "loader": state, "probes": dict(self._probes)}
+        state = self._read_state(self.loader if self._seekable else None)
+        return {**self._pass, "loader": state, "dataset": self._read_state(self._dataset), "probes": dict(self._probes)}
 
     def restore_pass(self, saved: Mapping[str, Any], final_rng: Mapping[str, Any]) -> None:
         """Make the next `iter()` continue the saved pass. `final_rng` is the RNG state at the saved position."""
@@ -94,13 +102,14 @@ class TrackedLoader:
             if saved["workers_running"] and is_persistent(self.loader):
                 start_workers(self.loader)
                 self._replay.report_worker_rng()
+            self._load_dataset(saved.get("iter_dataset"))
             _set_rng(saved["iter_rng"], self.generators)
             self._iterator = iter(self.loader)
             if saved["index"]:
                 _set_rng(saved["fetch_rng"], self.generators)
                 self._replay.replay_pass(self._iterator, position)
         self._replay.check_order()
-        self._pass = {key: value for key, value in saved.items() if key not in ("loader", "probes")}
+        self._pass = {key: value for key, value in saved.items() if key not in ("loader", "dataset", "probes")}
         self._keep_iterator = True
 
     def restore_between_passes(self, saved: Mapping[str, Any]) -> None:
@@ -110,6 +119,31 @@ class TrackedLoader:
         if self._can_seek(saved):
             exhausted = saved["exhausted"] or saved["index"] == length_of(self.loader)
             carry_over(self.loader, saved["loader"], exhausted=exhausted)
+        self._load_dataset(saved.get("dataset"))
+
+    def _read_state(self, owner: Any) -> object:
+        if owner is None:
+            return None
+        try:
+            state = to_tree(owner.state_dict(), "dataloader")
+            validate(state)
+        except Exception as error:  # noqa: BLE001  this also runs between snapshots, where it must not stop training
+            if isinstance(error, UsageError) or self._pass.get("index"):  # there may be no state before the first batch
+                self._warn(
+                    "state_not_saved",
+                    f"{type(owner).__name__}.state_dict() is not saved, so a resume replays the epoch without that "
+                    f"state: {error}",
+                )
+            return None
+        return state
+
+    def _load_dataset(self, state: object) -> None:
+        if self._dataset is None:
+            return
+        if state is None:
+            self._replay.inexact(f"the checkpoint lacks the state of {type(self._dataset).__name__}")
+        else:
+            self._dataset.load_state_dict(deepcopy(state))
 
     def _can_seek(self, saved: Mapping[str, Any]) -> bool:
         if getattr(self.loader, "next_iter_state", None) is not None:
@@ -171,6 +205,12 @@ class TrainingData:
             "val_reload_epoch": val_loop._last_val_dl_reload_epoch,
             "rng": _rng.capture(self._generators()),
         }
+
+    def check_savable(self) -> None:
+        """Warn about loaders whose state cannot be saved."""
+        with _rng.preserved(self._generators()):
+            for each in self._loaders:
+                each.state()
 
     def create_loaders(self, saved: Mapping[str, Any] | None) -> bool:
         """Create the training loaders as the saved run did. Return True if the saved position applies to them."""

@@ -11,6 +11,7 @@ import inspect
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, TypeAlias
 
 from baft_torch import Checkpointer, attach
@@ -174,7 +175,7 @@ class FitHooks:
         on_run_start()
         self._state.finish_restore(mid_epoch=False)
         set_up = _set_up_or_raise if self._resumed else self._set_up
-        set_up(self._state.check_savable, self._abandon)
+        set_up(partial(self._state.check_savable, resumed=self._resumed), self._abandon)
         self._has_epoch_start_hooks = overrides(self._trainer, "on_train_epoch_start")
 
     def _on_epoch_start(self, on_run_start: Callable[[Any], None], fetcher: Any) -> None:

@@ -115,12 +115,14 @@ class TrainerState:
 
     # ------------------------------------------------------------ save
 
-    def check_savable(self) -> None:
+    def check_savable(self, *, resumed: bool) -> None:
         """Raise UsageError for state that cannot be saved, and name what is omitted. Call it after `on_train_start`."""
         self._set_readable(False)
         self._components.warn_about_omissions()
         with _rng.preserved({}):
             state = self._components.state()
+        if not resumed:  # reading a loader's state may start a pass that a restore has left unstarted
+            self._data.check_savable()
         try:
             validate(to_tree(state, "trainer"))
         except StateTreeError as error:
