@@ -25,7 +25,7 @@ from baftd.errors import ModelMismatch, UsageError
 from baftd.procfs import start_time, stat_fields
 from baftd.settings import load_settings
 
-__all__ = ["Training", "is_attached_by_script", "refuse"]
+__all__ = ["Training", "is_attached_by_script"]
 
 BY_ORDER_VARIABLE = "BAFT_AUTO_ATTACH_BY_ORDER"
 """If 1, the N-th training of a process resumes the N-th job, whatever its signature."""
@@ -239,11 +239,6 @@ class Training:
             self._registry.write(self._number, record)
         except OSError as error:
             _warn(f"cannot record the state of job {self.job} in {self._registry.directory}: {error}.")
-
-
-def refuse(entry_point: str, error: UsageError) -> None:
-    """Report that a training cannot be checkpointed. Raise `error` if the `strict` setting is on."""
-    hooks.fall_back(entry_point, error)
 
 
 def is_attached_by_script(entry_point: str, owners: Iterable[object]) -> bool:
