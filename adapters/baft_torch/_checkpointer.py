@@ -14,7 +14,7 @@ from baft_client.loop import LoopCheckpointer
 from baft_client.restore.checkpoint_reader import SavedShards
 from baft_client.session import Session
 from baft_client.source import DeferredAuxState, Resumed, Source
-from baft_torch._data.data import DataState
+from baft_torch._data.data import RUN_SPECIFIC, DataState
 from baft_torch._data.loader import is_data_source
 from baft_torch._device.device_reads import DeviceReads, PinnedBuffers
 from baft_torch._device.devices import create_copier
@@ -92,6 +92,7 @@ class Checkpointer(LoopCheckpointer):
         """Modules that `resume()` adds and loads if the checkpoint has them. Integrations set it before `resume()`."""
         self._indirectly_saved: list[Callable[[], Iterable[object]]] = []
         self._data = DataState(loader, self._warn_once)
+        session.run_specific += RUN_SPECIFIC
         self._custom = CustomState(state, optimizers, self._warn_once)
         self._hooks: UpdateHooks = UpdateHooks(optimizers.optimizers, self._before_update, optimizers.wrappers)
         super().__init__(session, self._hooks, framework="torch")

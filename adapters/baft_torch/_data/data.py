@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Any
 from torch.utils.data import DataLoader
 
 from baft_client.adapter.epoch_loop import is_epoch_name
+from baft_torch._data.attached import LoaderState
 from baft_torch._data.batches import BatchCursor
 from baft_torch._data.loader import (
     USE_BATCHES,
-    LoaderState,
     base_loader,
     stream_is_stateless,
     unsaved_sampler,
@@ -24,7 +24,10 @@ from baftd.errors import UsageError
 if TYPE_CHECKING:
     from baft_torch._observe.waits import WaitTracker
 
-__all__ = ["DataState"]
+__all__ = ["RUN_SPECIFIC", "DataState"]
+
+RUN_SPECIFIC = ("batch_probes.*", "loader.probes.*", "extra.*.loaders*.probes.*")
+"""Auxiliary state that differs after an exact resume: the first fetch after a seek is not recorded as a probe."""
 
 
 class DataState:
@@ -35,7 +38,7 @@ class DataState:
         self._loader = loader
         self._warn = warn
         self._needs_batches = isinstance(loader, DataLoader) and not hasattr(loader, "state_dict")
-        self.attached = None if loader is None or self._needs_batches else LoaderState(loader)
+        self.attached = None if loader is None or self._needs_batches else LoaderState(loader, warn)
         self.cursor = BatchCursor(warn)
         self._started_early = False
         self._checked = False
@@ -174,7 +177,10 @@ class DataState:
         def skip_empty_pass() -> bool:
             skip = not saves_epoch and result.advanced_epoch(attached.steps_per_epoch())
             if skip:
-                effect = "the data loader starts the next epoch. Code after the previous epoch's loop is not run again"
+                effect = (
+                    "the data loader starts the next epoch, because the script divides the step by the epoch's length. "
+                    "This inference is deprecated. Code after the previous epoch's loop is not run again"
+                )
             else:
                 effect = "the first pass over the data loader may be empty. A loop that counts it as new loses an epoch"
             self._warn(

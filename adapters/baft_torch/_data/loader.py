@@ -1,9 +1,4 @@
-"""Save and restore a data loader's position, and restore the RNGs at the right point relative to it.
-
-`iter(loader)` draws from the default generator: a seed for the workers, and for some samplers a seed of their own. The
-first run did this long before the checkpoint, but a resumed run does it again. The RNGs are therefore restored after
-the iterator is created and before it fetches a batch, so that random augmentations see the same numbers as in an
-uninterrupted run.
+"""Inspect data loaders, their wrappers and their components.
 
 Waiting for the loader's workers opens a copy window. Without workers the training thread loads the batch itself, so no
 window opens.
@@ -12,7 +7,7 @@ window opens.
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -25,16 +20,15 @@ from torch.utils.data import (
     WeightedRandomSampler,
 )
 
-from baft_torch._state.aux_state import from_tree, to_tree, walk_values
+from baft_torch._state.aux_state import walk_values
 from baft_torch._util.patching import override_method
-from baftd.errors import UsageError
 from baftd.pipeline.events import EventKind
 
 if TYPE_CHECKING:
     from baft_torch._observe.waits import WaitTracker
 
 __all__ = [
-    "USE_BATCHES", "LoaderState", "base_loader", "components", "drop_initial_iterator", "generators_of",
+    "USE_BATCHES", "base_loader", "components", "drop_initial_iterator", "generators_of",
     "has_initial_iterator", "has_running_workers", "has_state", "inner_loader", "is_data_source", "is_map_style",
     "is_persistent", "length_of", "prepared_loader", "set_epoch", "stream_is_stateless", "unsaved_sampler",
     "watch_loader", "workers_of",
@@ -42,148 +36,6 @@ __all__ = [
 
 USE_BATCHES = "Iterate with `for batch in ckpt.batches(loader, epochs)`"
 _STREAM_KEYS = (".dataset_state", ".dataset_iter_state")
-
-
-class LoaderState:
-    """Saves and loads the position of one loader: anything with state_dict() and load_state_dict()."""
-
-    def __init__(self, loader: Any) -> None:
-        """Wrap the loader. Raise UsageError if it cannot save and load its position."""
-        self._loader = loader
-        self._undo_iter_hook: Callable[[], None] | None = None
-        self._base = base_loader(loader)
-        self._yielded = 0
-        self._batches_per_step = 1
-        self.skip_empty_pass: Callable[[], bool] | None = None
-        """Decides whether to start the next epoch if the first pass after a resume would be empty."""
-        missing = [name for name in ("state_dict", "load_state_dict") if not callable(getattr(self._base, name, None))]
-        if missing:
-            raise UsageError(
-                f"dataloader is a {type(loader).__name__} without {' and '.join(missing)}: its position in the data "
-                "cannot be saved.",
-                hint=f"{USE_BATCHES} and leave dataloader= out.",
-            )
-
-    def generators(self) -> dict[str, torch.Generator]:
-        """Return the generators of the loader and its sampler, which are saved with the RNG state."""
-        return generators_of(self._loader)
-
-    def state(self) -> dict[str, object]:
-        """Return the loader's position, counting only the batches that it has yielded."""
-        if _has_no_iterator(self._loader):
-            # state_dict() would create the iterator, which draws random numbers that training would not draw.
-            state = getattr(self._loader, "next_iter_state", None)
-            return {"iterated": False, "position": None if state is None else to_tree(state, "dataloader")}
-        saved = {"iterated": True, "position": to_tree(self._loader.state_dict(), "dataloader")}
-        if self._batches_per_step > 1:
-            saved["batches_per_step"] = self._batches_per_step
-        if self._base is not self._loader:  # Accelerate passes its own epoch count to set_epoch()
-            last_batch = self._loader.end_of_dataloader and self._loader.gradient_state.in_dataloader
-            saved["iteration"] = self._loader.iteration + last_batch
-        return saved
-
-    def step(self) -> None:
-        """Record a step boundary."""
-        self.remove_iter_hook()
-        yielded = getattr(getattr(self._base, "_iterator", None), "_num_yielded", 0)
-        self._batches_per_step = max(self._batches_per_step, yielded - self._yielded)
-        self._yielded = yielded
-
-    @property
-    def started(self) -> bool:
-        """Return True if the script has created an iterator. One created only by `state_dict()` does not count."""
-        return getattr(self._loader, "_iterator", None) is not None and not has_initial_iterator(self._loader)
-
-    def steps_per_epoch(self) -> set[int]:
-        """Return the possible numbers of steps per epoch: a last, partial accumulation may or may not be a step."""
-        length = length_of(self._loader) or 0
-        return {length // self._batches_per_step, -(-length // self._batches_per_step)}
-
-    def at_last_batch(self, step: int) -> bool:
-        """Return True if the position loaded for `step` is right after an epoch's last batch."""
-        length = length_of(self._loader)
-        if not length or self._base is not self._loader:
-            return False
-        if not isinstance(self._loader, DataLoader):
-            return step % length == 0
-        state = getattr(self._loader, "next_iter_state", None) or {}
-        return self._yielded == length and not state.get("_iterator_finished")
-
-    def load(self, saved: Mapping[str, Any], restore_rng: Callable[[], None]) -> None:
-        """Restore the position.
-
-        `restore_rng` is called now. If the loader had an iterator when it was saved, it is called again after the next
-        iterator is created.
-
-        Raises:
-            UsageError: The loader already has an iterator, which would ignore the restored position.
-        """
-        if self.started:
-            raise UsageError(
-                "the data loader was iterated before resume(), so its position cannot be restored.",
-                hint="Call iter(dataloader) after ckpt.resume().",
-            )
-        if saved["position"] is not None:
-            self._loader.load_state_dict(from_tree(saved["position"]))
-        self._yielded = _batches_yielded(getattr(self._base, "next_iter_state", None) or {})
-        self._batches_per_step = saved.get("batches_per_step", 1)
-        if "iteration" in saved:
-            self._loader.iteration = saved["iteration"]
-        restore_rng()
-        if saved["iterated"]:
-            self._install_iter_hook(restore_rng)
-
-    def remove_iter_hook(self) -> None:
-        """Stop restoring the RNGs on `iter()`. Once training has begun, new iterators are part of the run."""
-        if self._undo_iter_hook is not None:
-            self._undo_iter_hook()
-            self._undo_iter_hook = None
-
-    def _install_iter_hook(self, restore_rng: Callable[[], None]) -> None:
-        loader = self._base
-        if isinstance(loader, DataLoader):
-            # `DataLoader.__iter__` calls self._get_iterator(). StatefulDataLoader calls it twice if the saved epoch had
-            # ended. The RNGs must be restored between the two calls to match the original run.
-            original_get_iterator = loader._get_iterator
-
-            def get_iterator() -> Any:
-                self.remove_iter_hook()
-                iterator = original_get_iterator()
-                restore_rng()
-                if self.skip_empty_pass is not None and self.skip_empty_pass():
-                    next(iterator, None)  # StatefulDataLoader.__iter__ replaces a finished iterator
-                return iterator
-
-            self._undo_iter_hook = override_method(loader, "_get_iterator", get_iterator)
-            return
-        loader_type = type(loader)
-        original_iter = getattr(loader_type, "__iter__", None)
-        if original_iter is None:  # never iterated
-            return
-
-        def iterate(instance: Any) -> Any:
-            if instance is not loader:
-                return original_iter(instance)
-            self.remove_iter_hook()
-            iterator = original_iter(instance)
-            restore_rng()
-            if self.skip_empty_pass is not None and self.skip_empty_pass():
-                return _first_nonempty_pass(iterator, loader)
-            return iterator
-
-        defines_iter = "__iter__" in loader_type.__dict__
-
-        def disarm() -> None:
-            if defines_iter:
-                loader_type.__iter__ = original_iter
-            else:
-                del loader_type.__iter__
-
-        try:
-            loader_type.__iter__ = iterate
-        except (AttributeError, TypeError):  # a type that cannot be patched
-            return
-        self._undo_iter_hook = disarm
 
 
 def base_loader(loader: Any) -> Any:
@@ -316,27 +168,6 @@ def watch_loader(loader: Any, waits: WaitTracker) -> Callable[[], None]:
     if getattr(loader, "_iterator", None) is not None:
         _watch_iterator(loader._iterator, waits)
     return override_method(loader, "_get_iterator", lambda: _watch_iterator(make(), waits))
-
-
-def _batches_yielded(state: Mapping[str, Any]) -> int:
-    """Read the position within the epoch from the state of a StatefulDataLoader."""
-    if "_snapshot" in state:
-        return int(state["_snapshot"]["_snapshot_step"] + state["_steps_since_snapshot"])
-    return int(state.get("_num_yielded", 0))
-
-
-def _first_nonempty_pass(iterator: Iterator[Any], loader: Any) -> Iterator[Any]:
-    end, empty = object(), True
-    while (batch := next(iterator, end)) is not end:
-        empty = False
-        yield batch
-    if empty:
-        yield from loader
-
-
-def _has_no_iterator(loader: Any) -> bool:
-    """Return True for a StatefulDataLoader that has not created an iterator yet."""
-    return hasattr(loader, "next_iter_state") and getattr(loader, "_iterator", 0) is None
 
 
 def _watch_iterator(iterator: Any, waits: WaitTracker) -> Any:

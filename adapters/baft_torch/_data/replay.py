@@ -66,7 +66,7 @@ class SavedPass:
 class LoaderReplay:
     """Replays or seeks one loader, and reports whatever makes the result inexact."""
 
-    def __init__(self, loader: Any, warn: Callable[[str, str], None], set_rng: Callable[[RngState], None]) -> None:
+    def __init__(self, loader: Any, warn: Callable[[str, str], None], set_rng: Callable[[RngState], object]) -> None:
         """Wrap a loader that has not been iterated yet. `set_rng` restores the global RNGs and its generators."""
         self._loader = loader
         self._warn = warn

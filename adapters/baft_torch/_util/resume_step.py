@@ -3,6 +3,8 @@
 A loader saved at that point yields an empty pass. A loop that saves its epoch needs that pass. A loop that computes
 `ckpt.resume() // len(loader)` has already advanced, and would lose a whole epoch to it. Both make the same calls on the
 loader, so the division is the only observable difference.
+
+The inference is deprecated in favor of `ckpt.batches()`. It stays for scripts that were written against it.
 """
 
 from __future__ import annotations

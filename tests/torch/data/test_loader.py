@@ -10,7 +10,7 @@ import torch
 from torch.utils.data import DataLoader, Dataset, IterableDataset, RandomSampler
 from torchdata.stateful_dataloader import StatefulDataLoader
 
-from baft_torch._data.loader import LoaderState
+from baft_torch._data.attached import LoaderState
 from baft_torch._state import rng as _rng
 from baftd.checkpoint.serialization.state_tree import decode, encode
 from baftd.errors import UsageError
@@ -45,6 +45,10 @@ class Stream(IterableDataset[torch.Tensor]):
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self.at = state["at"]
+
+
+def fail(event: str, message: str) -> None:
+    pytest.fail(f"{event}: {message}")
 
 
 def _loader(kind: str, workers: int) -> Any:
@@ -93,14 +97,14 @@ def test_the_next_batch_and_the_next_numbers_are_those_of_the_uninterrupted_run(
     loop = Loop(first)
     for _ in range(at):
         loop.step()
-    state = LoaderState(first)
+    state = LoaderState(first, fail)
     saved = decode(encode({"loader": state.state(), "rng": _rng.capture(state.generators())}))
     expected = [loop.step() for _ in range(9)]
     loop.batches = None
 
     torch.manual_seed(99)
     again = _loader(kind, workers)
-    other = LoaderState(again)
+    other = LoaderState(again, fail)
 
     def put_back() -> None:
         _rng.restore(saved["rng"], other.generators())
@@ -118,7 +122,7 @@ def test_the_next_batch_and_the_next_numbers_are_those_of_the_uninterrupted_run(
 def test_asking_an_untouched_loader_for_its_state_draws_nothing() -> None:
     loader = _loader("shuffled", 0)
     before = torch.get_rng_state()
-    assert LoaderState(loader).state() == {"iterated": False, "position": None}
+    assert LoaderState(loader, fail).state() == {"iterated": False, "position": None}
     assert torch.equal(torch.get_rng_state(), before)
     assert loader._iterator is None
 
@@ -127,12 +131,12 @@ def test_an_iterator_made_before_resume_is_an_error() -> None:
     loader = _loader("map", 0)
     iter(loader)
     with pytest.raises(UsageError, match=r"iter\(dataloader\) after"):
-        LoaderState(loader).load({"iterated": True, "position": None}, lambda: None)
+        LoaderState(loader, fail).load({"iterated": True, "position": None}, lambda: None)
 
 
 def test_a_loader_that_cannot_say_where_it_is_is_refused() -> None:
     with pytest.raises(UsageError, match="DataLoader without state_dict and load_state_dict"):
-        LoaderState(DataLoader(Augmented()))
+        LoaderState(DataLoader(Augmented()), fail)
 
 
 class Own:
@@ -159,7 +163,7 @@ class Own:
 def test_numbers_are_put_back_after_the_iterator_of_any_class_and_only_once() -> None:
     original = Own.__iter__
     loader, bystander = Own(), Own()
-    state = LoaderState(loader)
+    state = LoaderState(loader, fail)
     calls: list[str] = []
     state.load({"iterated": True, "position": {"at": 5}}, lambda: calls.append("back"))
     iter(bystander)
@@ -176,14 +180,14 @@ def test_disarming_leaves_class_and_object_as_they_were() -> None:
     original = Own.__iter__
     calls: list[str] = []
     own = Own()
-    state = LoaderState(own)
+    state = LoaderState(own, fail)
     state.load({"iterated": True, "position": {"at": 5}}, lambda: calls.append("back"))
     assert Own.__iter__ is not original
     state.remove_iter_hook()
     state.remove_iter_hook()
     assert Own.__iter__ is original
     loader = _loader("map", 0)
-    state = LoaderState(loader)
+    state = LoaderState(loader, fail)
     state.load({"iterated": True, "position": None}, lambda: calls.append("back"))
     assert "_get_iterator" in vars(loader)
     state.remove_iter_hook()
@@ -196,4 +200,4 @@ def test_disarming_leaves_class_and_object_as_they_were() -> None:
 def test_a_sampler_that_was_given_a_generator_goes_on_with_it() -> None:
     generator = torch.Generator().manual_seed(5)
     loader = StatefulDataLoader(Augmented(), sampler=RandomSampler(Augmented(), generator=generator), batch_size=2)
-    assert LoaderState(loader).generators()["sampler"] is generator
+    assert LoaderState(loader, fail).generators()["sampler"] is generator

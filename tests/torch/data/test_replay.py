@@ -138,6 +138,14 @@ def test_a_loader_that_cannot_move_backward_is_not_probed() -> None:
     assert (seen, run.warnings) == (list(range(SIZE)), [])
 
 
+@pytest.mark.parametrize(("buffered_from", "workers"), [(SIZE, 0), (20, 0), (SIZE, 1)])
+def test_an_attached_loader_whose_state_drops_samples_is_reported(buffered_from: int, workers: int) -> None:
+    seen, run = interrupted(lambda: StatefulDataLoader(Stream(buffered_from), num_workers=workers), 40, attached=True)
+    complete = buffered_from == SIZE
+    assert (sorted(seen) == list(range(SIZE))) == complete
+    assert ["ckpt.batches" in warning for warning in run.warnings] == ([] if complete else [True])
+
+
 def test_a_position_without_probes_loads() -> None:
     first = Run(StatefulDataLoader(Stream()))
     seen, saved = first.train(40), first.save()
