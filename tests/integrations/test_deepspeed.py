@@ -33,6 +33,10 @@ def jobs(zygote: Zygote, daemon: Any) -> Jobs:
     return Jobs(zygote, PROGRAM, daemon.dirs)
 
 
+def full(*arguments: Any) -> Any:
+    return pytest.param(*arguments, marks=pytest.mark.full)
+
+
 def values(run: Run, key: str) -> list[Any]:
     """Return one entry of every rank's report."""
     assert all(key in each for each in run.check().reports), f"{run.reports}\n{run.output[-8000:]}"
@@ -42,17 +46,18 @@ def values(run: Run, key: str) -> list[Any]:
 @pytest.mark.parametrize(
     ("world", "stage", "precision", "more"),
     [
-        (1, 0, "fp32", {}),
+        full(1, 0, "fp32", {}),
         (1, 0, "fp16", {"step_on": "update"}),
-        (1, 1, "bf16", {"loader": "deepspeed"}),
+        (1, 1, "bf16", {"loader": "deepspeed", "teacher": "module"}),
         (1, 2, "fp32", {"zero": OFFLOAD}),
         (1, 3, "fp16", {"zero": {**OFFLOAD, "offload_param": {"device": "cpu"}}}),
-        (2, 0, "bf16", {"loader": "deepspeed"}),
-        (2, 1, "fp32", {"step_on": "update"}),
+        full(2, 0, "bf16", {"loader": "deepspeed"}),
+        full(2, 1, "fp32", {"step_on": "update"}),
         (2, 1, "bf16", {"config": {"data_types": {"grad_accum_dtype": "fp32"}}}),
         (2, 2, "fp16", {"zero": {"round_robin_gradients": True}}),
-        (2, 3, "fp32", {"loader": "deepspeed"}),
-        (2, 3, "bf16", {"step_on": "update"}),
+        full(2, 3, "fp32", {"loader": "deepspeed", "teacher": "module"}),
+        full(1, 0, "fp32", {"teacher": "engine"}),
+        (2, 3, "bf16", {"step_on": "update", "teacher": "engine"}),
     ],
 )
 def test_resume_mid_epoch_and_at_epoch_end(jobs: Jobs, world: int, stage: int, precision: str, more: Any) -> None:
@@ -88,7 +93,7 @@ def test_kill_without_waiting_for_the_commit(jobs: Jobs) -> None:
     assert values(run, "final") == values(jobs.run(**config), "final")
 
 
-@pytest.mark.parametrize(("env", "loader"), [(AUTO, "torch"), (RARELY, "range")], ids=["auto", "rarely"])
+@pytest.mark.parametrize(("env", "loader"), [(AUTO, "torch"), full(RARELY, "range")], ids=["auto", "rarely"])
 def test_save_and_finish_during_an_accumulation(jobs: Jobs, env: dict[str, str], loader: str) -> None:
     config = {"stage": 2, "accumulation": 4, "loader": loader, "env": env}
     jobs.run(job="a", kill_at=10, **config).check_killed()
@@ -107,7 +112,7 @@ def test_step_before_the_update_takes_no_checkpoint(jobs: Jobs) -> None:
     assert not look_for(jobs.dirs.durable, "*.safetensors")
 
 
-@pytest.mark.parametrize(("stage", "precision"), [(2, "bf16"), (3, "fp32")])
+@pytest.mark.parametrize(("stage", "precision"), [full(2, "bf16"), (3, "fp32")])
 def test_export_has_whole_weights_under_their_names(jobs: Jobs, stage: int, precision: str) -> None:
     import torch
     from safetensors.torch import load_file
@@ -184,6 +189,7 @@ def test_native_checkpoint(jobs: Jobs) -> None:
     ("config", "message"),
     [
         ({"model": "pipeline"}, "PipelineEngine is not supported"),
+        ({"teacher": "trained"}, "teacher is a second DeepSpeed engine with an optimizer"),
         ({"model": "moe"}, "(MoE) is not supported"),
         ({"stage": 2, "zero": {"offload_optimizer": {"device": "nvme", "pin_memory": False}}}, "NVMe offload"),
         ({"stage": 2, "attach": "wrapper"}, "integrations.deepspeed.attach"),
@@ -194,6 +200,12 @@ def test_unsupported_engine_is_refused(jobs: Jobs, config: dict[str, Any], messa
     run = jobs.run(job="a", **config)
     assert message in values(run, "message")[0]
     assert values(run, "micro_steps") == [0]
+
+
+def test_additions_to_native_checkpoints_are_named(jobs: Jobs) -> None:
+    output = jobs.run(job="a", additions=True, save_native_at=4, epochs=1).check().output
+    assert "TaggingEngine overrides module_state_dict()" in output
+    assert "does not save best_loss from the client_state" in output
 
 
 def test_plain_attach_with_the_inner_optimizer(jobs: Jobs) -> None:

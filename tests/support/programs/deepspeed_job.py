@@ -50,6 +50,10 @@ class Options:
     load_native: str = ""
     """Call engine.load_checkpoint() "before" or "after" ckpt.resume()."""
     weights_to: str = ""
+    teacher: str = ""
+    """A further model that follows the loss: a "module", an "engine" without an optimizer, or a "trained" engine."""
+    additions: bool = False
+    """Extend DeepSpeed's own checkpoints."""
     source: str = ""
     """A script to run instead of this module's training loop."""
     zero: dict[str, Any] = field(default_factory=dict)
@@ -119,6 +123,28 @@ def build(args: Options) -> tuple[Any, Any]:
     return engine, DataLoader(shard, batch_size=4, shuffle=args.loader == "torch")
 
 
+def build_teacher(args: Options) -> Any:
+    teacher = nn.Linear(3, 3)
+    if args.teacher in ("", "module"):
+        return teacher
+    config = {"train_micro_batch_size_per_gpu": 4, "zero_optimization": {"stage": args.stage}}
+    optimizer = torch.optim.AdamW(teacher.parameters()) if args.teacher == "trained" else None
+    engine, *_ = deepspeed.initialize(model=teacher, optimizer=optimizer, config=config)
+    return engine
+
+
+@torch.no_grad()
+def follow(teacher: Any, loss: torch.Tensor) -> None:
+    with deepspeed.zero.GatheredParameters(list(teacher.parameters()), modifier_rank=0):
+        for param in teacher.parameters():
+            param.lerp_(loss.float(), 0.1)
+
+
+class TaggingEngine(deepspeed.DeepSpeedEngine):  # type: ignore[name-defined,misc]
+    def module_state_dict(self, *args: Any, **kwargs: Any) -> Any:
+        return {**super().module_state_dict(*args, **kwargs), "tag": 1}
+
+
 def plain_batches(loader: Any, epochs: int) -> Iterator[Any]:
     for epoch in range(epochs):
         if hasattr(loader, "data_sampler"):
@@ -126,11 +152,11 @@ def plain_batches(loader: Any, epochs: int) -> Iterator[Any]:
         yield from loader
 
 
-def open_checkpointer(args: Options, engine: Any) -> Any:
+def open_checkpointer(args: Options, engine: Any, extra: dict[str, Any]) -> Any:
     if not args.job:
         return contextlib.nullcontext()
     if args.attach == "integration":
-        return attach(engine, job=args.job, audit=1)
+        return attach(engine, job=args.job, audit=1, extra=extra)
     optimizer = engine.optimizer if args.attach == "wrapper" else engine.basic_optimizer
     return baft_torch.attach(engine, optimizer, job=args.job, extra={"lr": engine.lr_scheduler})
 
@@ -162,7 +188,13 @@ def train(args: Options, engine: Any, loader: Any) -> dict[str, Any]:
     fixed = list(loader) if args.loader == "range" else []
     if args.load_native == "before":
         engine.load_checkpoint("native")
-    with open_checkpointer(args, engine) as ckpt:
+    extra: dict[str, Any] = {"teacher": build_teacher(args)} if args.teacher else {}
+    if args.teacher:
+        with torch.no_grad():
+            extra["teacher"](torch.ones(3))  # leaves the small parameters of ZeRO-3 gathered
+    if args.additions:
+        engine.__class__, extra["progress"] = TaggingEngine, {"tokens": 1000}
+    with open_checkpointer(args, engine, extra) as ckpt:
         start = ckpt.resume(reshard=args.reshard) if ckpt else 0
         result = {"start": start, "resumed": engine.global_steps, "trained": 0}
         if args.load_native == "after":
@@ -174,14 +206,22 @@ def train(args: Options, engine: Any, loader: Any) -> dict[str, Any]:
         for batch in batches:
             updates = engine.is_gradient_accumulation_boundary()
             overflows = args.precision == "fp16" and engine.micro_steps in OVERFLOWS
-            engine.backward(engine(*batch) * (1e30 if overflows else 1))
+            loss = engine(*batch)
+            if args.teacher:
+                with torch.no_grad():
+                    weight = extra["teacher"](torch.ones(3)).sigmoid().mean()
+                loss = loss * weight
+            engine.backward(loss * (1e30 if overflows else 1))
             engine.step()
+            if args.teacher and updates:
+                follow(extra["teacher"], loss)
             result["trained"] += 1
             due = {"micro_batch": True, "update": updates, "early": engine.is_gradient_accumulation_boundary()}
             if ckpt and due[args.step_on]:
                 ckpt.step()
             if engine.micro_steps == args.save_native_at:
-                engine.save_checkpoint("native")
+                client_state = {"step": engine.global_steps, "tokens": 1000, "best_loss": 0.5}
+                engine.save_checkpoint("native", client_state=client_state if args.additions else {})
             if engine.micro_steps == args.kill_at:
                 if args.wait:
                     ckpt.save(durable=False)

@@ -46,7 +46,8 @@ def attach(
         engine: The engine that `deepspeed.initialize()` returned.
         job: Name of the job. A restart with the same name resumes from the job's checkpoints.
         dataloader: A loader with `state_dict()` and `load_state_dict()`. Not needed if the loop uses `ckpt.batches()`.
-        extra: Other state to save, by name, such as an LR scheduler that the engine does not own.
+        extra: Other state to save, by name, such as an LR scheduler that the engine does not own, a further module, or
+            an engine without an optimizer.
         strict: If True, snapshot errors are raised by the next call instead of only logged. None uses the setting.
         audit: Compare every byte of every N-th snapshot with the live tensors before the update. None uses the setting.
         stable: `fnmatch` patterns for the names of buffers that do not change between optimizer updates.

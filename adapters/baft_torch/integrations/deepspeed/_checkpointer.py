@@ -9,6 +9,7 @@ from typing import Any
 
 import torch
 
+from baft_client.adapter.overrides import NOT_SAVED, describe_overrides
 from baft_client.session import Session
 from baft_client.source import Resumed
 from baft_torch._checkpointer import Checkpointer, describe_rank
@@ -20,8 +21,9 @@ from baft_torch._state.extra import ExtraState
 from baft_torch._state.state import TrainingState
 from baft_torch._state.unwrap import unwrap_optimizers
 from baft_torch._util.patching import MethodHooks
-from baft_torch.integrations.deepspeed._engine import engine_state, is_instance, load_engine_state
-from baft_torch.integrations.deepspeed._partitions import Partitions
+from baft_torch.integrations.deepspeed._client_state import unsaved_keys
+from baft_torch.integrations.deepspeed._engine import engine_state, is_instance, load_engine_state, unwrap_engine
+from baft_torch.integrations.deepspeed._partitions import Partitions, release_gathered
 from baftd.errors import ModelMismatch, UsageError
 
 __all__ = ["DeepSpeedCheckpointer"]
@@ -30,6 +32,8 @@ _KEY = "deepspeed"
 """Key of the engine's entry in the auxiliary state."""
 _SCHEDULER = "deepspeed_lr_scheduler"
 """Name of the engine's LR scheduler in `extra`."""
+_SAVE_PATH = r"(save|load)_.*checkpoint$|checkpoint_state$|state_dict$"
+"""Matches the methods that decide what DeepSpeed's own checkpoints hold."""
 
 
 @dataclass
@@ -72,9 +76,11 @@ class DeepSpeedCheckpointer(Checkpointer):
     ) -> None:
         if _SCHEDULER in extra:
             raise UsageError(f"the name {_SCHEDULER!r} in extra is reserved.", hint="Choose another name.")
+        extra = {name: unwrap_engine(name, value) for name, value in extra.items()}
         if engine.lr_scheduler is not None:
-            extra = {**extra, _SCHEDULER: engine.lr_scheduler}
-        self._engine = engine
+            extra[_SCHEDULER] = engine.lr_scheduler
+        extras = ExtraState(extra)
+        self._engine, self._given_extra = engine, extra
         self._partitions = partitions
         self._signature = partitions.signature()
         self._needs_batches = is_instance(loader, "DeepSpeedDataLoader")
@@ -90,14 +96,17 @@ class DeepSpeedCheckpointer(Checkpointer):
         self._patches = MethodHooks()
         with partitions.exposed():
             optimizers = unwrap_optimizers(partitions.optimizer)
-            models = partitions.model_tree(session.rank, session.world)
+            models = partitions.model_tree(session.rank, session.world, extras.modules)
             state = TrainingState(models, optimizers.optimizers, stable, redundant=partitions.redundant)
             describe_rank(session, state)
-            super().__init__(session, state, optimizers, None if self._needs_batches else loader, ExtraState(extra))
+            super().__init__(session, state, optimizers, None if self._needs_batches else loader, extras)
+        if problem := describe_overrides(engine, _SAVE_PATH, ("deepspeed",)):
+            self._warn_once(NOT_SAVED, f"{problem}. Pass such state in extra=")
         # DeepSpeed has no hook around an update. The inner optimizer's hooks do not fire for a step that overflows,
         # and fire once per sub-group otherwise.
         self._patches.wrap(engine, "_take_model_step", self._update)
         self._patches.wrap(engine, "backward", self._backward)
+        self._patches.wrap(engine, "save_checkpoint", self._save_checkpoint)
         self._patches.wrap(engine, "load_checkpoint", self._load_checkpoint)
         self._patches.wrap(engine, "offload_states", self._offload_states)
         if hasattr(engine, "_zero3_consolidated_16bit_state_dict"):
@@ -126,6 +135,7 @@ class DeepSpeedCheckpointer(Checkpointer):
             step = super().resume(fresh=fresh, takeover=takeover, reshard=reshard, timeout=timeout, keep=keep)
         if self._restored:  # on all ranks by now, so a collective cannot hang
             self._partitions.finish_load()
+            release_gathered(self._state.models.extra_modules.values())
         self._micro_steps, self._updated, self._has_gradients = self._engine.micro_steps, False, False
         return step if step == self._loop_steps else self._loop_steps
 
@@ -206,6 +216,19 @@ class DeepSpeedCheckpointer(Checkpointer):
 
     def _backward(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         self._has_gradients = True
+        return original(*args, **kwargs)
+
+    def _save_checkpoint(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        engine, client_state = self._engine, args[2] if len(args) > 2 else kwargs.get("client_state")
+        counters = (
+            engine.global_steps, engine.global_samples, engine.micro_steps, self._loop_steps, self._data.cursor.epoch,
+        )  # fmt: skip
+        if isinstance(client_state, Mapping) and (keys := unsaved_keys(client_state, self._given_extra, counters)):
+            self._warn_once(
+                NOT_SAVED,
+                f"baftd does not save {', '.join(keys)} from the client_state of engine.save_checkpoint(). Pass the "
+                "values that change during training in extra=, under the same names",
+            )
         return original(*args, **kwargs)
 
     def _load_checkpoint(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:

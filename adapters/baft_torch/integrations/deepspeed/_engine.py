@@ -7,7 +7,7 @@ from typing import Any
 
 from baftd.errors import UsageError
 
-__all__ = ["check_supported", "engine_state", "is_instance", "load_engine_state", "require"]
+__all__ = ["check_supported", "engine_state", "is_instance", "load_engine_state", "require", "unwrap_engine"]
 
 _COUNTERS = ("global_steps", "global_samples", "micro_steps", "skipped_steps")
 _SCALE_FIELDS = ("cur_scale", "cur_iter", "last_overflow_iter", "cur_hysteresis")
@@ -48,6 +48,18 @@ def check_supported(engine: Any) -> None:
             f"DeepSpeed's {feature} is not supported: {reason}.",
             hint="Turn the feature off, or use engine.save_checkpoint() for this job.",
         )
+
+
+def unwrap_engine(name: str, value: Any) -> Any:
+    """Return a value of `extra`, or its module if it is an engine. Raise UsageError if that engine trains."""
+    if not is_instance(value, "DeepSpeedEngine"):
+        return value
+    if value.basic_optimizer is not None:
+        raise UsageError(
+            f"{name} is a second DeepSpeed engine with an optimizer, but only one engine's optimizer can be saved.",
+            hint="Initialize a model that is not trained without an optimizer, or use save_checkpoint() for this job.",
+        )
+    return value.module
 
 
 def _unsupported_features(engine: Any) -> Iterator[tuple[str, str]]:

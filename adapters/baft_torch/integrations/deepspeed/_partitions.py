@@ -9,7 +9,7 @@ the inner optimizer with *master* tensors, which ZeRO flattens and partitions ac
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any
@@ -23,7 +23,7 @@ from baft_torch._state.models import ModelTree, NamedTensor
 from baft_torch.integrations.deepspeed._engine import require
 from baftd.errors import UsageError
 
-__all__ = ["Partitions", "partitions_of"]
+__all__ = ["Partitions", "partitions_of", "release_gathered"]
 
 
 class Partitions:
@@ -60,9 +60,9 @@ class Partitions:
             ),
         }
 
-    def model_tree(self, rank: int, world: int) -> ModelTree:
-        """Return the tensors of the engine's module."""
-        return ModelTree(self._engine.module, layout=JobLayout(rank, world, source=self._layout_of))
+    def model_tree(self, rank: int, world: int, extra: Mapping[str, torch.nn.Module]) -> ModelTree:
+        """Return the tensors of the engine's module and of the `extra` modules."""
+        return ModelTree(self._engine.module, layout=JobLayout(rank, world, source=self._layout_of), extra=extra)
 
     @contextmanager
     def exposed(self) -> Iterator[None]:
@@ -122,8 +122,8 @@ class _Zero3Partitions(Partitions):
             for param, part in zip(params, parts, strict=True):
                 self._add_slice(param, part)
 
-    def model_tree(self, rank: int, world: int) -> ModelTree:
-        return _Zero3ModelTree(self, self._engine.module, JobLayout(rank, world, source=self._layout_of))
+    def model_tree(self, rank: int, world: int, extra: Mapping[str, torch.nn.Module]) -> ModelTree:
+        return _Zero3ModelTree(self, self._engine.module, JobLayout(rank, world, source=self._layout_of), extra)
 
     def local_slice(self, param: torch.Tensor) -> torch.Tensor:
         """Return a view of this rank's elements of a module parameter."""
@@ -165,9 +165,15 @@ class _Zero3Partitions(Partitions):
 class _Zero3ModelTree(ModelTree):
     """A module whose parameters are placeholders for slices that ZeRO-3 stores elsewhere."""
 
-    def __init__(self, partitions: _Zero3Partitions, module: torch.nn.Module, layout: JobLayout) -> None:
+    def __init__(
+        self,
+        partitions: _Zero3Partitions,
+        module: torch.nn.Module,
+        layout: JobLayout,
+        extra: Mapping[str, torch.nn.Module],
+    ) -> None:
         self._partitions = partitions
-        super().__init__(module, layout=layout)
+        super().__init__(module, layout=layout, extra=extra)
 
     def parameters(self) -> list[NamedTensor]:
         return [replace(each, tensor=self._partitions.local_slice(each.tensor)) for each in super().parameters()]
@@ -195,6 +201,14 @@ def partitions_of(engine: Any) -> Partitions:
         f"DeepSpeed's {kind} is not supported: the location of its state and the timing of its updates are unknown.",
         hint="Use ZeRO without ZenFlow, SuperOffload or Reflow, or use engine.save_checkpoint() for this job.",
     )
+
+
+def release_gathered(modules: Iterable[torch.nn.Module]) -> None:
+    """Free the gathered copies of ZeRO-3 parameters, so that the next forward pass gathers the loaded slices."""
+    for module in modules:
+        for param in module.parameters():
+            if hasattr(param, "ds_tensor"):
+                param.partition()  # type: ignore[attr-defined]
 
 
 def _parameters(optimizer: Any) -> list[torch.Tensor]:
