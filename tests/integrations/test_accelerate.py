@@ -25,6 +25,7 @@ LOADERS = [
     pytest.param(
         {"dispatch": dispatch, "stateful": stateful, "seedable": seedable, "every_batch": seedable},
         id="-".join(["dispatcher" if dispatch else "shard", *["stateful"] * stateful, *["seedable"] * seedable]),
+        marks=[] if dispatch == seedable else [pytest.mark.full],
     )
     for dispatch, stateful, seedable in itertools.product((False, True), repeat=3)
 ]
@@ -79,9 +80,9 @@ def test_resume_is_exact(jobs: Jobs, options: dict[str, Any]) -> None:
 @pytest.mark.parametrize(
     "options",
     [
-        {"stream": True, "dispatch": True, "stateful": True, "world": 2},
+        pytest.param({"stream": True, "dispatch": True, "stateful": True, "world": 2}, marks=pytest.mark.full),
         {"workers": 1, "stateful": True},
-        {"progress_bar": True, "stateful": True},
+        pytest.param({"progress_bar": True, "stateful": True}, marks=pytest.mark.full),
         {"scaler": True},
         {"backend": "fsdp2", "world": 2},
     ],
@@ -89,6 +90,46 @@ def test_resume_is_exact(jobs: Jobs, options: dict[str, Any]) -> None:
 )
 def test_other_configurations(jobs: Jobs, options: dict[str, Any]) -> None:
     check_resumes(jobs, {2: 1, 7: 4} if "workers" in options else OTHER_KILLS, **options)
+
+
+def test_a_stateful_sampler_carries_its_state_across_epochs(jobs: Jobs) -> None:
+    """Both kills are in one epoch, so the second run saves the stateful validation loader without having used it."""
+    check_resumes(jobs, {7: 4, 10: 6}, stateful=True, carry_over=True)
+
+
+def test_additions_to_save_state_are_named(jobs: Jobs) -> None:
+    before, _, after = jobs.run(job="job", additions=True, stateful=True, epochs=1).check().output.partition("begins")
+    assert "LoggingAccelerator overrides save_state()" in before
+    assert "hooks save_best_loss, so" in before
+    assert "hooks save_best_loss, load_best_loss, so" in after
+    assert after.count("the state of Rotation is not saved") == 1
+
+
+@pytest.fixture(scope="module", params=[("oldest", "1.0.0"), ("middle", "1.7.0")], ids=lambda param: param[1])
+def older(request: pytest.FixtureRequest) -> Iterator[tuple[Zygote, str]]:
+    name, version = request.param
+    # The DeepSpeed plugin imports Transformers, whose newer versions refuse Accelerate 1.0.
+    path = [framework_path(each) for each in (f"accelerate-{name}", "transformers-oldest", "deepspeed")]
+    with Zygote("tests.support.programs.deepspeed_job", PROGRAM, path=path) as running:
+        yield running, version
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"scaler": True, "stateful": True},
+        {"world": 2, "seedable": True},
+        {"world": 2, "dispatch": True, "stateful": True},
+        {"world": 2, "backend": "deepspeed3", "sync_each_batch": True},  # DeepSpeed refuses their no_sync() call
+    ],
+    ids=["one_process", "ddp", "dispatcher", "deepspeed"],
+)
+def test_older_versions(older: tuple[Zygote, str], daemon: Daemon, options: dict[str, Any]) -> None:
+    zygote, version = older
+    kills = {7: 3} if "backend" in options else {8: 4}  # the engine ignores the end of the loader in these versions
+    resumed = check_resumes(Jobs(zygote, PROGRAM, daemon.dirs), kills, **options)
+    assert resumed.reports[0]["final"]["version"] == version
 
 
 def test_accumulation_across_epochs(jobs: Jobs) -> None:
@@ -156,8 +197,10 @@ def test_load_state(jobs: Jobs) -> None:
         ({"mistake": "late"}, "after attach()"),
         ({"mistake": "unprepared"}, "no prepared model"),
         ({"backend": "fsdp1"}, "FSDP1 is not supported"),
+        ({"mistake": "old"}, "0.34.2 is not supported: it is older than 1.0. Install a version from 1.0 to"),
+        ({"mistake": "changed"}, "Accelerator has no _custom_objects. Install a version from 1.0 to"),
     ],
-    ids=["direct", "skip", "late", "unprepared", "fsdp1"],
+    ids=["direct", "skip", "late", "unprepared", "fsdp1", "old", "changed"],
 )
 def test_refusals(jobs: Jobs, options: dict[str, Any], message: str) -> None:
     error = jobs.run(job="job", **options).check().reports[0]["error"]

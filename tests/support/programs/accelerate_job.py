@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import contextlib
+import sys
 from collections.abc import Iterator
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
+import accelerate
 import torch
 import torch._dynamo  # optimizers import it lazily, which would take seconds in every forked run
 import torchdata.stateful_dataloader  # noqa: F401  likewise for Accelerate's loaders
 from accelerate import Accelerator, DataLoaderConfiguration, DistributedType
 from accelerate.utils import DeepSpeedPlugin, FullyShardedDataParallelPlugin, GradientAccumulationPlugin
 from torch import nn
-from torch.utils.data import DataLoader, Dataset, IterableDataset
+from torch.utils.data import DataLoader, Dataset, IterableDataset, Sampler
 from tqdm import tqdm
 
 from baft_torch.integrations.accelerate import attach
@@ -36,6 +39,7 @@ class Options:
     progress_bar: bool = False
     epochs: int = 3
     sync_with_dataloader: bool = True
+    sync_each_batch: bool = False
     every_batch: bool = True
     """Call ckpt.step() after every micro-batch, instead of only if sync_gradients is true."""
     scaler: bool = False
@@ -53,6 +57,10 @@ class Options:
     load_state: str = ""
     """Call accelerator.load_state() "before" or "after" ckpt.resume()."""
     mistake: str = ""
+    additions: bool = False
+    """Extend Accelerate's own checkpoints in ways that baftd cannot save."""
+    carry_over: bool = False
+    """Shuffle with a stateful sampler whose order depends on earlier epochs."""
 
 
 class Samples(Dataset[torch.Tensor]):
@@ -77,6 +85,41 @@ class Stream(IterableDataset[torch.Tensor]):
 
     def __iter__(self) -> Iterator[torch.Tensor]:
         yield from torch.rand(self.size, 4, generator=torch.Generator().manual_seed(self.epoch))
+
+
+class Rotation(Sampler[list[int]]):
+    """A batch sampler that rotates its order in every epoch, and has no `set_epoch()`."""
+
+    def __init__(self, size: int) -> None:
+        self.size, self.epochs = size, 0
+
+    def __len__(self) -> int:
+        return self.size // 2
+
+    def __iter__(self) -> Iterator[list[int]]:
+        order = [(index + 3 * self.epochs) % self.size for index in range(self.size)]
+        yield from (order[start : start + 2] for start in range(0, self.size, 2))
+        self.epochs += 1
+
+    def state_dict(self) -> dict[str, int]:
+        return {"epochs": self.epochs}
+
+    def load_state_dict(self, state: dict[str, int]) -> None:
+        self.epochs = state["epochs"]
+
+
+class LoggingAccelerator(Accelerator):  # type: ignore[misc]
+    def save_state(self, output_dir: str, **kwargs: Any) -> Any:
+        Path(output_dir, "log.txt").write_text("saved")
+        return super().save_state(output_dir, **kwargs)
+
+
+def save_best_loss(models: Any, weights: Any, output_dir: str) -> None:
+    Path(output_dir, "best_loss.txt").write_text("0.5")
+
+
+def load_best_loss(models: Any, input_dir: str) -> None:
+    Path(input_dir, "best_loss.txt").read_text()
 
 
 class Progress:
@@ -105,10 +148,12 @@ def make_accelerator(args: Options) -> Any:
             "zero_optimization": {"stage": int(args.backend[-1])},
         }
         plugin = DeepSpeedPlugin(hf_ds_config=config)
-    accelerator = Accelerator(
+    accelerator = (LoggingAccelerator if args.additions else Accelerator)(
         cpu=not uses_deepspeed,
         deepspeed_plugin=plugin,
-        gradient_accumulation_plugin=GradientAccumulationPlugin(2, sync_with_dataloader=args.sync_with_dataloader),
+        gradient_accumulation_plugin=GradientAccumulationPlugin(
+            2, sync_with_dataloader=args.sync_with_dataloader, sync_each_batch=args.sync_each_batch
+        ),
         dataloader_config=DataLoaderConfiguration(
             dispatch_batches=args.dispatch, use_stateful_dataloader=args.stateful, use_seedable_sampler=args.seedable
         ),
@@ -127,38 +172,57 @@ def make_accelerator(args: Options) -> Any:
 def train(args: Options) -> dict[str, Any]:
     torch.manual_seed(args.seed)
     accelerator = make_accelerator(args)
-    if args.backend == "fsdp1" or args.mistake == "unprepared":
+    if args.mistake == "old":
+        accelerate.__version__ = "0.34.2"
+    if args.mistake == "changed":
+        del accelerator._custom_objects
+    if args.backend == "fsdp1" or args.mistake in ("unprepared", "old", "changed"):
         attach(accelerator, job=args.job)
     size = 2 * BATCHES * accelerator.num_processes
     module = nn.Sequential(nn.Linear(4, 6), nn.BatchNorm1d(6), nn.Dropout(0.3), nn.Linear(6, 2))
     adam = torch.optim.AdamW(module.parameters(), lr=0.05)
+    data = DataLoader(Stream(size), 2) if args.stream else DataLoader(Samples(size), 2, True, num_workers=args.workers)
+    if args.carry_over:
+        data = DataLoader(Samples(size), batch_sampler=Rotation(size))
     model, optimizer, loader, validation, scheduler = accelerator.prepare(
         module,
         adam,
-        DataLoader(Stream(size), 2) if args.stream else DataLoader(Samples(size), 2, True, num_workers=args.workers),
+        data,
         DataLoader(Samples(4 * accelerator.num_processes), 2),
         torch.optim.lr_scheduler.StepLR(adam, 2, 0.8),
     )
     torch.manual_seed(args.seed + accelerator.process_index)
-    progress, average = Progress(), nn.Linear(1, 1)
-    accelerator.register_for_checkpointing(progress, scheduler, *([] if args.backend or args.reshard else [average]))
+    progress, average, teacher = Progress(), nn.Linear(1, 1), nn.Linear(1, 1)
+    only_prepared = args.reshard or args.backend == "fsdp2"  # other modules would be saved per rank
+    accelerator.register_for_checkpointing(progress, scheduler, *([] if only_prepared else [average]))
+    extra = {} if only_prepared else {"teacher": teacher}
+    if args.additions:
+        accelerator.register_save_state_pre_hook(save_best_loss)
+        accelerator.prepare(DataLoader(Samples(size), batch_sampler=Rotation(size)))
     if args.load_state == "before":
         accelerator.load_state("native")
     if args.mistake == "skip":
         loader = accelerator.skip_first_batches(loader, 1)
     source = tqdm(loader, disable=True) if args.progress_bar else loader
     result: dict[str, Any] = {}
-    with attach(accelerator, job=args.job) if args.job else contextlib.nullcontext() as ckpt:
+
+    def updates() -> int:
+        return int(getattr(model, "global_steps", progress.steps))  # a DeepSpeed engine has its own count
+
+    with attach(accelerator, job=args.job, extra=extra) if args.job else contextlib.nullcontext() as ckpt:
         if ckpt:
             result.update(resumed=ckpt.resume(reshard=args.reshard), start=ckpt.steps)
             report(**result)
         if args.load_state == "after":
             accelerator.load_state("native")
+        if args.additions:
+            print("training begins", file=sys.stderr, flush=True)
+            accelerator.register_load_state_pre_hook(load_best_loss)
         if args.mistake == "late":
             accelerator.register_for_checkpointing(Progress())
         for epoch in range(ckpt.epoch if ckpt else 0, args.epochs):
             for batch in ckpt.batches(source, epoch + 1) if ckpt and args.mistake != "direct" else source:
-                progress.batches += 1
+                progress.batches, before = progress.batches + 1, updates()
                 with accelerator.accumulate(model):
                     loss = model(batch).sub(batch[:, :2]).square().mean()
                     if progress.batches == args.fail_at:
@@ -170,8 +234,9 @@ def train(args: Options) -> dict[str, Any]:
                 progress.loss += loss.item()
                 if accelerator.sync_gradients:
                     progress.steps += 1
-                    if not args.backend:
-                        average.bias.data.lerp_(loss.detach(), 0.1)
+                if updates() > before and not only_prepared:
+                    average.bias.data.lerp_(loss.detach(), 0.1)
+                    teacher.bias.data.lerp_(loss.detach(), 0.2)
                 if ckpt and (args.every_batch or accelerator.sync_gradients):
                     ckpt.step()
                 if ckpt and args.wait and args.kill_at and accelerator.sync_gradients:
@@ -182,12 +247,13 @@ def train(args: Options) -> dict[str, Any]:
                     accelerator.wait_for_everyone()
                     kill_self()
             list(validation)
-        result["steps"] = ckpt.steps if ckpt else progress.steps
+        result["steps"] = ckpt.steps if ckpt else updates()
     tensors = {name: getattr(each, "ds_tensor", each) for name, each in module.named_parameters()}
     tensors = {name: getattr(each, "_local_tensor", each) for name, each in tensors.items()}
     result["final"] = {
         "weights": digest({**tensors, **dict(module.named_buffers())}),
-        "average": None if args.backend else digest(average.state_dict()),
+        "average": digest(nn.ModuleList([average, teacher]).state_dict()),
+        "version": accelerate.__version__,
         "progress": progress.state_dict(),
         "lr": scheduler.get_last_lr(),
         "accelerator_step": accelerator.step,

@@ -7,6 +7,7 @@ from typing import Any
 
 from accelerate.data_loader import SkipBatchSampler
 
+from baft_client.adapter.overrides import NOT_SAVED
 from baft_client.session import Session
 from baft_client.source import Resumed
 from baft_torch._checkpointer import Checkpointer, describe_rank
@@ -44,7 +45,14 @@ class _PreparedCheckpointer(Checkpointer):
             with _rng.preserved(self._generators):
                 self._prepared.loaders.restore_pending()
             self._prepared.loaders.training.add(id(prepared))
+        self._report_unsaved_loaders()
         return super().batches(loader, epochs)
+
+    def _report_additions(self) -> None:
+        self._report((NOT_SAVED, message) for message in self._prepared.additions())
+
+    def _report_unsaved_loaders(self) -> None:
+        self._report((NOT_SAVED, message) for message in self._prepared.loaders.unsaved(self._prepared.extra.values()))
 
     def _check_loop(self) -> None:
         """Raise UsageError at the first `step()` if a restart would not continue this loop. Later, only warn."""
@@ -52,7 +60,7 @@ class _PreparedCheckpointer(Checkpointer):
             problem, hint = f"{change} after attach(), so it is not saved", "Call attach() after all such calls"
             if not self._loop_checked:
                 raise UsageError(f"{problem}.", hint=f"{hint}.")
-            self._warn_once("state_not_saved", f"{problem}. {hint}")
+            self._warn_once(NOT_SAVED, f"{problem}. {hint}")
         if self._loop_checked:
             return
         if any(id(loader) not in self._prepared.loaders.training for loader in self._prepared.active_loaders()):
@@ -60,6 +68,8 @@ class _PreparedCheckpointer(Checkpointer):
             if self._data.cursor.loader is None:
                 raise UsageError(f"{problem}.", hint=f"{USE_BATCHES}.")
             self._warn_once("dataloader_not_resumable", f"{problem}. Only the loader of ckpt.batches() is resumed")
+        self._report_additions()  # hooks may also be registered after attach()
+        self._report_unsaved_loaders()
         self._loop_checked = True
 
 
@@ -73,11 +83,13 @@ class AccelerateCheckpointer(_PreparedCheckpointer):
         optimizers = unwrap_optimizers(prepared.optimizers)
         layout = JobLayout(session.rank, session.world, resolve_parallel(None, session))
         given = prepared.models[0] if len(prepared.models) == 1 else prepared.models
-        models = ModelTree(given, world=session.world, layout=layout)
+        extras = ExtraState(prepared.extra)
+        models = ModelTree(given, world=session.world, layout=layout, extra=extras.modules)
         state = TrainingState(models, optimizers.optimizers, stable)
         describe_rank(session, state)
-        super().__init__(session, state, optimizers, None, ExtraState(prepared.extra))
+        super().__init__(session, state, optimizers, None, extras)
         self._load_hook = prepared.accelerator.register_load_state_pre_hook(self._before_load_state)
+        self._report_additions()
 
     def resume(
         self,
@@ -174,11 +186,12 @@ class AccelerateDeepSpeedCheckpointer(_PreparedCheckpointer, DeepSpeedCheckpoint
         (engine,) = prepared.models
         check_supported(engine)
         super().__init__(session, engine, partitions_of(engine), None, prepared.extra, stable)
+        self._report_additions()
 
     def step(self, count: int = 1) -> None:
         """Mark the end of a loop iteration. See `DeepSpeedCheckpointer.step`."""
         if self._step is not None:
             self._check_loop()
-            if self._prepared.accelerator.sync_gradients:
+            if not self._accumulating:  # in older versions, the engine updates regardless of sync_gradients
                 self._prepared.counters.record(self._loop_steps + 1)
         super().step(count)

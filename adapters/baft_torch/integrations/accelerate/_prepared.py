@@ -6,23 +6,31 @@ Accelerate has no public accessor for prepared or registered objects. Only this 
 from __future__ import annotations
 
 import gc
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
+import accelerate
 from accelerate import Accelerator, DistributedType
-from accelerate.data_loader import SeedableRandomSampler
 from accelerate.scheduler import AcceleratedScheduler
-from accelerate.utils.deepspeed import DeepSpeedSchedulerWrapper
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
-from baft_torch._data.loader import base_loader, components, drop_initial_iterator, has_initial_iterator, is_persistent
+from baft_client.adapter.overrides import callable_name, describe_overrides, is_own
+from baft_torch._data.loader import (
+    base_loader,
+    components,
+    drop_initial_iterator,
+    has_initial_iterator,
+    has_state,
+    is_persistent,
+)
 from baftd.errors import UsageError
 
 __all__ = ["Prepared"]
 
-_REQUIRED = ("_models", "_optimizers", "_schedulers", "_dataloaders", "_custom_objects", "step", "scaler")
+_HOOKS = ("_save_model_state_pre_hook", "_load_model_state_pre_hook")
+_REQUIRED = ("_models", "_optimizers", "_schedulers", "_dataloaders", "_custom_objects", *_HOOKS, "step", "scaler")
 
 
 class Counters:
@@ -40,12 +48,13 @@ class Counters:
 
     def state_dict(self) -> dict[str, int]:
         """Return the counters as plain data."""
-        return {"step": self._step, "calls": self.calls}
+        return {"step": self._step, "calls": self.calls, "accumulation": self._accelerator.gradient_accumulation_steps}
 
     def load_state_dict(self, state: Mapping[str, int]) -> None:
         """Restore the counters."""
-        # An accumulation ends when the step is a multiple of the accumulation steps, which may have changed.
-        step = state["step"] - state["step"] % self._accelerator.gradient_accumulation_steps
+        step, accumulation = state["step"], self._accelerator.gradient_accumulation_steps
+        if state.get("accumulation") != accumulation:
+            step -= step % accumulation  # an accumulation ends when the step is a multiple of its length
         self._accelerator.step = self._step = step
         self.calls = state["calls"]
 
@@ -84,8 +93,27 @@ class LoaderStates:
                 if is_persistent(loader):
                     iter(base_loader(loader))
 
+    def unsaved(self, saved: Iterable[Any]) -> Iterator[str]:
+        """Yield a message for each sampler or dataset whose state only `save_state()` would save.
+
+        `saved` has the objects that are saved in another way.
+        """
+        stateful = [loader for loader in self._loaders if has_state(loader)]
+        training = [part for loader in stateful if id(loader) in self.training for part in components(loader).values()]
+        known = set(map(id, [*saved, *stateful, *training]))
+        for loader in stateful:
+            for part in components(loader).values():
+                if id(part) not in known and has_state(part) and not type(part).__module__.startswith("torchdata."):
+                    yield (
+                        f"the state of {type(part).__name__} is not saved, because its loader is not passed to "
+                        "ckpt.batches(). If a pass depends on earlier ones, pass it to register_for_checkpointing()"
+                    )
+
     def _state(self, loader: Any) -> dict[str, Any]:
-        iterated = getattr(loader, "_iterator", None) is not None and not has_initial_iterator(loader)
+        if has_state(loader):  # it has no iterator at all between a resume and its next pass
+            iterated = not has_initial_iterator(loader)
+        else:
+            iterated = getattr(loader, "_iterator", None) is not None
         seeds = [sampler.initial_seed for sampler in _seedable_samplers(loader)]
         return {"iterated": iterated and id(loader) not in self.training, "seeds": seeds}
 
@@ -101,14 +129,15 @@ class Prepared:
         self.counters = Counters(accelerator)
         self.loaders = LoaderStates(accelerator._dataloaders)
         self._sizes = self._current_sizes()
-        # A DeepSpeed engine saves the scheduler that it owns.
-        schedulers = [each for each in accelerator._schedulers if not isinstance(each, DeepSpeedSchedulerWrapper)]
-        self.schedulers = _unique(schedulers)
         models, optimizers = _unique(accelerator._models), _unique(accelerator._optimizers)
+        # A DeepSpeed engine saves the scheduler that it owns.
+        owned = {id(getattr(model, "lr_scheduler", None)) for model in models if self.uses_deepspeed}
+        schedulers = _unique(accelerator._schedulers)
+        self.schedulers = [each for each in schedulers if id(getattr(each, "scheduler", each)) not in owned]
         wrappers = _ddp_wrappers(models) if accelerator.use_distributed and not self.uses_deepspeed else {}
         self.models = [wrappers.get(id(model), model) for model in models]
         self.optimizers = optimizers
-        objects = {"accelerate.counters": self.counters, "accelerate.loaders": self.loaders}
+        objects: dict[str, Any] = {"accelerate.counters": self.counters, "accelerate.loaders": self.loaders}
         objects |= {f"accelerate.scheduler{index}": each for index, each in enumerate(self.schedulers)}
         # The checkpointer saves a prepared optimizer's GradScaler with the optimizer.
         saved = [*models, *self.models, *optimizers, *accelerator._schedulers, *accelerator._dataloaders]
@@ -118,24 +147,45 @@ class Prepared:
         for index, each in enumerate(_unique(accelerator._custom_objects)):
             if id(each) in known or id(getattr(each, "_orig_mod", each)) in known:
                 continue
-            if isinstance(each, nn.Module):
+            if isinstance(each, nn.Module) and not self.uses_deepspeed:
                 self.models.append(each)
             elif isinstance(each, Optimizer):
                 self.optimizers.append(each)
             else:
                 objects[f"accelerate.registered{index}"] = each
-        if self.uses_deepspeed and (len(self.models) > 1 or len(self.optimizers) > 1):
-            raise UsageError(
-                "with DeepSpeed, only one model and one optimizer can be saved, but the accelerator has more.",
-                hint="Do not prepare or register models that are not trained, or use accelerator.save_state().",
-            )
+        if self.uses_deepspeed:
+            objects |= self._split_off_untrained_models()
         if reserved := sorted(objects.keys() & extra.keys()):
             raise UsageError(f"the name {reserved[0]!r} in extra is reserved.", hint="Choose another name.")
         self.extra = {**extra, **objects}
 
+    def _split_off_untrained_models(self) -> dict[str, Any]:
+        """Keep only the DeepSpeed engine that trains in `models`, and return the other models by name."""
+        if len(self.optimizers) > 1:
+            raise UsageError(
+                "with DeepSpeed, only one optimizer can be saved, but the accelerator has more.",
+                hint="Use accelerator.save_state() for this job.",
+            )
+        models, optimizer = self.models, self.optimizers[0].optimizer
+        engine = next((each for each in models if getattr(each, "optimizer", None) is optimizer), models[0])
+        self.models = [engine]
+        return {f"accelerate.model{index}": each for index, each in enumerate(models) if each is not engine}
+
     def added(self) -> list[str]:
         """Return the kinds of objects that were prepared or registered after this object was created."""
         return [kind for kind, size in self._current_sizes().items() if size > self._sizes[kind]]
+
+    def additions(self) -> Iterator[str]:
+        """Yield a message for each kind of code that extends `save_state()` or `load_state()`."""
+        advice = "Pass such state to register_for_checkpointing() or in extra="
+        if problem := describe_overrides(self.accelerator, r"^(save|load)_state$", ("accelerate",)):
+            yield f"{problem}. {advice}"
+        hooks = [hook for name in _HOOKS for hook in getattr(self.accelerator, name).values()]
+        if names := [callable_name(hook) for hook in hooks if not is_own(hook)]:
+            yield (
+                f"baftd does not call the save_state() and load_state() hooks {', '.join(names)}, so any state that "
+                f"they keep besides the prepared and registered objects is not saved. {advice}"
+            )
 
     def active_loaders(self) -> list[Any]:
         """Return the prepared loaders that are in the middle of a pass."""
@@ -162,9 +212,10 @@ class Prepared:
 def _check_supported(accelerator: Any) -> None:
     if not isinstance(accelerator, Accelerator):
         raise UsageError(f"invalid accelerator: expected an Accelerator, got {type(accelerator).__name__}.")
-    if missing := [name for name in _REQUIRED if not hasattr(accelerator, name)]:
+    if problem := _version_problem(accelerator):
         raise UsageError(
-            f"unsupported Accelerate version: Accelerator has no {', '.join(missing)}.", hint="Install Accelerate 1.16."
+            f"Accelerate {accelerate.__version__} is not supported: {problem}.",
+            hint="Install a version from 1.0 to 1.16.",
         )
     if problem := _unsupported_feature(accelerator):
         raise UsageError(f"{problem}.", hint="Turn the feature off, or use accelerator.save_state() for this job.")
@@ -175,9 +226,16 @@ def _check_supported(accelerator: Any) -> None:
             )
 
 
+def _version_problem(accelerator: Any) -> str:
+    if accelerate.__version__.startswith("0."):
+        return "it is older than 1.0"
+    missing = [name for name in _REQUIRED if not hasattr(accelerator, name)]
+    return f"Accelerator has no {', '.join(missing)}" if missing else ""
+
+
 def _unsupported_feature(accelerator: Any) -> str:
     kind = accelerator.distributed_type
-    if kind == DistributedType.FSDP and not accelerator.is_fsdp2:
+    if kind == DistributedType.FSDP and not getattr(accelerator, "is_fsdp2", False):
         return "FSDP1 is not supported: it frees and replaces its flat parameters. Set fsdp_version to 2"
     if kind == DistributedType.MEGATRON_LM:
         return "the Megatron-LM plugin is not supported: it keeps its state outside the prepared objects"
@@ -203,4 +261,5 @@ def _ddp_wrappers(models: Iterable[nn.Module]) -> dict[int, DistributedDataParal
 
 
 def _seedable_samplers(loader: Any) -> list[Any]:
-    return [part for part in components(loader).values() if isinstance(part, SeedableRandomSampler)]
+    kind = accelerate.data_loader.SeedableRandomSampler  # not imported, so that older versions reach the version check
+    return [part for part in components(loader).values() if isinstance(part, kind)]
