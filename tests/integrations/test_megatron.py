@@ -20,6 +20,7 @@ LAYOUTS: dict[str, dict[str, Any]] = {
     "fp32": {},
     "fp16": {"dtype": "float16"},
     "tp2-bf16": {"world": 2, "tp": 2, "dtype": "bfloat16"},
+    "tp2-average": {"world": 2, "tp": 2, "dtype": "bfloat16", "average": True},
     "pp2": {"world": 2, "pp": 2},
     "pp2-interleaved": {"world": 2, "pp": 2, "vpp": 2, "layers": 4, "dtype": "bfloat16", "distributed": True},
     "dp2-distributed": {"world": 2, "distributed": True},
@@ -27,6 +28,7 @@ LAYOUTS: dict[str, dict[str, Any]] = {
     "tp2-dp2-overlapped": {"world": 4, "tp": 2, **OVERLAPPED},
     "ep2": {"world": 2, "ep": 2, "experts": 4, "dtype": "bfloat16", "distributed": True},
 }
+FULL_LAYOUTS = ("fp32", "tp2-bf16", "dp2-distributed", "tp2-dp2-overlapped")
 OPERATIONS = {
     "pp2": ["0F0 0F1 0B0 0B1", "1F0 1B0 1F1 1B1"],
     "pp2-interleaved": ["0F0 0F1 2F0 2F1 2B0 2B1 0B0 0B1", "1F0 1F1 3F0 3B0 3F1 3B1 1B0 1B1"],
@@ -79,20 +81,25 @@ def global_state(jobs: Jobs, name: str) -> dict[str, Any]:
     return merged
 
 
-@pytest.mark.parametrize("layout", LAYOUTS)
+def full(*arguments: Any) -> Any:
+    return pytest.param(*arguments, marks=pytest.mark.full)
+
+
+@pytest.mark.parametrize("layout", [full(name) if name in FULL_LAYOUTS else name for name in LAYOUTS])
 def test_kill_and_resume_is_bit_identical(jobs: Jobs, layout: str) -> None:
     jobs.run(job="gpt", kill=3, **LAYOUTS[layout]).check_killed()
     run = jobs.run(job="gpt", **LAYOUTS[layout]).check()
     assert {report["start"] for report in run.reports} == {3}
     assert_equals_uninterrupted(jobs, layout, run)
     assert "rank-local" not in run.output
+    assert "state_not_saved" not in run.output
     if layout in OPERATIONS:
         assert_pipeline_was_observed(layout, run)
     if layout == "fp16":
         assert not _references[layout].reports[0]["updated"][2], "the checkpoint is meant to follow an overflow"
 
 
-@pytest.mark.parametrize("env", [{"BAFTD_INTERVAL": "auto"}, {}], ids=["auto", "every-step"])
+@pytest.mark.parametrize("env", [{"BAFTD_INTERVAL": "auto"}, full({})], ids=["auto", "every-step"])
 def test_kill_without_waiting_for_the_commit(jobs: Jobs, env: dict[str, str]) -> None:
     options = {"job": "gpt", "env": env, **LAYOUTS["dp2-overlapped-bf16"]}
     jobs.run(kill=5, commit=False, save=2, **options).check_killed()
@@ -116,12 +123,13 @@ def test_finished_job_is_not_repeated_and_can_be_extended(jobs: Jobs) -> None:
     [
         ({"world": 2, "tp": 2, **DEEP_FP16}, {"world": 2, "pp": 2, "vpp": 2, **DEEP_FP16}),
         ({"world": 2, "pp": 2}, {"world": 2, **OVERLAPPED}),
-        (LAYOUTS["dp2-overlapped-bf16"], {"world": 4, "tp": 2, "dtype": "bfloat16", "distributed": True}),
+        ({"world": 2, "pp": 2, "average": True}, {"world": 2, "tp": 2, "average": True}),
+        full(LAYOUTS["dp2-overlapped-bf16"], {"world": 4, "tp": 2, "dtype": "bfloat16", "distributed": True}),
         ({**LAYOUTS["tp2-dp2-overlapped"], "factory": "split"}, {"factory": "split"}),
         (LAYOUTS["ep2"], {"experts": 4, "dtype": "bfloat16"}),
-        ({"experts": 4, "dtype": "bfloat16"}, LAYOUTS["ep2"]),
+        full({"experts": 4, "dtype": "bfloat16"}, LAYOUTS["ep2"]),
     ],
-    ids=["tp2-to-vpp2", "pp2-to-dp2", "dp2-to-tp2-dp2", "tp2-dp2-to-one", "ep2-to-one", "one-to-ep2"],
+    ids=["tp2-to-vpp2", "pp2-to-dp2", "average", "dp2-to-tp2-dp2", "tp2-dp2-to-one", "ep2-to-one", "one-to-ep2"],
 )
 def test_reshard_restores_the_global_state(jobs: Jobs, before: dict[str, Any], after: dict[str, Any]) -> None:
     saved = jobs.run(job="gpt", steps=3, dump="before", **before).check()
@@ -147,6 +155,12 @@ def test_transformed_tensor_resumes_but_does_not_reshard(jobs: Jobs) -> None:
     assert_equals_uninterrupted(jobs, "dp2-distributed", run)
 
 
+def test_entries_that_only_the_sharded_state_dict_has_are_named(jobs: Jobs) -> None:
+    output = jobs.run(job="gpt", factory="added", steps=0).check().output
+    assert "2 entries that the model adds" in output
+    assert "decoder.layers.1.self_attention.linear_qkv.history" in output
+
+
 def test_changed_data_parallel_size_keeps_the_rng_tracker(jobs: Jobs) -> None:
     jobs.run(job="gpt", steps=1, **LAYOUTS["dp2-distributed"]).check()
     report = jobs.run(job="gpt", steps=2, reshard=True).check().reports[0]
@@ -164,7 +178,7 @@ def test_incompatible_layouts_are_refused(jobs: Jobs) -> None:
     assert "saved as BF16 [32, 16] but is loaded as BF16 [64, 16]" in padded.output
 
 
-@pytest.mark.parametrize(("own", "baftd"), [(2, 0), (2, 4), (4, 2)])
+@pytest.mark.parametrize(("own", "baftd"), [full(2, 0), (2, 4), (4, 2)])
 def test_the_newer_of_megatrons_and_baftds_checkpoints_wins(jobs: Jobs, own: int, baftd: int) -> None:
     jobs.run(steps=own, save_own=own).check()
     if baftd:

@@ -27,6 +27,7 @@ from megatron.core.tensor_parallel import ColumnParallelLinear, get_cuda_rng_tra
 from megatron.core.transformer import TransformerConfig
 from megatron.core.transformer.module import Float16Module
 from megatron.core.transformer.moe import moe_utils
+from megatron.core.transformer.utils import make_sharded_object_for_checkpoint
 from megatron.core.utils import make_tp_sharded_tensor_for_checkpoint, unwrap_model
 
 import baft_torch
@@ -42,7 +43,7 @@ DEFAULTS = {
     "job": "", "steps": 6, "kill": None, "commit": True, "save": None, "reshard": False, "rank_local": [],
     "tp": 1, "pp": 1, "vpp": None, "ep": 1, "distributed": False, "overlap": False, "bucket": 1500,
     "dtype": "float32", "experts": None, "vocabulary": VOCABULARY, "factory": "", "lr": 1e-2, "override": False,
-    "layers": 2, "dump": "", "save_own": None, "load_own": False, "refusals": False,
+    "layers": 2, "dump": "", "save_own": None, "load_own": False, "refusals": False, "average": False,
 }  # fmt: skip
 
 
@@ -81,6 +82,8 @@ class Trainer:
         if args["overlap"]:
             config.no_sync_func = [chunk.no_sync for chunk in self.chunks] if args["vpp"] else self.chunks[0].no_sync
         self._overlap = args["overlap"]
+        self.average = self._chunk(args, ddp, None).module if args["average"] else None
+        """A moving average of the model, which is sharded in the same way."""
         self.updated: list[bool] = []
 
     def _chunk(self, args: dict[str, Any], ddp: Any, stage: int | None) -> Any:
@@ -118,6 +121,9 @@ class Trainer:
         self.updated.append(self.optimizer.step()[0])
         if self.updated[-1]:
             self.scheduler.step(1)
+        if self.average is not None:
+            for average, param in zip(self.average.parameters(), self.chunks[0].parameters(), strict=True):
+                average.data.lerp_(param.data, 0.5)
 
     def gather_parameters(self) -> None:
         if self._overlap:
@@ -128,6 +134,8 @@ class Trainer:
         """Return what must be equal on this rank after an interrupted and an uninterrupted run."""
         self.gather_parameters()
         tensors = {f"{i}.{k}": v for i, c in enumerate(self.chunks) for k, v in c.state_dict().items()}
+        if self.average is not None:
+            tensors.update({f"average.{k}": v for k, v in self.average.named_parameters()})
         calls = {name: tensors.pop(name) for name in list(tensors) if name.endswith("_extra_state")}
         for i, optimizer in enumerate(self.optimizer.chained_optimizers):
             for p, param in enumerate(optimizer.get_parameters()):
@@ -142,11 +150,12 @@ class Trainer:
         """Assemble the global tensors from Megatron's own offsets, with NaN where this rank holds nothing."""
         self.gather_parameters()
         state: dict[str, Any] = {}
-        for chunk in unwrap_model(self.chunks):
-            for entry in chunk.sharded_state_dict().values():
+        chunks = [("", chunk) for chunk in self.chunks] + [("average.", self.average)] * (self.average is not None)
+        for prefix, chunk in chunks:
+            for entry in unwrap_model(chunk).sharded_state_dict().values():
                 if not isinstance(entry, ShardedTensor | ShardedTensorFactory):
                     if entry.data is not None:
-                        state[entry.unique_key] = torch.tensor(float(entry.data))
+                        state[prefix + entry.unique_key] = torch.tensor(float(entry.data))
                     continue
                 for kind, local in {"model": entry.data, **self._optimizer_state(entry.data)}.items():
                     if isinstance(entry, ShardedTensor):
@@ -154,7 +163,8 @@ class Trainer:
                     else:
                         pieces = [(each, each.data) for each in entry.build_fn(entry.key, local, 0, None)]
                     for piece, data in pieces:
-                        whole = state.setdefault(f"{kind}.{piece.key}", torch.full(piece.global_shape, torch.nan))
+                        key = f"{prefix}{kind}.{piece.key}"
+                        whole = state.setdefault(key, torch.full(piece.global_shape, torch.nan))
                         whole[piece.global_slice()] = data.detach().float()
         return state
 
@@ -190,6 +200,7 @@ class CustomLinear(ColumnParallelLinear):  # type: ignore[misc]
     """Has an `_extra_state` that changes in training, like the FP8 statistics of Transformer Engine's layers.
 
     With a `factory`, it saves its weight as two tensors ("split"), like Mamba, or as a copy, like `GroupedMLP`.
+    With "added", its sharded state dict has an entry that `state_dict()` lacks.
     """
 
     calls: int
@@ -204,7 +215,10 @@ class CustomLinear(ColumnParallelLinear):  # type: ignore[misc]
             ]
 
         entries = super().sharded_state_dict(prefix, sharded_offsets, metadata)
-        if self.factory:
+        if self.factory == "added":
+            key = f"{prefix}history"
+            entries[key] = make_sharded_object_for_checkpoint([self.calls], key, sharded_offsets)
+        elif self.factory:
             entries[f"{prefix}weight"] = ShardedTensorFactory(f"{prefix}weight", self.weight, build, torch.cat)
         return entries
 
@@ -284,7 +298,7 @@ def main() -> None:
     if args["job"]:
         context = attach(
             trainer.chunks, trainer.optimizer, job=args["job"], scheduler=trainer.scheduler, audit=1,
-            rank_local=args["rank_local"],
+            rank_local=args["rank_local"], extra={"average": trainer.average} if args["average"] else None,
         )  # fmt: skip
     with context as ckpt:
         if ckpt:

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 from baft_torch._dist.group import new_session
 from baft_torch.integrations.megatron._checkpointer import MegatronCheckpointer
 from baft_torch.integrations.megatron._optimizer import OptimizerParts
-from baft_torch.integrations.megatron._state import MegatronState, unwrap_chunks
+from baft_torch.integrations.megatron._state import MegatronState, unwrap_chunks, unwrap_modules
 
 if TYPE_CHECKING:
     from baftd.settings import Settings
@@ -49,7 +49,8 @@ def attach(
         job: Name of the job. A restart with the same name resumes from the job's checkpoints.
         scheduler: The `OptimizerParamScheduler`, if the loop has one.
         dataloader: A loader with `state_dict()` and `load_state_dict()`, on the ranks that have one.
-        extra: Other state to save, by name, such as a dict with the number of consumed samples.
+        extra: Other state to save, by name, such as a dict with the number of consumed samples, or a further
+            module. The sharding of a Megatron module comes from its `sharded_state_dict()`.
         rank_local: `fnmatch` patterns for the global names of parameters whose replicas are not bit-identical, such as
             `"model.embedding.position_embeddings.*"`. Every rank saves its own copy of these.
         strict: If True, snapshot errors are raised by the next call instead of only logged. None uses the setting.
@@ -66,6 +67,10 @@ def attach(
     """
     chunks = unwrap_chunks(model_chunks)
     parts = OptimizerParts.from_optimizer(optimizer)
+    modules = unwrap_modules(extra or {})
+    extra = {**(extra or {}), **modules}
     with new_session(job, settings=settings, strict=strict, audit=audit) as session:
-        state = MegatronState(chunks, parts, rank=session.rank, world=session.world, rank_local=rank_local)
+        state = MegatronState(
+            chunks, parts, rank=session.rank, world=session.world, rank_local=rank_local, extra=modules
+        )
         return MegatronCheckpointer(session, state, parts, scheduler=scheduler, dataloader=dataloader, extra=extra)

@@ -11,6 +11,7 @@ from megatron.core import parallel_state
 from megatron.core.optimizer_param_scheduler import OptimizerParamScheduler
 from megatron.core.tensor_parallel.random import get_cuda_rng_tracker
 
+from baft_client.adapter.overrides import NOT_SAVED
 from baft_client.session import Session
 from baft_client.source import Resumed
 from baft_torch._checkpointer import Checkpointer, describe_rank
@@ -67,6 +68,13 @@ class MegatronCheckpointer(Checkpointer):
         self._loaded = self._optimizer_called = self._step_is_complete = False
         self._schedule_observer: ScheduleObserver | None = None
         super().__init__(session, state, unwrap_optimizers(parts.optimizers), dataloader, ExtraState(values))
+        if state.unsaved_entries:
+            self._warn_once(
+                NOT_SAVED,
+                f"{len(state.unsaved_entries)} entries that the model adds to Megatron's own checkpoints are not saved "
+                f"({', '.join(state.unsaved_entries[:5])}). Keep those that change during training in buffers or in "
+                "get_extra_state()",
+            )
         self._prepare_grads = parts.wrapper.prepare_grads
         self._unpatch_optimizer = patch_attribute(parts.wrapper, "prepare_grads", self._on_optimizer_step)
         try:

@@ -15,7 +15,7 @@ from typing import Any
 
 import torch
 from megatron.core import parallel_state
-from megatron.core.dist_checkpointing.mapping import ShardedObject
+from megatron.core.dist_checkpointing.mapping import LocalNonpersistentObject, ShardedBase, ShardedObject
 from megatron.core.distributed import DistributedDataParallel
 from megatron.core.distributed.data_parallel_base import _BaseDataParallel
 from megatron.core.transformer.module import Float16Module
@@ -25,8 +25,9 @@ from baft_torch._device.device_reads import DeviceReads
 from baft_torch._layout.layout import JobLayout, ShardSpec, TensorOrigin, unsharded
 from baft_torch._layout.placements import Chunk
 from baft_torch._restore.restore import owner_of
+from baft_torch._state.aux_state import walk_values
 from baft_torch._state.items import TensorItem
-from baft_torch._state.models import ModelTree, NamedTensor
+from baft_torch._state.models import EXTRA_PREFIX, ModelTree, NamedTensor
 from baft_torch._state.state import TrainingState
 from baft_torch.integrations.megatron._optimizer import FlatShard, OptimizerParts
 from baft_torch.integrations.megatron._sharding import (
@@ -39,7 +40,7 @@ from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.checkpoint.sharding.ranges import full_box
 from baftd.errors import UsageError
 
-__all__ = ["FlattenedShard", "MegatronState", "unwrap_chunks"]
+__all__ = ["FlattenedShard", "MegatronState", "unwrap_chunks", "unwrap_modules"]
 
 _MAIN_PREFIX = "optim.main."
 """Prefix of the main parameters. It omits the optimizer's index, which depends on expert parallelism."""
@@ -56,6 +57,13 @@ def unwrap_chunks(model_chunks: Any) -> dict[int, nn.Module]:
     size = parallel_state.get_pipeline_model_parallel_world_size()
     chunks = model_chunks if isinstance(model_chunks, Sequence) else [model_chunks]
     return {index * size + rank: _unwrap(chunk) for index, chunk in enumerate(chunks)}
+
+
+def unwrap_modules(extra: Mapping[str, Any]) -> dict[str, nn.Module]:
+    """Return the modules in `extra` by name, without Megatron's wrappers."""
+    modules = {name: value for name, value in extra.items() if isinstance(value, nn.Module)}
+    wrappers = (_BaseDataParallel, Float16Module)
+    return {name: _unwrap(module) if isinstance(module, wrappers) else module for name, module in modules.items()}
 
 
 def _unwrap(chunk: Any) -> nn.Module:
@@ -90,6 +98,8 @@ class _Layout(JobLayout):
     """Shards of the model's tensors, by global name."""
     main_names: dict[int, str] = field(default_factory=dict)
     """Global names of the model parameters, by the `id()` of their main parameters."""
+    unsaved_entries: list[str] = field(default_factory=list)
+    """Keys that Megatron's own checkpoints have, and whose values snapshots lack."""
 
     def name(self, prefix: str, path: str, tensor: torch.Tensor, origin: TensorOrigin) -> str:
         return self.global_names.get(prefix + path, prefix + path)
@@ -106,12 +116,15 @@ class _Layout(JobLayout):
         return self.specs[self.main_names[id(tensor)]]
 
     def add_chunk(self, prefix: str, chunk: Any, parts: OptimizerParts, rank_local: Sequence[str]) -> None:
-        """Record the names and shards of one model chunk, whose local names begin with `prefix`."""
+        """Record the names and shards of a model chunk or further module, whose local names begin with `prefix`."""
         entries = chunk.sharded_state_dict()
+        self.unsaved_entries.extend(_unsaved_entries(chunk, entries))
+        root = prefix if prefix.startswith(EXTRA_PREFIX) else "model."
         main_params = {id(param): main for param, main in parts.main_params}
         for path, tensor in (*chunk.named_parameters(), *chunk.named_buffers()):
             try:
                 name, spec = describe_tensor(entries.get(path), tensor)
+                name = root + name.removeprefix("model.")
                 if name in self.specs:
                     raise NotReshardableError(f"this rank holds a second replica of {name}")
             except NotReshardableError as error:
@@ -134,11 +147,29 @@ class _Layout(JobLayout):
             entry = entries.get(f"{path}._extra_state")
             if isinstance(entry, ShardedObject):
                 indices = () if tuple(entry.global_shape) == (1,) else entry.global_offset
-                name = global_name(entry.key.removesuffix("._extra_state"), indices)
+                name = root + global_name(entry.key.removesuffix("._extra_state"), indices).removeprefix("model.")
                 # The state of a grouped linear layer covers all local experts, but its entry names only the first.
                 experts = f".group{module.num_gemms}" if hasattr(module, "num_gemms") else ""
                 if name + experts not in self.global_names.values():
                     self.global_names[prefix + path] = name + experts
+
+
+def _unsaved_entries(chunk: Any, sharded: Mapping[str, Any]) -> list[str]:
+    """Return the keys that Megatron's distributed or legacy format adds to `state_dict()`, which is saved."""
+    plain = chunk.state_dict()
+    legacy: Any = getattr(chunk, "state_dict_for_save_checkpoint", dict)()
+    storages = {value.untyped_storage().data_ptr() for value in plain.values() if isinstance(value, torch.Tensor)}
+    unsaved = set()
+    for path, entry in (*walk_values(sharded), *walk_values(legacy)):
+        value = entry.data if isinstance(entry, ShardedBase) else entry
+        if value is None or isinstance(entry, Mapping | list | tuple | LocalNonpersistentObject):
+            continue
+        # Entries of state_dict() may be renamed, split into views, or hold nested values.
+        renamed = isinstance(value, torch.Tensor) and value.untyped_storage().data_ptr() in storages
+        parts = path.split(".")[1:]
+        if not renamed and not any(".".join(parts[:end]) in plain for end in range(len(parts), 0, -1)):
+            unsaved.add(path[1:])
+    return sorted(unsaved)
 
 
 def _rank_local(tensor: torch.Tensor, reason: str) -> ShardSpec:
@@ -148,9 +179,15 @@ def _rank_local(tensor: torch.Tensor, reason: str) -> ShardSpec:
 class _Models(ModelTree):
     """The model chunks, with each parameter of a distributed optimizer replaced by this rank's shard."""
 
-    def __init__(self, chunks: Mapping[int, nn.Module], layout: _Layout, shards: Mapping[int, FlatShard | None]):
+    def __init__(
+        self,
+        chunks: Mapping[int, nn.Module],
+        extra: Mapping[str, nn.Module],
+        layout: _Layout,
+        shards: Mapping[int, FlatShard | None],
+    ) -> None:
         self._stages, self._shards, self._global_names = tuple(chunks), shards, layout.global_names
-        super().__init__({f"stage{stage}": chunk for stage, chunk in chunks.items()}, layout=layout)
+        super().__init__({f"stage{stage}": chunk for stage, chunk in chunks.items()}, layout=layout, extra=extra)
 
     def walk(self) -> None:
         super().walk()
@@ -197,19 +234,24 @@ class MegatronState(TrainingState):
         rank: int,
         world: int,
         rank_local: Sequence[str],
+        extra: Mapping[str, nn.Module],
     ) -> None:
-        """Scan the chunks, given by stage. Raise UsageError if they do not match `parts` or `rank_local`."""
+        """Scan the chunks, given by stage, and further modules. Raise UsageError if they do not match the rest."""
         patterns = [rank_local] if isinstance(rank_local, str) else rank_local
         self._layout = layout = _Layout(rank, world)
         for stage, chunk in chunks.items():
             layout.add_chunk(f"model.stage{stage}.", chunk, parts, patterns)
+        for name, module in extra.items():
+            if hasattr(module, "sharded_state_dict"):
+                layout.add_chunk(f"{EXTRA_PREFIX}{name}.", module, parts, patterns)
+        self.unsaved_entries = layout.unsaved_entries
         unused = [pattern for pattern in patterns if pattern not in layout.used]
         if unused and parallel_state.get_pipeline_model_parallel_world_size() == 1:  # else it may match another stage
             raise UsageError(
                 f"rank_local={unused[0]!r} matches no tensor.",
                 hint=f"The tensors are: {', '.join(list(layout.specs)[:20])}.",
             )
-        super().__init__(_Models(chunks, layout, parts.shards), parts.optimizers)
+        super().__init__(_Models(chunks, extra, layout, parts.shards), parts.optimizers)
 
     def _index_param_names(self) -> None:
         super()._index_param_names()
