@@ -83,7 +83,11 @@ def test_the_newer_of_the_folder_and_baftd_is_loaded(jobs: Jobs, reference: Refe
     assert "has only the model" in run.output
 
 
-@pytest.mark.parametrize("world", [1, 2])
+def test_a_subclass_that_extends_the_folder_checkpoints_is_named(jobs: Jobs) -> None:
+    assert "TaggingManager overrides _flattened_model_states_sd()" in jobs.run(subclass=True, until=0).check().output
+
+
+@pytest.mark.parametrize("world", [pytest.param(1, marks=pytest.mark.full), 2])
 def test_attach_takes_the_containers(jobs: Jobs, reference: Reference, world: int) -> None:
     jobs.run(world=world, attach=True, until=5).check_killed()
     assert outcome(jobs.run(world=world, attach=True)) == (5, 10, reference(world))

@@ -19,6 +19,7 @@ from torch.distributed.checkpoint.state_dict_saver import async_save, save
 from torchtitan.components.checkpointer import CheckpointManager
 from torchtitan.tools import filesystem
 
+from baft_client.adapter.overrides import NOT_SAVED, describe_overrides
 from baft_torch.integrations.dcp import CheckpointStore
 from baftd.checkpoint.model.ids import check_job_name
 from baftd.errors import UsageError
@@ -30,6 +31,8 @@ _ConfigT = TypeVar("_ConfigT")
 
 _PRIVATE_METHODS = ("_save", "_load", "_close", "_should_save", "_find_load_step", "_create_checkpoint_id")
 """The methods of `CheckpointManager` that the subclass overrides or calls."""
+_BYPASSED_METHODS = r"^(dcp_save|dcp_load|_flattened_model_states_sd|_states_to_load)$"
+"""Matches the methods of `CheckpointManager` that only checkpoints in the folder go through."""
 
 
 def enable(config: _ConfigT, *, job: str, interval: int | None = None) -> _ConfigT:
@@ -86,6 +89,8 @@ class BaftCheckpointManager(CheckpointManager):  # type: ignore[misc]
         self._job = config.job
         self._log = get_logger("torch").bind(job=config.job)
         super().__init__(config, **kwargs)
+        if config.enable and (problem := describe_overrides(self, _BYPASSED_METHODS, ("torchtitan",))):
+            self._log.warning(NOT_SAVED, reason=f"{problem}. Add such state to the manager's `states`")
 
     @property
     def store(self) -> CheckpointStore:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
+from dataclasses import dataclass
 from types import SimpleNamespace
 from typing import Any
 
@@ -20,7 +21,7 @@ from torchtitan.components.dataloader import ParallelAwareDataloader
 from torchtitan.components.optimizer import LRSchedulersContainer, OptimizersContainer, ParamGroupConfig
 
 import baft_torch
-from baft_torch.integrations.torchtitan import enable
+from baft_torch.integrations.torchtitan import BaftCheckpointManager, enable
 from tests.support.framework_jobs import digest, kill_self, options, report
 
 STEPS = 10
@@ -59,6 +60,8 @@ class Trainer:
         )
         self.loader = ParallelAwareDataloader(Samples(rank), rank, world, batch_size=2)
         self.step = 0
+        self.average = nn.Linear(1, 1)
+        """A further model, which a subclass of the trainer would add to the manager's states."""
 
     def state_dict(self) -> dict[str, int]:
         return {"step": self.step}
@@ -72,9 +75,20 @@ class Trainer:
         self.model(batch).square().mean().backward()
         self.optimizers.step()
         self.schedulers.step()
+        self.average.bias.data.lerp_(torch.tensor(float(self.step)), 0.5)
 
     def weights(self) -> str:
-        return digest({name: value.full_tensor() for name, value in self.model.state_dict().items()})
+        weights = {name: value.full_tensor() for name, value in self.model.state_dict().items()}
+        return digest({**weights, "average": self.average.bias})
+
+
+class TaggingManager(BaftCheckpointManager):
+    @dataclass(kw_only=True, slots=True)
+    class Config(BaftCheckpointManager.Config):
+        pass
+
+    def _flattened_model_states_sd(self, state_dict: Any = None) -> Any:
+        return {**super()._flattened_model_states_sd(state_dict), "tag": 1}
 
 
 def kill_together() -> None:
@@ -83,16 +97,20 @@ def kill_together() -> None:
 
 
 def train_with_manager(
-    trainer: Trainer, baftd: bool = True, until: int = STEPS, end: str = "", **checkpoint: Any
+    trainer: Trainer, baftd: bool = True, until: int = STEPS, end: str = "", subclass: bool = False, **checkpoint: Any
 ) -> tuple[int, str]:
     """Train up to step `until`, then fail as `end` says. Return the step and the weights after loading."""
     config = SimpleNamespace(checkpoint=CheckpointManager.Config(**checkpoint))
     if baftd:
         enable(config, job="job", interval=2)
+    if subclass:
+        config.checkpoint = TaggingManager.Config(enable=True, job="job")
     manager = config.checkpoint.build(
         dataloader=trainer.loader, model_parts=[trainer.model], optimizers=trainer.optimizers,
         lr_schedulers=trainer.schedulers, states={"train_state": trainer}, sd_adapter=None, base_folder=os.getcwd(),
     )  # fmt: skip
+    if config.checkpoint.enable:
+        manager.states["average"] = trainer.average
     try:
         manager.load(step=config.checkpoint.load_step)
         resumed, batches = (trainer.step, trainer.weights()), iter(trainer.loader)
@@ -115,7 +133,7 @@ def train_with_manager(
 
 
 def train_attached(trainer: Trainer, until: int = STEPS) -> tuple[int, str]:
-    extra = {"lr": trainer.schedulers, "data": trainer.loader, "trainer": trainer}
+    extra = {"lr": trainer.schedulers, "data": trainer.loader, "trainer": trainer, "average": trainer.average}
     with baft_torch.attach(trainer.model, trainer.optimizers, job="job", extra=extra) as ckpt:
         resumed, batches = (ckpt.resume(), trainer.weights()), iter(trainer.loader)
         while trainer.step < until:
