@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 import mindspore as ms
 from mindspore.train import Callback
 
+from baft_client.adapter.overrides import NOT_SAVED
 from baft_client.source import Counters, DeviceCounters
 from baft_mindspore import _seeds
 from baft_mindspore._attach import attach, scalers_of
@@ -19,6 +20,7 @@ from baft_mindspore._framework import OPTIMIZERS, disable_dataset_warmup, has_de
 from baft_mindspore._gate import insert_gates, remove_gates
 from baft_mindspore._hyperparameters import parse_keep
 from baft_mindspore._launch.native import install_if_enabled
+from baft_mindspore._model_checkpoints import find_additions
 from baft_mindspore._parallel import GRAPH_PARALLEL, parallel_of
 from baftd.errors import UsageError
 from baftd.telemetry import get_logger
@@ -247,6 +249,9 @@ class BaftCallback(Callback):  # type: ignore[misc]
         if ckpt is None:
             return
         try:
+            saved = [one.parameter for one in ckpt._registry.found]
+            for note in find_additions(params.list_callback, saved, self._extra):
+                self._log.warning(NOT_SAVED, note=note)
             if self._restore(ckpt, params.list_callback):
                 self._undo_begin_hooks = ckpt.remember()
             if _seeds.fix_data_seed(ckpt.incarnation):

@@ -112,6 +112,24 @@ def test_resumes_mid_epoch_and_at_an_epoch_end(launcher: Launcher, reference: An
     assert reference["model_checkpoints"] == [5, 10, 15]
 
 
+def test_resumes_a_further_model(launcher: Launcher) -> None:
+    options: dict[str, Any] = {"mode": PYNATIVE, "average": True, "set": {"runner_config.epochs": 1}}
+    expected = launcher.jobs.run(**options).check().reports[0]["weights"]
+    launcher.kill(kill=3, from_python=True, **options)
+    resumed = launcher.finish(from_python=True, **options)
+    assert (resumed["resumed"], resumed["weights"]) == (3, expected)
+    assert "state_not_saved" not in resumed["output"]
+
+
+def test_additions_to_its_own_checkpoints_are_named_before_the_first_step(launcher: Launcher) -> None:
+    output = launcher.kill(kill_before_boundary=1, mode=PYNATIVE, additions=True)["output"]
+    assert "TaggingCheckpoint overrides _save_ckpt()" in output
+    assert "the saved_network of TaggingCheckpoint (Dense)" in output
+    assert "does not save best_loss from the append_info" in output
+    assert output.count("state_not_saved") == 3
+
+
+@pytest.mark.full
 def test_resumes_with_swapped_optimizer_state(launcher: Launcher, reference: Any) -> None:
     options = {"set": {"optimizer.swap": True}}
     launcher.kill(kill=9, **options)

@@ -6,6 +6,7 @@ MindFormers loads the integration through `auto_register`. The program imports i
 from __future__ import annotations
 
 import hashlib
+from collections import OrderedDict
 from pathlib import Path
 from typing import Any
 
@@ -78,6 +79,8 @@ class Recorder(ms.Callback):  # type: ignore[misc]
         self.weights: str | None = None
         self.baft: Any = None
         self.batches: list[Any] = []
+        self.further: list[Any] = []
+        """Parameters outside the network that count as weights."""
 
     def flush(self) -> None:
         names = ("steps", "logged", "saved", "model_checkpoints", "resumed", "weights")
@@ -127,11 +130,30 @@ class Recorder(ms.Callback):  # type: ignore[misc]
         network = run_context.original_args().network
         values = b"".join(parameter.asnumpy().tobytes() for parameter in network.optimizer.get_parameters())
         values += b"".join(parameter.asnumpy().tobytes() for parameter in network.network.get_parameters())
+        values += b"".join(parameter.asnumpy().tobytes() for parameter in self.further)
         self.weights = hashlib.sha256(values).hexdigest()
 
     def _kill(self) -> None:
         self.flush()
         kill_self()
+
+
+class Averager(ms.Callback):  # type: ignore[misc]
+    """Keeps a moving average of the model's head in a further cell, whose parameters have the same names."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.cell = nn.SequentialCell(OrderedDict(head=nn.Dense(WIDTH, VOCABULARY, "zeros", has_bias=False)))
+
+    def on_train_step_end(self, run_context: Any) -> None:
+        (average,) = self.cell.get_parameters()
+        weight = run_context.original_args().network.optimizer.parameters[-1]
+        average.set_data(ms.Tensor((average.asnumpy() + weight.asnumpy()) / 2))
+
+
+class TaggingCheckpoint(ms.ModelCheckpoint):  # type: ignore[misc]
+    def _save_ckpt(self, cb_params: Any, force_to_save: bool = False) -> None:
+        Path("tag.txt").write_text(str(cb_params.cur_step_num))
 
 
 def _saved_step(monitor: Any) -> int:
@@ -218,10 +240,17 @@ def main() -> None:
         emulate_sink_mode(recorder.batches, build=given.get("build", False))
     every_fifth_step = ms.CheckpointConfig(save_checkpoint_steps=5)
     callbacks = [ms.ModelCheckpoint("plain", "plain", every_fifth_step), recorder]
+    if averager := Averager() if given.get("average") else None:
+        recorder.further = list(averager.cell.get_parameters())
+        saves_average = ms.CheckpointConfig(100, saved_network=averager.cell)
+        callbacks += [averager, ms.ModelCheckpoint("average", "average", saves_average)]
+    if given.get("additions"):
+        additions = ms.CheckpointConfig(saved_network=nn.Dense(1, 1), append_info=["step_num", {"best_loss": 0.5}])
+        callbacks.append(TaggingCheckpoint("tagged", "tagged", additions))
     if given.get("from_python"):
         from baft_mindspore.integrations.mindformers import BaftCheckpoint
 
-        callbacks.append(BaftCheckpoint(given["job"]))
+        callbacks.append(BaftCheckpoint(given["job"], extra={"average": averager.cell} if averager else None))
     if given.get("relocate_experts"):  # the constructor needs a communication group
         callbacks.append(ExpertMigrateCallback.__new__(ExpertMigrateCallback))
         callbacks[-1].enable_expert_relocation = True
