@@ -145,4 +145,8 @@ class DataPosition:
         self._to_replay = self.batches - skipped
         self._set_epoch()
         self._restore_rng(self._epoch_rng)
-        return skip_batches(loader, skipped) if skipped else loader
+        if skipped:
+            loader = skip_batches(loader, skipped)
+            if hasattr(loader, "set_epoch"):  # an older Accelerate's new loader would move the sampler back to epoch 0
+                loader.set_epoch(self.epoch)
+        return loader
