@@ -196,7 +196,7 @@ class Monitor:
             if event["event"] == "skipped" and event.get("kind") != "no_slot":
                 reason = str(event.get("why", text)).replace(MUTATION_HINT, "").strip().rstrip(".")
                 self._round.failures.append(f"the snapshot of step {event.get('step')} was dropped: {reason}")
-            elif event["event"] not in ("attached", "skipped"):
+            elif event["event"] != "skipped":
                 self._round.warnings.append(f"{event['event']}: {text}")
 
 

@@ -295,10 +295,7 @@ class Session:
             witnesses=witnesses,
             engine_hooks=engine_hooks,
         )
-        level = "info" if rank_info.launched else "warning"
-        session._log.event(
-            "attached", level=level, world=rank_info.world, source=rank_info.source, socket=str(settings.socket)
-        )
+        session._log.info("attached", world=rank_info.world, source=rank_info.source, socket=str(settings.socket))
         session._link.start()
         fork_hooks.register(session)
         return session

@@ -247,7 +247,7 @@ def test_script_can_switch_to_the_integration(script: Any, name: str) -> None:
     job.new_command()
     job.scenario["explicit"] = "gpt"
     run = job.run().check()
-    assert "checkpointing this training" not in run.output
+    assert run.output.count("baftd: job ") == 1
     assert_resumed(job.steps[0])
     assert (job.weights, job.report.attached) == (expected, ["gpt"])
 

@@ -53,6 +53,15 @@ def test_a_killed_job_is_restarted_and_ends_with_the_right_weights(launch: Launc
     assert not list(run_dirs.run.glob("baftd-run-*"))
 
 
+def test_a_healthy_start_prints_one_line(launch: Launch, run_dirs: RunDirs) -> None:
+    run = launch(trainer(steps=3), f"--durable-dir={run_dirs.durable}/new")
+    assert run.wait() == 0
+    start, *_, end = lines = [line for line in run.output.splitlines() if "baftd:" in line or "event=" in line]
+    assert start == "baftd: job demo: starting from step 0"
+    assert end.startswith("baftd: step 3 of job demo is durable")
+    assert set(lines[1:-1]) <= {"baftd: saving the last step of job demo."}
+
+
 def test_a_durable_directory_that_cannot_be_created_starts_no_daemon(cli: Cli) -> None:
     (cli.dirs.base / "file").touch()
     code, _, err = cli("run", "--durable-dir", "file/checkpoints", "--", "true")

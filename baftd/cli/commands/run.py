@@ -121,8 +121,6 @@ def _check_durable_flag(settings: Settings) -> None:
     finding = check_durable_tier(settings)
     if finding.text == MISSING and finding.state == "fail":
         raise UsageError(f"{settings.durable_dir} does not exist and cannot be created.", hint=finding.advice)
-    if finding.text == MISSING:
-        _report(f"{settings.durable_dir} does not exist yet, so it has no checkpoint to resume from.")
 
 
 def _with_flags(arguments: argparse.Namespace) -> dict[str, str]:
@@ -148,15 +146,12 @@ def _command_environment(settings: Settings) -> dict[str, str]:
 
 
 def _describe_daemon(settings: Settings, status: StatusReply, started: bool) -> None:
+    """Print what needs the user's attention. After a healthy start, the only line is the trainer's."""
     from baftd.cli.doctor.startup import warn_about_new_daemon
-    from baftd.launch.daemon import log_path
 
     if started:
-        _report(f"started a daemon on {status.node} (pid {status.pid}); log {log_path(settings)}.")
         warn_about_new_daemon(settings, status)
-    else:
-        _report(f"using the daemon on {status.node} (pid {status.pid}).")
-    if status.http_url:
+    if status.http_url and settings.shown("http_listen").endswith(":0"):  # the system chose the port
         _report(f"web page at {status.http_url}, metrics at {status.http_url}metrics.")
     if not status.durable_dir:
         _report(

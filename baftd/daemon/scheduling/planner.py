@@ -600,8 +600,7 @@ class SnapshotPlanner:
         longer = cadence.every > before.cadence.every
         if cadence.every != before.cadence.every:
             self._job.counters.add("intervals_lengthened" if longer else "intervals_shortened")
-        log = self._job.log.warning if longer else self._job.log.info
-        log(
+        self._job.log.info(
             "interval", every=cadence.every, before=before.cadence.every, probe=cadence.probe,
             from_step=cadence.from_step, node=by.node if by is not None else None,
             slowest=by.rank if by is not None else None, why=by.why if by is not None else "from the settings",

@@ -41,7 +41,7 @@ __all__ = ["ScheduleInfo", "SnapshotController"]
 
 FLUSH_TIMEOUT = 60.0
 """Seconds that the staging barrier waits for the rest of a copy, plus one second per 200 MB."""
-STARTUP_SNAPSHOTS = 8
+STARTUP_SNAPSHOTS = 32
 """Number of snapshots at the start of a run during which a late slot is expected and causes no warning."""
 FORCE_WAIT = 5.0
 """Seconds that a forced snapshot waits for other ranks to register, and then again for a slot."""
@@ -216,7 +216,7 @@ class SnapshotController:
                 "they catch up"
             )
             # Sending no message avoids overloading the daemon.
-            return skip(step, "no_slot", why, Degraded, notify=False, warn=not self._is_awaiting_first_slots())
+            return skip(step, "no_slot", why, Degraded, notify=False, warn=not self._is_starting_up())
         if force:  # the device may be several long steps behind, and frees no slot until it has caught up
             self._pending.wait(_flush_timeout(writer.nbytes), lambda: self._state.granted > 0)
         grant = self._grant = self._state.take_grant(FORCE_WAIT if force else 0.0)
@@ -234,7 +234,7 @@ class SnapshotController:
             ):
                 self._state.must_register = True
             why = self._state.no_grant_reason or "no snapshot buffer was free for this step; training continues"
-            return skip(step, "no_slot", why, Degraded, retryable=True, warn=not self._is_awaiting_first_slots())
+            return skip(step, "no_slot", why, Degraded, retryable=True, warn=not self._is_starting_up())
         if not writer.owns(grant.slot):
             return skip(
                 step,
@@ -347,13 +347,12 @@ class SnapshotController:
         self.wait_for_copies()
         return self._clock() - began
 
-    def _is_awaiting_first_slots(self) -> bool:
-        """Return whether the run has just started and the daemon is still allocating or granting its slots.
+    def _is_starting_up(self) -> bool:
+        """Return whether the run has just started, so that the daemon may not have adapted the interval yet.
 
-        If that lasts, the `unprotected` warning reports it.
+        If no slot becomes free, the `unprotected` warning reports it.
         """
-        exhausted = self._state.no_grant_reason and self._state.has_used_all_slots
-        return self._counters.began < STARTUP_SNAPSHOTS and not exhausted
+        return self._counters.began < STARTUP_SNAPSHOTS
 
     def _outside_rate(self) -> int | None:
         """Return the copy rate outside windows in bytes per second, or None to copy continuously at full speed.

@@ -116,7 +116,7 @@ def test_staging_is_silent(start: Start, daemon: ScriptedDaemon, caplog: pytest.
     assert staged_step(daemon) == 20
     trainer.fence()
     assert leave(trainer, daemon) == sent(daemon, Begin) == sent(daemon, Skip) == []
-    assert not [r for r in caplog.records if r.levelno >= logging.WARNING and "attached" not in r.getMessage()]
+    assert not [r for r in caplog.records if r.levelno >= logging.WARNING]
 
 
 @pytest.mark.parametrize("engine", ["native", "python"])

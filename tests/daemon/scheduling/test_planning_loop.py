@@ -85,7 +85,7 @@ def test_a_rank_that_breaks_the_budget_makes_the_interval_longer_and_is_named(ru
         assert job.pacing.expected <= job.pacing.budget
         assert job.counters["intervals_lengthened"] >= 1
         assert job.counters["left_out"] > 0
-        assert "event=interval job=gpt every=" in daemon.log
+        assert "level=info room=daemon event=interval job=gpt every=" in daemon.log
 
 
 def test_an_interval_in_seconds_becomes_steps_of_the_measured_length(run_dirs: RunDirs) -> None:

@@ -100,8 +100,6 @@ class Training:
             raise UsageError(_OTHER_RANK_FAILED)
         self._number = number
         self.job = job_name(self._base, self._number)
-        if rank == 0:
-            print(f"baftd: auto-attach: checkpointing this training as job {self.job}", file=sys.stderr, flush=True)
 
     def set_up(self, entry_point: str, action: Callable[[], object], undo: Callable[[], object]) -> bool:
         """Run a part of baftd's set-up. If it fails on any rank, undo the set-up on all ranks and report it.
