@@ -69,9 +69,9 @@ def attach(
             snapshots are copied in its pipeline bubbles. `close()` removes the instrumentation.
         dataloader: A loader with `state_dict()` and `load_state_dict()`, such as `StatefulDataLoader`. Not needed if
             the loop uses `ckpt.batches()`.
-        extra: Other state to save, by name: LR schedulers, a `GradScaler`, generators, dicts of plain data, or further
-            modules such as an EMA model. A module is saved like `model`, with tensor names that begin with
-            `"extra.<name>."`.
+        extra: Other state to save, by name: LR schedulers, a `GradScaler`, generators of torch, NumPy or Python, dicts
+            of plain data, or further modules such as an EMA model. A module is saved like `model`, with tensor names
+            that begin with `"extra.<name>."`.
         rank: Rank of this process. Defaults to, and is checked against, the process group and the launcher.
         world: World size. Its default and checks are the same as for `rank`.
         strict: If True, snapshot errors are raised by the next call instead of only logged. None uses the setting.

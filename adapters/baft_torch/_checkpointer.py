@@ -9,6 +9,7 @@ from typing import Any
 
 from torch import nn
 
+from baft_client.adapter._unsaved.search import SavedObjects, UnsavedStateSearch
 from baft_client.adapter.epoch_loop import EpochLoopChecks
 from baft_client.loop import LoopCheckpointer
 from baft_client.restore.checkpoint_reader import SavedShards
@@ -35,6 +36,7 @@ from baft_torch._state import rng as _rng
 from baft_torch._state.extra import ExtraState
 from baft_torch._state.schedulers import saved_schedulers
 from baft_torch._state.state import TrainingState
+from baft_torch._state.unsaved import TorchObjects
 from baft_torch._state.unwrap import OptimizerSet, merges_states
 from baftd.errors import FormatError, ModelMismatch, UsageError
 from baftd.pipeline.events import EventKind
@@ -99,6 +101,7 @@ class Checkpointer(LoopCheckpointer):
         self._state = state
         self._extra = extra
         self._generators = {**(self._data.attached.generators() if self._data.attached else {}), **extra.generators()}
+        self._data.cursor.extra_generators = extra.generators()
         self._optimizers = optimizers.optimizers
         self._wrappers = optimizers.wrappers
         self._given = optimizers.given
@@ -184,8 +187,8 @@ class Checkpointer(LoopCheckpointer):
         self._state.track_changes()
         extra, optimizers = self._extra.objects, [*self._optimizers, *self._wrappers]
         self._hyperparameters = Hyperparameters(self._optimizers, saved_schedulers(extra, optimizers), extra, keep)
-        self._checks = RestartChecks(self._state, extra, optimizers)
-        self._report(self._checks.schedulers())
+        self._checks = RestartChecks(self._state, extra)
+        self._search = UnsavedStateSearch(TorchObjects(self._state, self._saved_objects), self._log)
         step = super().resume(fresh=fresh, takeover=takeover, reshard=reshard, timeout=timeout)
         self._report(self._hyperparameters.reconcile(self._saved_hyperparameters))
         self._resume_step = self._data.resumed(step)
@@ -300,6 +303,12 @@ class Checkpointer(LoopCheckpointer):
         """Exempt objects that an integration saves indirectly, and what they hold, from the unsaved-state search."""
         self._indirectly_saved.append(objects)
 
+    def _saved_objects(self) -> SavedObjects:
+        """Return what is saved besides the attached modules and optimizers."""
+        holders = [self._data, self._extra, *self._custom.self_saving(), *self._optional_modules.values()]
+        holders += [*self._extra.objects.values(), *(each for read in self._indirectly_saved for each in read())]
+        return SavedObjects(holders=holders, data=[v for v in self._extra.objects.values() if isinstance(v, dict)])
+
     def _report(self, findings: Iterable[tuple[str, str]]) -> None:
         for event, message in findings:
             self._warn_once(event, message)
@@ -327,8 +336,9 @@ class Checkpointer(LoopCheckpointer):
 
     def _pass(self, step: int) -> None:
         self._data.step()
-        if not self._since_resume:
-            self._report(self._checks.schedulers())
+        problem = self._search.on_step(self._since_resume + 1, step + self._count - 1)
+        if problem is not None and self._session.strict:
+            self._pending = problem
         super()._pass(step + self._count - 1)
 
     def _passing(self) -> None:

@@ -10,6 +10,7 @@ import hashlib
 import itertools
 import json
 import os
+import re
 import signal
 import sys
 import time
@@ -47,8 +48,12 @@ class Run:
     output: str
     reports: list[Any]
 
-    def check(self) -> Run:
+    def check(self, *, forgets_state: bool = False) -> Run:
         assert not any(self.codes), f"exit codes {self.codes}\n{self.output[-8000:]}"
+        found = re.findall(
+            r".*(?:but is not saved, so (?:a restart resets|its schedule)|search for unsaved).*", self.output
+        )
+        assert forgets_state or not found, "\n".join(found)
         return self
 
     def check_killed(self) -> Run:

@@ -75,6 +75,8 @@ class BatchCursor:
         self.has_position = False
         self.saved_rng: Mapping[str, Any] | None = None
         """RNG state in the snapshot that the current pass through the loop body took, if any."""
+        self.extra_generators: dict[str, torch.Generator] = {}
+        """The generators in `extra`. The dataset may draw from them, so a replay must not leave them advanced."""
         self._warn = warn
         self._replay = LoaderReplay(None, warn, self._set_rng)
         self._position = _Position()
@@ -184,7 +186,7 @@ class BatchCursor:
         """Yield the remaining batches of the first `epochs` epochs."""
         self._use(loader)
         self.has_position = True
-        self._generators = generators_of(loader)
+        self._generators = generators_of(loader) | self.extra_generators
         prepared = prepared_loader(loader)
         prefetches = prepared is not None  # Accelerate reads one batch ahead
         self._seekable = has_state(loader) and not prefetches and unsaved_sampler(loader) is None
@@ -253,6 +255,10 @@ class BatchCursor:
         position, loader = self._position, self.loader
         rng = {**_rng.capture(self._generators), **(self._checkpoint_rng if position.index else {})}
         rng.update(position.rng or {})
+        # Between epochs, the script may have drawn from these since resume(), as it did in the saved run.
+        extra = _rng.capture_generators(self.extra_generators)
+        saved_generators = _saved_generators(rng)
+        rng["generators"] = extra | saved_generators if position.index else saved_generators | extra
         if not position.initial_iterator:
             prepared = prepared_loader(loader)
             drop_initial_iterator(loader if prepared is None else prepared)

@@ -154,7 +154,8 @@ class DataState:
             layout_change: Why the ranks now get other batches, or "" if they do not.
         """
         saved = aux_state["batches"]
-        rng = {"generators": (saved.get("rng") or {}).get("generators", {})}
+        generators = (saved.get("rng") or {}).get("generators", {})
+        rng = {"generators": {k: v for k, v in generators.items() if k not in self.cursor.extra_generators}}
         self.cursor.load({**saved, "rng": rng}, {}, aux_state.get("batch_probes"))
         if not keep_state:
             self.cursor.discard_loader_state(layout_change)

@@ -50,6 +50,8 @@ class CustomState:
         self._skipped_keys: dict[str, set[Any]] = {}
         """For each object with custom entries, the `state_dict()` keys that are not saved here."""
         self._registered: set[int] = set()
+        self._owners: dict[str, bool] | None = None
+        """For each object with custom entries, whether they include tensors. None before the first `check()`."""
 
     def _index_objects(self) -> None:
         self._models = self._state.models.roots  # integrations can add modules
@@ -67,7 +69,7 @@ class CustomState:
                 "the DeepSpeed engine's step counters, LR scheduler, loss scale and accumulated gradients are not "
                 f"saved by baft_torch.attach(). {USE_DEEPSPEED_ATTACH}",
             )
-        self._skipped_keys = {}
+        self._skipped_keys, self._owners = {}, {}
         for name in self._objects:
             entries = self._try_state_dict(name)
             if name in self._models:
@@ -78,6 +80,20 @@ class CustomState:
             omitted = self._savable(name, {key: entries[key] for key in omitted}) if omitted else []
             if omitted or (name in self._trees and entries and set(entries) != _STANDARD_KEYS):
                 self._skipped_keys[name] = set(entries) - set(omitted)
+                self._owners[name] = any(_tensors(entries[key]) for key in omitted)
+
+    def self_saving(self) -> list[Any]:
+        """Return the objects whose attributes are saved, as far as that is known."""
+        if self._owners is None:
+            names = [name for name, each in self._objects.items() if _overrides_state_dict(each)]
+        else:
+            names = [name for name, has_tensors in self._owners.items() if has_tensors or name in self._models]
+        # `check()` has its own warning for what a DeepSpeed engine holds.
+        found = [*self._wrappers.values(), *filter(_is_deepspeed, self._models.values())]
+        for each in (self._objects[name] for name in names):
+            is_module = isinstance(each, torch.nn.Module)
+            found += filter(_overrides_state_dict, each.modules()) if is_module else [each]
+        return found
 
     def _try_state_dict(self, name: str) -> dict[Any, Any]:
         owner = self._objects[name]
@@ -215,6 +231,18 @@ class CustomState:
             setattr(wrapper, key, _copy_into(live, {params[name]: v for name, v in saved["by_param"].items()}))
         else:
             setattr(wrapper, key, _copy_into(live, saved["value"]))
+
+
+def _overrides_state_dict(value: Any) -> bool:
+    inherited = getattr(type(value), "state_dict", None) in (
+        None,
+        torch.nn.Module.state_dict,
+        torch.optim.Optimizer.state_dict,
+    )
+    hooks = ("_state_dict_hooks", "_optimizer_state_dict_post_hooks")
+    if isinstance(value, torch.nn.Module):
+        inherited &= type(value)._save_to_state_dict is torch.nn.Module._save_to_state_dict
+    return not inherited or any(vars(value).get(name) for name in hooks)
 
 
 def _is_deepspeed(value: object) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import inspect
 from collections import defaultdict, deque
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from enum import Enum
 from typing import Any
 
@@ -15,7 +15,6 @@ import torch
 from baft_torch._device.tensors import is_dtensor
 from baft_torch._restore.restore import model_items
 from baft_torch._state.aux_state import from_tree, to_tree, walk_values
-from baft_torch._state.schedulers import live_schedulers, saved_schedulers
 from baft_torch._state.state import LARGE_BUFFER, TrainingState
 from baftd.checkpoint.serialization.state_tree import decode, encode
 
@@ -27,14 +26,12 @@ _DATA = (type(None), int, float, str, bytes, dict, list, tuple, set, deque, Enum
 class RestartChecks:
     """Compares the training state with the state at `resume()`, which is what a restart loads into."""
 
-    def __init__(self, state: TrainingState, extra: Mapping[str, Any], optimizers: Sequence[Any]) -> None:
+    def __init__(self, state: TrainingState, extra: Mapping[str, Any]) -> None:
         self._state = state
         self._extra = extra
-        self._optimizers = optimizers
         self._modules = set(state.models.extra_modules)
         self._structure = self._read_structure()
         self._probes = {name: probe for name, value in extra.items() if (probe := _isolated_copy(value)) is not None}
-        self._scheduled_groups = -1
 
     def _read_structure(self) -> dict[str, str]:
         found = {name: f"{i.entry.dtype}{list(i.extent.shape)}" for name, i in model_items(self._state).items()}
@@ -42,21 +39,6 @@ class RestartChecks:
             for g, names in enumerate(tree.group_param_names):
                 found[f"{tree.prefix}param_groups[{g}]"] = f"{len(names)} parameters"
         return found
-
-    def schedulers(self) -> Iterator[tuple[str, str]]:
-        """Yield (event, message) for unsaved schedulers. Repeats the slow search only if a scheduler was added."""
-        count = sum("initial_lr" in group for tree in self._state.optimizers for group in tree.optimizer.param_groups)
-        if count == self._scheduled_groups:
-            return
-        self._scheduled_groups = count
-        saved = saved_schedulers(self._extra, self._optimizers).values()
-        if names := sorted({type(each).__name__ for each in live_schedulers(self._optimizers) if each not in saved}):
-            yield (
-                "scheduler_not_saved",
-                f"the LR scheduler {', '.join(names)} drives an attached optimizer but is not saved, so its schedule "
-                "starts over after a restart. Pass the scheduler itself to attach(extra={'scheduler': scheduler}), "
-                "under a new job name if this job already has checkpoints",
-            )
 
     def structure(self) -> Iterator[tuple[str, str]]:
         """Yield (event, message) if tensors or parameter groups were added, removed or resized since `resume()`."""

@@ -7,21 +7,23 @@ from typing import Any
 
 import torch
 
+from baft_client.adapter import rng
 from baft_client.adapter.extra import ExtraState as PlainExtraState
 from baft_torch._device.device_reads import DeviceReads, state_dict_of
 from baft_torch._state.aux_state import from_tree, to_tree
+from baft_torch._state.rng import HostGenerator
 from baftd.errors import ModelMismatch, UsageError
 
-__all__ = ["ExtraState"]
+__all__ = ["ExtraState", "generators_in"]
 
 
 class ExtraState(PlainExtraState):
-    """The values of `attach(extra=)`, with added support for tensors, modules and `torch.Generator`."""
+    """The values of `attach(extra=)`, with added support for tensors, modules and random number generators."""
 
     def __init__(self, values: Mapping[str, Any] | None) -> None:
         """Read every value once. Raise UsageError or StateTreeError, with its path, if one cannot be saved."""
         given = dict(values or {})
-        self._generators = {name: value for name, value in given.items() if isinstance(value, torch.Generator)}
+        self._generators = generators_in(given)
         self.modules = {name: value for name, value in given.items() if isinstance(value, torch.nn.Module)}
         """The modules among the values. They are saved as tensors, with the model."""
         for name, value in given.items():
@@ -30,7 +32,7 @@ class ExtraState(PlainExtraState):
             if isinstance(value, torch.optim.Optimizer):
                 hint = "Pass it to attach() in the list of optimizers."
                 raise UsageError(f"extra[{name!r}] is an optimizer.", hint=hint)
-        others = {name: value for name, value in given.items() if name not in self._generators | self.modules}
+        others = {k: v for k, v in given.items() if f"extra.{k}" not in self._generators and k not in self.modules}
         super().__init__(others, to_tree=to_tree, from_tree=from_tree)
 
     @property
@@ -57,4 +59,13 @@ class ExtraState(PlainExtraState):
 
     def generators(self) -> dict[str, torch.Generator]:
         """Return the generators among the values. They are saved with the rest of the RNG state."""
-        return {f"extra.{name}": value for name, value in self._generators.items()}
+        return dict(self._generators)
+
+
+def generators_in(extra: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the generators among the values of `extra` by their saved names, with `torch.Generator`'s interface."""
+    return {
+        f"extra.{name}": value if isinstance(value, torch.Generator) else HostGenerator(value)
+        for name, value in extra.items()
+        if isinstance(value, torch.Generator) or (rng.is_generator(value) and not hasattr(value, "state_dict"))
+    }

@@ -11,11 +11,31 @@ import torch
 
 from baft_client.adapter import rng
 from baft_torch._device.devices import current_device, is_available
-from baftd.errors import FormatError
+from baftd.checkpoint.serialization.state_tree import decode, encode
+from baftd.errors import FormatError, ModelMismatch
 
-__all__ = ["capture", "capture_cpu", "capture_generators", "capture_host", "preserved", "restore"]
+__all__ = ["HostGenerator", "capture", "capture_cpu", "capture_generators", "capture_host", "preserved", "restore"]
 
 _BUILT_IN_DEVICE_TYPES = ("cuda", "xpu", "hpu", "mps", "mtia")
+
+
+class HostGenerator:
+    """Gives a generator object of Python or NumPy the state methods of a `torch.Generator`."""
+
+    def __init__(self, generator: object) -> None:
+        self._generator = generator
+
+    def get_state(self) -> torch.Tensor:
+        """Return the encoded state."""
+        return _tensor(encode(rng.state_of(self._generator)))
+
+    def set_state(self, state: torch.Tensor) -> None:
+        """Restore the result of `get_state`. Raise ModelMismatch if another kind of generator saved it."""
+        try:
+            rng.set_state(self._generator, decode(state.numpy().tobytes()))
+        except (FormatError, KeyError, TypeError, ValueError) as error:
+            kind = type(self._generator).__name__
+            raise ModelMismatch(f"a {kind} in extra was saved as another kind of generator: {error}.") from error
 
 
 def capture(generators: dict[str, torch.Generator]) -> dict[str, Any]:

@@ -1,8 +1,7 @@
-"""Find the LR schedulers that drive the attached optimizers."""
+"""Find the saved LR schedulers that drive the attached optimizers."""
 
 from __future__ import annotations
 
-import gc
 from collections import deque
 from collections.abc import Mapping, Sequence
 from itertools import islice
@@ -10,27 +9,11 @@ from typing import Any
 
 from torch import nn
 from torch.optim import Optimizer
-from torch.optim.lr_scheduler import LRScheduler
 
-__all__ = ["live_schedulers", "saved_schedulers"]
+__all__ = ["saved_schedulers"]
 
 _MAX_DEPTH = 6
 _MAX_CHILDREN = 100
-
-
-def live_schedulers(optimizers: Sequence[Any]) -> list[Any]:
-    """Return every LRScheduler of `optimizers`. Scans the heap, because an optimizer does not know its schedulers."""
-    ids = set(map(id, optimizers))
-    # Unlike `gc.get_objects`, this changes no reference counts, so it is faster and copies no pages after a fork.
-    referrers = gc.get_referrers(*optimizers)
-    # A scheduler refers to its optimizer directly or through its `__dict__`. A module's globals are no such dict.
-    namespaces = [
-        each for each in referrers if type(each) is dict and "optimizer" in each and "__builtins__" not in each
-    ]
-    if namespaces:
-        referrers += gc.get_referrers(*namespaces)
-    found = {id(each): each for each in referrers if issubclass(type(each), LRScheduler)}.values()
-    return [each for each in found if id(vars(each).get("optimizer")) in ids]
 
 
 def saved_schedulers(extra: Mapping[str, Any], optimizers: Sequence[Any]) -> dict[str, Any]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -312,14 +313,13 @@ def test_first_run_reports_restart_problems(daemon: Daemon, job: str, caplog: py
     extra = {"average": average, "misc": {"rng": torch.Generator()}, "frozen": plateau.state_dict()}
     with attach(daemon, job, model, optimizer, extra=extra) as ckpt:
         ckpt.resume()
-        assert "scheduler ReduceLROnPlateau drives" in caplog.text
         scheduler = lr_scheduler.StepLR(optimizer, 1)
         update(model, optimizer)
         scheduler.step()
         model.late = average.value = torch.ones(2)
         optimizer.add_param_group({"params": model[2].parameters()})
         ckpt.step()
-    assert "StepLR drives" in caplog.text
+    assert re.search("ReduceLROnPlateau `plateau`.* drives.*\n.*StepLR `scheduler`.* drives", caplog.text)
     assert "model.late: absent -> F32[2]" in caplog.text
     assert "param_groups[1]: absent" in caplog.text
     assert "LazyAverage.load_state_dict() raises AttributeError" in caplog.text

@@ -102,6 +102,7 @@ class DeepSpeedCheckpointer(Checkpointer):
             super().__init__(session, state, optimizers, None if self._needs_batches else loader, extras)
         if problem := describe_overrides(engine, _SAVE_PATH, ("deepspeed",)):
             self._warn_once(NOT_SAVED, f"{problem}. Pass such state in extra=")
+        self._saved_elsewhere(lambda: [engine])
         # DeepSpeed has no hook around an update. The inner optimizer's hooks do not fire for a step that overflows,
         # and fire once per sub-group otherwise.
         self._patches.wrap(engine, "_take_model_step", self._update)

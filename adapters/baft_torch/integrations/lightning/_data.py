@@ -160,6 +160,8 @@ class TrainingData:
         self._loop = trainer.fit_loop
         self._val_loop = trainer.fit_loop.epoch_loop.val_loop
         self._warn = warn
+        self.extra_generators: dict[str, Any] = {}
+        """The generators in `extra`. The dataset may draw from them, so a replay must not leave them advanced."""
         self._loaders: list[TrackedLoader] = []
         self._created: dict[str, Any] | None = None
         """The epoch and RNG state with which `train_dataloader()` was called."""
@@ -274,7 +276,8 @@ class TrainingData:
     def _generators(self) -> dict[str, Any]:
         groups = {f"train{i}": each.generators for i, each in enumerate(self._loaders)}
         groups.update({f"val{i}": _generators_of(each) for i, each in enumerate(self._val_loaders())})
-        return {f"{prefix}.{name}": each for prefix, group in groups.items() for name, each in group.items()}
+        found = {f"{prefix}.{name}": each for prefix, group in groups.items() for name, each in group.items()}
+        return found | self.extra_generators
 
     def _position(self) -> dict[str, Any]:
         return {

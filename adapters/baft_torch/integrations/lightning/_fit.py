@@ -125,6 +125,8 @@ class FitHooks:
         self.checkpointer = attach(self._state.models, optimizers, job=self._job, extra=extra, **self._options.attach)
         hooks.push(self._detach)
         self.checkpointer._session.run_specific += RUN_SPECIFIC
+        self.checkpointer._saved_elsewhere(self._state.saved_objects)
+        self._data.extra_generators = self.checkpointer._extra.generators()
         hooks.enter_context(self._data.watched(self.checkpointer.waits))
 
     def _detach(self, *error: Any) -> None:

@@ -47,6 +47,12 @@ def limit_reached(trainer: Any) -> bool:
     )
 
 
+def _saves_itself(owner: Any, name: str) -> bool:
+    """Return True if the method `name` is not the empty default of a callback, module or DataModule."""
+    module = getattr(getattr(owner, name, None), "__module__", None)
+    return module is not None and not module.endswith((".callback", ".hooks", ".datamodule", ".modules.module"))
+
+
 class _Section:
     """One entry of `attach(extra=)`. Resharding keeps only the entries that are equal on all ranks."""
 
@@ -112,6 +118,14 @@ class TrainerState:
         configs = self._trainer.lr_scheduler_configs
         schedulers = {f"lightning.scheduler{i}": config.scheduler for i, config in enumerate(configs)}
         return {**schedulers, **{f"lightning.{name}": each for name, each in self._sections.items()}}
+
+    def saved_objects(self) -> list[Any]:
+        """Return the live objects whose state the entries of `extra()` hold."""
+        trainer = self._trainer
+        owners = [*trainer.callbacks, trainer.lightning_module, trainer.datamodule]
+        methods = ("state_dict", "on_save_checkpoint")
+        saving = [each for each in owners if any(_saves_itself(each, name) for name in methods)]
+        return [self._loop, self._loop.epoch_loop, self._data, self.metrics, trainer.precision_plugin, *saving]
 
     # ------------------------------------------------------------ save
 

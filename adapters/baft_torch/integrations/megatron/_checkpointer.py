@@ -75,6 +75,7 @@ class MegatronCheckpointer(Checkpointer):
                 f"({', '.join(state.unsaved_entries[:5])}). Keep those that change during training in buffers or in "
                 "get_extra_state()",
             )
+        self._saved_elsewhere(lambda: [parts.wrapper])
         self._prepare_grads = parts.wrapper.prepare_grads
         self._unpatch_optimizer = patch_attribute(parts.wrapper, "prepare_grads", self._on_optimizer_step)
         try:

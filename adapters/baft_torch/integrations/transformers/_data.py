@@ -16,6 +16,7 @@ from transformers import Trainer
 from baft_torch._data.loader import generators_of, is_map_style, is_persistent, workers_of
 from baft_torch._data.replay import END, LoaderReplay, SavedPass, batch_digest, start_workers
 from baft_torch._state import rng as _rng
+from baft_torch._state.extra import generators_in
 
 __all__ = ["DataPosition"]
 
@@ -34,9 +35,7 @@ class DataPosition:
         self._warn = warn
         self._replay = LoaderReplay(loader, warn, self._restore_rng)
         self._replay_workers = replay
-        self._fixed_generators = generators_of(loader) | {
-            f"extra.{name}": value for name, value in extra.items() if isinstance(value, torch.Generator)
-        }
+        self._fixed_generators = generators_of(loader) | generators_in(extra)
         self._epoch_rng: Mapping[str, Any] | None = None
         self._fetch_rng: Mapping[str, Any] | None = None
         self._first_batch: int | None = None

@@ -1,0 +1,274 @@
+"""Describe PyTorch's objects to the search for state that changes and is not saved."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from itertools import islice
+from math import prod
+from typing import Any
+
+import numpy as np
+import torch
+from torch import nn
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
+from torch.utils.data import Dataset, IterableDataset
+
+from baft_client.adapter._unsaved.fingerprint import SAMPLE_SIZE, Fingerprint, Sample, changed_values
+from baft_client.adapter._unsaved.graph import MAX_ITEMS, Edge, Member, Node, ObjectGraph, class_attribute
+from baft_client.adapter._unsaved.search import (
+    ADD_TO_EXTRA,
+    NEW_JOB_NAME,
+    Candidate,
+    Framework,
+    SavedObjects,
+    generator_candidate,
+    has_state_dict,
+)
+from baft_torch._state.state import TrainingState
+
+__all__ = ["TorchObjects"]
+
+_MODULE_INTERNALS = frozenset(vars(nn.Module()))
+_OPTIMIZER_INTERNALS = frozenset({"state", "param_groups", "defaults"})
+_MAX_TENSORS = 256
+"""Number of tensors that are sampled in a module or an optimizer."""
+
+_attributes = ObjectGraph.attributes
+
+
+class TorchObjects(Framework):
+    """Modules, optimizers, schedulers, generators and copies of the weights."""
+
+    def __init__(self, state: TrainingState, others: Callable[[], SavedObjects]) -> None:
+        """Initialize the description. `others` returns what is saved besides the modules and optimizers of `state`."""
+        self._state = state
+        self._others = others
+        self._optimizers: set[int] = set()
+        self._tensors: set[int] = set()
+        """The `id()` of each tensor of the saved modules."""
+        self._storages: set[int] = set()
+        self._trained_shapes: list[torch.Size] = []
+        self._sizes: set[int] = set()
+        """Numbers of elements that make a tensor parameter-sized."""
+
+    def saved(self) -> SavedObjects:
+        """Return what is saved now, and index its tensors."""
+        saved, models = self._others(), self._state.models
+        modules = [each for root in (*models.given, *models.extra_modules.values()) for _, each in _submodules(root)]
+        optimizers = [tree.optimizer for tree in self._state.optimizers]
+        saved.direct += [*modules, *optimizers, torch.default_generator, *torch.cuda.default_generators]
+        saved.holders += [m for m in modules if class_attribute(type(m), "get_extra_state") is not _NO_EXTRA_STATE]
+        saved.holders += [tree.state for tree in self._state.optimizers if tree.is_opaque]
+        self._optimizers = set(map(id, optimizers))
+        groups = [group["params"] for each in optimizers for group in each.param_groups]
+        params = [param for group in groups for param in group]
+        tensors = [tensor for module in modules for _, tensor in _own_tensors(module)]
+        self._tensors = set(map(id, [*tensors, *params]))
+        grads = [param.grad for param in params if param.is_leaf and param.grad is not None]
+        states = [value for tree in self._state.optimizers for each in tree.state.values() for value in _flatten(each)]
+        known = [*(item.local for item in self._state.items), *params, *grads, *states]
+        self._storages = {_storage(each) for each in known if _is(each, torch.Tensor)}
+        self._trained_shapes = sorted(param.shape for param in params if param.requires_grad)
+        sizes = [[param.numel() for param in group] for group in groups]
+        self._sizes = {size for group in sizes for size in (*group, sum(group))} | {sum(map(sum, sizes))}
+        self._sizes -= {0, 1}
+        return saved
+
+    def children(self, value: Any) -> Iterable[Edge] | None:
+        """Return the submodules and attributes of a module or an optimizer, and nothing for a tensor."""
+        if _is(value, torch.Tensor):
+            return ()
+        if _is(value, nn.Module):
+            edges: list[Edge] = [item for item in _attributes(value).items() if item[0] not in _MODULE_INTERNALS]
+            return edges + [(Member(name), each) for name, each in _direct_submodules(value)]
+        if _is(value, Optimizer):
+            return [item for item in _attributes(value).items() if item[0] not in _OPTIMIZER_INTERNALS]
+        return None
+
+    def contents(self, value: Any) -> object:
+        """Return a sample of a tensor, or the tensors that hold the state of a module, optimizer or generator."""
+        if _is(value, torch.Tensor):
+            return None if self._is_saved(value) else _sample(value)
+        if _is(value, torch.Generator):
+            return _sample(torch.Generator.get_state(value))
+        if _is(value, nn.Module):
+            named = [(path + name, each) for path, module in _submodules(value) for name, each in _own_tensors(module)]
+            return dict(_spread([(name, each) for name, each in named if id(each) not in self._tensors]))
+        if _is(value, Optimizer):
+            state = _attributes(value).get("state", {})
+            return dict(_spread(list(enumerate(dict.values(state))))) if _is(state, dict) else None
+        return value
+
+    def candidate(self, node: Node, default: Candidate | None) -> Candidate | None:
+        """Return how to watch an object that is not saved."""
+        value = node.value
+        if _is(value, torch.Generator):
+            return generator_candidate(node, lambda before, after: bool(before != after))
+        if _is(value, nn.Module):
+            is_part = isinstance(node.key, Member)
+            return None if is_part else Candidate(node, ADD_TO_EXTRA, is_certain=self._is_running_average)
+        if default is not None and class_attribute(type(value), "zero_grad") and self._holds_saved_optimizer(value):
+            return Candidate(node, "Pass it to attach() instead of the optimizer that it wraps" + NEW_JOB_NAME)
+        if _is(value, Optimizer):
+            remedy = "Pass it to attach() in the list of optimizers" + NEW_JOB_NAME
+            return Candidate(node, remedy, is_certain=_has_accumulated, independent=True)
+        if _is(value, LRScheduler | ReduceLROnPlateau) and self._drives_saved_optimizer(value):
+            problem = "drives an attached optimizer but is not saved, so its schedule starts over after a restart"
+            return Candidate(node, event="scheduler_not_saved", problem=problem, changes_needed=0)
+        return default or self._weight_copies(node)
+
+    def generator_state(self, generator: Any) -> object:
+        """Return the seed of a `torch.Generator`, and the state of any other."""
+        is_torch = _is(generator, torch.Generator)
+        return torch.Generator.initial_seed(generator) if is_torch else super().generator_state(generator)
+
+    def is_saved_with_holder(self, node: Node) -> bool:
+        """Return False for a loader's map-style dataset without `state_dict()`: the data position does not cover it."""
+        kind = type(node.value)
+        is_dataset = _is(node.value, Dataset) or node.key in ("dataset", "_dataset", "data_source")
+        is_map_style = class_attribute(kind, "__getitem__") and not _is(node.value, IterableDataset)
+        return not (is_dataset and is_map_style) or has_state_dict(node.value)
+
+    def _is_saved(self, tensor: torch.Tensor) -> bool:
+        return id(tensor) in self._tensors or _storage(tensor) in self._storages
+
+    def _drives_saved_optimizer(self, value: object) -> bool:
+        """Return True if `value.optimizer` is an attached optimizer or a wrapper of one."""
+        optimizer = _attributes(value).get("optimizer")
+        return id(optimizer) in self._optimizers or self._holds_saved_optimizer(optimizer)
+
+    def _holds_saved_optimizer(self, value: object) -> bool:
+        return any(id(each) in self._optimizers for each in _attributes(value).values())
+
+    def _weight_copies(self, node: Node) -> Candidate | None:
+        """Return a candidate for an optimizer's parameter-sized tensors, or for a copy of all trained weights."""
+        owner = node.parent.value if node.parent is not None and type(node.key) is str else None
+        if id(owner) in self._optimizers:
+            tensors = [each for each in islice(_flatten(node.value), MAX_ITEMS) if _is(each, torch.Tensor)]
+            if any(prod(_shape(each)) in self._sizes and not self._is_saved(each) for each in tensors):
+                remedy = "Keep these tensors in the optimizer's `state`, or add them to its state_dict()"
+                return Candidate(node, remedy, anchor=owner)
+        elif type(node.value) in (list, dict) and len(node.value) == len(self._trained_shapes) > 1:
+            tensors = list(node.value.values() if type(node.value) is dict else node.value)
+            if sorted(_shape(each) for each in tensors if _is(each, torch.Tensor)) == self._trained_shapes:
+                remedy = "Keep these tensors in a module, such as a copy of the model, and add that to extra"
+                anchor = tensors[0] if owner is None else owner
+                return Candidate(node, remedy, is_certain=self._is_running_average, anchor=anchor)
+        return None
+
+    def _is_running_average(self, before: Fingerprint, after: Fingerprint) -> bool:
+        """Return True if a tensor moved part of the way to a trained weight, so that it depends on all earlier ones."""
+        weights = [param for tree in self._state.optimizers for _, param in tree.params]
+        for path, new in islice(changed_values(before, after).items(), 8):
+            old = before[path]
+            if isinstance(old, Sample) and isinstance(new, Sample):
+                targets = [_sample(each) for each in weights if each.shape == new.shape][:32]
+                if any(isinstance(each, Sample) and _is_interpolation(old, new, each) for each in targets):
+                    return True
+        return False
+
+
+_NO_EXTRA_STATE = class_attribute(nn.Module, "get_extra_state")
+
+
+def _is(value: object, kind: Any) -> bool:
+    """Like `isinstance`, which would read a proxy's `__class__` property."""
+    return issubclass(type(value), kind)
+
+
+def _direct_submodules(module: nn.Module) -> list[tuple[str, nn.Module]]:
+    children = _attributes(module).get("_modules", {})  # not a dict in a TorchScript module
+    return [(name, each) for name, each in children.items() if each is not None] if _is(children, dict) else []
+
+
+def _submodules(root: nn.Module) -> Iterator[tuple[str, nn.Module]]:
+    """Yield a module and all modules below it, each with its path and a trailing dot."""
+    pending, seen = [("", root)], {id(root)}
+    for path, module in pending:
+        yield path, module
+        for name, child in _direct_submodules(module):
+            if id(child) not in seen:
+                seen.add(id(child))
+                pending.append((f"{path}{name}.", child))
+
+
+def _own_tensors(module: nn.Module) -> Iterator[tuple[str, torch.Tensor]]:
+    """Yield the parameters and persistent buffers of one module."""
+    attributes = _attributes(module)
+    transient = attributes.get("_non_persistent_buffers_set", ())
+    for holder in (attributes.get("_parameters"), attributes.get("_buffers")):
+        if isinstance(holder, dict):
+            yield from ((name, each) for name, each in holder.items() if each is not None and name not in transient)
+
+
+def _flatten(value: Any, depth: int = 3) -> Iterator[Any]:
+    """Yield the leaves of nested dicts, lists and tuples."""
+    if depth and _is(value, dict):
+        value = list(islice(dict.values(value), MAX_ITEMS))
+    if depth and type(value) in (list, tuple):
+        for item in value[:MAX_ITEMS]:
+            yield from _flatten(item, depth - 1)
+    else:
+        yield value
+
+
+def _spread(items: list[tuple[Any, Any]]) -> list[tuple[Any, Any]]:
+    """Return at most `_MAX_TENSORS` items. The spacing is irregular, so that it cannot match that of the layers."""
+    if len(items) <= _MAX_TENSORS:
+        return items
+    return [items[index] for index in np.random.default_rng(0).choice(len(items), _MAX_TENSORS, replace=False)]
+
+
+def _plain(tensor: torch.Tensor) -> torch.Tensor | None:
+    """Return a plain tensor with this rank's elements, or None if they are not stored as one."""
+    tensor = _attributes(tensor).get("_local_tensor", tensor)
+    if class_attribute(type(tensor), "__torch_dispatch__") is not class_attribute(torch.Tensor, "__torch_dispatch__"):
+        return None
+    with torch._C.DisableTorchFunction():
+        if tensor.layout is not torch.strided or tensor.is_quantized or tensor.is_nested:
+            return None
+        return None if tensor.device.type in ("meta", "xla", "lazy") else tensor.detach()
+
+
+def _shape(tensor: torch.Tensor) -> torch.Size:
+    with torch._C.DisableTorchFunction():
+        return torch.Size() if tensor.is_nested else tensor.shape
+
+
+def _storage(tensor: torch.Tensor) -> int:
+    plain = _plain(tensor)
+    return id(tensor) if plain is None else int(plain.untyped_storage().data_ptr())
+
+
+def _sample(tensor: torch.Tensor) -> Sample | complex | None:
+    """Read a few elements as float64, or the value of a scalar. This waits for the device."""
+    plain = _plain(tensor)
+    if plain is None or not plain.numel() or not plain.untyped_storage().nbytes():  # FSDP frees storages in place
+        return None
+    shape = tuple(plain.shape)
+    if prod(shape) == 1:
+        return plain.item()
+    if plain.is_contiguous():
+        if plain.element_size() > 1 or plain.numel() > 64 * SAMPLE_SIZE:  # a generator's state is read in full
+            plain = plain.view(-1)[:: (plain.numel() // SAMPLE_SIZE) | 1]
+    else:
+        plain = plain[tuple(slice(None, None, max(1, size // 4)) for size in shape)]
+    values = plain.cpu().resolve_conj()
+    return Sample(shape, (values.real if values.is_complex() else values).double().resolve_neg().numpy().tobytes())
+
+
+def _is_interpolation(old: Sample, new: Sample, target: Sample) -> bool:
+    """Return True if `new` is `old` moved towards `target` by one fraction that is less than 1."""
+    start, end, goal = (np.frombuffer(each.data) for each in (old, new, target))
+    if not 4 <= len(start) == len(end) == len(goal) or not np.isfinite([start, end, goal]).all():
+        return False
+    moved, gap = end - start, goal - start
+    fraction = moved @ gap / (gap @ gap) if gap.any() else 0.0
+    return bool(0 < fraction < 0.95 and np.linalg.norm(moved - fraction * gap) < 0.01 * np.linalg.norm(moved))
+
+
+def _has_accumulated(before: Fingerprint, after: Fingerprint) -> bool:
+    """Return True if an optimizer's step counter has grown, so that its moments carry over from step to step."""
+    steps = [(before[path], new) for path, new in changed_values(before, after).items() if path[-1] == "step"]
+    return any(isinstance(old, int | float) and isinstance(new, int | float) and new > old for old, new in steps)
