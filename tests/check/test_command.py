@@ -86,7 +86,7 @@ def test_a_mismatch_names_the_step_rank_tensor_and_cause(env: dict[str, str]) ->
 @pytest.mark.parametrize(
     ("quirks", "code", "result", "causes"),
     [
-        pytest.param(["noisy_from=4"], 5, "nondeterministic", [], marks=pytest.mark.slow),
+        pytest.param(["noisy_from=4"], 5, "nondeterministic", [], marks=full),
         pytest.param(["noisy_from=0"], 5, "nondeterministic", [], marks=full),
         pytest.param(["noisy_from=0", "forgets_position=0"], 4, "mismatch", ["data_position"], marks=full),
         pytest.param(["fresh"], 4, "mismatch", ["not_resumed"], marks=full),

@@ -71,6 +71,13 @@ def test_an_unmodified_script_under_msrun(tmp_path: Path) -> None:
 
 
 @full
+def test_a_device_and_steps_without_a_snapshot() -> None:
+    document = assert_exact([sys.executable, ROOT / "tests/support/programs/accumulating_device_job.py"])
+    assert (document["steps"], document["killed_after"]) == ([2, 4, 6, 8, 10, 12], 6)
+    assert document["not_compared_values"] == []
+
+
+@full
 def test_the_script_is_exact_if_it_forgets_nothing() -> None:
     assert_exact([*FORGETFUL, "nothing"])
 

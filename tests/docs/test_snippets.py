@@ -60,7 +60,9 @@ def resumed_step(output):
 def test_the_pytorch_example_resumes_after_a_kill_with_the_same_losses(shell):
     script = snippet("README.md", "torch")
     (shell.cwd / "train.py").write_text(script)
-    expected = re.findall(r"^step \d+ loss .*", shell.run(snippet("README.md", "commands")), re.M)
+    output = shell.run(snippet("README.md", "commands"))
+    assert "exact: job demo" in output
+    expected = re.findall(r"^step \d+ loss .*", output, re.M)
     assert len(expected) == 640
 
     script = script.replace('job="demo"', 'job="killed"')
