@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
@@ -12,11 +11,9 @@ from torch import nn
 from baft_client.adapter._unsaved.search import SavedObjects, UnsavedStateSearch
 from baft_client.adapter.epoch_loop import EpochLoopChecks
 from baft_client.loop import LoopCheckpointer
-from baft_client.restore.checkpoint_reader import SavedShards
 from baft_client.session import Session
 from baft_client.source import DeferredAuxState, Resumed, Source
 from baft_torch._data.data import RUN_SPECIFIC, DataState
-from baft_torch._data.loader import is_data_source
 from baft_torch._device.device_reads import DeviceReads, PinnedBuffers
 from baft_torch._device.devices import create_copier
 from baft_torch._device.tensors import has_nonzero_gradients
@@ -28,24 +25,19 @@ from baft_torch._observe.observe import PipelineObserver
 from baft_torch._observe.waits import WaitTracker, count_collectives
 from baft_torch._restore.custom_state import CustomState
 from baft_torch._restore.hyperparameters import Hyperparameters
-from baft_torch._restore.reshard import plan_reshard
+from baft_torch._restore.loader import FORMAT, CheckpointLoader
 from baft_torch._restore.restart_checks import RestartChecks
-from baft_torch._restore.restore import find_mismatches, load
-from baft_torch._restore.shared_state import SharedState
 from baft_torch._state import rng as _rng
 from baft_torch._state.extra import ExtraState
 from baft_torch._state.schedulers import saved_schedulers
 from baft_torch._state.state import TrainingState
 from baft_torch._state.unsaved import TorchObjects
-from baft_torch._state.unwrap import OptimizerSet, merges_states
-from baftd.errors import FormatError, ModelMismatch, UsageError
+from baft_torch._state.unwrap import OptimizerSet
+from baftd.errors import UsageError
 from baftd.pipeline.events import EventKind
 from baftd.telemetry import get_logger
 
 __all__ = ["Checkpointer", "describe_rank"]
-
-FORMAT = 1
-"""Version of the auxiliary state that this adapter writes."""
 
 
 class Checkpointer(LoopCheckpointer):
@@ -437,150 +429,27 @@ class Checkpointer(LoopCheckpointer):
     # ------------------------------------------------------------ restore
 
     def _load(self, resumed: Resumed) -> None:
-        if resumed.shards is not None:
-            aux_states = [resumed.shards.small(rank) for rank in range(resumed.shards.world)]
-            with self._modules_as_saved(aux_states), self._optimizers_as_saved(aux_states[0]):
-                self._load_resharded(resumed.shards)
-        elif resumed.image is not None:
-            with self._modules_as_saved([resumed.image.small]), self._optimizers_as_saved(resumed.image.small):
-                self._load_own_shard(resumed.image)
-
-    @contextmanager
-    def _modules_as_saved(self, aux_states: Sequence[Any]) -> Iterator[None]:
-        """Attach exactly those of the further modules that the checkpoint has, while it is loaded."""
-        state, attached = self._state, self._state.models.extra_modules
-        saved = {name for each in aux_states for name in _check_format(each).get("extra_modules", ())}
-        loaded = {name: module for name, module in (self._optional_modules | attached).items() if name in saved}
-        state.set_extra_modules(loaded)
-        state.track_changes()
-        try:
-            yield
-        finally:
-            state.set_extra_modules(attached | loaded)
-            state.track_changes()
-        for name in attached:
-            if name not in saved and not any(name in each.get("extra", {}) for each in aux_states):
-                self._warn_once(
-                    "state_not_loaded",
-                    f"the checkpoint has no module {name!r}, so it keeps its current values. It is saved from now on",
-                )
-
-    @contextmanager
-    def _optimizers_as_saved(self, aux_state: Any) -> Iterator[None]:
-        """Load through the outer objects if release 0.1.0 saved a container's merged state as one optimizer."""
-        state = self._state
-        if "hyperparameters" in _check_format(aux_state) or not any(map(merges_states, self._given)):
-            yield
-            return
-        self._state = TrainingState(state.models, self._given)
-        try:
-            yield
-        finally:
-            self._state = state
-        for tree in state.optimizers:
-            tree.walk()
-        state.rebuild()
-
-    def _load_own_shard(self, image: Any) -> None:
-        """Load the shard that this rank saved, without resharding."""
-        aux_state = _check_format(image.small)
-        if not self._data.matches(aux_state):
-            had = "a" if "loader" in aux_state else "no"
-            raise ModelMismatch(
-                f"data loader mismatch: the checkpoint was saved with {had} data loader attached, but this run differs."
-            )
-        self._custom.prepare_load(aux_state.get("custom", {}))
-        load(image, self._state, aux_state)
-        for tree in self._state.optimizers[len(aux_state["optimizers"]) :]:
-            if not tree.state:
-                self._warn_once("state_not_loaded", f"the checkpoint has no state for the wrapped {tree.kind}")
-        self._custom.load(aux_state.get("custom", {}))
-        self._saved_hyperparameters = aux_state.get("hyperparameters")
-        self._extra.load(aux_state.get("extra", {}))
-        self._data.load(aux_state, self._rng_restorer(aux_state["rng"]))
-        image.verify_rest()
-
-    def _load_resharded(self, shards: SavedShards) -> None:
-        """Load from the shards of all saved ranks, resharding them unless every rank's layout is unchanged."""
-        aux_states = {rank: _check_format(shards.small(rank)) for rank in range(shards.world)}
-        own_state = aux_states.get(self.rank)
-        same = (
-            shards.world == self.world
-            and own_state is not None
-            and self._matches_layout(shards.image(self.rank), own_state)
-        )
-        if self._reducer.all(same):
-            self._load_own_shard(shards.image(self.rank))
-            return
-        plan = plan_reshard(
-            shards,
-            aux_states,
+        loader = CheckpointLoader(
             self._state,
+            self._given,
+            extra=self._extra,
+            optional_modules=self._optional_modules,
+            custom=self._custom,
+            data=self._data,
+            generators=self._generators,
             rank=self.rank,
-            extra=self._extra.names | {name for name in self._extra.modules if name in aux_states[0].get("extra", {})},
-            extra_loaders=[name for name, value in self._extra.objects.items() if is_data_source(value)],
-            loader=self._data.attached is not None,
+            world=self.world,
             reducer=self._reducer,
+            view_shard=self._view_shard,
+            log=self._log,
+            warn=self._warn_once,
         )
-        self._custom.prepare_load({name for aux_state in aux_states.values() for name in aux_state.get("custom", {})})
-        plan.apply(self._state)
-        self._custom.load(plan.common.custom)
-        nearest = aux_states[self.rank % shards.world]
-        if [each["params"] for each in nearest["optimizers"]] == [t.group_param_names for t in self._state.optimizers]:
-            self._saved_hyperparameters = nearest.get("hyperparameters")
-        if "batches" in nearest:
-            self._data.load_resharded_batches(
-                nearest, keep_state=plan.common.keeps_batches_state, layout_change=plan.common.data_mismatch
-            )
-        for message in plan.notes:
-            self._warn_once("reshard", message)
-        self._load_common(plan.common)
-        self._log_not_carried(shards, plan.common)
+        loader.load(resumed)
+        self._saved_hyperparameters, self._not_carried = loader.hyperparameters, loader.not_carried
 
-    def _matches_layout(self, image: Any, aux_state: Mapping[str, Any]) -> bool:
-        """Return True if this rank has the same layout as the rank that saved the given shard."""
-        self._state.rebuild()
-        return (
-            self._data.matches(aux_state)
-            and set(aux_state.get("extra", {})) - set(self._extra.modules) == self._extra.names
-            and not find_mismatches(image, self._state, aux_state)
-        )
-
-    def _load_common(self, common: SharedState) -> None:
-        """Load the auxiliary state that was identical on all saved ranks."""
-        self._extra.load(common.extra, allow_missing=True)
-
-        def restore_rng() -> None:
-            # Generators that are not restored keep their current state.
-            now = _rng.capture(self._generators)
-            carried = {**common.rng}
-            if "generators" in carried:
-                carried["generators"] = {**now.get("generators", {}), **carried["generators"]}
-            self._rng_restorer({**now, **carried})()
-
-        self._data.load({} if common.loader is None else {"loader": common.loader, "extra": common.extra}, restore_rng)
-
-    def _log_not_carried(self, shards: SavedShards, common: SharedState) -> None:
-        self._not_carried = common.not_carried
-        reasons = defaultdict(list)
-        for name in common.not_carried:
-            reasons[common.reasons[name]].append(name)
-        for why, names in reasons.items():
-            # Every rank finds the same items, so only rank 0 warns. Module states are the exception: they vary by rank.
-            shared = self.rank != 0 and not any(name.startswith("modules.") for name in names)
-            (self._log.info if shared else self._log.warning)(
-                "not_carried",
-                step=shards.step,
-                names=",".join(names),
-                note=f"not restored when resharding from {shards.world} to {self.world} ranks: {why}",
-            )
-
-    def _rng_restorer(self, saved: Mapping[str, Any]) -> Callable[[], None]:
-        def restore_rng() -> None:
-            for message in _rng.restore(dict(saved), self._generators):
-                self._warn_once("random_numbers", message)
-
-        return restore_rng
+    def _view_shard(self, shard: Any) -> Any:
+        """Return this rank's saved shard with the tensor shapes that the live state has."""
+        return shard
 
 
 def describe_rank(session: Session, state: TrainingState) -> None:
@@ -594,11 +463,3 @@ def describe_rank(session: Session, state: TrainingState) -> None:
     session.run_reporter.collective_counts = collective_counts
     monitor = CollectiveMonitor()
     session.collectives_ok = monitor.is_ok if monitor.is_ok() else None
-
-
-def _check_format(aux_state: Any) -> dict[str, Any]:
-    """Return the auxiliary state, or raise FormatError if this adapter cannot read its version."""
-    if not isinstance(aux_state, dict) or aux_state.get("format") != FORMAT:
-        actual = aux_state.get("format") if isinstance(aux_state, dict) else type(aux_state).__name__
-        raise FormatError(f"unsupported auxiliary state in the checkpoint: expected format {FORMAT}, got {actual!r}.")
-    return aux_state

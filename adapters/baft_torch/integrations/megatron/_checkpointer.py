@@ -204,8 +204,8 @@ class MegatronCheckpointer(Checkpointer):
         self._load_rng_tracker(resumed)
         self._loaded = True
 
-    def _load_own_shard(self, image: Any) -> None:
-        super()._load_own_shard(FlattenedShard(image, self._state))
+    def _view_shard(self, shard: Any) -> Any:
+        return FlattenedShard(shard, self._state)
 
     def _load_rng_tracker(self, resumed: Resumed) -> None:
         """Load the tracker's states from a rank at the same model-parallel position, preferably this one."""
