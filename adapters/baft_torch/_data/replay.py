@@ -119,7 +119,11 @@ class LoaderReplay:
             return False
         # The second try fails if load_state_dict() moves relative to the current position. Workers start from a copy.
         tries = 1 if workers_of(self._loader) else 2
-        return any(batch_digest(next(self._load_probe(probe, iter_rng), None)) != probe["batch"] for _ in range(tries))
+        try:
+            digests = [batch_digest(next(self._load_probe(probe, iter_rng), None)) for _ in range(tries)]
+        except Exception:  # noqa: BLE001  a replay may still work; if not, loading the saved state raises this again
+            return True
+        return digests != [probe["batch"]] * tries
 
     def check_first_batch(self, batch: object, expected: int | None) -> None:
         """Report a first batch whose digest is not the expected one."""
@@ -154,8 +158,11 @@ class LoaderReplay:
         """Replay from the state at the start of the pass. Return the iterator if that leads to exactly `state`."""
         if "first" not in probes or saved.batches > MAX_REPLAY_BATCHES:
             return None
-        iterator = self._load_probe(probes["first"], saved.iter_rng)
-        problem = next(self._discard(iterator, saved), None)
+        try:
+            iterator = self._load_probe(probes["first"], saved.iter_rng)
+            problem = next(self._discard(iterator, saved), None)
+        except Exception:  # noqa: BLE001  a loader may reject a state from before its first batch; a seek follows
+            return None
         return iterator if problem is None and self._encoded_state() == encode(to_tree(state)) else None
 
     def _discard(self, iterator: Iterator[Any], saved: SavedPass, *, may_end_early: bool = False) -> Iterator[str]:

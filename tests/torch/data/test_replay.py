@@ -146,6 +146,18 @@ def test_an_attached_loader_whose_state_drops_samples_is_reported(buffered_from:
     assert ["ckpt.batches" in warning for warning in run.warnings] == ([] if complete else [True])
 
 
+@pytest.mark.parametrize(("rejected", "stop"), [(range(1), 40), (range(1, SIZE), 110)], ids=["seek", "replay"])
+def test_a_loader_that_rejects_some_of_its_states_resumes_the_other_way(rejected: range, stop: int) -> None:
+    class Picky(Stream):
+        def load_state_dict(self, state: dict[str, int]) -> None:
+            if state["read"] in rejected:
+                raise IndexError("cannot load")
+            super().load_state_dict(state)
+
+    seen, run = interrupted(lambda: StatefulDataLoader(Picky()), stop, epochs=1)
+    assert (seen, run.warnings) == (list(range(SIZE)), [])
+
+
 def test_a_position_without_probes_loads() -> None:
     first = Run(StatefulDataLoader(Stream()))
     seen, saved = first.train(40), first.save()
