@@ -36,8 +36,9 @@ _VALUE_CAUSES = (
         "rng",
         re.compile(r"(?<![a-z])(rngs?|random|generators?|seeds?)(?![a-z])"),
         "The RNG state differs ({names}). The restart draws more or fewer random numbers. A loop that fetches the next "
-        "batch before the step ends does this: that batch is lost, and the restart draws another. Fetch it after "
-        "`ckpt.step()`. Other causes are a data iterator that starts over, and seeding or drawing after `resume()`.",
+        "batch before the step ends does this: that batch is lost, and the restart draws another. Keep it in "
+        "`extra`, or fetch it after `ckpt.step()`. Other causes are a data iterator that starts over, and seeding or "
+        "drawing after `resume()`.",
     ),
     (
         "schedule",
@@ -182,13 +183,9 @@ def _other_length(reference: Trace, restarted: Trace, comparison: Comparison) ->
 
 
 def _unsaved_state(logged: Iterable[Logged]) -> list[Cause]:
-    texts = {}
-    for each in logged:
-        if each.event in _UNSAVED_EVENTS:
-            kind, name = each.fields.get("type", "A scheduler"), each.fields.get("name", "")
-            note = each.fields.get("note") or each.fields.get("reason", "")
-            texts[kind, name] = f"{f'`{name}` ({kind})' if name else kind} is not saved: {note.rstrip('.')}."
-    return [Cause("unsaved_state", text) for text in texts.values()]
+    unsaved = (each for each in logged if each.event in _UNSAVED_EVENTS)
+    notes = (each.fields.get("note") or each.fields.get("reason", each.event) for each in unsaved)
+    return [Cause("unsaved_state", f"{note.rstrip('.')}.") for note in dict.fromkeys(notes)]
 
 
 def _value_causes(difference: Difference) -> list[Cause]:

@@ -86,9 +86,9 @@ def test_the_script_is_exact_if_it_forgets_nothing() -> None:
     ("forgotten", "result", "kind", "words"),
     [
         pytest.param("batch", "mismatch", "rng", "fetches the next batch before the step ends", marks=slow),
-        pytest.param("scheduler", "mismatch", "unsaved_state", "`scheduler` (LambdaLR)", marks=full),
-        pytest.param("noise", "mismatch", "unsaved_state", "`noise` (Generator)", marks=full),
-        pytest.param("average", "incomplete", "unsaved_state", "`average` (Sequential)", marks=full),
+        pytest.param("scheduler", "mismatch", "unsaved_state", "LambdaLR `scheduler`", marks=full),
+        pytest.param("noise", "mismatch", "unsaved_state", "Generator `noise`", marks=full),
+        pytest.param("average", "incomplete", "unsaved_state", "Sequential `average`", marks=full),
         pytest.param("loader", "mismatch", "rng", "a data iterator that starts over", marks=full),
         pytest.param("progress", "mismatch", "outside_checkpoint", "a variable or attribute", marks=full),
     ],

@@ -123,11 +123,11 @@ def test_a_warning_is_a_cause_only_if_the_runs_differ() -> None:
 def test_unsaved_state_is_a_cause_and_prevents_exact() -> None:
     reference = trace(ALL)
     for rank in range(2):
-        reference.add(Logged("j", rank, "unsaved_state", {"type": "EMA", "name": "ema", "note": "add it"}))
+        reference.add(Logged("j", rank, "unsaved_state", {"type": "EMA", "name": "ema", "note": "add `ema`"}))
     reference.add(Logged("other", 0, "unsaved_state", {"type": "Other", "name": "", "note": "add it"}))
     for change, result in ((same, "incomplete"), (since(4, W="x"), "mismatch")):
         found = judge(reference, trace(BEFORE), trace(AFTER, change, resumed=3))
-        assert (found.result, [cause.text for cause in found.causes]) == (result, ["`ema` (EMA) is not saved: add it."])
+        assert (found.result, [cause.text for cause in found.causes]) == (result, ["add `ema`."])
 
 
 @pytest.mark.parametrize(
