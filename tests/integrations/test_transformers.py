@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, ClassVar
@@ -10,7 +11,9 @@ import pytest
 
 from scripts.harness.daemon import Daemon
 from scripts.harness.zygote import Zygote
+from tests.support.check import assert_exact
 from tests.support.framework_jobs import Jobs
+from tests.support.programs.unmodified_job import SCRIPTS
 from tests.support.transformers_jobs import VERSIONS, Trainers, version_path
 
 pytestmark = pytest.mark.slow
@@ -182,6 +185,13 @@ def test_train_continues_after_a_keyboard_interrupt(trainers: Trainers) -> None:
     report = trainers.finish(interrupt=6, enable={"fresh": True})
     assert report["starts"] == [0, 6]
     assert report["result"] == trainers.reference()
+
+
+@pytest.mark.full
+@pytest.mark.timeout(900)
+def test_baftd_check_says_exact(tmp_path: Path) -> None:
+    command = [sys.executable, SCRIPTS / "transformers_script.py"]
+    assert_exact(command, options=("--steps", "8", "--auto-attach"), cwd=tmp_path)
 
 
 def test_pins_a_checkpoint_from_a_callback(trainers: Trainers) -> None:
