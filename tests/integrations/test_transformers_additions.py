@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import json
 import logging
 import pickle
@@ -120,6 +121,24 @@ def test_reports_and_drops_a_value_that_stops_being_data(search: Any) -> None:
     trainer, additions, reported = search(_save, items=[])
     trainer.items.append(Opaque())
     assert (additions.state(), additions.state(), reported) == ({}, {}, ["trainer.items"])
+
+
+def test_searches_a_wrapper_and_the_method_that_it_wraps(search: Any) -> None:
+    def _load_scaler(self: Any, path: str) -> None:
+        self.inner = 1
+
+    @functools.wraps(_load_scaler)
+    def wrapper(self: Any, path: str) -> None:
+        self.outer = 1
+
+    assert set(search(wrapper, inner=0, outer=0)[1].state()) == {"trainer.inner", "trainer.outer"}
+
+
+def test_reports_a_large_collection_instead_of_comparing_it(search: Any) -> None:
+    def _save(self: Any, path: str) -> None:
+        torch.save(self.rows, path)
+
+    assert search(_save, rows=list(range(20_000)))[2] == ["trainer.rows"]
 
 
 def test_ignores_overrides_that_only_write_the_model(search: Any) -> None:

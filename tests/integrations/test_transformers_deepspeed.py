@@ -53,6 +53,14 @@ def test_resumes_zero3_with_the_engines_optimizer_and_scheduler(trainers: Traine
     assert (report["steps"], report["result"]) == ([], trainers.reference(**config))
 
 
+@pytest.mark.full
+def test_resumes_a_second_model_that_changes(trainers: Trainers) -> None:
+    args = arguments(2) | {"eval_strategy": "no", "save_strategy": "no"}
+    run = trainers.check_resume([6], trainer="distilling", args=args)
+    assert run.reports[0]["models"] == ["trainer.average"]
+
+
+@pytest.mark.full
 def test_a_new_job_continues_from_a_trainer_checkpoint(trainers: Trainers) -> None:
     config: Any = {"args": arguments(1) | {"save_steps": 3}, "collator": "plain"}
     trainers.run(**config, job=None, kill=5, commit=False).check_killed()

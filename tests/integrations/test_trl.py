@@ -60,6 +60,12 @@ def test_resumes_under_auto_attach(trainers: Trainers, daemon: Daemon, trainer: 
 
 
 @pytest.mark.full
+def test_resumes_a_reference_model_under_fsdp2(trainers: Trainers) -> None:
+    args = {"fsdp": True, "fsdp_config": {"version": 2, "sync_module_states": False}}
+    trainers.check_resume([1, 5], trainer="dpo", world=2, args=args)
+
+
+@pytest.mark.full
 def test_resumes_a_generation_that_spans_accumulated_steps(trainers: Trainers) -> None:
     args = {"gradient_accumulation_steps": 2, "steps_per_generation": 4, "per_device_train_batch_size": 2}
     trainers.check_resume([3, 6], trainer="grpo", args=args)

@@ -17,7 +17,7 @@ from trl import DPOConfig, DPOTrainer, GRPOConfig, GRPOTrainer, SFTConfig, SFTTr
 from baft_torch.integrations.transformers import BaftCallback, enable
 from baftd.bootstrap import _baftd_hooks
 from tests.support.framework_jobs import digest, options, report
-from tests.support.programs.transformers_job import Script
+from tests.support.programs.transformers_job import Script, allow_fsdp_on_cpu, weights_of
 
 gc.freeze()
 
@@ -59,6 +59,8 @@ def build_trainer(config: dict[str, Any]) -> Any:
         "bf16": False, "gradient_checkpointing": False, "disable_tqdm": True, "dataloader_pin_memory": False,
         **config.get("args", {}),
     }  # fmt: skip
+    if "fsdp" in args:
+        allow_fsdp_on_cpu()
     shared = {"processing_class": build_tokenizer()}
     if config["trainer"] == "sft":
         return SFTTrainer(model, args=SFTConfig(**args), train_dataset=build_dataset(16 * world, "text"), **shared)
@@ -71,6 +73,11 @@ def build_trainer(config: dict[str, Any]) -> Any:
     }  # fmt: skip
     prompts = build_dataset(4 * world, "prompt")
     return GRPOTrainer(model, count_ones, GRPOConfig(**grpo | args), train_dataset=prompts, **shared)
+
+
+def local_weights(model: Any) -> dict[str, Any]:
+    """Return this rank's part of each weight."""
+    return {name: getattr(each, "_local_tensor", each) for name, each in model.state_dict().items()}
 
 
 class TrlScript(Script):
@@ -93,8 +100,8 @@ def main() -> None:
         trainer.train()
     reference = getattr(trainer, "ref_model", None)
     result = {
-        "weights": digest(trainer.model.state_dict()),
-        "reference": reference and digest(reference.state_dict()),
+        "weights": digest(weights_of(trainer)),
+        "reference": reference and digest(local_weights(reference)),
         "step": trainer.state.global_step,
         "history": [
             {key: repr(value) for key, value in entry.items() if not key.endswith(("time", "_per_second"))}

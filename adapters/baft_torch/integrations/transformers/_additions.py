@@ -35,6 +35,7 @@ _LOADERS = (
 )  # fmt: skip
 _READS = frozenset(("open", "load", "load_file", "load_state", "read_bytes", "read_text"))
 _WRITES = frozenset(("open", "dump", "save", "savez", "save_file", "save_state", "write_bytes", "write_text"))
+_SAVES = re.compile("save|dump|write|open|export")
 _STATE_METHOD = re.compile(r"_*(load|restore|resume|seek|set_?state|save(?!_pretrained)|dump|state_dict)")
 """Matches the names of the methods by which an object saves or loads itself."""
 _SAVED_ANYWAY = (
@@ -43,6 +44,8 @@ _SAVED_ANYWAY = (
 """Trainer's attributes that are part of every snapshot, or are configuration."""
 _RESOURCES: tuple[Any, ...] = (Callable, os.PathLike, AbstractContextManager)
 """Kinds of objects that checkpoint methods use but do not save."""
+_MAX_ITEMS = 10_000
+"""A collection that starts out larger and that no method restores is more likely a dataset than state."""
 _DATA = ("train_dataset", "eval_dataset", "data_collator")
 
 
@@ -117,6 +120,8 @@ class Additions:
 
     def _scan(self, prefix: str, owner: Any, name: str, method: Any) -> None:
         usage, loads = find_usage(owner, method, _is_third_party), name in _LOADERS
+        if name == "on_save" and not any(_SAVES.search(each) for each in usage.names):
+            return  # it adds nothing to the checkpoint
         uses_files = bool(usage.names & (_READS if loads else _WRITES))
         found = [self._resolve(prefix, each, loads=loads, uses_files=uses_files) for each in usage.references]
         if uses_files and name != "on_save" and not any(found) and not self._has_extra:
@@ -160,6 +165,8 @@ class Additions:
         value = attribute.get()
         if isinstance(value, torch.nn.Module):
             self.models[name] = value
+        elif not is_state and isinstance(value, list | tuple | dict | set) and len(value) > _MAX_ITEMS:
+            self._report(value, name, "it is too large to compare at every step")
         elif is_state or name not in self._attributes:
             self._attributes[name] = attribute
             if not is_state and value is not MISSING:
@@ -182,4 +189,5 @@ def _ids(*objects: Any) -> set[int]:
 
 
 def _is_third_party(function: FunctionType) -> bool:
-    return (function.__module__ or "").partition(".")[0] not in ("transformers", "baft_torch")
+    module = function.__globals__.get("__name__", "")  # functools.wraps() replaces `__module__`
+    return module.partition(".")[0] not in ("transformers", "torch", "baft_torch")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import random
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sized
 from dataclasses import dataclass
 from functools import partial, reduce
 from typing import Any
@@ -49,9 +49,7 @@ class Attribute:
         value = self.get()
         if accessors := _accessors(value):
             return {"state": _copy(accessors[0]())}
-        if value is MISSING or (type(value) is type(self.initial) and not _has_arrays(value) and value == self.initial):
-            return None
-        return {"value": _copy(value)}
+        return None if value is MISSING or _equals(value, self.initial) else {"value": _copy(value)}
 
     def restore(self, saved: Mapping[str, Any]) -> bool:
         """Restore the result of `capture()`. Return False if the object to load it into does not exist yet."""
@@ -104,6 +102,12 @@ def _accessors(value: Any) -> tuple[Callable[[], Any], Callable[[Any], Any]] | N
     return None
 
 
+def _equals(value: Any, initial: Any) -> bool:
+    if type(value) is not type(initial) or (isinstance(value, Sized) and len(value) != len(initial)):
+        return False
+    return not _has_arrays(value) and bool(value == initial)
+
+
 def _has_arrays(value: Any) -> bool:
     return any(isinstance(item, torch.Tensor | np.ndarray | deque) for _, item in walk_values(value))
 
@@ -119,6 +123,8 @@ def _copy(value: Any, depth: int = 0) -> Any:
             raise StateTreeError(f"it holds a {type(value).__name__}.")
         return value.detach() if value.numel() * value.element_size() > _MAX_CLONED_BYTES else value.detach().clone()
     if type(value) in (list, tuple):
+        if _SCALARS.issuperset(map(type, value)):  # for example, a long history of losses
+            return value[:]
         return type(value)(_copy(item, depth + 1) for item in value)
     if type(value) is deque:
         return deque((_copy(item, depth + 1) for item in value), value.maxlen)

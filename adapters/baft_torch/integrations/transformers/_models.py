@@ -11,6 +11,7 @@ from typing import Any
 import torch
 from accelerate.utils import gather_object
 from torch import nn
+from torch.nn.parameter import is_lazy
 
 from baft_torch import Checkpointer
 from baft_torch._device.tensors import is_dtensor
@@ -139,7 +140,7 @@ class OtherModels:
                 tensors += (
                     each for name, each in module._buffers.items() if name not in module._non_persistent_buffers_set
                 )
-        return [each for each in tensors if each is not None and id(each) not in self._attached]
+        return [each for each in tensors if each is not None and not is_lazy(each) and id(each) not in self._attached]
 
     def _fingerprint(self, module: nn.Module) -> _Fingerprint:
         versions, samples = [], defaultdict(list)

@@ -42,10 +42,16 @@ def find_usage(owner: Any, method: Any, follows: Callable[[FunctionType], bool])
     """Scan a method of `owner`, and those of the owner's methods and properties that it uses and `follows` accepts."""
     usage, pending, seen = Usage(), [method], set()
     while pending:
-        function = _function_of(pending.pop())
-        if function is None or function in seen or not follows(function):
+        method = pending.pop()
+        if isinstance(method, partial):
+            pending.append(getattr(method, "__wrapped__", None))
+        function = _function_of(method)
+        if function is None or function in seen:
             continue
         seen.add(function)
+        pending.append(getattr(function, "__wrapped__", None))
+        if not follows(function):
+            continue
         variables, code = _variables(function), function.__code__
         owner_name = _owner_parameter(function)
         for each in _nested_code(code):
@@ -59,7 +65,7 @@ def find_usage(owner: Any, method: Any, follows: Callable[[FunctionType], bool])
                     pending.append(inspect.getattr_static(owner, attributes[0], None))
                     usage.references.append(Reference("self", owner, attributes, assigned))
                 elif isinstance(root, FunctionType):
-                    if root.__module__ == function.__module__ or _owner_parameter(root) == "trainer":
+                    if root.__globals__ is function.__globals__ or _owner_parameter(root) == "trainer":
                         pending.append(root)
                 elif root is not None and root is not owner and not isinstance(root, ModuleType | type):
                     usage.references.append(Reference(variable, root, attributes, assigned))
@@ -83,7 +89,6 @@ def _function_of(value: Any) -> FunctionType | None:
         value = value.func
     if inspect.ismethod(value) or isinstance(value, staticmethod | classmethod):
         value = value.__func__
-    value = inspect.unwrap(value) if isinstance(value, FunctionType) else None
     return value if isinstance(value, FunctionType) else None
 
 
