@@ -21,7 +21,7 @@ from baft_torch.integrations.lightning._components import ComponentState
 from baft_torch.integrations.lightning._data import TrainingData
 from baft_torch.integrations.lightning._metrics import MetricState
 from baft_torch.integrations.lightning._start_hooks import back_up
-from baft_torch.integrations.lightning._support import TRACKERS, Warn, overrides
+from baft_torch.integrations.lightning._support import PACKAGES, TRACKERS, Warn, overrides
 from baftd.checkpoint.serialization.state_tree import validate
 from baftd.errors import FormatError, ModelMismatch, StateTreeError, UsageError
 
@@ -50,7 +50,10 @@ def limit_reached(trainer: Any) -> bool:
 def _saves_itself(owner: Any, name: str) -> bool:
     """Return True if the method `name` is not the empty default of a callback, module or DataModule."""
     module = getattr(getattr(owner, name, None), "__module__", None)
-    return module is not None and not module.endswith((".callback", ".hooks", ".datamodule", ".modules.module"))
+    defaults = [
+        f"{package}.{each}" for package in PACKAGES for each in ("callbacks.callback", "core.hooks", "core.datamodule")
+    ]
+    return module not in (None, torch.nn.Module.__module__, *defaults)
 
 
 class _Section:
