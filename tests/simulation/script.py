@@ -10,6 +10,7 @@
     away / wipe / back                          the coordinator stops / loses all state / comes back
     restore [step=K] [at_most=K]                `baftd restore`, which opens its own epoch
     persist                                     complete the requested durable writes
+    wait SECONDS | save STEP                    advance the clock of `cluster seconds=`; request a durable write
     copy [fail=NODE]                            complete or fail the requested replication
     deaf NODE / hear NODE                       drop / deliver again the coordinator's messages to a node
     finish                                      all ranks finish
@@ -104,6 +105,7 @@ class Script:
         self.starts = 0
         self.slots = 3
         self.policy = CommitPolicy()
+        self.now = 0.0
 
     # ------------------------------------------------------------ commands
 
@@ -121,12 +123,24 @@ class Script:
         return self.said
 
     def do_cluster(
-        self, ranks: str = "0,1", slots: str = "3", durable: str = "", every: str = "1", copies: str = ""
+        self,
+        ranks: str = "0,1",
+        slots: str = "3",
+        durable: str = "",
+        every: str = "1",
+        copies: str = "",
+        seconds: str = "",
     ) -> None:
         """Set up nodes and the coordinator."""
         self.slots = int(slots)
         steps = int(durable) if durable else None
-        self.policy = CommitPolicy(int(every), copies=bool(copies), durable=bool(durable), durable_steps=steps)
+        self.policy = CommitPolicy(
+            int(every),
+            copies=bool(copies),
+            durable=bool(durable or seconds),
+            durable_steps=steps,
+            durable_seconds=float(seconds) if seconds else None,
+        )
         for index, group in enumerate(ranks.split("/")):
             name = f"n{index}"
             self.machines[name] = Machine(name)
@@ -329,6 +343,14 @@ class Script:
         instead = f" instead of {held[place]}" if place in held else ""
         self.said.append(f"{keeper}: keeps rank {shard.rank} of {shard.checkpoint}{instead}")
 
+    def do_wait(self, seconds: str) -> None:
+        """Advance the coordinator's clock."""
+        self.now += float(seconds)
+
+    def do_save(self, step: str) -> None:
+        """Request a durable write."""
+        self._coordinator("want_durable", self.token, int(step), self.now)
+
     def do_deaf(self, name: str) -> None:
         """What the coordinator says to this node is lost."""
         self.deaf.add(name)
@@ -405,7 +427,7 @@ class Script:
 
     def _coordinator(self, method: str, *args: Any) -> None:
         if self.core is not None:
-            self._execute(getattr(self.core, method)(*args, *((0.0,) if method in TIMED else ())))
+            self._execute(getattr(self.core, method)(*args, *((self.now,) if method in TIMED else ())))
 
     def _execute(self, ready: Effects[events.CoordinatorEvent]) -> None:
         self.journal += ready.records

@@ -87,3 +87,15 @@ class NodeDurableWrites:
         yield from (report for key, report in self._reports.items() if key not in self._acked)
         for (rank, step), reason in self._failures.items():
             yield SendPersistFailed(token, step, rank, reason)
+
+    def results_to_repeat(self, previous: JobView, view: JobView) -> Iterator[ShardReport | SendPersistFailed]:
+        """Yield the results that the coordinator may have discarded between two views of one attempt.
+
+        It can abort a write and select the same step again, which looks like a write that is still pending. Without
+        the results it would wait forever. A node that has not failed can overlook that only by missing a view.
+        """
+        if view.token is None or not view.persist or view.persist != previous.persist:
+            return
+        if self._failures or view.version > previous.version + 1:
+            self.reset_acks()
+            yield from self.unacked(view.token)

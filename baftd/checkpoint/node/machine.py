@@ -977,6 +977,8 @@ class NodeStateMachine:
             self._change_token(out)
             if previous is not None:
                 self._keep_for_undo(previous.last_finite or previous.committed, out)
+        elif previous is not None and previous.store == view.store and self._is_online:
+            self._send_all(self._durable.results_to_repeat(previous, view), out)
         self._update_durable_writes(view, out)
         self._update_replication(view, out)
         self._replication.replicate_aux_state(view, self._local_shards, out)
