@@ -8,17 +8,24 @@ from typing import Any
 from uuid import uuid4
 
 import pytest
+import torch
 from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.tensor import DTensor, Shard
 from torch.optim import Adam
 from torch.optim.swa_utils import AveragedModel
 
 from baft_torch._layout.layout import JobLayout
+from baft_torch._restore.reshard import plan_reshard
 from baft_torch._state.models import ModelTree
 from baft_torch._state.state import TrainingState
 from baftd.checkpoint.sharding.mesh import ParallelDescription
 from baftd.errors import ModelMismatch, UsageError
 from scripts.harness.daemon import Daemon
+from tests.support.fakes.torch_process_group import fake_ranks, holder, numbered
+from tests.support.torch_image import snapshot
 from tests.support.torch_jobs import attach, make_model, shared_daemon, update, weights
+from tests.support.torch_layouts import MemoryShards
 
 
 @pytest.fixture(scope="module")
@@ -84,6 +91,26 @@ def test_pipeline_stages_are_not_taken_for_replicas(degrees: str, replicated: bo
     layout = JobLayout(0, 2, ParallelDescription.parse(degrees))
     state = TrainingState(ModelTree(nn.Linear(2, 2), layout=layout, extra={"ema": nn.Linear(2, 2)}), [])
     assert state.by_name()["extra.ema.weight"].spec.registered is replicated
+
+
+def test_sharded_module_is_resharded_with_its_optimizer_state() -> None:
+    def state_of(weight: Any, rank: int, world: int) -> TrainingState:
+        head = holder(weight=nn.Parameter(weight))
+        optimizer = Adam(head.parameters())
+        head.weight.grad = weight.clone()
+        optimizer.step()
+        tree = ModelTree(nn.Identity(), layout=JobLayout(rank, world), extra={"head": head})
+        return TrainingState(tree, [optimizer])
+
+    images = {}
+    with fake_ranks() as become:
+        for rank, part in enumerate(numbered(4, 2).chunk(2)):
+            become(rank, 2)
+            weight = DTensor.from_local(part.clone(), init_device_mesh("cpu", (2,)), [Shard(0)])
+            images[rank] = snapshot(state_of(weight, rank, 2), extra={}, rng={})
+    shards, loaded = MemoryShards(images), state_of(torch.ones(4, 2), 0, 1)
+    plan_reshard(shards, shards.aux_states, loaded, rank=0).apply(loaded)
+    assert snapshot(loaded).data == snapshot(state_of(numbered(4, 2), 0, 1)).data
 
 
 def test_ambiguous_names_are_refused() -> None:
