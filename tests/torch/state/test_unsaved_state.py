@@ -240,6 +240,20 @@ def test_shadow_weights_generator_functions_and_epoch_schedulers(daemon: Daemon,
     assert "`sampler` in batches()" in warnings()[2]["note"]
 
 
+def test_object_without_a_variable_is_described_by_its_owner(daemon: Daemon, warnings: Any) -> None:
+    models = [make_model()]
+    models[0][1].rng = random.Random(0)
+    optimizer = SGD(models[0].parameters(), 0.1)
+    with attach(daemon, uuid4().hex, models[0], optimizer) as ckpt:
+        dropout = weakref.ref(models.pop()[1])
+        for _ in range(ckpt.resume(), 3):
+            dropout().rng.random()
+            ckpt.step()
+    (warning,) = [each for each in warnings() if each["event"] == "unsaved_state"]
+    assert warning["name"] == ""
+    assert warning["note"].startswith("the Random in the attribute `rng` of Dropout changes")
+
+
 class Augmented(Dataset):
     def __init__(self) -> None:
         self.rng = np.random.default_rng(0)

@@ -258,7 +258,9 @@ def _describe(candidate: Candidate) -> tuple[str, str]:
     node = candidate.node
     kind, name = type(node.value).__name__, node.name
     where = f" in {node.scope}" if node.scope else ""
-    subject = f"the {kind} `{name}`{where}" if name else f"an object of type {kind}"
-    last = re.search(r"([^\W\d]\w*)(?:'])?$", name)
+    subject, path = f"the {kind} `{name}`{where}" if name else f"an object of type {kind}", name
+    if not name and node.parent is not None and type(node.key) is str:
+        subject, path = f"the {kind} in the attribute `{node.key}` of {type(node.parent.value).__name__}", node.key
+    last = re.search(r"([^\W\d]\w*)(?:'])?$", path)
     key = last[1].strip("_") if last else kind.lower()
     return f"{subject} {candidate.problem}", candidate.remedy.format(key=key, name=name or "...")
