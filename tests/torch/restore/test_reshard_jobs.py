@@ -86,6 +86,7 @@ def test_fsdp2_on_four_ranks_goes_on_with_two_one_and_two_again(
 
 @pytest.mark.timeout(120)
 @needs_fsdp2_on_cpu
+@pytest.mark.full
 def test_ddp_goes_on_as_fsdp2_and_as_ddp_again(launcher: Launcher, daemon: Daemon, tmp_path: Path) -> None:
     chain = Chain(launcher, daemon, tmp_path)
     chain.go("ddp", 2, loader="")
