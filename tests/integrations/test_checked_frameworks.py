@@ -1,0 +1,37 @@
+"""`baftd check` finds that the training programs of these integrations resume exactly."""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.support.check import assert_exact
+from tests.support.framework_jobs import framework_path
+
+pytestmark = [pytest.mark.full, pytest.mark.timeout(1200)]  # each test starts its framework three times
+
+OPTIONS: dict[str, dict[str, Any]] = {
+    "accelerate": {"job": "job", "scaler": True, "stateful": True},
+    "dcp": {"scenario": "train", "steps": 14},
+    "deepspeed": {"job": "job", "stage": 3, "precision": "fp16", "teacher": "engine"},
+    "megatron": {"job": "job", "dtype": "bfloat16", "average": True, "steps": 8},
+    "mindformers": {"job": "job", "from_python": True, "average": True},
+    "torchtitan": {},
+}
+PREINSTALLED = ("accelerate", "dcp")
+
+
+@pytest.mark.parametrize("name", OPTIONS)
+def test_check_says_exact(name: str, tmp_path: Path) -> None:
+    code = f"from tests.support.programs.{name}_job import main; main()"
+    command = [sys.executable, "-c", code, json.dumps(OPTIONS[name]), "report.json", "600"]
+    env = {**os.environ, "GLOO_SOCKET_IFNAME": "lo", "LOCAL_DEFAULT_PATH": str(tmp_path)}
+    if name not in PREINSTALLED:
+        env["PYTHONPATH"] = str(framework_path(name))
+    steps = "4" if name == "torchtitan" else "6"  # its last step writes an export, which the next run would load
+    assert_exact(command, options=("--steps", steps), env=env, cwd=tmp_path)
