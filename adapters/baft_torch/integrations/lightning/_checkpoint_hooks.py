@@ -196,7 +196,8 @@ def _copy_containers(value: Any, shared: set[int]) -> Any:
 def _differences(before: Any, after: Any, path: Path = ()) -> Iterator[tuple[Path, Any, bool]]:
     """Yield the path and value of everything that `after` adds or replaces, and whether it is added."""
     if isinstance(after, dict) and (isinstance(before, dict) or (before is _ABSENT and after)):
-        items = [(key, _ABSENT if before is _ABSENT else before.get(key, _ABSENT), new) for key, new in after.items()]
+        known = before if isinstance(before, dict) else {}
+        items = [(key, known.get(key, _ABSENT), new) for key, new in after.items()]
     elif isinstance(after, list) and isinstance(before, list) and len(after) == len(before):
         items = list(zip(range(len(after)), before, after, strict=True))
     else:

@@ -55,7 +55,8 @@ class ComponentState:
 
     def load(self, saved: Mapping[str, Any]) -> None:
         """Restore the result of `state()`, which is not modified."""
-        trainer, saved = self._trainer, deepcopy(dict(saved))
+        trainer = self._trainer
+        saved = deepcopy(dict(saved))
         self._hooks.load(saved)
         if saved["datamodule"] and trainer.datamodule is not None:
             trainer.datamodule.load_state_dict(saved["datamodule"])
