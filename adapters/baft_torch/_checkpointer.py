@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
+from weakref import WeakSet
 
 from torch import nn
 
@@ -38,6 +39,9 @@ from baftd.pipeline.events import EventKind
 from baftd.telemetry import get_logger
 
 __all__ = ["Checkpointer", "describe_rank"]
+
+_RESUMED: WeakSet[Checkpointer] = WeakSet()
+"""The checkpointers of this process that have resumed and are not closed."""
 
 
 class Checkpointer(LoopCheckpointer):
@@ -180,6 +184,7 @@ class Checkpointer(LoopCheckpointer):
         extra, optimizers = self._extra.objects, [*self._optimizers, *self._wrappers]
         self._hyperparameters = Hyperparameters(self._optimizers, saved_schedulers(extra, optimizers), extra, keep)
         self._checks = RestartChecks(self._state, extra)
+        _RESUMED.add(self)
         self._search = UnsavedStateSearch(TorchObjects(self._state, self._saved_objects), self._log)
         step = super().resume(fresh=fresh, takeover=takeover, reshard=reshard, timeout=timeout)
         self._report(self._hyperparameters.reconcile(self._saved_hyperparameters))
@@ -299,6 +304,8 @@ class Checkpointer(LoopCheckpointer):
         """Return what is saved besides the attached modules and optimizers."""
         holders = [self._data, self._extra, *self._custom.self_saving(), *self._optional_modules.values()]
         holders += [*self._extra.objects.values(), *(each for read in self._indirectly_saved for each in read())]
+        for other in _RESUMED - {self}:  # further jobs of this process
+            holders += [*other._state.models.given, *other._given, other._data, other._extra]
         return SavedObjects(holders=holders, data=[v for v in self._extra.objects.values() if isinstance(v, dict)])
 
     def _report(self, findings: Iterable[tuple[str, str]]) -> None:
@@ -318,6 +325,7 @@ class Checkpointer(LoopCheckpointer):
         return state
 
     def _detach(self) -> None:
+        _RESUMED.discard(self)
         if self._observer is not None:
             self._observer.detach()
         self._hooks.remove()
@@ -329,7 +337,8 @@ class Checkpointer(LoopCheckpointer):
     def _pass(self, step: int) -> None:
         self._data.step()
         problem = self._search.on_step(self._since_resume + 1, step + self._count - 1)
-        if problem is not None and self._session.strict:
+        # If no attached optimizer has run, the snapshots are skipped, and that raises its own error.
+        if problem is not None and self._session.strict and self._hooks.updates:
             self._pending = problem
         super()._pass(step + self._count - 1)
 

@@ -187,6 +187,15 @@ def test_second_model_and_its_optimizer(daemon: Daemon, warnings: Any) -> None:
     assert [each["name"] for each in warnings()] == ["critic", "critic_optimizer"]
 
 
+def test_state_that_another_job_saves_is_not_reported(daemon: Daemon, warnings: Any) -> None:
+    critic = make_model(1)
+    critic_optimizer = Adam(critic.parameters())
+    with attach(daemon, uuid4().hex, critic, critic_optimizer) as other:
+        other.resume()
+        train(daemon, lambda *_: (lambda step: (update(critic, critic_optimizer), other.step()), {}), 4, strict=True)
+    assert warnings() == []
+
+
 class Momentum(SGD):
     """Keeps its momentum outside of `state`."""
 
