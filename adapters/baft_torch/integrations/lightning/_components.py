@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from copy import deepcopy
 from typing import Any
 
@@ -53,10 +52,9 @@ class ComponentState:
         is_scaler_state = type(plugin) is self._lightning.plugins.MixedPrecision and plugin.scaler is not None
         return state_dict_of(plugin.scaler if is_scaler_state else plugin)
 
-    def load(self, saved: Mapping[str, Any]) -> None:
+    def load(self, saved: dict[str, Any]) -> None:
         """Restore the result of `state()`, which is not modified."""
-        trainer = self._trainer
-        saved = deepcopy(dict(saved))
+        trainer, saved = self._trainer, deepcopy(saved)
         self._hooks.load(saved)
         if saved["datamodule"] and trainer.datamodule is not None:
             trainer.datamodule.load_state_dict(saved["datamodule"])
