@@ -16,6 +16,11 @@ from baftd.errors import BaftError
 
 __all__ = ["Options", "run_check"]
 
+_OWN_FILES_HINT = (
+    "The script may have found files that it wrote in run 1, such as its own checkpoints. Remove them at the start of "
+    "the command, or check fewer steps so that it writes none."
+)
+
 
 @dataclass(frozen=True)
 class Options:
@@ -101,20 +106,20 @@ def _not_repeatable(steps: list[int], expected: list[int], kill_step: int) -> Ba
     return BaftError(
         f"run 2 did not repeat run 1: it saved steps {format_names(map(str, steps)) or 'none'} instead of "
         f"{format_names(str(step) for step in expected if step <= kill_step)}.",
-        hint="If the script resumes from files that it wrote itself, turn that off for the check.",
+        hint=_OWN_FILES_HINT,
     )
 
 
 def _explain(run: Run, name: str, job: str | None, problem: BaftError | None) -> BaftError:
     """Return the most specific error for a run that failed, or that has `problem`."""
     trace, ended = run.trace, run.failure or "exited"
-    if not trace.attached:
+    if not trace.attached and name == "run 1":
         hint = run.auto_attach or (
             "The script must call attach() or use an integration, from this version of baftd and on this node. For an "
             "unmodified Transformers, Lightning or MindSpore script, pass --auto-attach."
         )
         return BaftError(f"{name}: the command {ended}, and never attached to baftd.", hint=" ".join(hint.split()))
-    if job is not None and job not in trace.attached:
+    if job is not None and trace.attached and job not in trace.attached:
         return BaftError(
             f"{name}: the command {ended}, and never attached as job {job}.",
             hint=f"It attached as {format_names(trace.attached)}.",
@@ -131,4 +136,5 @@ def _explain(run: Run, name: str, job: str | None, problem: BaftError | None) ->
     if problem is not None and not run.failure:
         return BaftError(problem.message, hint=f"{problem.hint} {logged}".strip())
     progress = f"after step {trace.steps[-1]}" if trace.steps else "before its first saved step"
-    return BaftError(f"{name}: the command {ended}, {progress}.", hint=logged)
+    hint = logged if name == "run 1" else f"{_OWN_FILES_HINT} {logged}".strip()
+    return BaftError(f"{name}: the command {ended}, {progress}.", hint=hint)

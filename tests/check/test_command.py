@@ -122,6 +122,13 @@ def test_ranks_may_outlive_their_launcher(env: dict[str, str]) -> None:
         pytest.param([*JOB, "steps=1"], (), 1, "the check needs 2 saved steps, and it saved 1.", marks=full),
         pytest.param([*JOB, "steps=1"], ("--job", "other"), 1, "never attached as job other.", marks=full),
         pytest.param(["sleep", "600"], ("--timeout", "1s"), 1, "saved no step for 1 s", marks=full),
+        pytest.param(
+            ["sh", "-c", 'mkdir "$CHECK_TEST/output" && exec "$@"', "sh", *JOB],
+            ("--steps", "2"),
+            1,
+            "files that it wrote in run 1",
+            marks=full,
+        ),
         pytest.param(["true"], ("--auto-attach",), 1, "No Python process loaded the hooks", marks=full),
         pytest.param(["train.py"], (), 2, "use `baftd check -- python train.py`", marks=full),
         pytest.param(
