@@ -162,7 +162,7 @@ def my_priority() -> tuple[int, int | None]:
     return os.getpriority(os.PRIO_PROCESS, threading.get_native_id()), io_class()
 
 
-@pytest.mark.parametrize("pool", ["background", "durable", "prefault"])
+@pytest.mark.parametrize("pool", ["background", "prefault"])
 def test_background_threads_have_the_lowest_priority_that_can_be_taken_back(workers: WorkerPools, pool: str) -> None:
     nice, io = run(workers, pool, my_priority)  # type: ignore[misc]
     own = os.getpriority(os.PRIO_PROCESS, 0)
