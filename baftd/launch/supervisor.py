@@ -85,8 +85,8 @@ class Supervisor:
         """The jobs that the command has resumed, with their newest epochs. A job that was refused is not included."""
         self._resumed: dict[str, int] = {}
         """The step from which each job first resumed in the current attempt."""
-        self._finished: set[str] = set()
-        """The jobs that the current attempt has trained to the end."""
+        self._finished: dict[str, int] = {}
+        """The last step of each job that the current attempt has trained to the end."""
         self._reported: set[str] = set()
         self._notice_at = time.monotonic() + ATTACH_NOTICE_DELAY
 
@@ -122,6 +122,7 @@ class Supervisor:
                 self._report_hang()
             terminated = self._signals.termination is not None
             committed = self._committed_steps() if outcome.status and not terminated else {}
+            committed |= self._finished  # the daemon no longer lists these
             if not self._attached:  # the trainers of --job may run where they cannot report, as in a container
                 self._resumed = {job: initial.get(job, 0) for job, step in committed.items() if step}
             decision = policy.decide(
@@ -144,7 +145,7 @@ class Supervisor:
     def _run_attempt(self, restarts: int) -> Outcome:
         options, save_signal = self._options, self._signals.save_signal
         grace = self._settings.exit_wait + EXIT_MARGIN
-        self._resumed, self._finished = {}, set()
+        self._resumed, self._finished = {}, {}
         directory = self._directory.path()
         ranks = RankDirectory(directory / f"attempt-{restarts}", probes=options.hang_timeout is not None)
         environment = {**self._environment, DIRECTORY_VARIABLE: str(ranks.path), RESTART_VARIABLE: str(restarts)}
@@ -172,7 +173,7 @@ class Supervisor:
                 f"--job is {expected}, but the command attached as {', '.join(sorted(self._attached))}. The script's "
                 f"name applies, and job {expected} is left alone."
             )
-        self._finished.update(rank.job for rank in ranks if rank.phase is Phase.FINISHED)
+        self._finished.update({rank.job: rank.step for rank in ranks if rank.phase is Phase.FINISHED})
         for rank in ranks:
             if rank.epoch is not None:
                 self._epochs[rank.job] = max(rank.epoch, self._epochs.get(rank.job, 0))

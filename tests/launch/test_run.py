@@ -70,6 +70,14 @@ def test_a_durable_directory_that_cannot_be_created_starts_no_daemon(cli: Cli) -
 
 
 @pytest.mark.slow
+def test_an_attempt_that_finishes_its_job_before_it_fails_has_made_progress(launch, daemon):
+    run = launch(["sh", "-c", '"$@"; exit 1', "sh", *trainer(steps=3)], "--crash-loop-limit=1")
+    assert run.wait() == 1
+    assert len(run.events("resumed")) == 2
+    assert "is still at step 0" not in run.output
+
+
+@pytest.mark.slow
 def test_a_crash_loop_stops_and_its_last_step_is_saved(launch: Launch, daemon: Daemon) -> None:
     run = launch(trainer(faults=[["kill", 4, 0]] * 9), "--crash-loop-limit=2")
     assert run.wait() == 128 + signal.SIGKILL
