@@ -12,7 +12,9 @@ Activation checkpointing with `use_reentrant=True` runs nested backward passes, 
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Any
 
 import torch
@@ -108,17 +110,34 @@ class ForwardBeginHook:
     """Calls `on_begin` before each module's forward pass, unless the module is compiled as a whole."""
 
     def __init__(self, modules: Iterable[nn.Module], on_begin: Callable[[], None]) -> None:
-        self._handles = [each.register_forward_pre_hook(_ForwardHook(on_begin)) for each in modules]
+        self._modules = list(modules)
+        self._handles = [each.register_forward_pre_hook(_ForwardHook(on_begin)) for each in self._modules]
+        for module in self._modules:
+            vars(module).setdefault("__getstate__", partial(_state_without_hooks, module))
 
     def remove(self) -> None:
         """Remove the hooks."""
         for handle in self._handles:
             handle.remove()
         self._handles.clear()
+        for module in self._modules:
+            if getattr(vars(module).get("__getstate__"), "func", None) is _state_without_hooks:
+                del vars(module)["__getstate__"]
+        self._modules.clear()
+
+
+def _state_without_hooks(module: nn.Module) -> object:
+    """Return what `module` would pickle without baftd. A hook would make `torch.load()` refuse it by default."""
+    state = type(module).__getstate__(module)  # type: ignore[no-untyped-call]
+    if isinstance(state, dict) and "_forward_pre_hooks" in state:
+        hooks = state["_forward_pre_hooks"].items()
+        state = {name: value for name, value in state.items() if name != "__getstate__"}
+        state["_forward_pre_hooks"] = OrderedDict(each for each in hooks if not isinstance(each[1], _ForwardHook))
+    return state
 
 
 class _ForwardHook:
-    """A forward pre-hook that becomes a no-op when its module is copied or pickled, for example for an EMA model.
+    """A forward pre-hook that becomes a no-op in a copy that is made without the module's `__getstate__`.
 
     The copy gets `{}.get` instead, which returns the arguments unchanged when it is called as a hook.
     """

@@ -40,6 +40,8 @@ def test_a_copy_of_the_model_knows_nothing_of_us(watching: Callable[..., Watch])
     file.seek(0)
     loaded = torch.load(file, weights_only=False)
     assert b"baft" not in file.getvalue()
+    assert b"getattr" not in file.getvalue(), "a script's allowlist for torch.load() would not suffice"
+    assert not averaged._forward_pre_hooks
     backward(model)
     assert watch.gate.open
     for other in (averaged, stored, loaded):
