@@ -91,6 +91,7 @@ class Checkpointer(LoopCheckpointer):
         self._indirectly_saved: list[Callable[[], Iterable[object]]] = []
         self._data = DataState(loader, self._warn_once)
         session.run_specific += RUN_SPECIFIC
+        session.fences_updates = True
         self._custom = CustomState(state, optimizers, self._warn_once)
         self._hooks: UpdateHooks = UpdateHooks(optimizers.optimizers, self._before_update, optimizers.wrappers)
         super().__init__(session, self._hooks, framework="torch")

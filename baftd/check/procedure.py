@@ -118,6 +118,8 @@ def _explain(run: Run, name: str, job: str | None, problem: BaftError | None) ->
             "The script must call attach() or use an integration, from this version of baftd and on this node. For an "
             "unmodified Transformers, Lightning or MindSpore script, pass --auto-attach."
         )
+        if run.failure and run.output.strip():
+            hint = f"If its output above ends with an error, fix that first. {hint}"
         return BaftError(f"{name}: the command {ended}, and never attached to baftd.", hint=" ".join(hint.split()))
     if job is not None and trace.attached and job not in trace.attached:
         return BaftError(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import islice
 from typing import Literal
 
 from baftd.check.compare import Comparison, Difference, compare
@@ -15,6 +16,8 @@ __all__ = ["Cause", "Verdict", "format_names", "format_warning", "judge", "needs
 
 _UNSAVED_EVENTS = ("unsaved_state", "scheduler_not_saved")
 """Warnings about state that training has been seen to change."""
+_UNFENCED_EVENT = "unfenced_update"
+"""The check seals snapshots at once. This warning says that they would otherwise have been dropped."""
 _EVENT_CAUSES = {
     "state_not_saved": "unsaved_state",
     "dataloader_inexact": "data_position",
@@ -35,10 +38,10 @@ _VALUE_CAUSES = (
     (
         "rng",
         re.compile(r"(?<![a-z])(rngs?|random|generators?|seeds?)(?![a-z])"),
-        "The RNG state differs ({names}). The restart draws more or fewer random numbers. A loop that fetches the next "
-        "batch before the step ends does this: that batch is lost, and the restart draws another. Keep it in "
-        "`extra`, or fetch it after `ckpt.step()`. Other causes are a data iterator that starts over, and seeding or "
-        "drawing after `resume()`.",
+        "The RNG state differs ({names}). The restart draws more or fewer random numbers. If it iterates over "
+        "a loader, which starts over, use `ckpt.batches(loader, epochs)`, and `ckpt.batch_index` for `enumerate()`. If "
+        "it fetches the next batch before the step ends, keep that batch in `extra`, or fetch it after `ckpt.step()`. "
+        "Seeding or drawing after `resume()` is another cause.",
     ),
     (
         "schedule",
@@ -58,8 +61,8 @@ _VALUE_CAUSES = (
 _OUTSIDE_CHECKPOINT = (
     "Tensors differ although the saved RNG state, data position and other values do not, so the step depends on "
     "something that is not in the checkpoint: a batch that was fetched before `ckpt.step()` or `resume()`, a data "
-    "iterator or random generator of the script's own, a variable or attribute that carries over between steps, or an "
-    "update that follows `ckpt.step()`."
+    "iterator or random generator of the script's own, a variable or attribute that carries over between steps, an "
+    "index from `enumerate()` (use `ckpt.batch_index`), or an update that follows `ckpt.step()`."
 )
 
 
@@ -118,7 +121,11 @@ def judge(
         steps=reference.steps,
         killed_after=killed.steps[-1],
         warnings=list(
-            {each.event: format_warning(each) for each in logged if each.event not in _UNSAVED_EVENTS}.values()
+            {
+                each.event: format_warning(each)
+                for each in logged
+                if each.event not in (*_UNSAVED_EVENTS, _UNFENCED_EVENT)
+            }.values()
         ),
     )
     if (cause := _not_resumed(killed, restarted)) is not None:
@@ -127,6 +134,8 @@ def judge(
     comparison = compare(reference, killed, restarted, controls)
     verdict = _with_comparison(verdict, comparison)
     causes = [Cause("restart_failed", failure)] if failure else _other_length(reference, restarted, comparison)
+    unfenced = (each.fields["note"] for each in (*reference.warnings, *logged) if each.event == _UNFENCED_EVENT)
+    causes += [Cause(_UNFENCED_EVENT, note) for note in islice(unfenced, 1)]
     if comparison.first is not None:
         warned = {format_warning(each): _EVENT_CAUSES[each.event] for each in logged if each.event in _EVENT_CAUSES}
         likely = [*unsaved, *(Cause(kind, text) for text, kind in warned.items()), *_value_causes(comparison.first)]

@@ -25,6 +25,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from typing import Literal, TypeVar, cast
 
 from baft_client.connection.handshake import Handshake
@@ -44,6 +45,7 @@ from baft_client.process.run_reporter import RunReporter
 from baft_client.saving import SAVE_TIMEOUT, StepSaver
 from baft_client.snapshot.clock_windows import ClockWindows
 from baft_client.snapshot.controller import SnapshotController
+from baft_client.snapshot.records import Snapshot
 from baft_client.snapshot.registrar import RankDescription
 from baft_client.snapshot.registration import RegisteredLayout
 from baft_client.snapshot.save_log import log_finished
@@ -148,10 +150,15 @@ class Session:
         )
         """Reports this rank's progress to `baftd run`."""
         self._state.is_waiting = self.run_reporter.is_waiting
-        self.run_specific: list[str] = []
+        self.run_specific = ["extra.baftd.training.record"]  # auto-attach's record has the ID of the run
         """Glob patterns for auxiliary state that differs even after an exact resume. `baftd check` skips it."""
+        self.fences_updates = False
+        """Whether the adapter relies on `fence` alone to protect a snapshot. `baftd check` then verifies that."""
         self._probe = CheckProbe.create(self.job, self.rank, self.world)
         """Reports every snapshot to `baftd check`, if that started this process."""
+        self._sealed_early: Snapshot | None = None
+        """The check's last snapshot, until the point at which a run without the check would have sealed it."""
+        self._torn_in_a_row = 0
 
     # ------------------------------------------------------------------------------------ set by adapters
 
@@ -474,6 +481,7 @@ class Session:
         if self._phase != "training":
             raise UsageError("a step ended before resume() and restored() were called, or after finish().")
         standby, timer = self._snapshots.standby, stopwatch or Stopwatch()
+        self._check_barrier()
         self._withdraw_standby()
         if force:
             if step == self._step and self.taken(step):  # promoted since the caller checked
@@ -523,7 +531,23 @@ class Session:
             probe.sealed(
                 snapshot.step, *writer.contents(snapshot.slot, snapshot.header.small_length), self.run_specific
             )
+            self._sealed_early = replace(snapshot, audited=None) if self.fences_updates else None
         self._await_checked_commit()
+
+    def _check_barrier(self) -> None:
+        """Under `baftd check`, test whether the snapshot that it sealed at once would have survived until here."""
+        if self._sealed_early is None or (writer := self._layout.writer) is None:
+            return
+        snapshot, self._sealed_early = self._sealed_early, None
+        torn = writer.find_mutation(snapshot, None)
+        self._torn_in_a_row = 0 if torn is None else self._torn_in_a_row + 1
+        if torn is not None and self._torn_in_a_row == 2:
+            note = (
+                f"{torn.name or 'The state'} changes after `ckpt.step()` and before an attached optimizer's step. "
+                "Outside this check, snapshots are copied during that time, so they are dropped and a restart loses "
+                "those steps. Call `ckpt.fence()` before the change, and `ckpt.step()` after it."
+            )
+            self._log.warning("unfenced_update", step=snapshot.step, note=note)
 
     def _await_checked_commit(self) -> None:
         """Under `baftd check`, wait until the last snapshot is committed or aborted. The run may end here."""
@@ -549,6 +573,7 @@ class Session:
         Raises:
             BaftError: In strict mode, an earlier snapshot failed.
         """
+        self._check_barrier()
         if self._phase == "training":
             self._withdraw_standby()
             self._skips.abort_retryable_step()
@@ -659,6 +684,7 @@ class Session:
             BaftError: In strict mode, an earlier snapshot failed.
         """
         sigterm.pause_if_terminating(self)
+        self._check_barrier()
         self._withdraw_standby()
         self._skips.abort_retryable_step()
         self._state.abort_retryable_step()

@@ -89,7 +89,7 @@ def test_the_script_is_exact_if_it_forgets_nothing() -> None:
         pytest.param("scheduler", "mismatch", "unsaved_state", "LambdaLR `scheduler`", marks=full),
         pytest.param("noise", "mismatch", "unsaved_state", "Generator `noise`", marks=full),
         pytest.param("average", "incomplete", "unsaved_state", "Sequential `average`", marks=full),
-        pytest.param("loader", "mismatch", "rng", "a data iterator that starts over", marks=full),
+        pytest.param("loader", "mismatch", "rng", "ckpt.batches(loader, epochs)", marks=full),
         pytest.param("progress", "mismatch", "outside_checkpoint", "a variable or attribute", marks=full),
     ],
 )
@@ -102,3 +102,24 @@ def test_forgotten_state_is_named(forgotten: str, result: str, kind: str, words:
     if result == "mismatch":
         assert document["difference"]["step"] == 4
         assert "model.0.weight" in document["tensor_difference"]["tensors"]
+
+
+@pytest.mark.parametrize("fenced", [pytest.param(False, marks=slow), pytest.param(True, marks=full)])
+def test_a_manual_update_needs_a_fence(fenced):
+    """The check seals each snapshot at once, which must not hide that a real run would drop it."""
+    script = f"""
+import torch, baft_torch
+torch.manual_seed(0)
+model = torch.nn.Linear(4, 4)
+with baft_torch.attach(model, [], job="manual") as ckpt:
+    for _ in range(ckpt.resume(), 20):
+        model.zero_grad()
+        model(torch.randn(4)).sum().backward()
+        {"ckpt.fence()" if fenced else "pass"}
+        for parameter in model.parameters():
+            parameter.data.add_(parameter.grad, alpha=-0.1)
+        ckpt.step()
+"""
+    document = run_check([sys.executable, "-c", script], options=("--json", "--steps", "6")).document
+    kinds = [cause["kind"] for cause in document["causes"]]
+    assert (document["result"], kinds) == (("exact", []) if fenced else ("mismatch", ["unfenced_update"]))

@@ -151,6 +151,11 @@ def _print_verdict(verdict: Verdict) -> None:
         print_wrapped(f"not compared, because they also differ without a restart: {format_names(names)}")
     for warning in verdict.warnings:
         print_wrapped(f"warning: {warning}")
+    if verdict.result == "exact":
+        print_wrapped(
+            f"note: state that first changes after step {verdict.steps[-1]}, such as at the end of an epoch, was not "
+            "tested. To test it, shorten the epoch, or set --kill-after and --steps beyond that point."
+        )
 
 
 def _format_headline(verdict: Verdict) -> str:
