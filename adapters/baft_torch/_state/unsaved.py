@@ -57,7 +57,7 @@ class TorchObjects(Framework):
         saved, models = self._others(), self._state.models
         modules = [each for root in (*models.given, *models.extra_modules.values()) for _, each in _submodules(root)]
         optimizers = [tree.optimizer for tree in self._state.optimizers]
-        saved.direct += [*modules, *optimizers, torch.default_generator, *torch.cuda.default_generators]
+        saved.direct += [*modules, *optimizers, *_default_generators()]
         saved.holders += [m for m in modules if class_attribute(type(m), "get_extra_state") is not _NO_EXTRA_STATE]
         saved.holders += [tree.state for tree in self._state.optimizers if tree.is_opaque]
         self._optimizers = set(map(id, optimizers))
@@ -239,6 +239,15 @@ def _shape(tensor: torch.Tensor) -> torch.Size:
 def _storage(tensor: torch.Tensor) -> int:
     plain = _plain(tensor)
     return id(tensor) if plain is None else int(plain.untyped_storage().data_ptr())
+
+
+def _default_generators() -> list[torch.Generator]:
+    """Return the global generators of the CPU and of the devices that are initialized."""
+    modules = (getattr(torch, name, None) for name in ("cuda", "xpu", torch._C._get_privateuse1_backend_name()))
+    return [
+        torch.default_generator,
+        *(each for module in modules for each in getattr(module, "default_generators", ())),
+    ]
 
 
 def _sample(tensor: torch.Tensor) -> Sample | complex | None:

@@ -193,7 +193,7 @@ def failed_group(flavor: str) -> None:
     backend.name, backend.get_error = lambda _: "nccl", lambda _: error
     for cause in ("error", "destroyed"):
         error, group = ErrorType.SUCCESS, dist.new_group()
-        ckpt = baft_torch.attach(training.model, training.optimizer, job=cause)
+        ckpt = baft_torch.attach(training.model, training.optimizer, job=cause, extra={"scheduler": training.scheduler})
         ckpt.resume()
         run_steps(training, ckpt, 3)
         assert ckpt._session.standby is not None
