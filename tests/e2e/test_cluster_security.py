@@ -221,8 +221,8 @@ def test_somebody_writes_into_redis(cluster: Cluster, job: Attempt) -> None:
         wait_until(lambda: "news_unreadable" in cluster["node-a"].daemon.log, "it was read")
         empty()
         for key in server.keys("baft:{job}:*"):
-            if server.type(key) == b"hash":
-                server.hset(key, mapping=dict.fromkeys(server.hkeys(key), b"\xc1"))
+            if server.type(key) == b"hash" and (fields := server.hkeys(key)):  # the job keeps deleting keys
+                server.hset(key, mapping=dict.fromkeys(fields, b"\xc1"))
         empty()
     for node in cluster.nodes.values():
         assert node.daemon.status().counters["internal_errors"] == 0
