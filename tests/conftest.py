@@ -37,6 +37,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "slow: runs with --slow or --full, or when a path selects it")
     config.addinivalue_line("markers", "full: part of a larger matrix; runs only with --full")
+    config.addinivalue_line("markers", "sample(n): without --full, run only n evenly spaced cases of this test")
     config.addinivalue_line("markers", "leaks(reason): the test may leave things behind, for the reason given")
     # Test modules are imported later, so their @settings inherit from this profile. The default run tries the same
     # examples every time. Neither run fails because the machine is slow.
@@ -76,9 +77,22 @@ def _is_selected(config: pytest.Config, item: pytest.Item) -> bool:
     return not slow or bool(config.getoption("file_or_dir"))
 
 
+def _sample(items: list[pytest.Item]) -> Iterator[pytest.Item]:
+    """Yield `items`, but only some cases of each test that has a `sample` marker, beginning with the first."""
+    cases: dict[str, list[pytest.Item]] = {}
+    for item in items:
+        cases.setdefault(item.nodeid.partition("[")[0], []).append(item)
+    for group in cases.values():
+        marker = group[0].get_closest_marker("sample")
+        count = min(len(group), marker.args[0]) if marker else len(group)
+        yield from (group[index * len(group) // count] for index in range(count))
+
+
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    config.hook.pytest_deselected(items=[item for item in items if not _is_selected(config, item)])
-    items[:] = [item for item in items if _is_selected(config, item)]
+    selected = [item for item in items if _is_selected(config, item)]
+    kept = set(selected if config.getoption("--full") else _sample(selected))
+    config.hook.pytest_deselected(items=[item for item in items if item not in kept])
+    items[:] = [item for item in items if item in kept]
 
 
 def pytest_collection_finish() -> None:

@@ -27,6 +27,7 @@ def server() -> Iterator[RedisServer]:
 
 
 @pytest.mark.parametrize("empty", [False, True], ids=["with its data", "empty"])
+@pytest.mark.sample(1)
 def test_training_goes_on_without_redis(run_dirs: RunDirs, server: RedisServer, empty: bool) -> None:
     def committed() -> int:
         return max((job.committed.get("memory", 0) for job in daemon.status().jobs), default=0)

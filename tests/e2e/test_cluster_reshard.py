@@ -179,6 +179,7 @@ def test_memory_reshard_fetches_only_needed_chunks_and_keeps_the_parent(zygote: 
 
 
 @pytest.mark.parametrize("shared", [True, False])
+@pytest.mark.sample(1)
 def test_durable_reshard_reads_only_needed_chunks(zygote: Zygote, shared: bool) -> None:
     with make_cluster(zygote, shared=shared) as cluster:
         save_step(cluster, [A, B], durable=True)
@@ -243,6 +244,7 @@ def test_trainer_that_cannot_request_chunks_gets_full_shards(zygote: Zygote, mon
 
 
 @pytest.mark.parametrize("durable", [True, False])
+@pytest.mark.sample(1)
 def test_source_is_lost_midway(zygote: Zygote, monkeypatch: pytest.MonkeyPatch, durable: bool) -> None:
     with make_cluster(zygote) as cluster:
         save_step(cluster, [A, B, C], durable=durable)
@@ -287,6 +289,7 @@ def test_partial_shards_do_not_survive_a_daemon_restart(zygote: Zygote, monkeypa
 
 
 @pytest.mark.parametrize("redundancy", ["peer", "parity"])
+@pytest.mark.sample(1)
 def test_reshard_after_node_loss(zygote: Zygote, redundancy: str) -> None:
     with make_cluster(zygote, redundancy=redundancy) as cluster:
         with launch(cluster, [A, B, C]) as ranks:

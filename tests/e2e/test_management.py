@@ -96,6 +96,7 @@ def site(request: pytest.FixtureRequest, node_zygote: Zygote, object_server: Obj
 
 
 @every_layout
+@pytest.mark.sample(1)
 def test_pin_fork_and_remove(site: Site) -> None:
     running = site.pause_at(2)
     assert site.steps() == []

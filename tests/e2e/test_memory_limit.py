@@ -186,6 +186,7 @@ def test_never_refuses_instead(node_zygote: Zygote) -> None:
 
 
 @pytest.mark.parametrize(("redundancy", "limit_mib"), [("auto", 310), ("parity", 350)])
+@pytest.mark.sample(1)
 def test_a_cluster_deduplicates_and_survives_a_lost_node(node_zygote: Zygote, redundancy: str, limit_mib: int) -> None:
     """The job resumes on a replacement node under the same limit, and is replicated again."""
     settings = {"memory_limit": f"{limit_mib} MiB", "redundancy": redundancy, "copies_every": "0.2 s"}

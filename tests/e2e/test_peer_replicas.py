@@ -31,6 +31,7 @@ LARGE = 300_000
         pytest.param(["node-a", "node-b"], "durable", id="two that hold the copies of each other"),
     ],
 )
+@pytest.mark.sample(1)
 def test_lost_nodes_are_brought_back(node_zygote: Zygote, lost: list[str], tier: str) -> None:
     """Each pair of nodes holds the copies of the other. With both of them gone only the durable tier helps."""
     with Cluster(4, zygote=node_zygote, durable_every="40 steps", node_lease="2 s") as cluster:
@@ -131,6 +132,7 @@ def launcher() -> Iterator[Launcher]:
 
 @pytest.mark.timeout(180)
 @pytest.mark.parametrize("redundancy", ["peer", "parity", "none", pytest.param("replicas", marks=pytest.mark.full)])
+@pytest.mark.sample(1)
 def test_a_lost_node_costs_no_random_numbers_and_no_data(
     node_zygote: Zygote, launcher: Launcher, tmp_path: Path, redundancy: str
 ) -> None:

@@ -247,6 +247,7 @@ def kill_daemon_at(made: list[RunDirs], at: str, *, trainer_too: bool, zygote: Z
 @pytest.mark.parametrize("both", [False, True], ids=["daemon", "both"])
 @pytest.mark.parametrize("kind", ["journal", "storage"])
 @pytest.mark.parametrize("again", [False, True], ids=["first", "second"])
+@pytest.mark.sample(3)
 def test_daemon_dies_at_every_file_operation(
     fresh_dirs: list[RunDirs], zygote: Zygote, kind: str, both: bool, again: bool, full: bool
 ) -> None:

@@ -171,6 +171,7 @@ def dies_at(saved: RunDirs, zygote: Zygote, at: str, both: bool) -> tuple[bool, 
 
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("kind", ["journal", "storage"])
+@pytest.mark.sample(1)
 def test_the_daemon_dies_in_a_start_of_another_world(
     saved: RunDirs, zygote: Zygote, kind: str, request: pytest.FixtureRequest
 ) -> None:

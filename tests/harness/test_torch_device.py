@@ -17,6 +17,7 @@ PROGRAM = ROOT / "tests" / "support" / "programs" / "simulated_torch_checks.py"
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(("flavor", "distributed"), [("cuda", True), ("npu", True), ("other", False)])
+@pytest.mark.sample(1)
 def test_an_unmodified_program_runs_on_the_simulated_device(flavor: str, distributed: bool, tmp_path: Path) -> None:
     pytest.importorskip("torch")
     command = [sys.executable, "-m", "scripts.harness.device.torch_run", "--flavor", flavor, str(PROGRAM)]

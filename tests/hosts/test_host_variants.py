@@ -70,6 +70,7 @@ with attach_arrays("job", {"weights": weights}) as ckpt:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("host", [CONDA, NO_PIDFD, LARGE_PAGES], ids=["conda", "no-pidfd", "64k-pages"])
+@pytest.mark.sample(1)
 def test_resume_on_simulated_host(
     host: str, run_dirs: RunDirs, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

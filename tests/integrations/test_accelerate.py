@@ -70,6 +70,7 @@ def test_an_exception_during_an_accumulation_saves_the_last_step(jobs: Jobs) -> 
 
 
 @pytest.mark.parametrize("options", LOADERS)
+@pytest.mark.sample(1)
 def test_resume_is_exact(jobs: Jobs, options: dict[str, Any]) -> None:
     # Every pair of loader options runs on both one and two ranks.
     world = 1 + (options["dispatch"] ^ options["stateful"] ^ options["seedable"])

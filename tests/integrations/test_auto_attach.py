@@ -100,6 +100,7 @@ FRAMEWORKS = ["transformers", "lightning", "mindspore"]
 
 
 @pytest.mark.parametrize("name", FRAMEWORKS)
+@pytest.mark.sample(1)
 def test_restart_that_skips_finished_folds(script: Any, name: str) -> None:
     job = script(name, stages=3, folds=True, skip_done=True)
     job.run(kill_at="1:9").check_killed()

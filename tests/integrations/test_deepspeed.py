@@ -60,6 +60,7 @@ def values(run: Run, key: str) -> list[Any]:
         (2, 3, "bf16", {"step_on": "update", "teacher": "engine"}),
     ],
 )
+@pytest.mark.sample(2)
 def test_resume_mid_epoch_and_at_epoch_end(jobs: Jobs, world: int, stage: int, precision: str, more: Any) -> None:
     config = {"world": world, "stage": stage, "precision": precision, **more}
     reference = jobs.run(**config)

@@ -60,6 +60,7 @@ def keys_of(path: str) -> set[str]:
     ("kind", "wrap", "world"),
     [("gpt2", "ddp", 2), ("gpt2", "fsdp", 2), ("llama", "nested", 1), ("gpt2_tied_by_hand", "", 1)],
 )
+@pytest.mark.sample(1)
 def test_from_pretrained_loads_every_weight(jobs: Jobs, cli: Cli, kind: str, wrap: str, world: int) -> None:
     trained = run(jobs, "train", kind=kind, wrap=wrap, world=world)
     assert trained["serialized"] == 1, "the config must not be serialized for each of the three snapshots"

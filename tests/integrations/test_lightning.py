@@ -76,6 +76,7 @@ def check_kills(jobs: Jobs, steps: list[int], **config: Any) -> Run:
     ("loader", "world"),
     [("plain", 1), ("stateful", 2), pytest.param("plain", 2, marks=full), pytest.param("stateful", 1, marks=full)],
 )
+@pytest.mark.sample(1)
 def test_kills_mid_epoch_and_at_epoch_end(jobs: Jobs, request: pytest.FixtureRequest, loader: str, world: int) -> None:
     run = check_kills(jobs, [4, 6], loader=loader, world=world)
     assert run.reports[0]["version"].startswith(request.node.callspec.params["zygote"] or "")

@@ -86,6 +86,7 @@ def full(*arguments: Any) -> Any:
 
 
 @pytest.mark.parametrize("layout", [full(name) if name in FULL_LAYOUTS else name for name in LAYOUTS])
+@pytest.mark.sample(2)
 def test_kill_and_resume_is_bit_identical(jobs: Jobs, layout: str) -> None:
     jobs.run(job="gpt", kill=3, **LAYOUTS[layout]).check_killed()
     run = jobs.run(job="gpt", **LAYOUTS[layout]).check()
@@ -131,6 +132,7 @@ def test_finished_job_is_not_repeated_and_can_be_extended(jobs: Jobs) -> None:
     ],
     ids=["tp2-to-vpp2", "pp2-to-dp2", "average", "dp2-to-tp2-dp2", "tp2-dp2-to-one", "ep2-to-one", "one-to-ep2"],
 )
+@pytest.mark.sample(2)
 def test_reshard_restores_the_global_state(jobs: Jobs, before: dict[str, Any], after: dict[str, Any]) -> None:
     saved = jobs.run(job="gpt", steps=3, dump="before", **before).check()
     run = jobs.run(job="gpt", steps=4, dump="after", reshard=True, **after).check()

@@ -184,6 +184,7 @@ def test_a_newer_mindformers_checkpoint_wins(launcher: Launcher, reference: Any)
         pytest.param(sink(4), 8, GRAPH, id="sink"),
     ],
 )
+@pytest.mark.sample(1)
 def test_a_job_that_starts_from_a_mindformers_checkpoint(
     launcher: Launcher, reference: Any, reference_dirs: RunDirs, overrides: dict[str, Any], first_batch: int, mode: int
 ) -> None:

@@ -50,6 +50,7 @@ def outcome(run: Run) -> tuple[int, int, str]:
 
 
 @pytest.mark.parametrize(("world", "mode"), [(1, "disabled"), (2, "async")])
+@pytest.mark.sample(1)
 def test_resume_after_sigkill_and_after_the_end(jobs: Jobs, reference: Reference, world: int, mode: str) -> None:
     jobs.run(world=world, async_mode=mode, until=5, end="kill").check_killed()
     assert outcome(jobs.run(world=world, async_mode=mode)) == (4, 10, reference(world))

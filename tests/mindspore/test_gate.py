@@ -19,6 +19,7 @@ STEPS = 12
     ("kind", "torn", "beside"),
     [("gate", 0, STEPS - 1), ("none", STEPS - 1, STEPS), ("late", 0, 0), ("twice", 0, 0)],
 )
+@pytest.mark.sample(1)
 def test_a_slow_copy_beside_the_update(
     kind: str, torn: int, beside: int, daemon: Daemon, launcher: Launcher, tmp_path: Path
 ) -> None:

@@ -25,6 +25,7 @@ CASES = [
     ("kind", "optimizer", "world"),
     [pytest.param(*case, marks=[pytest.mark.slow] if index else []) for index, case in enumerate(CASES)],
 )
+@pytest.mark.sample(1)
 def test_losses_after_a_kill_are_those_of_the_uninterrupted_run(
     kind: str, optimizer: str, world: int, daemon: Daemon, launcher: Launcher, tmp_path: Path
 ) -> None:

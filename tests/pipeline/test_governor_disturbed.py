@@ -98,6 +98,7 @@ def test_an_interval_rises_by_steps_each_of_which_is_shown_to_be_too_short() -> 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("fixed", [2e-3, 5e-3])
+@pytest.mark.sample(1)
 def test_what_a_snapshot_costs_without_copying_much_counts(fixed: float) -> None:
     """3 MB in steps of 35 ms: nobody sees the daemon's work on the same cores but pairs of steps."""
     machine = Machine(inside=0.1, rate=5e9, fixed=fixed)

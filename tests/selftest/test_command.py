@@ -232,6 +232,7 @@ def test_a_broken_cpu_barrier_fails_and_names_the_tensor(selftest: Selftest) -> 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("flavor", "host_memory"), [("cuda", "pinned"), ("npu", "bounce")])
+@pytest.mark.sample(1)
 def test_torch_passes_on_the_simulated_device(selftest: Selftest, flavor: str, host_memory: str) -> None:
     selftest.inject(simulated_torch(flavor, refuse_pinning=host_memory == "bounce"))
     selftest.environ["BAFTD_DEVICE_STAGING"] = "3 MiB"

@@ -18,6 +18,7 @@ CHUNK = 250
 
 @pytest.mark.slow
 @pytest.mark.parametrize("first", range(0, SEEDS, CHUNK))
+@pytest.mark.sample(2)
 def test_no_seed_breaks_an_invariant(first: int) -> None:
     bad = [outcome for seed in range(first, first + CHUNK) if (outcome := simulate(seed)).violation]
     said = "\n".join(f"python -m tests.simulation --trace --seed {o.seed}: {o.violation}" for o in bad)
@@ -75,6 +76,7 @@ def test_a_seed_replays_in_another_process() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("rule", BROKEN)
+@pytest.mark.sample(16)
 def test_a_rule_that_is_off_is_missed(rule: str) -> None:
     broken = BROKEN[rule]
     for seed in range(broken.first, broken.first + 400):

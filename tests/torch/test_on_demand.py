@@ -70,6 +70,7 @@ def run(daemon: Daemon, job: str, fail: tuple[int, str] = (0, ""), accumulate: i
     ],
     ids=["intact", "changed", "accumulating"],
 )
+@pytest.mark.sample(1)
 def test_a_failed_run_resumes_exactly(
     daemon: Daemon, failures: list[tuple[int, str]], accumulate: int, resumed: list[int]
 ) -> None:

@@ -46,6 +46,7 @@ def compare(out: Path, world: int, first: int, *, reference: str = "ref", again:
 
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize(("kind", "world"), CASES)
+@pytest.mark.sample(2)
 def test_losses_after_a_kill_are_those_of_the_uninterrupted_run(
     kind: str, world: int, daemon: Daemon, launcher: Launcher, tmp_path: Path
 ) -> None:

@@ -56,6 +56,7 @@ def fast(ckpt: baft_torch.Checkpointer, loop: Loop, steps: int) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("how", ["finish", "save"])
 @pytest.mark.parametrize("after", [0, 1, 5])
+@pytest.mark.sample(2)
 def test_a_boundary_that_found_no_slot(daemon: Daemon, monkeypatch: pytest.MonkeyPatch, how: str, after: int) -> None:
     loop = Loop()
     with attached(daemon, loop) as ckpt:
@@ -110,6 +111,7 @@ CHANGES: dict[str, Callable[[Loop], object]] = {
 @pytest.mark.slow
 @pytest.mark.parametrize("change", sorted(CHANGES))
 @pytest.mark.parametrize("how", ["finish", "save"])
+@pytest.mark.sample(3)
 def test_a_boundary_whose_state_is_gone_is_not_taken_after_all(seldom: Daemon, how: str, change: str) -> None:
     """The interval left step 13 out, and what is there now is no state of step 13."""
     loop = Loop()

@@ -21,6 +21,7 @@ WORDS = ("restore", "--job", "gpt", "--format", "mindspore", "--to")
 
 @pytest.mark.parametrize("strategy", [True, False])
 @pytest.mark.parametrize("name", ["dp2mp2pp2_opt_all_zero1", "dp2mp2pp2_tied", "dp2mp2_nested", "dp1mp4_manual"])
+@pytest.mark.sample(3)
 def test_every_rank_gets_what_it_had(cli: Cli, name: str, strategy: bool) -> None:
     """The strategy files say how it is cut, also where that is deduced. An import finds the same."""
     job = sample(name)

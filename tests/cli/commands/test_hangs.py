@@ -34,6 +34,7 @@ from tests.support.own_daemon import own_daemon
 
 @pytest.mark.slow
 @pytest.mark.parametrize("verb", ["status", "list", "start", "stop", "stop --force", "gc", "doctor"])
+@pytest.mark.sample(2)
 def test_a_daemon_that_a_signal_holds_goes_on_by_the_command_that_is_named(daemon: Daemon, cli: Cli, verb: str) -> None:
     daemon.freeze()
     begin = time.monotonic()

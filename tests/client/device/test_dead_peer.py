@@ -48,6 +48,7 @@ def get_stuck(new_job: NewJob, mode: str = "pinned", **settings: str) -> DeviceJ
 
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("after_barrier", [False, True])
+@pytest.mark.sample(4)
 def test_the_step_is_saved_and_survives_a_late_release(new_job: NewJob, mode: str, after_barrier: bool) -> None:
     job = get_stuck(new_job, mode)
     if after_barrier:
@@ -116,6 +117,7 @@ def test_closing_does_not_wait_for_a_stuck_device_to_unpin(new_job: NewJob) -> N
 
 @pytest.mark.slow
 @pytest.mark.parametrize("moment", ["before", "after", "queue"])
+@pytest.mark.sample(2)
 def test_sigterm_saves_the_step_and_ends_the_process(
     new_job: NewJob, shared_daemon: Daemon, vendor: str, moment: str
 ) -> None:

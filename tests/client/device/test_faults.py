@@ -38,6 +38,7 @@ def create(new_job: NewJob, mode: str, seed: int) -> DeviceJob:
 
 
 @pytest.mark.parametrize(("vendor", "mode"), [*(("cuda", mode) for mode in MODES), ("ascend", "bounce")])
+@pytest.mark.sample(2)
 def test_a_failed_call_costs_at_most_one_snapshot(new_job: NewJob, mode: str) -> None:
     job = create(new_job, mode, seed=2).start()
     job.set_plan(**PLAN)
@@ -104,6 +105,7 @@ def sticky(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> b
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("vendor", "sticky"), [("cuda", "transient"), ("ascend", "sticky")], indirect=["sticky"])
+@pytest.mark.sample(1)
 def test_each_call_of_a_job_may_fail(new_job: NewJob, sticky: bool) -> None:
     fail_each_call(new_job, "pinned", sticky=sticky, context_calls=False)
 

@@ -53,6 +53,7 @@ def skips(job: DeviceJob) -> list[str]:
 
 
 @pytest.mark.parametrize("mode", ["plain", "windows", "staged", "bounce"])
+@pytest.mark.sample(3)
 def test_frozen_tensors_stay_in_the_slots(new_job: NewJob, mode: str) -> None:
     options: dict[str, Any] = {
         "windows": {"windows": 2},

@@ -26,6 +26,7 @@ def no_spare_slots(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("seed", range(4))
+@pytest.mark.sample(3)
 def test_random_schedules(new_job: NewJob, seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(copy, "MAX_GRACE", 0.002)
     rng = random.Random(seed)

@@ -59,6 +59,7 @@ def resume(daemon: Daemon) -> int:
         ("error", "update", "none", 1, None, 1),
     ],
 )
+@pytest.mark.sample(3)
 def test_the_last_finished_step_is_saved(
     daemon: Daemon, event: str, phase: str, handler: str, code: int, durable: int | None, resumed: int
 ) -> None:

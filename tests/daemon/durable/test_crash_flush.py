@@ -29,6 +29,7 @@ def resume_without_memory(cluster, world=2, **options):
 
 
 @pytest.mark.parametrize(("nodes", "redundancy"), [(2, "auto"), (3, "parity")])
+@pytest.mark.sample(1)
 def test_idle_job_is_persisted_from_replicas(node_zygote, nodes, redundancy):
     with Cluster(nodes, zygote=node_zygote, node_lease="2 s", redundancy=redundancy) as cluster:
         attempt = train_until_replicated(cluster, list(cluster.nodes))
@@ -40,6 +41,7 @@ def test_idle_job_is_persisted_from_replicas(node_zygote, nodes, redundancy):
 
 
 @pytest.mark.parametrize(("how", "replicas"), [("stop", False), ("stop", True), ("sigterm", False)])
+@pytest.mark.sample(1)
 def test_stopping_daemon_persists_from_replicas(node_zygote, how, replicas):
     with Cluster(2, zygote=node_zygote, node_lease="2 s") as cluster:
         attempt = train_until_replicated(cluster, replicas=replicas)

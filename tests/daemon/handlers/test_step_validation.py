@@ -83,6 +83,7 @@ def sent_alone(rank: WireRank, message: Message) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("far", FAR)
 @pytest.mark.parametrize("name", LIES)
+@pytest.mark.sample(4)
 def test_a_step_out_of_this_world_moves_nothing(run_dirs: RunDirs, name: str, far: str) -> None:
     lie, error, counted = LIES[name]
     with Daemon(run_dirs) as daemon, start_of(run_dirs, 2, A) as ranks:

@@ -61,6 +61,7 @@ def test_a_damaged_slot_is_found_and_an_older_step_restored(run_dirs: RunDirs, h
 
 @pytest.mark.parametrize("how", ["flipped", "truncated"])
 @pytest.mark.parametrize("name", ["rank-00000.safetensors", "rank-00000.manifest", "MANIFEST"])
+@pytest.mark.sample(2)
 def test_a_damaged_durable_file_is_passed_over(run_dirs: RunDirs, name: str, how: str) -> None:
     settings = {"durable_dir": str(run_dirs.durable), "durable_every": "2 steps"}
     with Daemon(run_dirs, **settings) as daemon:
@@ -81,6 +82,7 @@ def test_a_damaged_durable_file_is_passed_over(run_dirs: RunDirs, name: str, how
 
 @pytest.mark.parametrize("what", ["journal", "history", "manifest"])
 @pytest.mark.parametrize("how", ["flipped", "truncated"])
+@pytest.mark.sample(2)
 def test_damaged_records_are_said_and_lose_nothing(run_dirs: RunDirs, daemon: Daemon, what: str, how: str) -> None:
     with TrainerProcess(run_dirs, steps=9, kill={"step": 6}) as trainer:
         trainer.wait()
@@ -181,6 +183,7 @@ def test_garbage_in_the_arena_is_left_alone_and_named(run_dirs: RunDirs, daemon:
 
 @pytest.mark.parametrize("running", [False, True], ids=["before a start", "under a running daemon"])
 @pytest.mark.parametrize("where", [0, 8, 16, 200], ids=["magic", "state", "checksum", "fields"])
+@pytest.mark.sample(3)
 def test_a_slot_with_a_damaged_header_is_used_again(run_dirs: RunDirs, where: int, running: bool) -> None:
     """All slots: a header that stayed damaged would refuse every snapshot from then on, and training would not know."""
     with Daemon(run_dirs) as daemon:

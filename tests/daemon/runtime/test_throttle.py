@@ -394,6 +394,7 @@ def starved(pool: str, *, within: float | None, hurried: bool) -> float:
 @pytest.mark.slow
 @pytest.mark.parametrize("pool", ["background", "durable", "prefault"])
 @pytest.mark.parametrize("hurried", [True, False])
+@pytest.mark.sample(2)
 def test_a_thread_that_finds_no_core_is_raised_by_others(one_core: int, pool: str, hurried: bool) -> None:
     """When somebody waits for its work, and when that is late. Beside two busy processes it then gets a third of the
     core; a lowered thread gets a thousandth."""

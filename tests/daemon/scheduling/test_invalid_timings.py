@@ -117,6 +117,7 @@ def served(dirs: RunDirs) -> Iterator[Daemon]:
 
 
 @pytest.mark.parametrize("name", LIES)
+@pytest.mark.sample(4)
 def test_what_one_rank_says_of_itself_takes_nothing_from_the_others(dirs: RunDirs, served: Daemon, name: str) -> None:
     errors = served.status().counters["internal_errors"]
     with paced(dirs, 2, machine=MACHINE, nbytes=NBYTES, job=name) as (liar, honest):

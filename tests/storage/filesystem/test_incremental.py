@@ -75,6 +75,7 @@ def three_steps(shm: Path, tier: DirectoryTier) -> Model:
 
 
 @pytest.mark.parametrize("floats", [64, 100, 128])
+@pytest.mark.sample(1)
 def test_one_percent_of_the_rows_costs_under_a_tenth_including_rewrites(shm: Path, floats: int) -> None:
     _, tier = in_memory()
     model = Model(shm, table=2 * MB)
@@ -119,6 +120,7 @@ def test_chains_files_and_dead_space_are_bounded(shm: Path, monkeypatch: pytest.
 
 
 @pytest.mark.parametrize("seed", range(4))
+@pytest.mark.sample(1)
 def test_random_histories_read_back_exactly(shm: Path, disk: Path, seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     rng = random.Random(seed)
     monkeypatch.setattr(incremental_writer, "MAX_PATCHES", rng.choice([3, 20]))

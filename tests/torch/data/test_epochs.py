@@ -130,6 +130,7 @@ WIDER = ("list", "generator", "distributed", "workers", "stateful_weighted", "ac
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", [pytest.param(k, marks=[pytest.mark.full] if k in WIDER else []) for k in LOADERS])
+@pytest.mark.sample(4)
 def test_batches_resume_exactly(daemon: Daemon, job: str, kind: str, caplog: pytest.LogCaptureFixture) -> None:
     expected = run_batches(daemon, f"{job}-reference", LOADERS[kind], ("epochs", EPOCHS))
     assert [position for position, _ in expected[0]] == [divmod(step, 4) for step in range(12)]
@@ -144,6 +145,7 @@ def test_batches_resume_exactly(daemon: Daemon, job: str, kind: str, caplog: pyt
 
 @pytest.mark.parametrize("kind", ["shuffle", "stateful"])
 @pytest.mark.parametrize(("accumulate", "stop"), [(3, ("after_step", 2)), (2, ("after_fetch", 2)), (1, ("epochs", 3))])
+@pytest.mark.sample(2)
 def test_accumulation_and_late_saves(daemon: Daemon, job: str, kind: str, accumulate: int, stop: Any) -> None:
     expected = run_batches(daemon, f"{job}-reference", LOADERS[kind], ("epochs", EPOCHS), accumulate=accumulate)
     first, _ = run_batches(daemon, job, LOADERS[kind], stop, accumulate=accumulate)
@@ -152,6 +154,7 @@ def test_accumulation_and_late_saves(daemon: Daemon, job: str, kind: str, accumu
 
 
 @pytest.mark.parametrize("kind", ["shuffle", "distributed", "stateful"])
+@pytest.mark.sample(1)
 def test_batches_per_epoch_match_a_loop_without_baftd(daemon: Daemon, job: str, kind: str) -> None:
     def build(seed: int) -> tuple[Any, ...]:
         model = make_model(seed)
@@ -245,6 +248,7 @@ def run_manual(daemon: Daemon, job: str, style: str, stop: int) -> Any:
 @pytest.mark.parametrize(
     "style", ["divide", "workers", "accumulate", "accelerate", "saved_epoch", "last_step", "drain"]
 )
+@pytest.mark.sample(2)
 def test_manual_epoch_loops(daemon: Daemon, job: str, style: str) -> None:
     expected = run_manual(daemon, f"{job}-reference", style, -1)
     for stop in (3, 4, 5):
@@ -253,6 +257,7 @@ def test_manual_epoch_loops(daemon: Daemon, job: str, style: str) -> None:
 
 
 @pytest.mark.parametrize("stop", [4, 6])
+@pytest.mark.sample(1)
 def test_running_job_can_switch_to_batches(daemon: Daemon, job: str, stop: int) -> None:
     run_manual(daemon, job, "divide", stop)
     assert run_manual(daemon, job, "batches", -1) == run_manual(daemon, f"{job}-reference", "divide", -1)

@@ -53,6 +53,7 @@ def traced(daemon: Daemon, job: str = "job") -> dict[int, list[RankStep]]:
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize("world", [2, 4])
 @needs_pipelining_on_gloo
+@pytest.mark.sample(1)
 def test_bytes_are_copied_while_stages_wait(world: int, daemon: Daemon, launcher: Launcher, tmp_path: Path) -> None:
     env, slow = daemon.environ(), f"{SECONDS}:{NBYTES}"
     launcher.run("pipeline", world, STEPS, tmp_path, env=env, start="ref", no_baft="", slow=slow).check()

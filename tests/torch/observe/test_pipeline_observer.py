@@ -22,6 +22,7 @@ def launcher() -> Iterator[Launcher]:
 @pytest.mark.timeout(120)
 @pytest.mark.parametrize("name", CHUNKS)
 @needs_pipelining_on_gloo
+@pytest.mark.sample(2)
 def test_every_operation_and_every_wait_of_a_schedule_is_seen(name: str, launcher: Launcher, tmp_path: Path) -> None:
     ended = launcher.run(name, 2, 0, tmp_path, env={}, program="torch_observe_job").check()
     assert all(f"compared {name}" in text for text in ended.outputs)
@@ -38,6 +39,7 @@ def test_four_ranks(name: str, launcher: Launcher, tmp_path: Path) -> None:
 @pytest.mark.timeout(120)
 @pytest.mark.parametrize("what", CHECKS)
 @needs_pipelining_on_gloo
+@pytest.mark.sample(2)
 def test_what_else_a_schedule_may_meet(what: str, launcher: Launcher, tmp_path: Path) -> None:
     ended = launcher.run(what, 2, 0, tmp_path, env={}, program="torch_observe_job").check()
     if what == "faults":

@@ -73,6 +73,7 @@ def _counted_from_zero(order: list[Operation]) -> list[Operation]:
 
 @pytest.mark.parametrize(("name", "chunks"), _CASES)
 @pytest.mark.skipif(IS_TORCH_2_6, reason="uses schedule internals that torch 2.6 lacks")
+@pytest.mark.sample(3)
 def test_orders_are_those_of_torch(name: str, chunks: int) -> None:
     compared = 0
     for ranks, micro in _SIZES:

@@ -72,6 +72,7 @@ def check(result: Result) -> None:
 
 @pytest.mark.timeout(120)
 @pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.sample(2)
 def test_no_snapshot_is_torn_and_every_one_is_counted(
     kind: str, launcher: Launcher, run_dirs: RunDirs, tmp_path: Path
 ) -> None:

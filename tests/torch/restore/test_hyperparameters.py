@@ -55,6 +55,7 @@ def run(daemon: Daemon, job: str, make: Callable[[Any], Any], stop: int, lr: flo
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", SCHEDULERS)
+@pytest.mark.sample(2)
 def test_override_and_keep(daemon: Daemon, job: str, kind: str, caplog: pytest.LogCaptureFixture) -> None:
     make, keep = SCHEDULERS[kind], ("lr", "weight_decay")
     old, new = run(daemon, f"{job}-old", make, 3, 0.1), run(daemon, f"{job}-new", make, 8, 0.01)

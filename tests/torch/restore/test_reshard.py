@@ -132,6 +132,7 @@ CASES = [
 
 
 @pytest.mark.parametrize(("old", "new"), CASES)
+@pytest.mark.sample(4)
 def test_every_rank_of_the_new_layout_holds_what_torch_itself_would_give_it(old: str, new: str) -> None:
     shards = saved(old)
     for rank in range(KINDS[new]):

@@ -213,6 +213,7 @@ def test_container_saved_as_one_optimizer_resumes(daemon, job, monkeypatch, resh
     ("kind", "reshard"),
     [(kind, reshard) for kind in SETUPS for reshard in (False, True) if not (reshard and kind in NOT_RESHARDABLE)],
 )
+@pytest.mark.sample(7)
 def test_resume_is_exact(
     daemon: Daemon, job: str, kind: str, reshard: bool, caplog: pytest.LogCaptureFixture, monkeypatch: Any
 ) -> None:

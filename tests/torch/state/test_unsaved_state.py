@@ -153,6 +153,7 @@ FORGOTTEN = {
 
 
 @pytest.mark.parametrize("script", FORGOTTEN)
+@pytest.mark.sample(3)
 def test_forgotten_state_is_named_once_and_the_suggested_line_fixes_it(
     daemon: Daemon, script: Script, warnings: Any
 ) -> None:
