@@ -29,6 +29,8 @@ from scripts.harness.zygote import Zygote
 
 JOBS = {"plain": 1, "pipeline": 2}
 """The number of ranks of each job."""
+STRETCHES = (1, 3, 9)
+"""Factors for a peer's interval, tried in turn if its background saves leave too few steps to compare with."""
 COST_INTERVALS = {"torch_save": 3, "dcp": 6, "dlrover": 3}
 """Steps between the other methods' checkpoints while their cost is measured."""
 DEVICES = (1_000, 16_000)
@@ -176,10 +178,18 @@ class Bench:
 
     def peer_steady(self, method: str) -> Cost:
         """Run another method without failures, and return its cost."""
-        interval = COST_INTERVALS[method]
-        with self.launch(method) as job:
-            attempt = self.check(method, job.attempt(interval + self.scale.peer_steady, interval=interval))
-        cost = measure_cost(attempt.steps[interval:], attempt.stalls[interval:])  # the first save allocates buffers
+        for stretch in STRETCHES:
+            interval = COST_INTERVALS[method] * stretch
+            with self.launch(method) as job:
+                steps = interval + self.scale.peer_steady * stretch
+                attempt = self.check(method, job.attempt(steps, interval=interval))
+            try:
+                cost = measure_cost(attempt.steps[interval:], attempt.stalls[interval:])  # the first save allocates
+                break
+            except RuntimeError as error:
+                if stretch == STRETCHES[-1]:
+                    raise
+                self.report.note(f"{method} was measured again at a longer interval: {error}")
         self.add_cost(method, cost)
         return cost
 

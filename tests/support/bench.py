@@ -18,7 +18,7 @@ def quick(name: str, *more: str, timeout: float) -> dict[str, Any]:
         [sys.executable, str(ROOT / "scripts" / "bench" / f"{name}.py"), "--quick", "--json", *more],
         capture_output=True, text=True, timeout=timeout, check=False,
     )  # fmt: skip
-    assert done.returncode == 0, done.stderr[-4000:]
+    assert done.returncode == 0, done.stderr[-4000:] + done.stdout[-4000:]  # a failed job is in the notes
     return checked(name, done.stdout)
 
 
