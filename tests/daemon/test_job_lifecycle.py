@@ -80,6 +80,7 @@ def test_two_ranks_commit_together_and_a_rank_that_is_missing_is_named(run_dirs:
 
 
 @pytest.mark.parametrize("how", ["killed", "upgraded"])
+@pytest.mark.sample(1)
 def test_daemon_replaced_in_mid_training_and_nothing_is_lost(run_dirs: RunDirs, daemon: Daemon, how: str) -> None:
     with TrainerProcess(run_dirs, steps=8, wait_at=4) as trainer:
         trainer.wait_for("waiting")

@@ -14,6 +14,7 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.mark.parametrize("lost", [False, True], ids=["ranks live on", "all memory is lost"])
+@pytest.mark.sample(1)
 def test_a_cluster_goes_on_with_a_job_of_one_daemon(node_zygote: Zygote, lost: bool) -> None:
     with Cluster(2, zygote=node_zygote, redis="", durable_every="5 steps") as cluster:
         node = cluster["node-a"]

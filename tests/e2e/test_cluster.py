@@ -17,6 +17,7 @@ FOREVER = 1_000_000
 
 
 @pytest.mark.parametrize("network", [False, True], ids=["loopback", "network"])
+@pytest.mark.sample(1)
 def test_ranks_go_on_on_other_nodes(node_zygote: Zygote, network: bool) -> None:
     with Cluster(2, zygote=node_zygote, network=network) as cluster:
         first = cluster.launch(["node-a", "node-a", "node-b", "node-b"], steps=FOREVER, pause=0.01)

@@ -14,7 +14,7 @@ import pytest
 from scripts.harness.daemon import ROOT, Daemon, RunDirs, wait_until
 from scripts.harness.http_clients import fetch
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.full
 
 TEXT = """Four score and seven years ago our fathers brought forth on this continent, a new nation,
 conceived in Liberty, and dedicated to the proposition that all men are created equal.

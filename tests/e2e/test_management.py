@@ -131,6 +131,7 @@ def test_pin_fork_and_remove(site: Site) -> None:
 
 
 @pytest.mark.parametrize("site", ["directory", "own disks", "parity"], indirect=True)
+@pytest.mark.sample(1)
 def test_removing_the_newest_step_in_memory(site: Site) -> None:
     site.train(2)
     site.pause_at(5).kill()

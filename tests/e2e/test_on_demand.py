@@ -136,6 +136,7 @@ def reference(torch_zygote: Zygote, node: Daemon, tmp_path_factory: pytest.TempP
 
 
 @pytest.mark.parametrize(("pipeline", "fault"), [(False, "SIGKILL"), (False, "raise"), (True, "raise")])
+@pytest.mark.sample(1)
 def test_rank_failure(jobs: Jobs, tmp_path: Path, reference: Reference, pipeline: bool, fault: str) -> None:
     job = Job(jobs, tmp_path, pipeline=pipeline)
     assert any(job.run(faults=[(1, STEP, fault)]).codes)

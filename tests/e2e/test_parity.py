@@ -43,6 +43,7 @@ def test_a_lost_node_is_rebuilt_from_parity(node_zygote: Zygote) -> None:
 
 
 @pytest.mark.parametrize("redundancy", ["parity", "peer"])
+@pytest.mark.sample(1)
 def test_one_node_after_the_other_is_lost_and_no_step_is_made_between(node_zygote: Zygote, redundancy: str) -> None:
     """What a start began from is protected anew on the nodes that there are now, and `baftd status` says when it is.
     The first new node gets the ranks of the lost one; after that all ranks move, as launchers have it."""

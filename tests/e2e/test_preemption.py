@@ -29,6 +29,7 @@ def stuck(cluster: Cluster, **options: object) -> Attempt:
 
 
 @pytest.mark.parametrize("told", ["ranks", "ranks and daemons", "daemons twice", "daemons by `baftd stop` as well"])
+@pytest.mark.sample(1)
 def test_what_all_ranks_have_finished_outlives_the_nodes(node_zygote: Zygote, told: str) -> None:
     """All are shut down at the same moment, and nothing of their memory is left."""
     with Cluster(2, zygote=node_zygote, durable_every="1 h", copies_every="1 h", node_lease="1 s") as cluster:

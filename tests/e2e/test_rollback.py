@@ -12,6 +12,7 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.mark.parametrize("kind", ["single", "cluster", "own_disks"])
+@pytest.mark.sample(1)
 def test_rollback_is_undone_after_training_on(node_zygote, kind):
     with deploy(kind, node_zygote, durable_keep="2") as site:
         site.train(until=7, save=[2, 4])

@@ -329,6 +329,7 @@ def test_two_restores_at_once(node_zygote: Zygote, rows: list[Row]) -> None:
 
 
 @pytest.mark.parametrize("phase", [STARTING, FETCHING])
+@pytest.mark.sample(1)
 def test_a_node_dies_at_a_start(node_zygote: Zygote, rows: list[Row], phase: str) -> None:
     """For good, with its rank and its memory: a third node takes its place. The other one has copies."""
     with Cluster(3, zygote=node_zygote, network=True, node_lease="1 s", durable_every="1 h") as cluster:

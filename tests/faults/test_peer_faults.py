@@ -260,6 +260,7 @@ def test_a_keeper_has_no_room(node_zygote: Zygote, tmp_path: Path, rows: list[Ro
 
 @pytest.mark.parametrize("copies", [1, pytest.param(2, marks=pytest.mark.full)])
 @pytest.mark.parametrize("fault", LIES)
+@pytest.mark.sample(1)
 def test_a_keeper_lies(node_zygote: Zygote, rows: list[Row], fault: str, copies: int) -> None:
     """An only copy is worth nothing then: the durable step is what is left. Of two the other one is taken."""
     settings = {"node_lease": "1 s", "durable_every": "20 steps", "copies": str(copies)}

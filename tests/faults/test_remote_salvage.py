@@ -22,6 +22,7 @@ ELEMENTS = 200_000
 
 
 @pytest.mark.parametrize("broken", [False, True], ids=["at once", "once more"])
+@pytest.mark.sample(1)
 def test_it_is_completed_from_another_node(broken: bool) -> None:
     """`broken`: the daemon that sends the replica is killed on the way, and started again beside its slots. Else there
     is a third one, which answers nobody."""

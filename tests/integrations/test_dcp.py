@@ -86,6 +86,7 @@ def test_load_from_a_peer_after_a_node_is_lost(zygote: Zygote, node_zygote: Zygo
 
 
 @pytest.mark.parametrize("world", [1, 2])
+@pytest.mark.sample(1)
 def test_changing_states_ignore_the_cadence_and_deduplication(zygote: Zygote, run_dirs: RunDirs, world: int) -> None:
     with Daemon(run_dirs, interval="1000 steps", redundancy="none"):
         Jobs(zygote, PROGRAM, run_dirs).run(scenario="changing_saves", world=world).check()

@@ -126,6 +126,7 @@ def test_an_fsdp_job_exports_its_adapter(jobs: Jobs, cli: Cli) -> None:
 
 
 @pytest.mark.parametrize(("saved_with", "loaded_with"), [("ddp", "fsdp"), ("fsdp", "ddp")])
+@pytest.mark.sample(1)
 def test_dcp_load_continues_training(
     jobs: Jobs, cli: Cli, monkeypatch: pytest.MonkeyPatch, saved_with: str, loaded_with: str
 ) -> None:
@@ -147,6 +148,7 @@ def saved(zygote: Zygote, tmp_path_factory: pytest.TempPathFactory) -> tuple[Pat
 
 
 @pytest.mark.parametrize(("layout", "wrap", "world"), [("nested", "fsdp", 2), ("flat", "ddp", 2), ("nested", "", 1)])
+@pytest.mark.sample(1)
 def test_a_job_resumes_from_dcp_save(
     jobs: Jobs, cli: Cli, saved: tuple[Path, dict[str, str]], layout: str, wrap: str, world: int
 ) -> None:

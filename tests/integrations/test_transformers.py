@@ -119,6 +119,7 @@ def test_resumes_after_a_kill_that_does_not_wait_for_the_commit(trainers: Traine
         ),
     ],
 )
+@pytest.mark.sample(1)
 def test_resumes_exactly(trainers: Trainers, kills: list[int], config: dict[str, Any]) -> None:
     run = trainers.check_resume(kills, **config)
     assert "not reproduce" not in run.output

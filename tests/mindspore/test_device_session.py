@@ -25,6 +25,7 @@ def test_check(name: str, run_dirs: RunDirs, launcher: Launcher, tmp_path: Path)
 
 
 @pytest.mark.parametrize("mode", ["graph", "pynative"])
+@pytest.mark.sample(1)
 def test_a_killed_job_resumes_bit_exactly(mode: str, daemon: Daemon, launcher: Launcher, tmp_path: Path) -> None:
     def train(start: str, **options: str) -> list[int]:
         env = daemon.environ()

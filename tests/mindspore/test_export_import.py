@@ -26,6 +26,7 @@ def baftd(daemon: Daemon, *arguments: str) -> str:
 
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize("world", [1, 2])
+@pytest.mark.sample(1)
 def test_out_and_in_again(world: int, daemon: Daemon, launcher: Launcher, tmp_path: Path) -> None:
     env, out = daemon.environ(), tmp_path / "files"
     died = launcher.run("pynative", world, 18, tmp_path, env=env, start="a", kill="8")

@@ -48,6 +48,7 @@ def strategies(base: Path, name: str) -> Path:
 @pytest.mark.parametrize(
     ("saved", "onto"), [("dp4pp2_opt_all", "dp2mp4pp2"), ("dp2mp4_opt_shard4", "dp2mp2pp2_opt_all_zero1")]
 )
+@pytest.mark.sample(1)
 def test_cut_anew_as_mindspore_does_it(tmp_path: Path, mindspore: MindSporeTools, saved: str, onto: str) -> None:
     """Slice for slice what `transform_checkpoints` makes of the files that each rank had."""
     images = images_of(tmp_path, saved)

@@ -59,6 +59,7 @@ def job(daemon: Daemon, launcher: Launcher, tmp_path: Path) -> Job:
 
 
 @pytest.mark.parametrize(("kind", "updates"), [("model", STEPS), ("loop", STEPS - 3), ("decay", STEPS)])
+@pytest.mark.sample(1)
 def test_the_first_write_waits_for_the_copy(job: Job, kind: str, updates: int) -> None:
     output = job.run(kind).check().outputs[0]
     result = job.result()
@@ -70,6 +71,7 @@ def test_the_first_write_waits_for_the_copy(job: Job, kind: str, updates: int) -
 
 
 @pytest.mark.parametrize("kind", ["model", "loop"])
+@pytest.mark.sample(1)
 def test_resume_after_a_kill_is_bit_exact(job: Job, kind: str) -> None:
     job.run(kind, "reference", no_baft="").check()
     assert job.run(kind, "1", kill=str(KILLED)).codes == [-9]

@@ -13,6 +13,7 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.mark.parametrize("mode", ["pynative", "graph"])
+@pytest.mark.sample(1)
 def test_a_failed_run_resumes_exactly(mode: str, run_dirs: RunDirs, launcher: Launcher, tmp_path: Path) -> None:
     with Daemon(run_dirs, interval="50 steps") as daemon:
         launcher.run(mode, 1, 1, tmp_path, env=daemon.environ(), program="mindspore_failing_job", timeout=200).check()

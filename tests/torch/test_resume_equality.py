@@ -93,6 +93,7 @@ POINTS = ["data", "forward", "backward", "fence", "update", "boundary"]
 @pytest.mark.slow
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize("point", POINTS)
+@pytest.mark.sample(2)
 def test_a_process_killed_at_a_named_point_loses_at_most_one_step(
     point: str, daemon: Daemon, launcher: Launcher, tmp_path: Path
 ) -> None:

@@ -195,6 +195,7 @@ def run_script(tmp_path: Path, body: str, name: Name) -> subprocess.CompletedPro
     ],
     ids=["end", "exit", "bare exit", "exception", "flushing thread", "thread", "globals gone", "at once"],
 )
+@pytest.mark.sample(5)
 def test_the_interpreter_exits_in_the_middle_of_a_copy(tmp_path: Path, name: Name, body: str, code: int) -> None:
     began = time.monotonic()
     done = run_script(tmp_path, body, name)

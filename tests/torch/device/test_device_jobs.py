@@ -42,6 +42,7 @@ def crash_and_resume(jobs: Jobs, simulator: dict[str, Any], resumed: dict[str, A
 
 
 @pytest.mark.parametrize(("flavor", "amp"), [("cuda", False), ("cuda", True), ("npu", True), ("other", False)])
+@pytest.mark.sample(1)
 def test_a_killed_job_resumes_exactly_on_another_device(jobs: Jobs, flavor: str, amp: bool) -> None:
     killed = crash_and_resume(jobs, SLOW_LINK, {"first_device": 1}, flavor=flavor, amp=amp)
     assert killed.output.count("synchronous_copy") == (flavor == "other")

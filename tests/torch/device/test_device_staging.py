@@ -24,6 +24,7 @@ def zygote() -> Iterator[Zygote]:
 
 
 @pytest.mark.parametrize(("flavor", "limit"), [("cuda", 1 << 20), ("cuda", 8192), ("npu", 8192)])
+@pytest.mark.sample(1)
 def test_a_staged_snapshot_resumes_exactly(
     zygote: Zygote, node_zygote: Zygote, run_dirs: RunDirs, flavor: str, limit: int
 ) -> None:

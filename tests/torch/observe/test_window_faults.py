@@ -104,6 +104,7 @@ def test_no_snapshot_is_torn_and_every_one_is_counted(
 
 @pytest.mark.timeout(120)
 @pytest.mark.parametrize("kind", ["vanish", "unclosed"])
+@pytest.mark.sample(1)
 def test_no_fence_waits_for_longer_than_the_budget(
     kind: str, launcher: Launcher, run_dirs: RunDirs, tmp_path: Path
 ) -> None:

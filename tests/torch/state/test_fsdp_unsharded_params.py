@@ -54,6 +54,7 @@ def attach(daemon: Daemon, model: Any, optimizer: Any) -> baft_torch.Checkpointe
 
 
 @pytest.mark.parametrize("when", ["before attach", "before resume", "before both"])
+@pytest.mark.sample(1)
 def test_an_evaluation_before_training_changes_nothing(daemon: Daemon, alone: None, when: str) -> None:
     model, optimizer = sharded(0)
     if when != "before resume":
