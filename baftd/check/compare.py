@@ -102,7 +102,7 @@ def compare(reference: Trace, killed: Trace, restarted: Trace, controls: Sequenc
         for item, since in unstable_from.items():
             if since > step:
                 continue
-            # A constant that every run chooses anew is either restored, like an unused generator without a seed, or
+            # A constant that differs between runs is either restored, like an unused generator without a seed, or
             # belongs to the process, like a log directory. A tensor must be restored.
             is_kept = item in saved and (item.is_tensor or actual.get(item) == saved[item])
             if since <= kill_step and is_kept and _is_constant(item, reference, reference_at_kill, steps):

@@ -11,6 +11,7 @@ from typing import Literal
 from baftd.check.compare import Comparison, Difference, compare
 from baftd.check.protocol import Logged
 from baftd.check.trace import Trace
+from baftd.display import join_limited
 
 __all__ = ["Cause", "Verdict", "format_names", "format_warning", "judge", "needs_control_run"]
 
@@ -216,9 +217,7 @@ def _identifiers(path: str) -> str:
 
 def format_names(names: Iterable[str]) -> str:
     """List the first few names, and count the rest."""
-    listed = list(names)
-    more = len(listed) - _MAX_NAMES
-    return ", ".join(listed[:_MAX_NAMES]) + (f" and {more} more" if more > 0 else "")
+    return join_limited(list(names), _MAX_NAMES)
 
 
 def format_warning(logged: Logged) -> str:

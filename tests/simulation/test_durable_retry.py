@@ -8,15 +8,15 @@ def play(commands):
 
 
 def test_a_write_that_fails_after_the_next_one_is_due_does_not_block_the_tier():
-    said = play(
+    output = play(
         "cluster ranks=0/1 seconds=10; start; wait 10; step 1; wait 10; persist fail=n1; wait 10; step 2; persist"
     )
-    assert "is committed (durable)" in said
+    assert "is committed (durable)" in output
 
 
 def test_a_node_that_missed_the_abort_reports_its_shard_again():
-    said = play(
+    output = play(
         "cluster ranks=0/1 durable=1; start; step 1; hold n1; persist fail=n1; deaf n0; release n1; hear n0; "
         "save 1; persist"
     )
-    assert "step-1.e1 is committed (durable)" in said
+    assert "step-1.e1 is committed (durable)" in output
