@@ -14,20 +14,20 @@ from baft_client.adapter.extra import ExtraState
 from baft_client.device.copier import StreamCopier
 from baft_client.session import Session
 from baft_mindspore._checkpointer import Checkpointer
+from baft_mindspore._device.placement import DeviceParameters, LayoutChecker
+from baft_mindspore._device.transport import open_device
 from baft_mindspore._device_checkpointer import DeviceCheckpointer
-from baft_mindspore._framework import SCHEDULERS
-from baft_mindspore._group import identify
 from baft_mindspore._launch.gate import LaunchAwareStream, LaunchGate
 from baft_mindspore._launch.native import install_if_enabled
-from baft_mindspore._layout import RankLayout, is_local, rank_layout
-from baft_mindspore._optimizers import check_optimizer
-from baft_mindspore._parallel import GRAPH_PARALLEL, parallel_of
-from baft_mindspore._parameters import NamedParameter, Parameters, parameters_in
-from baft_mindspore._placement import DeviceParameters, LayoutChecker
-from baft_mindspore._registry import StateRegistry
-from baft_mindspore._schedule import profiled_idle_fraction, schedule_of
-from baft_mindspore._transport import open_device
-from baft_mindspore._values import from_tree, to_tree
+from baft_mindspore._layout.group import identify
+from baft_mindspore._layout.layout import RankLayout, is_local, rank_layout
+from baft_mindspore._layout.parallel import GRAPH_PARALLEL, parallel_of
+from baft_mindspore._layout.schedule import profiled_idle_fraction, schedule_of
+from baft_mindspore._state.optimizers import check_optimizer
+from baft_mindspore._state.parameters import NamedParameter, Parameters, parameters_in
+from baft_mindspore._state.registry import StateRegistry
+from baft_mindspore._util.framework import SCHEDULERS
+from baft_mindspore._util.values import from_tree, to_tree
 from baftd.checkpoint.serialization.state_tree import validate
 from baftd.errors import UsageError
 from baftd.formats.mindspore_saved import encode_cuts

@@ -14,9 +14,9 @@ from mindspore.communication import GlobalComm, get_group_size, get_rank
 from baft_client.adapter.auto_attach.training import Training, is_attached_by_script
 from baft_mindspore._callback import BaftCallback, find_optimizers
 from baft_mindspore._checkpointer import Checkpointer
-from baft_mindspore._framework import disable_dataset_warmup
-from baft_mindspore._group import any_rank, broadcast_bytes
-from baft_mindspore._hyperparameters import format_options
+from baft_mindspore._layout.group import any_rank, broadcast_bytes
+from baft_mindspore._state.hyperparameters import format_options
+from baft_mindspore._util.framework import disable_dataset_warmup
 from baft_mindspore._versions import check_versions
 from baftd.errors import UsageError
 

@@ -12,16 +12,16 @@ from mindspore.train import Callback
 
 from baft_client.adapter.overrides import NOT_SAVED
 from baft_client.source import Counters, DeviceCounters
-from baft_mindspore import _seeds
 from baft_mindspore._attach import attach, scalers_of
 from baft_mindspore._callback_counters import CallbackCounters
 from baft_mindspore._checkpointer import Checkpointer
-from baft_mindspore._framework import OPTIMIZERS, disable_dataset_warmup, has_device_queue, is_warmed_up
 from baft_mindspore._gate import insert_gates, remove_gates
-from baft_mindspore._hyperparameters import parse_keep
 from baft_mindspore._launch.native import install_if_enabled
+from baft_mindspore._layout.parallel import GRAPH_PARALLEL, parallel_of
 from baft_mindspore._model_checkpoints import find_additions
-from baft_mindspore._parallel import GRAPH_PARALLEL, parallel_of
+from baft_mindspore._state import seeds
+from baft_mindspore._state.hyperparameters import parse_keep
+from baft_mindspore._util.framework import OPTIMIZERS, disable_dataset_warmup, has_device_queue, is_warmed_up
 from baftd.errors import UsageError
 from baftd.telemetry import get_logger
 
@@ -254,7 +254,7 @@ class BaftCallback(Callback):  # type: ignore[misc]
                 self._log.warning(NOT_SAVED, note=note)
             if self._restore(ckpt, params.list_callback):
                 self._undo_begin_hooks = ckpt.remember()
-            if _seeds.fix_data_seed(ckpt.incarnation):
+            if seeds.fix_data_seed(ckpt.incarnation):
                 note = "the datasets had no seed, so one was set to let a resumed run reproduce the shuffle order"
                 self._log.info("data_seed", note=note)
         except BaseException:

@@ -21,15 +21,15 @@ from baft_client.loop import LoopCheckpointer
 from baft_client.restore.checkpoint_reader import SavedShards, split_aux_state
 from baft_client.session import Session
 from baft_client.source import Outcome, Resumed, Source
-from baft_mindspore import _seeds
 from baft_mindspore._callback_counters import CallbackCounters
-from baft_mindspore._data import DataPosition
-from baft_mindspore._framework import wait_for_device
-from baft_mindspore._hyperparameters import Hyperparameters, parse_keep
 from baft_mindspore._launch.gate import LaunchGate, in_launch_callback
-from baft_mindspore._parameters import Parameters
-from baft_mindspore._registry import StateRegistry
-from baft_mindspore._updates import OptimizerUpdates
+from baft_mindspore._state import seeds
+from baft_mindspore._state.data import DataPosition
+from baft_mindspore._state.hyperparameters import Hyperparameters, parse_keep
+from baft_mindspore._state.parameters import Parameters
+from baft_mindspore._state.registry import StateRegistry
+from baft_mindspore._state.updates import OptimizerUpdates
+from baft_mindspore._util.framework import wait_for_device
 from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.errors import FormatError, ModelMismatch
 
@@ -226,7 +226,7 @@ class Checkpointer(LoopCheckpointer):
             prefetch: If False, `step()` marks every batch drawn so far as trained. If True, the loop reads ahead and
                 each step is one batch. By default this is inferred from the first two steps.
         """
-        _seeds.fix_data_seed(self.incarnation)
+        seeds.fix_data_seed(self.incarnation)
         batches = self.data.batches(dataset, epochs, prefetch)
         finished = not self._since_resume and self.data.is_past(dataset, epochs)
         yield from self._epoch_checks.watch(batches, epochs, already_trained=finished)
@@ -395,7 +395,7 @@ class Checkpointer(LoopCheckpointer):
             "callbacks": self.callbacks.state(),
             "data_random": self.data_random,
             "extra": self._extra.state(),
-            "rng": _seeds.capture(),
+            "rng": seeds.capture(),
         }
 
     def _detach(self) -> None:
@@ -442,7 +442,7 @@ class Checkpointer(LoopCheckpointer):
         aux_state = _check_format(image.small)
         self.data.load({**aux_state, "epoch_and_batch": None}, resumed.step)
         if "rng" in aux_state:
-            _seeds.restore(aux_state["rng"])
+            seeds.restore(aux_state["rng"])
 
     def _load_resharded(self, shards: SavedShards, put: Put) -> None:
         """Load from the shards of all saved ranks, resharding them for this rank."""
@@ -516,7 +516,7 @@ class Checkpointer(LoopCheckpointer):
             note = "in the checkpoint, but the job has no matching buffer"
             self._log.warning("not_taken", names=",".join(unexpected), note=note)
         if "rng" in aux_state:
-            _seeds.restore(aux_state["rng"])
+            seeds.restore(aux_state["rng"])
 
 
 def _flatten(aux_state: Mapping[str, Any]) -> dict[str, object]:

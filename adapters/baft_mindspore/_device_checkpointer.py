@@ -10,10 +10,10 @@ from typing import Any
 from baft_client.device.runtime import ComputeStream
 from baft_client.source import Outcome, Source
 from baft_mindspore._checkpointer import Checkpointer
-from baft_mindspore._device_updates import DeviceUpdates
-from baft_mindspore._framework import wait_for_device
-from baft_mindspore._placement import DeviceParameters
-from baft_mindspore._transport import raise_deferred_error
+from baft_mindspore._device.placement import DeviceParameters
+from baft_mindspore._device.transport import raise_deferred_error
+from baft_mindspore._device.updates import DeviceUpdates
+from baft_mindspore._util.framework import wait_for_device
 from baftd.errors import Degraded
 
 __all__ = ["DeviceCheckpointer"]

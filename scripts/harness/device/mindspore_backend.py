@@ -34,7 +34,7 @@ from mindspore.graph.api import _pynative_executor
 
 from baft_client.device.ascend import AscendRuntime
 from baft_client.device.cuda import CudaRuntime
-from baft_mindspore import _transport
+from baft_mindspore._device import transport
 from scripts.harness.device.simulator import Simulator
 
 __all__ = ["Backend", "install"]
@@ -219,7 +219,7 @@ def install(
     sim = Simulator(**options)
     backend = Backend(target, sim, call_seconds)
     backend._patch()
-    vars(_transport).update(
+    vars(transport).update(
         AscendRuntime=partial(AscendRuntime, library=sim.path, kernel=kernel),
         CudaRuntime=partial(CudaRuntime, libraries=[sim.path]),
     )

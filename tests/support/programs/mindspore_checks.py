@@ -374,7 +374,7 @@ def check_an_imported_checkpoint_may_have_weights_alone_and_more_than_the_job() 
 
 
 def check_an_import_may_lack_statistics_that_mindformers_never_saves() -> None:
-    from baft_mindspore._parameters import Parameters, find_parameters
+    from baft_mindspore._state.parameters import Parameters, find_parameters
 
     net = nn.Dense(2, 2)
     optimizer = nn.SGD(net.trainable_params(), 0.1)

@@ -15,7 +15,7 @@ import pytest
 from mindspore import _c_expression, dataset, nn
 
 import baft_mindspore
-from baft_mindspore import _device_memory
+from baft_mindspore._device import memory
 from baftd.errors import Degraded, UnsupportedTensor
 from scripts.harness.device.mindspore_backend import Backend, install
 from tests.support.programs.mindspore_checks import WIDTH, Logged, Loop, Net, again, run
@@ -59,7 +59,7 @@ def offloaded_adam(parameters: list[Any], rate: float) -> Any:
 def check_restore_writes_where_the_data_is() -> None:
     """Restore into host memory before the first step, and into device memory after it."""
     backend = install("GPU", to_host_rate=SLOW_LINK)
-    _device_memory.CHUNK_BYTES = 5000
+    memory.CHUNK_BYTES = 5000
     one = Loop("restore")
     warm_up(one)
     assert all(placement(one).values())
@@ -92,7 +92,7 @@ def check_restore_writes_where_the_data_is() -> None:
     stuck = again("restore")
     stuck.step(99)
     stuck.ckpt._registry.refresh()
-    _device_memory.CHUNK_TIMEOUT = 0.05
+    memory.CHUNK_TIMEOUT = 0.05
     with pytest.raises(Degraded, match=r"did not copy '.*' within 0\.05 s"):
         stuck.ckpt.resume(takeover=True)
 

@@ -21,7 +21,7 @@ from mindspore.train import Callback, CheckpointConfig, Model, ModelCheckpoint, 
 
 import baft_mindspore
 from baft_mindspore import _callback
-from baft_mindspore._parallel import ParallelConfig
+from baft_mindspore._layout.parallel import ParallelConfig
 from baftd.errors import UsageError
 from tests.support.programs.mindspore_checks import WIDTH, Logged, Net, run
 from tests.support.programs.mindspore_sink import emulate_sink_mode

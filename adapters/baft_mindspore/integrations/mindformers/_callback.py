@@ -13,7 +13,7 @@ from mindspore import Model
 from baft_mindspore._callback import BaftCallback
 from baft_mindspore._callback_counters import CallbackCounters
 from baft_mindspore._checkpointer import Checkpointer
-from baft_mindspore._framework import disable_dataset_warmup
+from baft_mindspore._util.framework import disable_dataset_warmup
 from baft_mindspore.integrations.mindformers import _internals
 from baft_mindspore.integrations.mindformers._origin import Origin, resolve_origin
 from baft_mindspore.integrations.mindformers._validation import check_environment, check_training

@@ -8,7 +8,7 @@ from typing import Any
 
 from mindspore import nn
 
-from baft_mindspore._framework import OPTIMIZERS, SCHEDULERS
+from baft_mindspore._util.framework import OPTIMIZERS, SCHEDULERS
 from baftd.errors import UsageError
 
 __all__ = ["check_optimizer", "find_unsaved", "unwrap"]

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from baft_mindspore._parallel import GRAPH_PARALLEL, ParallelConfig
+from baft_mindspore._layout.parallel import GRAPH_PARALLEL, ParallelConfig
 from baftd.checkpoint.sharding.ranges import Box, full_box
 from baftd.errors import UsageError
 from baftd.formats.mindspore_cuts import Cut

@@ -14,8 +14,8 @@ from typing import Any
 
 from mindspore import Parameter, nn
 
-from baft_mindspore._framework import SCHEDULERS
 from baft_mindspore._gate import GatedOptimizer
+from baft_mindspore._util.framework import SCHEDULERS
 
 __all__ = ["StateWalk"]
 

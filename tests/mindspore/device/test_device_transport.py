@@ -7,8 +7,8 @@ from functools import partial
 import pytest
 
 from baft_client.device.ascend import AscendRuntime
-from baft_mindspore import _transport
-from baft_mindspore._transport import MindSporeComputeStream, open_device
+from baft_mindspore._device import transport
+from baft_mindspore._device.transport import MindSporeComputeStream, open_device
 from baftd.errors import Degraded, UsageError
 
 
@@ -27,6 +27,6 @@ def test_a_graph_exposes_no_stream() -> None:
 
 def test_a_missing_library_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(MindSporeComputeStream, "synchronize", lambda self: None)
-    monkeypatch.setattr(_transport, "AscendRuntime", partial(AscendRuntime, library="libnowhere.so"))
+    monkeypatch.setattr(transport, "AscendRuntime", partial(AscendRuntime, library="libnowhere.so"))
     with pytest.raises(Degraded, match=r"^libnowhere\.so cannot be loaded, so device tensors cannot be copied: "):
         open_device("Ascend", graph=True)

@@ -7,10 +7,10 @@ from typing import Any
 
 from mindspore import Tensor, nn
 
-from baft_mindspore._optimizers import find_unsaved
-from baft_mindspore._parameters import NamedParameter, Parameters, find_parameters, parameters_in
-from baft_mindspore._values import from_tree, to_tree
-from baft_mindspore._walk import StateWalk
+from baft_mindspore._state.optimizers import find_unsaved
+from baft_mindspore._state.parameters import NamedParameter, Parameters, find_parameters, parameters_in
+from baft_mindspore._state.walk import StateWalk
+from baft_mindspore._util.values import from_tree, to_tree
 
 __all__ = ["StateRegistry"]
 

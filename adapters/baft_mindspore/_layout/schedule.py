@@ -22,7 +22,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from baft_client.snapshot.controller import ScheduleInfo
-from baft_mindspore._parallel import GRAPH_PARALLEL, ParallelConfig
+from baft_mindspore._layout.parallel import GRAPH_PARALLEL, ParallelConfig
 from baftd.errors import UsageError
 from baftd.formats.mindspore_layout import devices_of_stage
 from baftd.formats.step_trace import idle_share, parse_step_trace

@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from baft_mindspore._updates import OptimizerUpdates
+from baft_mindspore._state.updates import OptimizerUpdates
 
 
 class Counting:

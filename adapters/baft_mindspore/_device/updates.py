@@ -6,8 +6,8 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from baft_client.device.runtime import ComputeStream
-from baft_mindspore._framework import OPTIMIZERS
-from baft_mindspore._updates import OptimizerUpdates
+from baft_mindspore._state.updates import OptimizerUpdates
+from baft_mindspore._util.framework import OPTIMIZERS
 
 __all__ = ["DeviceUpdates"]
 

@@ -11,8 +11,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from baft_mindspore._framework import is_compiling
-from baft_mindspore._optimizers import unwrap
+from baft_mindspore._state.optimizers import unwrap
+from baft_mindspore._util.framework import is_compiling
 
 __all__ = ["OptimizerUpdates"]
 

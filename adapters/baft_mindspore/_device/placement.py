@@ -27,8 +27,8 @@ from mindspore import Tensor, ops
 from baft_client.adapter.loading import Put
 from baft_client.device.runtime import Device
 from baft_client.source import Source
-from baft_mindspore._device_memory import DeviceMemory
-from baft_mindspore._parameters import NamedParameter, Parameters
+from baft_mindspore._device.memory import DeviceMemory
+from baft_mindspore._state.parameters import NamedParameter, Parameters
 from baftd.checkpoint.sharding.ranges import Box
 from baftd.display import format_bytes
 from baftd.errors import UnsupportedTensor

@@ -10,9 +10,9 @@ import pytest
 pytest.importorskip("mindspore")
 
 from baft_client.snapshot.controller import ScheduleInfo
-from baft_mindspore._layout import RankLayout, rank_layout
-from baft_mindspore._parallel import ParallelConfig
-from baft_mindspore._schedule import profiled_idle_fraction, schedule_of
+from baft_mindspore._layout.layout import RankLayout, rank_layout
+from baft_mindspore._layout.parallel import ParallelConfig
+from baft_mindspore._layout.schedule import profiled_idle_fraction, schedule_of
 from baftd.checkpoint.sharding.layout import Layout
 from baftd.daemon.scheduling.schedules import build_schedules
 from baftd.errors import FormatError, LayoutError, UsageError

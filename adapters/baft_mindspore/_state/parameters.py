@@ -18,8 +18,8 @@ from mindspore import Parameter, amp
 
 from baft_client.adapter.loading import Put, in_host_memory
 from baft_client.source import Source
-from baft_mindspore._framework import OPTIMIZERS
-from baft_mindspore._optimizers import unwrap
+from baft_mindspore._state.optimizers import unwrap
+from baft_mindspore._util.framework import OPTIMIZERS
 from baftd.checkpoint.serialization.shard import TensorEntry, TensorKind, check_entries
 from baftd.checkpoint.sharding.ranges import Box
 from baftd.errors import UnsupportedTensor, UsageError

@@ -11,9 +11,9 @@ mindspore = pytest.importorskip("mindspore")
 from mindspore import nn  # noqa: E402
 from mindspore.parallel.auto_parallel import AutoParallel  # noqa: E402
 
-from baft_mindspore._layout import is_local  # noqa: E402
-from baft_mindspore._parallel import ParallelConfig, chunks_of, parallel_of  # noqa: E402
-from baft_mindspore._parameters import find_parameters  # noqa: E402
+from baft_mindspore._layout.layout import is_local  # noqa: E402
+from baft_mindspore._layout.parallel import ParallelConfig, chunks_of, parallel_of  # noqa: E402
+from baft_mindspore._state.parameters import find_parameters  # noqa: E402
 
 
 class Blocks(nn.Cell):  # type: ignore[misc]

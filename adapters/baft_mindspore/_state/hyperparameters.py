@@ -12,8 +12,8 @@ from typing import Any
 
 from mindspore import Parameter, nn, ops
 
-from baft_mindspore._optimizers import unwrap
-from baft_mindspore._parameters import NamedParameter
+from baft_mindspore._state.optimizers import unwrap
+from baft_mindspore._state.parameters import NamedParameter
 from baftd.errors import UsageError
 
 __all__ = ["Hyperparameters", "format_options", "parse_keep"]

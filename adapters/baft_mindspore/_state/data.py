@@ -7,7 +7,7 @@ from threading import get_ident
 from typing import Any
 
 from baft_client.adapter import rng
-from baft_mindspore import _seeds
+from baft_mindspore._state import seeds
 from baftd.telemetry import Logger
 
 __all__ = ["DataPosition"]
@@ -103,8 +103,8 @@ class DataPosition:
         replay = None
         if not done:
             self.initial_rng = rng.capture()
-        elif self.initial_rng and _seeds.rereads_data():
-            replay = _seeds.RngReplay(self.initial_rng)
+        elif self.initial_rng and seeds.rereads_data():
+            replay = seeds.RngReplay(self.initial_rng)
         dataset.set_init_step(start + done)
 
         def arrived() -> None:
@@ -118,7 +118,7 @@ class DataPosition:
         if self.epoch_steps not in (0, epoch_steps):
             note = "the dataset's length differs from the checkpoint's; the position is counted in batches"
             self._log.warning("other_data", epoch_steps=epoch_steps, saved=self.epoch_steps, note=note)
-        if not _seeds.is_reproducible(dataset):
+        if not seeds.is_reproducible(dataset):
             self._log.warning(
                 "other_draws", step=done, note="random transforms and Python samplers draw different numbers after a "
                 "restart. To reproduce them, call mindspore.dataset.config.set_fast_recovery(False), which reads the "

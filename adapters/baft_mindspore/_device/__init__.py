@@ -1,0 +1,1 @@
+"""Where parameters are on an accelerator, and copies from it."""

@@ -1,0 +1,1 @@
+"""How a job is parallelized, and how each parameter is sharded across ranks."""

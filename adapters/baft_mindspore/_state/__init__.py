@@ -1,0 +1,1 @@
+"""Finding, naming and tracking the state of networks, optimizers and datasets."""
