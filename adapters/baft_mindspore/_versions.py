@@ -8,8 +8,8 @@ from baftd.errors import UsageError
 
 __all__ = ["MIN_VERSION", "check_versions", "installed_version"]
 
-MIN_VERSION = (2, 8)
-"""The oldest MindSpore version that the adapter was tested with. Version 2.7 stores parameters differently."""
+MIN_VERSION = (2, 7)
+"""The oldest MindSpore version that the adapter supports."""
 
 
 def check_versions(mindspore: str | None = None, numpy: str | None = None) -> None:
