@@ -53,7 +53,7 @@ def _launch_callback_warnings(rounds: Sequence[Round]) -> Iterator[Finding]:
     for result in rounds:
         if result.mode == "graph" and not result.failures and result.gate != "launch_callback":
             text = f"the callback was requested but not used, so it was not tested. GRAPH mode's gate was {result.gate}"
-            yield Finding("launch_callback", "warn", text, "See its requirements in docs/mindspore.md.")
+            yield Finding("launch_callback", "warn", text, "See its requirements in docs/ascend.md.")
 
 
 def _failures(result: Round, steps: int) -> Iterator[Finding]:
