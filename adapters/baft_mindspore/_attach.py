@@ -23,6 +23,7 @@ from baft_mindspore._layout.group import identify
 from baft_mindspore._layout.layout import RankLayout, is_local, rank_layout
 from baft_mindspore._layout.parallel import GRAPH_PARALLEL, parallel_of
 from baft_mindspore._layout.schedule import profiled_idle_fraction, schedule_of
+from baft_mindspore._rollback import refuse_in_process_recovery
 from baft_mindspore._state.optimizers import check_optimizer
 from baft_mindspore._state.parameters import NamedParameter, Parameters, parameters_in
 from baft_mindspore._state.registry import StateRegistry
@@ -86,7 +87,8 @@ def attach(
         A `Checkpointer`. Use it as a context manager.
 
     Raises:
-        UsageError: An argument is invalid. The next six errors are subclasses of it.
+        UsageError: An argument is invalid, or `MS_ENABLE_TFT` enables in-process recovery. The next six errors are
+            subclasses of it.
         UnsupportedTensor: A parameter cannot be saved, for example because it has no data yet.
         StateTreeError: A value in `extra` cannot be serialized.
         RankError: `rank` or `world` conflicts with MindSpore's communication or the launcher.
@@ -103,6 +105,7 @@ def attach(
                 optimizer(gradients)
                 ckpt.step()
     """
+    refuse_in_process_recovery()
     if not isinstance(network, nn.Cell):
         raise UsageError(f"invalid network: expected a mindspore.nn.Cell, got {type(network).__name__}.")
     optimizers = list(optimizer) if isinstance(optimizer, (list, tuple)) else [optimizer]

@@ -15,6 +15,7 @@ from baft_client.adapter.auto_attach.training import Training, is_attached_by_sc
 from baft_mindspore._callback import BaftCallback, find_optimizers
 from baft_mindspore._checkpointer import Checkpointer
 from baft_mindspore._layout.group import any_rank, broadcast_bytes
+from baft_mindspore._rollback import refuse_in_process_recovery
 from baft_mindspore._state.hyperparameters import format_options
 from baft_mindspore._util.framework import disable_dataset_warmup
 from baft_mindspore._versions import check_versions
@@ -91,6 +92,7 @@ def build(model: Any, original: Callable[..., Any], /, *args: Any, **kwargs: Any
 
 def _check_supported(model: Any, callbacks: list[Any]) -> None:
     check_versions()
+    refuse_in_process_recovery()
     for name in (*_WRAPPED_METHODS, "_optimizer", "_train_network"):
         if not hasattr(model, name):
             raise UsageError(f"MindSpore {ms.__version__} is not supported: it has no Model.{name}.")

@@ -19,6 +19,7 @@ from baft_mindspore._gate import insert_gates, remove_gates
 from baft_mindspore._launch.native import install_if_enabled
 from baft_mindspore._layout.parallel import GRAPH_PARALLEL, parallel_of
 from baft_mindspore._model_checkpoints import find_additions
+from baft_mindspore._rollback import refuse_in_process_recovery
 from baft_mindspore._state import seeds
 from baft_mindspore._state.hyperparameters import parse_keep
 from baft_mindspore._util.framework import OPTIMIZERS, disable_dataset_warmup, has_device_queue, is_warmed_up
@@ -81,8 +82,10 @@ class BaftCallback(Callback):  # type: ignore[misc]
             settings: Settings to use instead of those from the environment and baftd.toml.
 
         Raises:
-            UsageError: `model` is not a `mindspore.train.Model`, or `keep` has an unknown name.
+            UsageError: `model` is not a `mindspore.train.Model`, `keep` has an unknown name, or `MS_ENABLE_TFT` enables
+                in-process recovery.
         """
+        refuse_in_process_recovery()  # not only in attach(): the recovery would hide an error inside Model.train
         super().__init__()
         self.job = job
         self.ckpt: Checkpointer | None = None

@@ -23,6 +23,7 @@ from baft_client.session import Session
 from baft_client.source import Outcome, Resumed, Source
 from baft_mindspore._callback_counters import CallbackCounters
 from baft_mindspore._launch.gate import LaunchGate, in_launch_callback
+from baft_mindspore._rollback import check_step_count
 from baft_mindspore._state import seeds
 from baft_mindspore._state.data import DataPosition
 from baft_mindspore._state.hyperparameters import Hyperparameters, parse_keep
@@ -112,6 +113,8 @@ class Checkpointer(LoopCheckpointer):
         self._launch_identities: list[tuple[int, ...]] = []
         """Identities of the stable sources when the step was launched."""
         self._count = 1
+        self._known_updates = 0
+        """The optimizers' step counters when they were last read."""
         self._initial_step = 0
         self.checkpoint_step: int | None = None
         """The step of the checkpoint that `resume()` found, or None if the job had none."""
@@ -210,6 +213,7 @@ class Checkpointer(LoopCheckpointer):
             self._hyperparameters = Hyperparameters(self._optimizers, self._parameters.named, parse_keep(keep))
             self._initial_step = initial_step
         step = super().resume(fresh=fresh, takeover=takeover, reshard=reshard, timeout=timeout)
+        self._known_updates = self._hooks.updates
         if step < initial_step:
             self.data.trained += initial_step - step
             self._step = step = initial_step
@@ -299,16 +303,30 @@ class Checkpointer(LoopCheckpointer):
             count: Number of steps completed. It is greater than 1 if one launch runs several steps (data sinking).
 
         Raises:
-            UsageError: `resume()` was not called.
+            UsageError: `resume()` was not called, or `count` is not a positive integer.
             BaftError: A snapshot failed and the job is `strict`.
         """
-        self._count = count
+        check_step_count(count)
+        self._count = int(count)
         super().step()
 
     def _wait_for_step(self) -> None:
         """Wait until the step's operations have finished, since the boundary reads their results."""
         wait_for_device()
         self._hooks.refresh()
+        self._check_counter_order()
+
+    def _check_counter_order(self) -> None:
+        """Warn if the optimizers were reset to an earlier update. Call it only while `updates` is exact."""
+        previous, self._known_updates = self._known_updates, self._hooks.updates
+        # With batches() or Model.train, the step is the position in the data, which does not go back.
+        if self._known_updates < previous and self._launches and not self.epoch_steps:
+            self._warn_once(
+                "rolled_back",
+                f"the optimizer's step counter went back from {previous} to {self._known_updates}, but checkpoints "
+                "and resume() keep counting the calls of step(). If the loop has also gone back to an earlier step, "
+                "keep its step number in `extra` and continue from that after resume()",
+            )
 
     def _pass(self, step: int) -> None:
         self._wait_for_step()
@@ -346,6 +364,7 @@ class Checkpointer(LoopCheckpointer):
         return self._hooks.counter_trusted and self._hooks.updates == self._updates_at_boundary
 
     def _collect(self) -> Sequence[Source]:
+        self._check_counter_order()  # on a device, the counters are read only for a snapshot
         self._registry.refresh()
         if self._compared is not self._parameters:
             self._compare_with_resume()

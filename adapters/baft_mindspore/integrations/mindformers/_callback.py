@@ -16,7 +16,7 @@ from baft_mindspore._checkpointer import Checkpointer
 from baft_mindspore._util.framework import disable_dataset_warmup
 from baft_mindspore.integrations.mindformers import _internals
 from baft_mindspore.integrations.mindformers._origin import Origin, resolve_origin
-from baft_mindspore.integrations.mindformers._validation import check_environment, check_training
+from baft_mindspore.integrations.mindformers._validation import check_training
 from baftd.errors import UsageError
 
 if TYPE_CHECKING:
@@ -78,7 +78,6 @@ class BaftCheckpoint(BaftCallback):
             profile=profile, fresh=fresh, takeover=takeover, reshard=reshard, keep=keep, strict=strict, audit=audit,
             settings=settings,
         )  # fmt: skip
-        check_environment()
         _internals.install_model_class(_ResumableModel)
         self._config: Any = None
         self._epochs = 0

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Sequence
 from typing import Any
 
@@ -10,20 +9,7 @@ from mindformers.core.callback.callback import ExpertMigrateCallback
 
 from baftd.errors import UsageError
 
-__all__ = ["check_environment", "check_training"]
-
-IN_PROCESS_RECOVERY = ("UCE:1", "ARF:1", "HCCE:1", "TRE:1", "TRE:2")
-"""Flags of MS_ENABLE_TFT with which MindSpore rolls training back inside the running process."""
-
-
-def check_environment() -> None:
-    """Raise UsageError if MindSpore's in-process recovery is enabled."""
-    if flags := [flag for flag in IN_PROCESS_RECOVERY if flag in os.environ.get("MS_ENABLE_TFT", "")]:
-        raise UsageError(
-            f"MS_ENABLE_TFT enables {', '.join(flags)}, which rolls training back without restarting the process. "
-            "BaftCheckpoint cannot follow such a rollback.",
-            hint="Remove these flags and restart the job after a failure.",
-        )
+__all__ = ["check_training"]
 
 
 def check_training(config: Any, callbacks: Sequence[Any]) -> None:
