@@ -74,7 +74,7 @@ from baftd.checkpoint.node.commands import (
     VerifySlot,
 )
 from baftd.checkpoint.node.durable import NodeDurableWrites
-from baftd.checkpoint.node.pool import SlotPool, slots_needed
+from baftd.checkpoint.node.pool import SlotPool, is_settling, slots_needed
 from baftd.checkpoint.node.replication import NodeReplication
 from baftd.checkpoint.node.slots import (
     DAEMON,
@@ -669,6 +669,10 @@ class NodeStateMachine:
         """Return True if the rank's trainer takes snapshots but has no slot to fill."""
         trainer = self._trainers.get(rank)
         return trainer is not None and self._wants_slots(trainer) and self._table(rank).filling(trainer.writer) is None
+
+    def is_settling(self, rank: int) -> bool:
+        """Return True if one of the rank's slots is about to be freed."""
+        return rank in self.tables and is_settling(self.tables[rank], self.history, self._view)
 
     def is_pending(self, command: BackSlot | ReleaseSlot) -> bool:
         """Return True unless the command's slot has been removed since."""

@@ -17,7 +17,7 @@ from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.node.commands import BackSlot, EffectsBuilder, FreeSlot, ReleaseSlot
 from baftd.checkpoint.node.slots import Backing, Disposition, DispositionReason, Slot, SlotTable, slot_record
 
-__all__ = ["MIN_SLOTS", "TICK_SECONDS", "SlotPool", "slots_needed"]
+__all__ = ["MIN_SLOTS", "TICK_SECONDS", "SlotPool", "is_settling", "slots_needed"]
 
 MIN_SLOTS = 2
 """The slots that a rank cannot do without: one for the newest committed snapshot and one to fill."""
@@ -78,6 +78,11 @@ def slots_needed(
     if missed or in_flight > 1:
         return held + MIN_SLOTS + 1
     return held + (MIN_SLOTS if in_flight else newest + replica_source + 1)
+
+
+def is_settling(table: SlotTable, history: History, view: JobView | None) -> bool:
+    """Return True if a slot is about to be freed: a snapshot awaits its commit, or an older one is still being read."""
+    return any(table.reason(slot, history, view) in _IN_FLIGHT or (slot.obsolete and slot.sending) for slot in table)
 
 
 def _is_replicated(slot: Slot, view: JobView | None) -> bool:

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from baftd.checkpoint.model.slot_state import SlotState
 from baftd.daemon.durable.allocation import allocate
 from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.job.waiters import SaveWaiters
 from baftd.daemon.runtime.clients import Client
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.errors import BaftError, NoRoom
@@ -30,6 +31,10 @@ SMALL_POOL_SHARE = 1 / 16
 """All slots of such a rank stay backed if they take at most this share of the available memory."""
 REPLICA_BUFFERS = 2
 """Slots' worth of memory per local rank that optional slots leave for the replicas of other nodes."""
+SETTLE_TIMEOUT = 5.0
+"""Seconds for which a layout that does not fit waits for a commit in progress to free a slot."""
+RECHECK_INTERVAL = 0.05
+"""Seconds between checks of that wait. A reader releases its slot without a coordinator event."""
 
 
 @dataclass(frozen=True)
@@ -51,6 +56,7 @@ class SlotProvisioner:
     def __init__(
         self,
         context: DaemonContext,
+        waiters: SaveWaiters,
         job: LocalJob,
         client: Client,
         message: Declare,
@@ -59,6 +65,7 @@ class SlotProvisioner:
     ) -> None:
         """Prepare for shards of `capacity` bytes. `check_active` raises if the trainer has exited or was fenced."""
         self._context = context
+        self._waiters = waiters
         self._job = job
         self._client = client
         self._message = message
@@ -68,26 +75,36 @@ class SlotProvisioner:
         self._check_active = check_active
         self._on_device = message.device is not None or bool(message.uncut)
         self._pinned = self._on_device or not message.sparse_slots
+        self._settle_deadline = context.loop.time() + SETTLE_TIMEOUT
 
     async def provision(self) -> RankSlots:
         """Reuse or create the slots. Register them with the state machine before the next `await`. Raises `NoRoom`."""
         return await allocate(self._context, self._job, self._try_provision)
 
     async def _try_provision(self) -> RankSlots:
+        try:
+            return await self._provision_once(shrink=False)
+        except NoRoom:
+            # The trainer seals its last snapshot just before it registers. That commit frees the slot before it.
+            while self._job.machine.is_settling(self._rank) and self._context.loop.time() < self._settle_deadline:
+                await self._waiters.wait_for_event(self._job, RECHECK_INTERVAL)
+            return await self._provision_once(shrink=True)
+
+    async def _provision_once(self, *, shrink: bool) -> RankSlots:
+        """Provide the preferred slots, or with `shrink` as many as fit in place of the old ones. Raises `NoRoom`."""
         job, rank, writer = self._job, self._rank, self._job.writer_of(self._client)
         async with self._context.allocation_lock:
             self._check_active()
             job.release_reservations()
             taken = job.held_by_others(writer, rank)
-            try:
-                slots = await self._create(self._reusable(taken | job.machine.undo_slots(rank)), exact=True)
-            except NoRoom:
-                self._check_active()
+            if shrink:
                 await self._shrink(self._reusable(taken))
-                try:
-                    slots = await self._create(self._reusable(taken | job.machine.undo_slots(rank)))
-                except NoRoom:
-                    slots = await self._create(self._reusable(taken), tight=True)
+            try:
+                slots = await self._create(self._reusable(taken | job.machine.undo_slots(rank)), exact=not shrink)
+            except NoRoom:
+                if not shrink:
+                    raise
+                slots = await self._create(self._reusable(taken), tight=True)
             try:
                 self._check_active()
             except BaftError:

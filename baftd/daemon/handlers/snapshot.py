@@ -173,7 +173,8 @@ class SnapshotHandler:
         layout = await workers.urgent(plan_layout)
         job.files.layouts[layout.tree_digest] = layout
         check_active = partial(self._check_active, job, client, message)
-        slots = await SlotProvisioner(self._context, job, client, message, layout.capacity, check_active).provision()
+        provisioner = SlotProvisioner(self._context, self._waiters, job, client, message, layout.capacity, check_active)
+        slots = await provisioner.provision()
         record = layout_record(
             client, token, layout, slots, message.stages, message.coordinates,
             held=sum(entry.nbytes for entry in held if entry.kind == "stable") if plan else 0,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import itertools
 import threading
@@ -13,6 +14,7 @@ import pytest
 
 from baft_client import ArrayCheckpointer, attach_arrays
 from baftd.cli.main import main
+from baftd.daemon.job.outbox import CoordinatorOutbox
 from baftd.daemon.service import ServiceHooks
 from baftd.errors import NoRoom
 from baftd.memory.arena import ArenaRoot
@@ -188,6 +190,34 @@ def test_new_layout_gets_the_memory_of_a_slot_that_is_being_backed(
         with contextlib.closing(ckpt):
             rank = Trainer(ckpt, weights)
             wait_until(lambda: rank.train(8) or (entered.is_set() and ckpt.counters.sealed), "a stall", timeout=60)
+            extra["padding"] = bytes(4 * MIB)
+            wait_until(lambda: rank.train() or "small_state_grew" in caplog.text, "the layout changes", timeout=60)
+            assert "no_room" not in caplog.text
+            assert ckpt.counters.declares == 2
+
+
+def test_new_layout_gets_the_memory_that_a_commit_in_progress_frees(
+    run_dirs: RunDirs, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The trainer seals its last snapshot just before it registers, so both old slots are still needed then."""
+    send_next, delayed = CoordinatorOutbox._send_next, threading.Event()
+
+    async def slow_send(outbox: CoordinatorOutbox) -> None:
+        if delayed.is_set():
+            await asyncio.sleep(0.3)
+        await send_next(outbox)
+
+    monkeypatch.setattr(CoordinatorOutbox, "_send_next", slow_send)
+    weights, extra = np.zeros(STATE, dtype=np.uint8), {"padding": b""}
+    settings = run_dirs.settings(memory_limit="120 MiB", interval="1 steps", slots=2)
+    with own_daemon(settings, ServiceHooks()):
+        ckpt = attach_arrays("job", {"w": weights}, extra=lambda: extra, settings=settings, strict=False)
+        with contextlib.closing(ckpt):
+            rank = Trainer(ckpt, weights)
+            wait_until(lambda: rank.train() or ckpt.counters.sealed >= 3, "both slots have been used", timeout=60)
+            delayed.set()
+            sealed = ckpt.counters.sealed
+            wait_until(lambda: rank.train() or ckpt.counters.sealed > sealed, "a snapshot is sealed", timeout=60)
             extra["padding"] = bytes(4 * MIB)
             wait_until(lambda: rank.train() or "small_state_grew" in caplog.text, "the layout changes", timeout=60)
             assert "no_room" not in caplog.text
