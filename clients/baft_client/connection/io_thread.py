@@ -60,7 +60,9 @@ __all__ = ["ConnectionHandler", "IoThread", "LinkState", "close_inherited_socket
 PING_INTERVAL = 1.0
 """Seconds between heartbeats."""
 SILENCE_TIMEOUT = 5.0
-"""Seconds without a message from the daemon after which the thread reconnects."""
+"""Seconds of listening without a message from the daemon after which the thread reconnects."""
+REQUEST_POLL = 0.5
+"""Seconds between two checks of a pending request."""
 MIN_BACKOFF = 0.05
 MAX_BACKOFF = 2.0
 """Bounds of the reconnect delay in seconds. The delay doubles after each attempt, with jitter."""
@@ -118,6 +120,29 @@ class ConnectionHandler(ABC):
 
     def on_pong(self, pong: Pong) -> None:  # noqa: B027 - optional
         """Handle the reply to a heartbeat."""
+
+
+class _Silence:
+    """Measures how long a thread has listened in vain.
+
+    The thread calls `elapsed` at least every `period` seconds. A longer gap means that it could not run: another thread
+    held the GIL, as a graph compiler does, or the process was stopped. That time is not held against the daemon.
+    """
+
+    def __init__(self, clock: Callable[[], float], period: float) -> None:
+        self._clock = clock
+        self._period = period
+        self.reset()
+
+    def reset(self) -> None:
+        """Start again from zero."""
+        self._seconds, self._checked_at = 0.0, self._clock()
+
+    def elapsed(self) -> float:
+        """Return the seconds of listening since the last `reset`."""
+        before, self._checked_at = self._checked_at, self._clock()
+        self._seconds += min(self._checked_at - before, self._period)
+        return self._seconds
 
 
 class _Request:
@@ -202,7 +227,7 @@ class IoThread:
         self._socket: zmq.Socket[bytes] | None = None
         self._monitor: zmq.Socket[bytes] | None = None
         self._poller = zmq.Poller()
-        self._received_at = 0.0
+        self._unanswered = _Silence(clock, ping_every)
         self._pinged_at = 0.0
         self._retry_at = 0.0
         self._backoff = MIN_BACKOFF
@@ -262,12 +287,13 @@ class IoThread:
         self._inbox.append(request)
         self._urgent = True
         self._wake()
-        heard, deadline = 0, self._clock() + timeout
-        while not request.done.wait(min(0.5, max(0.0, deadline - self._clock()))):
+        heard, silence = 0, _Silence(self._clock, REQUEST_POLL)
+        while not request.done.wait(min(REQUEST_POLL, max(0.0, timeout - silence.elapsed()))):
             if request.heard != heard:
-                heard, deadline = request.heard, self._clock() + timeout
+                heard = request.heard
+                silence.reset()
             gone = self.state is LinkState.CLOSED or (self.state is LinkState.AWAY and not patient)
-            if self._clock() >= deadline or gone:
+            if silence.elapsed() >= timeout or gone:
                 within = "" if gone else f" within {timeout:g} s"
                 request.error = self.unreachable(f"no answer to {_kind(message)}{within}")
                 request.done.set()  # the I/O thread discards it later
@@ -383,10 +409,7 @@ class IoThread:
         self._heartbeat()
 
     def _poll_ms(self) -> int:
-        if self._socket is None:
-            due = self._retry_at
-        else:
-            due = min(self._pinged_at + self._ping_every, self._received_at + self._silence)
+        due = self._retry_at if self._socket is None else self._pinged_at + self._ping_every
         if self._flush_at:
             due = min(due, self._flush_at)
         return max(0, min(1000, int((due - self._clock()) * 1000) + 1))
@@ -463,7 +486,8 @@ class IoThread:
         self._socket = link
         self._poller.register(link, zmq.POLLIN)
         self._poller.register(self._monitor, zmq.POLLIN)
-        self._received_at = self._pinged_at = self._clock()
+        self._pinged_at = self._clock()
+        self._unanswered.reset()
         self.state = LinkState.GREETING
         self.last_error = "it does not answer"
         hello = self._handler.make_hello()
@@ -509,7 +533,7 @@ class IoThread:
                 frames = self._socket.recv_multipart(zmq.NOBLOCK)
             except zmq.Again:
                 return
-            self._received_at = self._clock()
+            self._unanswered.reset()
             try:
                 reply = self._handler.localize(codec.decode_reply(frames))
             except (ProtocolError, UsageError) as error:
@@ -576,7 +600,7 @@ class IoThread:
         if self._socket is None:
             return
         now = self._clock()
-        if now - self._received_at >= self._silence:
+        if self._unanswered.elapsed() >= self._silence:
             self._disconnect(f"no response for {self._silence:g} s")
         elif now - self._pinged_at >= self._ping_every:
             self._pinged_at = now

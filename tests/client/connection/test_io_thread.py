@@ -24,6 +24,7 @@ from baftd.wire.messages import (
     Finish,
     Hello,
     Message,
+    Ping,
     Pong,
     Progress,
     Reply,
@@ -192,6 +193,37 @@ def test_a_daemon_that_accepts_and_says_nothing_is_named_as_such(path: Path, lin
         wait_for(lambda: link.state is LinkState.GREETING)
         assert not link.wait_connected(0.3)
         assert "(it does not answer)" in str(link.unreachable("no answer"))
+
+
+def test_time_in_which_the_process_cannot_run_is_not_an_outage(
+    path: Path, peer: Peer, listener: Listener, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """To the I/O thread and to a waiting request, a call that holds the GIL is a jump of the clock."""
+    jumped = threading.Event()
+    pings: list[Ping] = []
+
+    def make_ping() -> Ping:
+        pings.append(Ping())
+        return pings[-1]
+
+    def answer(message: Message) -> list[Message]:
+        if not isinstance(message, Save):
+            return []
+        pings.clear()
+        jumped.set()
+        wait_for(lambda: len(pings) >= 15 or len(listener.told) > 1)  # both threads wake up without an answer
+        return [Ack(id=message.id)]
+
+    monkeypatch.setattr(listener, "make_ping", make_ping)
+    peer.answer = answer
+    peer.start()
+    link = IoThread(path, listener, clock=lambda: time.monotonic() + 600 * jumped.is_set(), ping_every=0.05, silence=30)
+    link.start()
+    try:
+        assert isinstance(link.request(save(), 30), Ack)
+        assert listener.told == ["welcome"]
+    finally:
+        link.close()
 
 
 def test_a_dead_socket_is_tried_again(peer: Peer, path: Path, link: IoThread) -> None:
