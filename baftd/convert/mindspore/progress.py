@@ -17,7 +17,7 @@ from baftd.limits import LARGEST
 if TYPE_CHECKING:
     from baftd.convert.mindspore.importer import OpenCheckpoint
 
-__all__ = ["TrainingProgress", "read_progress"]
+__all__ = ["TrainingProgress", "common_counters", "read_progress"]
 
 _COUNTERS = ("global_step", "state_step", "step_t", "step_num", "epoch_num")
 _FILE_NAME = re.compile(r".*-([1-9][0-9]{0,8})_([1-9][0-9]{0,8})(?:_breakpoint)?")
@@ -43,7 +43,7 @@ def read_progress(files: Sequence[OpenCheckpoint], step: int | None) -> Training
         FormatError: The ranks disagree.
         UsageError: The files record no usable step and `step` is None.
     """
-    counters = _common_counters(files)
+    counters = common_counters(files)
     named = _common_file_position(files)
     updates, batches = counters.get("global_step"), counters.get("step_num")
     if updates is not None and not 0 <= updates <= LARGEST:
@@ -73,8 +73,8 @@ def read_progress(files: Sequence[OpenCheckpoint], step: int | None) -> Training
     return TrainingProgress(step, step if updates is None else updates, note, deferred)
 
 
-def _common_counters(files: Sequence[OpenCheckpoint]) -> dict[str, int]:
-    """Return the step counters by name. With `remove_redundancy`, only some ranks have them."""
+def common_counters(files: Sequence[OpenCheckpoint]) -> dict[str, int]:
+    """Return the step counters by name, or raise `FormatError` if they differ. Ranks may lack redundant ones."""
     first: dict[str, tuple[int, OpenCheckpoint]] = {}
     for file in files:
         for name in file.parameters:

@@ -11,7 +11,7 @@ from baftd.convert.importer import ImportPlan
 from baftd.convert.mindspore.importer import OpenCheckpoint, build_shards, opened_checkpoints
 from baftd.convert.mindspore.iteration import open_iteration
 from baftd.convert.mindspore.progress import read_progress
-from baftd.convert.mindspore.steps import SavedStep, default_strategy, list_steps
+from baftd.convert.mindspore.steps import SavedStep, default_strategy, list_steps, read_updates
 from baftd.convert.mindspore.strategy_files import StrategyFiles, find_strategy
 from baftd.errors import FormatError, UsageError, VerificationFailed
 from baftd.formats.mindformers import is_never_saved
@@ -82,13 +82,21 @@ def open_source(
                 skipped.append(f"Skipped {saved.label}: {error.message}")
                 continue
             selection = [f"Selected {saved.label}, the newest complete step."] if len(steps) > 1 else []
-            notes = [*selection, *_shortened(skipped), *filter(None, [saved.note]), *source.notes]
+            notes = [*selection, *_shortened(skipped), *_further_runs(saved), *source.notes]
             yield replace(source, notes=notes)
             return
     raise FormatError(
         " ".join([f"{location} has no complete step.", *_shortened(skipped)]),
         hint="To see why a step cannot be imported, or to import an unconfirmed one, select it with --name.",
     )
+
+
+def _further_runs(saved: SavedStep) -> list[str]:
+    """Return a note if an earlier run got further. File names cannot tell, since they start over in each run."""
+    furthest = max(saved.earlier_runs, key=read_updates, default=None)
+    if furthest is None or read_updates(furthest) <= read_updates(saved.label):
+        return []
+    return [f"{furthest} has a higher step, but belongs to an earlier run."]
 
 
 def _shortened(skipped: list[str]) -> list[str]:
@@ -130,11 +138,13 @@ def _check_truncation(files: Sequence[OpenCheckpoint], previous: Sequence[Path])
             continue
         try:
             with opened_checkpoints([path]) as (older,):
-                missing = older.parameters.keys() - file.parameters.keys()
+                expected = list(older.parameters)
         except FormatError:
             continue  # a damaged older file says nothing about this one
-        if missing:
-            raise FormatError(f"{file.path} is truncated: it has no parameter {min(missing)!r}, but {path.name} does.")
+        present = list(file.parameters)
+        if len(present) < len(expected) and present == expected[: len(present)]:
+            missing = expected[len(present)]
+            raise FormatError(f"{file.path} is truncated: it has no parameter {missing!r}, but {path.name} does.")
 
 
 def _open_iteration(

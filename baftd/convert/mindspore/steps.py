@@ -4,26 +4,23 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from fnmatch import fnmatchcase
+from functools import cache
 from pathlib import Path
-from typing import NamedTuple
 
-from baftd.convert.mindspore.importer import find_checkpoints, list_checkpoints
+from baftd.convert.mindspore.file_names import FileName, index_files
+from baftd.convert.mindspore.importer import find_checkpoints, list_checkpoints, opened_checkpoints
 from baftd.convert.mindspore.iteration import has_optimizer_files
+from baftd.convert.mindspore.progress import common_counters
 from baftd.convert.mindspore.strategy_files import read_file
 from baftd.errors import FormatError, UsageError
 from baftd.formats.mindformers import parse_common, parse_last_file
 
-__all__ = ["SavedStep", "default_strategy", "list_steps"]
+__all__ = ["SavedStep", "default_strategy", "list_steps", "read_updates"]
 
 _ITERATION = re.compile(r"iteration_([0-9]{8,18})")
 _TRACKER = "latest_checkpointed_iteration.txt"
-_FILE_NAME = re.compile(
-    r"(?P<prefix>.*?)(?:_rank_[0-9]+(?:_(?P<run>[0-9]{1,9}))?)?"
-    r"-(?P<epoch>[0-9]{1,9})_(?P<batch>[0-9]{1,9})(?P<ending>(?:_breakpoint)?\.[a-z]+)"
-)
-"""A `ModelCheckpoint` file. MindFormers adds the rank to the prefix, and each rerun adds a number."""
 
 
 @dataclass(frozen=True)
@@ -33,26 +30,16 @@ class SavedStep:
     Attributes:
         label: The directory or a file of the step, for messages.
         files: The file of each rank. Empty for an `iteration_*` directory.
-        previous: The files of the preceding step of the same run, against which truncation is detected.
+        previous: The files of the preceding step, against which truncation is detected.
         problem: Why the step must be skipped, if that is known without opening its files.
-        note: A remark to print if this step is imported.
+        earlier_runs: A file of the last complete step of each earlier run.
     """
 
     label: Path
     files: Sequence[Path] = ()
     previous: Sequence[Path] = ()
     problem: str = ""
-    note: str = ""
-
-
-class _FileName(NamedTuple):
-    """The parts of a file name that all ranks share. Newer steps compare greater."""
-
-    prefix: str
-    run: int
-    epoch: int
-    batch: int
-    ending: str
+    earlier_runs: Sequence[Path] = ()
 
 
 def list_steps(location: Path, pattern: str) -> list[SavedStep]:
@@ -138,56 +125,93 @@ def _is_abnormal(directory: Path) -> bool:
 def _file_steps(location: Path, pattern: str) -> list[SavedStep]:
     """Group the ranks' files into steps by their names."""
     found = list_checkpoints(location, pattern)
-    named = _parse_names(found) if any(len(paths) > 1 for paths in found.values()) else None
-    if named is None:
+    ranks = _index(found) if any(len(paths) > 1 for paths in found.values()) else None
+    if ranks is None:
         files = find_checkpoints(location, pattern)
         return [SavedStep(files[0], files)]
+    ranks = _align_last_run(ranks)
     steps = []
-    previous: dict[tuple[int, str], list[Path]] = {}
-    furthest: tuple[tuple[int, int], Path] | None = None
-    for name in sorted({name for files in named.values() for name in files}):
-        files = [by_name[name] for by_name in named.values() if name in by_name]
-        missing = [folder.name for folder, by_name in named.items() if name not in by_name]
+    previous: dict[str, list[Path]] = {}
+    earlier: dict[int, Path] = {}
+    for name in _oldest_first(ranks):
+        files = [by_name[name] for by_name in ranks if name in by_name]
+        missing = [folder.name for folder, by_name in zip(found, ranks, strict=True) if name not in by_name]
         if missing:
             more = f" and {len(missing) - 1} more" if len(missing) > 1 else ""
             steps.append(SavedStep(files[0], problem=f"its file is missing in {missing[0]}{more}."))
             continue
-        step = SavedStep(files[0], files, previous.get((name.run, name.ending), ()))
-        if furthest is not None and furthest[0] > (name.epoch, name.batch):
-            step = replace(step, note=f"{furthest[1]} has a higher step, but belongs to an earlier run.")
-        else:
-            furthest = (name.epoch, name.batch), files[0]
-        steps.append(step)
-        previous[name.run, name.ending] = files
+        ends = [path for run, path in earlier.items() if run != name.run]
+        steps.append(SavedStep(files[0], files, previous.get(name.ending, ()), earlier_runs=ends))
+        previous[name.ending], earlier[name.run] = files, files[0]
     return steps[::-1]
 
 
-def _parse_names(found: Mapping[Path, Sequence[Path]]) -> dict[Path, dict[_FileName, Path]] | None:
-    """Index each rank's files by parsed name, or return None if the names do not define an order.
+def _index(found: Mapping[Path, Sequence[Path]]) -> list[dict[FileName, Path]] | None:
+    """Index each rank's files by name. Of several prefixes, keep the one that `meta.json` of MindFormers names."""
+    ranks = list(found.values())
+    indexed, meta = index_files(ranks), next(iter(found)) / "meta.json"
+    if indexed is None and meta.is_file():
+        return index_files(ranks, like=parse_last_file(read_file(meta), str(meta)))
+    return indexed
 
-    If the files have several prefixes, keep the one that MindFormers wrote last according to `meta.json`.
+
+def _align_last_run(ranks: list[dict[FileName, Path]]) -> list[dict[FileName, Path]]:
+    """Give the last run the same number on all ranks.
+
+    Each rank numbers a run by the files that it finds, so one that saved nothing in some run stays a number behind.
     """
-    named: dict[Path, dict[_FileName, Path]] = {folder: {} for folder in found}
-    for folder, paths in found.items():
-        for path in paths:
-            name = _parse_name(path.name)
-            if name is None or named[folder].setdefault(name, path) != path:
-                return None
-    prefixes = {name.prefix for files in named.values() for name in files}
-    if len(prefixes) == 1:
-        return named
-    meta = next(iter(found)) / "meta.json"
-    last = _parse_name(parse_last_file(read_file(meta), str(meta))) if meta.is_file() else None
-    if last is None or last.prefix not in prefixes:
-        return None
-    return {
-        folder: {name: path for name, path in files.items() if name.prefix == last.prefix}
-        for folder, files in named.items()
-    }
+    last = [max((name.run for name in files if not name.is_breakpoint), default=0) for files in ranks]
+    if min(last) == max(last):
+        return ranks
+    saves = [
+        {
+            name._replace(run=max(last)): path
+            for name, path in files.items()
+            if name.run == run and not name.is_breakpoint
+        }
+        for files, run in zip(ranks, last, strict=True)
+    ]
+    newest = max(set(saves[0]).intersection(*saves), default=None)
+    # Within one run, no rank is more than one save ahead.
+    if newest is None or any(sum(name > newest for name in files) > 1 for files in saves):
+        return ranks
+    if _is_one_step(ranks, newest._replace(run=min(last))) or not _is_one_step(saves, newest):
+        return ranks  # the last run ended during its first save
+    return [
+        {name: path for name, path in files.items() if path not in moved.values()} | moved
+        for files, moved in zip(ranks, saves, strict=True)
+    ]
 
 
-def _parse_name(name: str) -> _FileName | None:
-    match = _FILE_NAME.fullmatch(name)
-    if match is None:
+def _is_one_step(ranks: Sequence[Mapping[FileName, Path]], name: FileName) -> bool:
+    return all(name in files for files in ranks) and _read_counters([files[name] for files in ranks]) is not None
+
+
+def _oldest_first(ranks: Sequence[Mapping[FileName, Path]]) -> list[FileName]:
+    """Order the steps. After a restart, only its update count places a `_breakpoint` file among the others."""
+    paths = {name: path for files in ranks for name, path in files.items()}
+    names = sorted(paths)
+    if not any(name.run for name in names):
+        return names
+    ordered = [name for name in names if not name.is_breakpoint]
+    count = cache(lambda name: read_updates(paths[name]))
+    for name in (name for name in names if name.is_breakpoint):
+        at = len(ordered)
+        while at and (count(ordered[at - 1]), ordered[at - 1]) > (count(name), name):
+            at -= 1
+        ordered.insert(at, name)
+    return ordered
+
+
+def read_updates(path: Path) -> int:
+    """Return the `global_step` in a file, or 0 if it has none or is damaged."""
+    return (_read_counters([path]) or {}).get("global_step", 0)
+
+
+def _read_counters(paths: Sequence[Path]) -> dict[str, int] | None:
+    """Return the step counters, or None if the files disagree or one is damaged. Opening the step reports that."""
+    try:
+        with opened_checkpoints(paths) as files:
+            return common_counters(files)
+    except FormatError:
         return None
-    return _FileName(match["prefix"], int(match["run"] or 0), int(match["epoch"]), int(match["batch"]), match["ending"])
