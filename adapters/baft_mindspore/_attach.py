@@ -24,6 +24,7 @@ from baft_mindspore._layout.layout import RankLayout, is_local, rank_layout
 from baft_mindspore._layout.parallel import GRAPH_PARALLEL, parallel_of
 from baft_mindspore._layout.schedule import profiled_idle_fraction, schedule_of
 from baft_mindspore._rollback import refuse_in_process_recovery
+from baft_mindspore._state.generators import wrap_generator
 from baft_mindspore._state.optimizers import check_optimizer
 from baft_mindspore._state.parameters import NamedParameter, Parameters, parameters_in
 from baft_mindspore._state.registry import StateRegistry
@@ -65,9 +66,9 @@ def attach(
         network: A cell that contains all parameters of this rank.
         optimizer: An optimizer, a cell that wraps one, or a list of these.
         job: Name of the job. A restart with the same name resumes from the job's checkpoints.
-        extra: Other state to save, by name: loss scalers (`amp.DynamicLossScaler`), LR schedulers, other cells, objects
-            with `state_dict()` and `load_state_dict()`, dicts of plain data, and parameters that belong to no cell,
-            such as accumulated gradients (one parameter, or a tuple, list or dict of them).
+        extra: Other state to save, by name: loss scalers (`amp.DynamicLossScaler`), LR schedulers, other cells, random
+            generators, objects with `state_dict()` and `load_state_dict()`, dicts of plain data, and parameters that
+            belong to no cell, such as accumulated gradients (one parameter, or a tuple, list or dict of them).
         stable: `fnmatch` patterns for parameters that no optimizer updates and that never change, such as frozen
             weights. These are copied in the background instead of while `step()` blocks.
         strategy: This rank's strategy file, the merged file, or one file per stage or rank. It is needed only if the
@@ -113,7 +114,7 @@ def attach(
         check_optimizer(one)
     given = dict(extra or {})
     others = {name: value for name, value in given.items() if parameters_in(value, name) or _is_walked(value)}
-    by_value = {name: value for name, value in given.items() if name not in others}
+    by_value = {name: wrap_generator(value) for name, value in given.items() if name not in others}
     extras = ExtraState(by_value, to_tree=to_tree, from_tree=from_tree)
     graph = ms.get_context("mode") == ms.GRAPH_MODE
     device = open_device(str(ms.get_context("device_target")), graph=graph, index=int(ms.get_context("device_id")))

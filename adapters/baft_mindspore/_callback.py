@@ -255,6 +255,7 @@ class BaftCallback(Callback):  # type: ignore[misc]
             saved = [one.parameter for one in ckpt._registry.found]
             for note in find_additions(params.list_callback, saved, self._extra):
                 self._log.warning(NOT_SAVED, note=note)
+            ckpt._saved_elsewhere(lambda: [params.train_dataset])
             if self._restore(ckpt, params.list_callback):
                 self._undo_begin_hooks = ckpt.remember()
             if seeds.fix_data_seed(ckpt.incarnation):

@@ -6,7 +6,9 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from functools import partial
 from threading import get_ident
 from typing import Any
+from weakref import WeakSet, ref
 
+from baft_client.adapter._unsaved.search import SavedObjects, UnsavedStateSearch
 from baft_client.adapter.epoch_loop import EpochLoopChecks
 from baft_client.adapter.extra import ExtraState
 from baft_client.adapter.loading import (
@@ -29,6 +31,7 @@ from baft_mindspore._state.data import DataPosition
 from baft_mindspore._state.hyperparameters import Hyperparameters, parse_keep
 from baft_mindspore._state.parameters import Parameters
 from baft_mindspore._state.registry import StateRegistry
+from baft_mindspore._state.unsaved import MindSporeObjects
 from baft_mindspore._state.updates import OptimizerUpdates
 from baft_mindspore._util.framework import wait_for_device
 from baftd.checkpoint.serialization.shard import TensorEntry
@@ -40,6 +43,8 @@ FORMAT = 1
 """Version of the auxiliary state that this adapter writes."""
 _PER_ITEM = ("extra", "callbacks")
 """Parts of the auxiliary state that are resharded item by item, so that one rank-specific item does not drop all."""
+_ATTACHED: WeakSet[Checkpointer] = WeakSet()
+"""The open checkpointers of this process. What one of them saves is not unsaved state for another."""
 
 
 class Checkpointer(LoopCheckpointer):
@@ -129,6 +134,10 @@ class Checkpointer(LoopCheckpointer):
         )
         self.callbacks = CallbackCounters()
         """Counters of MindSpore's own callbacks. Saved with each snapshot and restored by `resume()`."""
+        self._indirectly_saved: list[Callable[[], Iterable[object]]] = []
+        self._dataset: Callable[[], object] = lambda: None
+        self._search = UnsavedStateSearch(MindSporeObjects(parameters, self._saved_objects), self._log)
+        _ATTACHED.add(self)
         self._launch_gate = None if launch_gate is None else launch_gate(self.gate())
         self._hook_name = "hook" if hooks else "custom_op" if launch_gate is None else "launch_callback"
         self._gate_name = self._hook_name
@@ -231,9 +240,23 @@ class Checkpointer(LoopCheckpointer):
                 each step is one batch. By default this is inferred from the first two steps.
         """
         seeds.fix_data_seed(self.incarnation)
+        self._dataset = ref(dataset)
         batches = self.data.batches(dataset, epochs, prefetch)
         finished = not self._since_resume and self.data.is_past(dataset, epochs)
         yield from self._epoch_checks.watch(batches, epochs, already_trained=finished)
+
+    def _saved_elsewhere(self, objects: Callable[[], Iterable[object]]) -> None:
+        """Exempt objects that a callback saves or replays, and what they hold, from the unsaved-state search."""
+        self._indirectly_saved.append(objects)
+
+    def _saved_objects(self) -> SavedObjects:
+        """Return what this process saves besides the objects in this job's registry."""
+        saved = SavedObjects()
+        for job in _ATTACHED:
+            saved.direct += job._registry.saved_objects() if job is not self else []
+            saved.holders += [job._extra, job._dataset(), *(one for read in job._indirectly_saved for one in read())]
+            saved.data += job._extra.dicts
+        return saved
 
     def _after_save(self) -> None:
         self._epoch_checks.record_save()
@@ -335,6 +358,9 @@ class Checkpointer(LoopCheckpointer):
                 self._log.warning(event, note=note)
         self.data.step(self._count)
         step += self._count - 1
+        problem = self._search.on_step(self._since_resume + 1, step)
+        if problem is not None and self._session.strict:
+            self._pending = problem
         self._hooks.check_counter(self._updates_at_boundary)
         if self._hooks.fired_twice:
             self._session.clock_windows.distrust("an optimizer started two updates in one step")
@@ -418,6 +444,7 @@ class Checkpointer(LoopCheckpointer):
         }
 
     def _detach(self) -> None:
+        _ATTACHED.discard(self)
         self._hooks.remove()
         if self._launch_gate is not None:
             self._launch_gate.close()

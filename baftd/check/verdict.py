@@ -15,7 +15,7 @@ from baftd.display import join_limited
 
 __all__ = ["Cause", "Verdict", "format_names", "format_warning", "judge", "needs_control_run"]
 
-_UNSAVED_EVENTS = ("unsaved_state", "scheduler_not_saved")
+_UNSAVED_EVENTS = ("unsaved_state", "scheduler_not_saved", "optimizer_not_saved")
 """Warnings about state that training has been seen to change."""
 _UNFENCED_EVENT = "unfenced_update"
 """The check seals snapshots at once. This warning says that they would otherwise have been dropped."""

@@ -1,17 +1,15 @@
-"""Find the optimizers inside wrappers, and the training objects that a script forgot to attach."""
+"""Find the optimizers inside wrappers."""
 
 from __future__ import annotations
 
-import gc
-from collections.abc import Collection, Iterator, Sequence
 from typing import Any
 
 from mindspore import nn
 
-from baft_mindspore._util.framework import OPTIMIZERS, SCHEDULERS
+from baft_mindspore._util.framework import OPTIMIZERS
 from baftd.errors import UsageError
 
-__all__ = ["check_optimizer", "find_unsaved", "unwrap"]
+__all__ = ["check_optimizer", "unwrap"]
 
 
 def unwrap(optimizer: Any) -> list[Any]:
@@ -39,36 +37,3 @@ def check_optimizer(optimizer: Any) -> None:
     raise UsageError(
         f"invalid optimizer: expected a mindspore.nn.Optimizer, got {type(optimizer).__name__}.", hint=hint
     )
-
-
-def find_unsaved(network: Any, optimizers: Sequence[Any], saved: Collection[int]) -> Iterator[tuple[str, str]]:
-    """Yield a log event and a message for each scheduler or optimizer that drives this job but is not saved.
-
-    Neither is reachable from what it drives, so this scans the heap. `saved` holds the ids of the saved objects.
-    """
-    attached = [inner for optimizer in optimizers for inner in unwrap(optimizer)]
-    scheduled = {id(one) for one in attached if hasattr(one, "param_groups")}
-    unclaimed = set(map(id, network.trainable_params())) - {id(weight) for one in attached for weight in one.parameters}
-    if not scheduled and not unclaimed:
-        return
-    kinds = (*SCHEDULERS, *OPTIMIZERS)
-    for one in gc.get_objects():
-        if not issubclass(type(one), kinds) or id(one) in saved:
-            continue
-        name = type(one).__name__
-        if isinstance(one, SCHEDULERS) and id(getattr(one, "optimizer", None)) in scheduled:
-            yield (
-                "scheduler_not_saved",
-                (
-                    f"{name} sets the learning rate but is not saved, so a restart would begin its schedule again. "
-                    "Pass it to attach(extra={'scheduler': scheduler})"
-                ),
-            )
-        elif unclaimed.intersection(map(id, getattr(one, "parameters", ()))):
-            yield (
-                "optimizer_not_saved",
-                (
-                    f"{name} updates parameters of the network but is not saved, so a restart would lose its state. "
-                    "Pass it to attach(extra={'optimizer': optimizer}), or, in a new job, pass all optimizers in a list"
-                ),
-            )

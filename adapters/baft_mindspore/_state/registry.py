@@ -7,7 +7,6 @@ from typing import Any
 
 from mindspore import Tensor, nn
 
-from baft_mindspore._state.optimizers import find_unsaved
 from baft_mindspore._state.parameters import NamedParameter, Parameters, find_parameters, parameters_in
 from baft_mindspore._state.walk import StateWalk
 from baft_mindspore._util.values import from_tree, to_tree
@@ -64,10 +63,14 @@ class StateRegistry:
             self._rebuild(self._walk)
             self.parameters.refresh()
 
+    def saved_objects(self) -> list[Any]:
+        """Return the cells, schedulers, tensors and values of `extra` that the next snapshot will hold."""
+        walk = StateWalk(self._roots) if self._walk.changed() else self._walk
+        tensors = [one.parameter for one in self.found]
+        return [*walk.cells.values(), *walk.schedulers, *self._extra.values(), *walk.parameters.values(), *tensors]
+
     def find_misuse(self) -> Iterator[tuple[str, str]]:
         """Yield a log event and a message for each thing that a restart would not restore."""
-        saved = {*self._walk.visited, *map(id, self._by_value.values())}
-        yield from find_unsaved(self._network, self._optimizers, saved)
         dicts = {f"extra.{name}": value for name, value in self._by_value.items() if isinstance(value, dict)}
         for path in StateWalk(dicts).parameters:
             yield (

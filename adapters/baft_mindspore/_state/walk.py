@@ -17,7 +17,7 @@ from mindspore import Parameter, nn
 from baft_mindspore._gate import GatedOptimizer
 from baft_mindspore._util.framework import SCHEDULERS
 
-__all__ = ["StateWalk"]
+__all__ = ["StateWalk", "cell_internals"]
 
 _CONTAINERS = (list, tuple, dict)
 _VISITED = (Parameter, nn.Cell, *SCHEDULERS, *_CONTAINERS)
@@ -29,6 +29,7 @@ class StateWalk:
     def __init__(self, roots: Mapping[str, Any]) -> None:
         self.parameters: dict[str, Any] = {}
         self.cells: dict[str, Any] = {}
+        self.schedulers: list[Any] = []
         self.visited: dict[int, bool] = {}
         """For the id of each visited object, whether it can hold state."""
         self._containers: list[Collection[Any]] = []
@@ -87,11 +88,14 @@ class StateWalk:
                 self._containers.append(registered.values())
                 for name, member in registered.items():
                     self._visit(f"{path}.{name}", member)
-        for name in sorted(namespace.keys() - _cell_internals()):
+        else:
+            self.schedulers.append(value)
+        for name in sorted(namespace.keys() - cell_internals()):
             if namespace[name] is None or self._visit(f"{path}.{name}", namespace[name]):
                 self._attributes.append((namespace, name))
 
 
 @cache
-def _cell_internals() -> frozenset[str]:
+def cell_internals() -> frozenset[str]:
+    """Return the names of the attributes that every cell has."""
     return frozenset(vars(nn.Cell()))

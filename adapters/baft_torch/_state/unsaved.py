@@ -2,19 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import islice
 from math import prod
-from typing import Any
+from typing import Any, ClassVar
 
-import numpy as np
 import torch
 from torch import nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from torch.utils.data import Dataset, IterableDataset
 
-from baft_client.adapter._unsaved.fingerprint import SAMPLE_SIZE, Fingerprint, Sample, changed_values
+from baft_client.adapter._unsaved.fingerprint import (
+    SAMPLE_SIZE,
+    Fingerprint,
+    Sample,
+    changed_values,
+    is_interpolation,
+    spread,
+)
 from baft_client.adapter._unsaved.graph import MAX_ITEMS, Edge, Member, Node, ObjectGraph, class_attribute
 from baft_client.adapter._unsaved.search import (
     ADD_TO_EXTRA,
@@ -31,14 +37,14 @@ __all__ = ["TorchObjects"]
 
 _MODULE_INTERNALS = frozenset(vars(nn.Module()))
 _OPTIMIZER_INTERNALS = frozenset({"state", "param_groups", "defaults"})
-_MAX_TENSORS = 256
-"""Number of tensors that are sampled in a module or an optimizer."""
 
 _attributes = ObjectGraph.attributes
 
 
 class TorchObjects(Framework):
     """Modules, optimizers, schedulers, generators and copies of the weights."""
+
+    message_fields: ClassVar[Mapping[str, str]] = {"scheduler_not_saved": "reason"}
 
     def __init__(self, state: TrainingState, others: Callable[[], SavedObjects]) -> None:
         """Initialize the description. `others` returns what is saved besides the modules and optimizers of `state`."""
@@ -94,10 +100,10 @@ class TorchObjects(Framework):
             return _sample(torch.Generator.get_state(value))
         if _is(value, nn.Module):
             named = [(path + name, each) for path, module in _submodules(value) for name, each in _own_tensors(module)]
-            return dict(_spread([(name, each) for name, each in named if id(each) not in self._tensors]))
+            return dict(spread([(name, each) for name, each in named if id(each) not in self._tensors]))
         if _is(value, Optimizer):
             state = _attributes(value).get("state", {})
-            return dict(_spread(list(enumerate(dict.values(state))))) if _is(state, dict) else None
+            return dict(spread(list(enumerate(dict.values(state))))) if _is(state, dict) else None
         return value
 
     def candidate(self, node: Node, default: Candidate | None) -> Candidate | None:
@@ -164,7 +170,7 @@ class TorchObjects(Framework):
             old = before[path]
             if isinstance(old, Sample) and isinstance(new, Sample):
                 targets = [_sample(each) for each in weights if each.shape == new.shape][:32]
-                if any(isinstance(each, Sample) and _is_interpolation(old, new, each) for each in targets):
+                if any(isinstance(each, Sample) and is_interpolation(old, new, each) for each in targets):
                     return True
         return False
 
@@ -213,13 +219,6 @@ def _flatten(value: Any, depth: int = 3) -> Iterator[Any]:
         yield value
 
 
-def _spread(items: list[tuple[Any, Any]]) -> list[tuple[Any, Any]]:
-    """Return at most `_MAX_TENSORS` items. The spacing is irregular, so that it cannot match that of the layers."""
-    if len(items) <= _MAX_TENSORS:
-        return items
-    return [items[index] for index in np.random.default_rng(0).choice(len(items), _MAX_TENSORS, replace=False)]
-
-
 def _plain(tensor: torch.Tensor) -> torch.Tensor | None:
     """Return a plain tensor with this rank's elements, or None if they are not stored as one."""
     tensor = _attributes(tensor).get("_local_tensor", tensor)
@@ -265,16 +264,6 @@ def _sample(tensor: torch.Tensor) -> Sample | complex | None:
         plain = plain[tuple(slice(None, None, max(1, size // 4)) for size in shape)]
     values = plain.cpu().resolve_conj()
     return Sample(shape, (values.real if values.is_complex() else values).double().resolve_neg().numpy().tobytes())
-
-
-def _is_interpolation(old: Sample, new: Sample, target: Sample) -> bool:
-    """Return True if `new` is `old` moved towards `target` by one fraction that is less than 1."""
-    start, end, goal = (np.frombuffer(each.data) for each in (old, new, target))
-    if not 4 <= len(start) == len(end) == len(goal) or not np.isfinite([start, end, goal]).all():
-        return False
-    moved, gap = end - start, goal - start
-    fraction = moved @ gap / (gap @ gap) if gap.any() else 0.0
-    return bool(0 < fraction < 0.95 and np.linalg.norm(moved - fraction * gap) < 0.01 * np.linalg.norm(moved))
 
 
 def _has_accumulated(before: Fingerprint, after: Fingerprint) -> bool:

@@ -63,6 +63,11 @@ class ExtraState:
         """Names of all values."""
         return set(self._values)
 
+    @property
+    def dicts(self) -> list[object]:
+        """The values that are plain data."""
+        return [value for value in self._values.values() if isinstance(value, dict)]
+
     def load(self, saved: Mapping[str, Any], *, allow_missing: bool = False) -> None:
         """Load the saved state into every object.
 

@@ -10,10 +10,21 @@ import numpy as np
 from baft_client.adapter import rng
 from baft_client.adapter._unsaved.graph import ATOMS, MAX_ITEMS, Item, ObjectGraph
 
-__all__ = ["SAMPLE_SIZE", "Fingerprint", "Fingerprinter", "Sample", "changed_values", "is_mirrored"]
+__all__ = [
+    "SAMPLE_SIZE",
+    "Fingerprint",
+    "Fingerprinter",
+    "Sample",
+    "changed_values",
+    "is_interpolation",
+    "is_mirrored",
+    "spread",
+]
 
 SAMPLE_SIZE = 256
 """Approximate number of elements that are read from a tensor."""
+_MAX_TENSORS = 256
+"""Number of tensors that are sampled in a module or an optimizer."""
 _MAX_DEPTH = 5
 _MAX_VALUES = 4096
 
@@ -97,3 +108,20 @@ def is_mirrored(changed: Fingerprint, saved: Mapping[tuple[Hashable, ...], Hasha
 def _label(path: tuple[Hashable, ...], value: Hashable) -> Hashable:
     """Identify a tensor by its contents, and a scalar also by its key, since small numbers coincide."""
     return value if isinstance(value, Sample) else (str(path[-1]).lstrip("_") if path else "", value)
+
+
+def spread(items: list[tuple[Any, Any]]) -> list[tuple[Any, Any]]:
+    """Return at most `_MAX_TENSORS` items. The spacing is irregular, so that it cannot match that of the layers."""
+    if len(items) <= _MAX_TENSORS:
+        return items
+    return [items[index] for index in np.random.default_rng(0).choice(len(items), _MAX_TENSORS, replace=False)]
+
+
+def is_interpolation(old: Sample, new: Sample, target: Sample) -> bool:
+    """Return True if `new` is `old` moved towards `target` by one fraction that is less than 1. All are float64."""
+    start, end, goal = (np.frombuffer(each.data) for each in (old, new, target))
+    if not 4 <= len(start) == len(end) == len(goal) or not np.isfinite([start, end, goal]).all():
+        return False
+    moved, gap = end - start, goal - start
+    fraction = moved @ gap / (gap @ gap) if gap.any() else 0.0
+    return bool(0 < fraction < 0.95 and np.linalg.norm(moved - fraction * gap) < 0.01 * np.linalg.norm(moved))

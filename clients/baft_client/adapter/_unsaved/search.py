@@ -5,10 +5,10 @@ from __future__ import annotations
 import re
 import weakref
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from types import FunctionType
-from typing import Any
+from typing import Any, ClassVar
 
 from baft_client.adapter import rng
 from baft_client.adapter._unsaved.fingerprint import Fingerprint, Fingerprinter, changed_values, is_mirrored
@@ -22,7 +22,7 @@ __all__ = [
 ]  # fmt: skip
 
 SEARCH_STEPS = (1, 2, 3, 4, 8, 16, 32)
-"""The steps of a run after which the search looks. What the first step initializes is not a change."""
+"""The step boundaries of a run at which the search looks. What the first step initializes is not a change."""
 
 ADD_TO_EXTRA = "Add it to extra: extra={{{key!r}: {name}}}"
 NEW_JOB_NAME = ", under a new job name if this job already has checkpoints"
@@ -43,6 +43,8 @@ class Candidate:
     """True if it is training state only if every look sees a change."""
     is_certain: Callable[[Fingerprint, Fingerprint], bool] | None = None
     """Tells from two fingerprints whether no script could recompute the state after a restart."""
+    only_if_certain: bool = False
+    """True if a change is reported only when `is_certain` holds."""
     reseeded: Callable[[Any, Any], bool] | None = None
     """For a generator, tells from two results of `Framework.generator_state` whether it was seeded in between."""
     anchor: object = None
@@ -65,6 +67,9 @@ class SavedObjects:
 
 class Framework(ABC):
     """What the search needs from an adapter. No method may run the inspected objects' code or modify them."""
+
+    message_fields: ClassVar[Mapping[str, str]] = {}
+    """The log field for the message, by event, where that is not "note"."""
 
     @abstractmethod
     def saved(self) -> SavedObjects:
@@ -119,7 +124,7 @@ class UnsavedStateSearch:
         """Look for changes if this is one of `SEARCH_STEPS`. Call it on the training thread, at the end of a step.
 
         Args:
-            steps_in_run: Number of steps since `resume()`, including this one.
+            steps_in_run: Number of step boundaries since `resume()`, including this one. Each may add many steps.
             step: The job's step, for the log.
 
         Returns:
@@ -139,7 +144,7 @@ class UnsavedStateSearch:
         for candidate, is_certain in findings:
             what, remedy = _describe(candidate)
             note, node = f"{what}. {remedy}", candidate.node
-            fields = {"note" if candidate.event == "unsaved_state" else "reason": note}  # as the older events have it
+            fields = {self._framework.message_fields.get(candidate.event, "note"): note}
             self._log.warning(candidate.event, step=step, type=type(node.value).__name__, name=node.name, **fields)
             if is_certain and problem is None:
                 problem = UsageError(f"{what}.", hint=f"{remedy}.")
@@ -173,7 +178,8 @@ class UnsavedStateSearch:
                 watch.changes = before.changes + bool(changed)
                 watch.done = _is_explained(candidate, before, watch, changed, mirror or {})
                 is_certain = bool(candidate.is_certain and candidate.is_certain(before.fingerprint, watch.fingerprint))
-            if not watch.done and watch.changes >= candidate.changes_needed:
+            is_shown = watch.changes >= candidate.changes_needed and (is_certain or not candidate.only_if_certain)
+            if is_shown and not watch.done:
                 watch.done = True
                 findings.append((candidate, is_certain))
         return self._outermost(findings, boundary)
@@ -192,12 +198,12 @@ class UnsavedStateSearch:
     def _outermost(self, findings: list[tuple[Candidate, bool]], boundary: set[int]) -> list[tuple[Candidate, bool]]:
         """Drop the objects that saving another finding would save too, such as the parts of a SequentialLR."""
         reach = [self._reachable([each.node.value], boundary) for each, _ in findings]
-        ids = [id(each.node.value) for each, _ in findings]
+        ids = [{id(one) for one in (each.node.value, each.anchor) if one is not None} for each, _ in findings]
 
         def covers(outer: int, inner: int) -> bool:
             if outer == inner or findings[outer][0].independent or findings[inner][0].independent:
                 return False
-            return ids[inner] in reach[outer] and (ids[outer] not in reach[inner] or outer < inner)
+            return bool(ids[inner] & reach[outer]) and (not ids[outer] & reach[inner] or outer < inner)
 
         indices = range(len(findings))
         parts = set().union(*(reach[i] for i in indices if not findings[i][0].independent))
