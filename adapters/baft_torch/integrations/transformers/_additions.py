@@ -13,6 +13,7 @@ from typing import Any
 
 import torch
 
+from baft_client.adapter.overrides import callable_name
 from baft_torch.integrations.transformers._attributes import MISSING, Attribute, has_state, is_data
 from baft_torch.integrations.transformers._references import Reference, find_usage
 from baftd.errors import UsageError
@@ -114,8 +115,7 @@ class Additions:
             if id(registered) not in self._saved:
                 self._add(f"registered.{index}", Attribute(registered, ()), is_state=True)
         for hook in trainer.accelerator._save_model_state_pre_hook.values():
-            name = getattr(hook, "__qualname__", type(hook).__name__)
-            self._report(hook, name, "baftd does not run the hooks of register_save_state_pre_hook()")
+            self._report(hook, callable_name(hook), "baftd does not run the hooks of register_save_state_pre_hook()")
         self.state()
 
     def _scan(self, prefix: str, owner: Any, name: str, method: Any) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import random
 from collections import deque
 from collections.abc import Callable, Mapping, Sized
 from dataclasses import dataclass
@@ -13,6 +12,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from baft_client.adapter import rng
 from baft_torch._state.aux_state import to_tree, walk_values
 from baftd.checkpoint.serialization.state_tree import MAX_DEPTH, validate
 from baftd.errors import StateTreeError, UsageError
@@ -91,12 +91,10 @@ def is_data(value: Any) -> bool:
 
 
 def _accessors(value: Any) -> tuple[Callable[[], Any], Callable[[Any], Any]] | None:
-    if isinstance(value, torch.Generator | np.random.RandomState):
+    if isinstance(value, torch.Generator):
         return value.get_state, value.set_state
-    if isinstance(value, random.Random) and not isinstance(value, random.SystemRandom):
-        return value.getstate, value.setstate
-    if isinstance(value, np.random.Generator):
-        return partial(getattr, value.bit_generator, "state"), partial(setattr, value.bit_generator, "state")
+    if rng.is_generator(value):
+        return partial(rng.state_of, value), partial(rng.set_state, value)
     if all(callable(getattr(type(value), name, None)) for name in ("state_dict", "load_state_dict")):
         return value.state_dict, value.load_state_dict
     return None
