@@ -2,7 +2,8 @@
 
 watcher.h    selects the kernels that wait for another stage or write the state
 callback.cc  registers that selection with MindSpore
-build.py     compiles both for the installed MindSpore
+build.py     compiles both for the installed MindSpore, and caches the result
+probe.py     checks in a subprocess that the library works
 native.py    loads the library
 gate.py      opens copy windows and runs the staging barrier for the selected kernels
 """

@@ -1,5 +1,5 @@
 // Connect `watcher.h` to the callbacks that MindSpore runs before and after each kernel launch of a compiled graph.
-// These are private to MindSpore: build this file only against the versions listed in `build.py`.
+// These are private to MindSpore: `probe.py` checks each build of this file before a job loads it.
 #include "watcher.h"
 
 #include "include/runtime/hardware_abstract/device_context/device_context.h"

@@ -16,7 +16,7 @@ from baftd.errors import Degraded, UsageError
 from baftd.settings import Settings, load_settings
 from baftd.telemetry import get_logger
 
-__all__ = ["Report", "Watcher", "configure_runtime", "install", "install_if_enabled", "load_library"]
+__all__ = ["Report", "Watcher", "configure_runtime", "install", "install_if_enabled", "load_library", "register"]
 
 RUNTIME_VARIABLE = "MS_DEV_RUNTIME_CONF"
 RUNTIME_OPTIONS = ("high_performance_mode", "graph_pipeline")
@@ -51,17 +51,22 @@ def install() -> ctypes.CDLL | None:
     import mindspore
 
     try:
-        library = load_library(build_library(Path(mindspore.__file__).parent, mindspore.__version__, os.environ))
-        wanted = configure_runtime(os.environ)
-        if status := library.baft_install():
-            raise Degraded(
-                f"MindSpore did not accept the launch callback (status {status}).",
-                hint=f"Set {RUNTIME_VARIABLE}={wanted} before starting the script.",
-            )
+        return register(build_library(Path(mindspore.__file__).parent, mindspore.__version__, os.environ))
     except Degraded as error:
         note = "training continues without it"
         get_logger("mindspore").warning("no_launch_callback", why=error.message, note=note, hint=error.hint)
         return None
+
+
+def register(path: Path) -> ctypes.CDLL:
+    """Load the library and register its callbacks with MindSpore, which must be imported. Raise Degraded on failure."""
+    library = load_library(path)
+    wanted = configure_runtime(os.environ)
+    if status := library.baft_install():
+        raise Degraded(
+            f"MindSpore did not accept the launch callback (status {status}).",
+            hint=f"Set {RUNTIME_VARIABLE}={wanted} before starting the script.",
+        )
     return library
 
 
