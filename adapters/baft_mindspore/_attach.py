@@ -118,7 +118,7 @@ def attach(
     extras = ExtraState(by_value, to_tree=to_tree, from_tree=from_tree)
     graph = ms.get_context("mode") == ms.GRAPH_MODE
     device = open_device(str(ms.get_context("device_target")), graph=graph, index=int(ms.get_context("device_id")))
-    launch_callback = install_if_enabled(settings) if graph else None
+    launch_callback = install_if_enabled(settings)
     if device is not None and launch_callback is not None:
         device = device._replace(compute=LaunchAwareStream(device.compute))
     identity = identify(rank, world)
@@ -164,7 +164,7 @@ def attach(
             get_logger("mindspore").warning(
                 "profile_places_no_copies", why="host time does not tell when a device is idle",
                 note="profile= only improves the estimate of idle time",
-                hint="In GRAPH mode, turn on the `launch_callback` setting to copy in pipeline bubbles.",
+                hint="For a compiled step, turn on the `launch_callback` setting to copy in pipeline bubbles.",
             )  # fmt: skip
         launch_gate = None
         if launch_callback is not None:

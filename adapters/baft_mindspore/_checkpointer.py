@@ -24,6 +24,7 @@ from baft_client.restore.checkpoint_reader import SavedShards, split_aux_state
 from baft_client.session import Session
 from baft_client.source import Outcome, Resumed, Source
 from baft_mindspore._callback_counters import CallbackCounters
+from baft_mindspore._launch.blocking import BlockingReporter
 from baft_mindspore._launch.gate import LaunchGate, in_launch_callback
 from baft_mindspore._rollback import check_step_count
 from baft_mindspore._state import seeds
@@ -138,7 +139,11 @@ class Checkpointer(LoopCheckpointer):
         self._dataset: Callable[[], object] = lambda: None
         self._search = UnsavedStateSearch(MindSporeObjects(parameters, self._saved_objects), self._log)
         _ATTACHED.add(self)
-        self._launch_gate = None if launch_gate is None else launch_gate(self.gate())
+        self._launch_gate = launch_gate and launch_gate(self._before_compiled_write if hooks else self.gate())
+        self._compiled_write_first = False
+        """True if the launch callback, and not a hook, ran this step's staging barrier in PYNATIVE mode."""
+        self._blocking = BlockingReporter(session, self._log)
+        self._updates_at_snapshot = 0
         self._hook_name = "hook" if hooks else "custom_op" if launch_gate is None else "launch_callback"
         self._gate_name = self._hook_name
         """What ran the staging barrier most recently. It is reported while the gate is trusted."""
@@ -281,6 +286,18 @@ class Checkpointer(LoopCheckpointer):
             overlaps = self._session.clock_windows.step_begin()
             self._session.gate = self._gate_name if self._session.clock_windows.believed else "none"
             self._arm_launch_gate(windows=overlaps)
+            if self._begun:
+                self._record_snapshot(overlaps=overlaps)
+
+    def _record_snapshot(self, *, overlaps: bool) -> None:
+        """Report snapshots that keep blocking. Steps without an update do not count, since no gate can fire in them."""
+        previous, self._updates_at_snapshot = self._updates_at_snapshot, self._hooks.updates
+        if overlaps:
+            self._blocking.record_overlapped()
+        elif self._session.gate == "none" and self._updates_at_snapshot != previous and not self._hooks.lacks_counter:
+            self._blocking.record_blocked(self.steps)
+            if self._launch_gate is not None:
+                self._launch_gate.record_blocked()
 
     def _arm_launch_gate(self, *, windows: bool) -> None:
         if self._launch_gate is not None:
@@ -364,13 +381,24 @@ class Checkpointer(LoopCheckpointer):
         self._hooks.check_counter(self._updates_at_boundary)
         if self._hooks.fired_twice:
             self._session.clock_windows.distrust("an optimizer started two updates in one step")
-        if self._hooks.hooked or self._fenced_manually:
+        if self._compiled_write_first:
+            self._gate_name, self._compiled_write_first = "launch_callback", False
+        elif self._hooks.hooked or self._fenced_manually:
             self._gate_name = self._hook_name if self._hooks.hooked else "manual"
         super()._pass(step)
         if self._launches:
             self.launch()
         else:
             self._arm_launch_gate(windows=False)  # other graphs may run before the step
+
+    def _before_compiled_write(self) -> None:
+        """Run the staging barrier for a `mindspore.jit` function.
+
+        This counts no update: the write may belong to an optimizer whose hook has fired or is still to fire.
+        """
+        self._compiled_write_first |= not self._fenced
+        self._before_update()
+        self._hooks.hooked = True
 
     def _before_update(self) -> None:
         if self._fenced and not self._begun:

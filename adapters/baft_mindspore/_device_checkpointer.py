@@ -13,6 +13,7 @@ from baft_mindspore._checkpointer import Checkpointer
 from baft_mindspore._device.placement import DeviceParameters
 from baft_mindspore._device.transport import raise_deferred_error
 from baft_mindspore._device.updates import DeviceUpdates
+from baft_mindspore._launch.gate import in_launch_callback
 from baft_mindspore._util.framework import wait_for_device
 from baftd.errors import Degraded
 
@@ -123,7 +124,7 @@ class DeviceCheckpointer(Checkpointer):
 
     def _read_counters(self) -> None:
         """Read the counters if a snapshot is being copied, and drop it if that fails."""
-        if not self._copying:
+        if not self._copying or in_launch_callback():
             return
         try:
             self._compute.synchronize()

@@ -644,7 +644,7 @@ class Settings:
         kind="true or false", reader="trainer", show=_show_boolean,
     )  # fmt: skip
     launch_callback: bool = _setting(
-        _boolean, "false", "MindSpore GRAPH mode: copy during the next step, using a private interface of MindSpore",
+        _boolean, "false", "MindSpore graphs and `jit`: copy during the next step, using a private interface",
         kind="true or false", reader="trainer", show=_show_boolean,
     )  # fmt: skip
     engine: str = _setting(

@@ -17,8 +17,8 @@ from baftd.telemetry import get_logger
 __all__ = ["LaunchAwareStream", "LaunchGate", "in_launch_callback"]
 
 WINDOW_SOURCE = "launch_callback"
-SILENT_STEPS = 3
-"""Number of steps without any kernel after which the user is told that MindSpore does not run the callback."""
+SILENT_SNAPSHOTS = 3
+"""Number of blocking snapshots after which a callback that has seen no kernel is reported."""
 
 _compute_streams: dict[int, int | None] = {}
 """The compute stream of each thread that is inside a callback."""
@@ -77,7 +77,8 @@ class LaunchGate:
         self._fired = False
         self._wait_began = 0
         self._event: Event | None = None
-        self._silent_steps = 0
+        self._kernels = 0
+        self._silent_snapshots = 0
 
     def watch(self, sources: Sequence[Source]) -> None:
         """Guard the stable sources. `identity` has the parameter's address even if `address` is that of a copy."""
@@ -93,15 +94,18 @@ class LaunchGate:
     def arm(self, *, windows: bool) -> None:
         """Fire before the next write. With `windows`, also open copy windows until then."""
         self._fired = False
-        if not self._watcher.arm(waits=windows):
-            self._silent_steps += 1
-            if self._silent_steps == SILENT_STEPS:
-                self._log.warning(
-                    "no_launch_callback", why="MindSpore has not called it for any kernel",
-                    note="training waits while each snapshot is copied",
-                    hint="Import baft_mindspore before any graph is compiled, use jit_level O0 or O1, "
-                    "and allow at least 2 threads with mindspore.runtime.dispatch_threads_num().",
-                )  # fmt: skip
+        self._kernels = self._watcher.arm(waits=windows)
+
+    def record_blocked(self) -> None:
+        """Record a snapshot that blocked because no gate is trusted, and warn if MindSpore never runs the callback."""
+        self._silent_snapshots += not self._kernels
+        if self._silent_snapshots == SILENT_SNAPSHOTS and not self._kernels:
+            self._log.warning(
+                "no_launch_callback", why="MindSpore has not called it for any kernel",
+                note="training waits while each snapshot is copied",
+                hint="Import baft_mindspore before any graph is compiled, use jit_level O0 or O1, "
+                "and allow at least 2 threads with mindspore.runtime.dispatch_threads_num().",
+            )  # fmt: skip
 
     def close(self) -> None:
         """Stop the callbacks."""

@@ -16,6 +16,7 @@ import pytest
 from baft_mindspore._launch.build import VERIFIED_BUILDS, build_library
 from baft_mindspore._versions import installed_version
 from scripts.harness.daemon import Daemon
+from tests.support.framework_jobs import framework_path
 from tests.support.rank_launch import Ended, Launcher, losses
 
 pytestmark = [
@@ -70,7 +71,45 @@ def test_the_first_write_waits_for_the_copy(job: Job, kind: str, updates: int) -
     assert "WARN" not in output.upper()
 
 
-@pytest.mark.parametrize("kind", ["model", "loop"])
+def test_a_jit_function_under_the_default_context_is_gated(job: Job) -> None:
+    output = job.run("jit").check().outputs[0]
+    result = job.result()
+    assert (result["sealed"], result["audits"], result["torn"], result["skipped"]) == (STEPS, STEPS, 0, {})
+    assert result["concurrent"] == STEPS - 3 - 2
+    assert result["gates"][2:] == ["launch_callback"] * (STEPS - 2)
+    assert "WARN" not in output.upper()
+
+
+@pytest.mark.full
+def test_an_eager_optimizer_keeps_its_hook(job: Job) -> None:
+    output = job.run("mixed").check().outputs[0]
+    result = job.result()
+    assert (result["sealed"], result["torn"], result["skipped"], result["concurrent"]) == (STEPS, 0, {}, STEPS - 2)
+    assert result["gates"][2:] == ["hook"] * (STEPS - 2)
+    assert "WARN" not in output.upper()
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("version", VERIFIED_BUILDS)
+def test_every_verified_build_passes_the_probe_and_gates_its_updates(
+    version: str, daemon: Daemon, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if version != installed_version("mindspore"):
+        packages = framework_path(f"mindspore-{version.rpartition('.')[0]}")
+        monkeypatch.setenv("PYTHONPATH", str(packages))
+        assert VERIFIED_BUILDS[version] in (packages / "mindspore/.commit_id").read_text()
+        monkeypatch.syspath_prepend(packages)
+        build_library(packages / "mindspore", version, os.environ)
+    with Launcher("mindspore") as launcher:
+        job = Job(daemon, launcher, tmp_path)
+        for kind, updates in (("model", STEPS), ("jit", STEPS - 3)):
+            job.run(kind).check()
+            result = job.result()
+            assert (result["sealed"], result["audits"], result["torn"]) == (STEPS, STEPS, 0)
+            assert (result["concurrent"], result["gates"][-1]) == (updates - 2, "launch_callback")
+
+
+@pytest.mark.parametrize("kind", ["model", "loop", "jit"])
 @pytest.mark.sample(1)
 def test_resume_after_a_kill_is_bit_exact(job: Job, kind: str) -> None:
     job.run(kind, "reference", no_baft="").check()

@@ -26,12 +26,14 @@ WIDTH, BATCH = 256, 8
 RATE = 64 << 20
 """Copy rate in bytes per second."""
 OVERFLOWS = (4, 5, 9)
-"""The steps, counted from 1, in which the `loop` kind skips its update."""
+"""The steps, counted from 1, in which the `loop` and `jit` kinds skip their update."""
 KINDS = {
     "model": "Model.train",
     "loop": "a custom step that skips its update after an overflow",
     "decay": "a custom step that writes a weight before the forward pass",
     "late": "a custom step that was compiled before the callback was installed",
+    "jit": "the step of `loop` in a jit function, under the default context",
+    "mixed": "a jit forward pass and an eager optimizer call, under the default context",
 }
 
 
@@ -123,14 +125,27 @@ def train_model(args: argparse.Namespace, net: Net, optimizer: Any, rows: Any, p
 
 def train_loop(args: argparse.Namespace, net: Net, optimizer: Any, rows: Any, progress: Progress) -> Any:
     """Train with a custom loop, and return the counters."""
-    train = Step(net, optimizer, decay=args.kind == "decay")
+    train = cell = Step(net, optimizer, decay=args.kind == "decay")
+    if args.kind == "jit":
+
+        @ms.jit
+        def train(x: Any, scale: Any) -> Any:
+            return cell(x, scale)
+
+    elif args.kind == "mixed":
+
+        @ms.jit
+        def forward(x: Any) -> Any:
+            return net(x)
+
+        cell.grad = ms.value_and_grad(forward, None, optimizer.parameters)
     if args.kind == "late":
         train(ms.Tensor(rows[0]), ms.Tensor(1.0))
-    ckpt = None if args.no_baft else _attach.attach(train, optimizer, job=args.kind, audit=1)
+    ckpt = None if args.no_baft else _attach.attach(cell, optimizer, job=args.kind, audit=1)
     if ckpt:
         progress.observe(ckpt)
     for step in range(ckpt.resume() + 1 if ckpt else 1, args.steps + 1):
-        scale = float("inf") if args.kind == "loop" and step in OVERFLOWS else 1.0
+        scale = float("inf") if args.kind in ("loop", "jit") and step in OVERFLOWS else 1.0
         progress.add(step, train(ms.Tensor(rows[step - 1]), ms.Tensor(scale)), ckpt)
         if ckpt:
             ckpt.step()
@@ -158,7 +173,8 @@ def main() -> None:
     args = parser.parse_args()
     ms.runtime.dispatch_threads_num(2)  # the default on a small machine is 1, which disables launch callbacks
     ms.set_device("CPU")
-    ms.set_context(mode=ms.GRAPH_MODE)
+    if args.kind not in ("jit", "mixed"):
+        ms.set_context(mode=ms.GRAPH_MODE)
     ms.set_seed(3)
     # Disable the mutation checks, so that only the byte-by-byte audit can detect a torn snapshot.
     throttle(_attach, RATE, witnesses=frozenset())
