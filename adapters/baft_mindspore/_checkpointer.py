@@ -32,7 +32,7 @@ from baft_mindspore._state.data import DataPosition
 from baft_mindspore._state.hyperparameters import Hyperparameters, parse_keep
 from baft_mindspore._state.parameters import Parameters
 from baft_mindspore._state.registry import StateRegistry
-from baft_mindspore._state.unsaved import MindSporeObjects
+from baft_mindspore._state.unsaved import MindSporeObjects, find_random_operators
 from baft_mindspore._state.updates import OptimizerUpdates
 from baft_mindspore._util.framework import wait_for_device
 from baftd.checkpoint.serialization.shard import TensorEntry
@@ -263,6 +263,17 @@ class Checkpointer(LoopCheckpointer):
             saved.data += job._extra.dicts
         return saved
 
+    def _report_random_operators(self) -> None:
+        """Warn after a resume on the CPU if the network has random operators, which then start over."""
+        if self.checkpoint_step is None or self._session.device is not None:
+            return
+        if names := find_random_operators(self._registry.saved_objects()):
+            note = (
+                f"{', '.join(names)} draws other numbers than an uninterrupted run would: MindSpore's CPU random "
+                "operators have no state that can be saved. To compare runs bit for bit, set dropout to 0"
+            )
+            self._log.warning("random_operators", step=self.checkpoint_step, note=note)
+
     def _after_save(self) -> None:
         self._epoch_checks.record_save()
 
@@ -373,6 +384,7 @@ class Checkpointer(LoopCheckpointer):
         if not self._since_resume:  # not at attach(): a scheduler may be created later
             for event, note in self._registry.find_misuse():
                 self._log.warning(event, note=note)
+            self._report_random_operators()
         self.data.step(self._count)
         step += self._count - 1
         problem = self._search.on_step(self._since_resume + 1, step)

@@ -24,8 +24,15 @@ _EVENT_CAUSES = {
     "dataloader_inexact": "data_position",
     "dataloader_not_resumable": "data_position",
     "rng_used_after_step": "rng",
+    "nested_parameter": "unsaved_state",
+    "other_data": "data_position",
+    "batches_skipped": "data_position",
+    "other_draws": "rng",
+    "random_operators": "rng",
 }
 """Warnings that are often harmless, and the kind of cause that they are if the runs differ."""
+_SPECULATIVE_EVENT = "other_draws"
+"""MindSpore logs this for any transform of the data, random or not, so it rules out no other cause."""
 _MAX_NAMES = 4
 
 _VALUE_CAUSES = (
@@ -64,6 +71,12 @@ _OUTSIDE_CHECKPOINT = (
     "something that is not in the checkpoint: a batch that was fetched before `ckpt.step()` or `resume()`, a data "
     "iterator or random generator of the script's own, a variable or attribute that carries over between steps, an "
     "index from `enumerate()` (use `ckpt.batch_index`), or an update that follows `ckpt.step()`."
+)
+_OUTSIDE_MINDSPORE_CHECKPOINT = (
+    "Tensors differ although the saved seeds, data position and other values do not, so the step depends on something "
+    "that is not in the checkpoint: a random operator such as `ops.dropout`, whose state cannot be saved on the CPU, "
+    "data that comes from neither `Model.train` nor `ckpt.batches()`, a variable or attribute that carries over "
+    "between steps, or an update that follows `ckpt.step()`."
 )
 
 
@@ -140,13 +153,20 @@ def judge(
     if comparison.first is not None:
         warned = {format_warning(each): _EVENT_CAUSES[each.event] for each in logged if each.event in _EVENT_CAUSES}
         likely = [*unsaved, *(Cause(kind, text) for text, kind in warned.items()), *_value_causes(comparison.first)]
-        causes += likely or [Cause("outside_checkpoint", _OUTSIDE_CHECKPOINT)]
+        causes += likely
+        if all(cause.text.startswith(f"{_SPECULATIVE_EVENT}:") for cause in likely):
+            text = _OUTSIDE_MINDSPORE_CHECKPOINT if _is_mindspore(reference) else _OUTSIDE_CHECKPOINT
+            causes.append(Cause("outside_checkpoint", text))
         verdict = replace(verdict, warnings=[text for text in verdict.warnings if text not in warned])
     if causes:
         return replace(verdict, causes=causes)
     if verdict.not_compared_tensors:
         return replace(verdict, result="nondeterministic", causes=unsaved)
     return replace(verdict, result="incomplete" if unsaved else "exact", causes=unsaved)
+
+
+def _is_mindspore(trace: Trace) -> bool:
+    return any(state.values.get("framework") == repr("mindspore") for state in trace.states[trace.steps[0]].values())
 
 
 def _with_comparison(verdict: Verdict, comparison: Comparison) -> Verdict:

@@ -71,6 +71,25 @@ def test_an_unmodified_script_under_msrun(tmp_path: Path) -> None:
 
 
 @full
+@needs_mindspore
+@pytest.mark.parametrize(
+    ("arguments", "result", "causes"),
+    [
+        ("train", "exact", []),
+        ("sinks ema", "incomplete", [("unsaved_state", "ParameterTuple `shadow`")]),
+        ("train dropout", "mismatch", [("rng", "random_operators: Dropout draws")]),
+        ("loop scheduler augment", "mismatch", [("unsaved_state", "StepLR `scheduler`"), ("rng", "other_draws")]),
+    ],
+    ids=lambda value: value if isinstance(value, str) else "",
+)
+def test_mindspore_scripts(arguments: str, result: str, causes: list[tuple[str, str]], tmp_path: Path) -> None:
+    command = [sys.executable, ROOT / "tests/support/programs/forgetful_mindspore_job.py", *arguments.split()]
+    document = run_check(command, options=("--json", "--steps", "6"), cwd=tmp_path).document
+    assert (document["result"], [one["kind"] for one in document["causes"]]) == (result, [kind for kind, _ in causes])
+    assert all(text in one["text"] for one, (_, text) in zip(document["causes"], causes, strict=True))
+
+
+@full
 def test_a_device_and_steps_without_a_snapshot() -> None:
     document = assert_exact([sys.executable, ROOT / "tests/support/programs/accumulating_device_job.py"])
     assert (document["steps"], document["killed_after"]) == ([2, 4, 6, 8, 10, 12], 6)

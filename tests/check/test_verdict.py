@@ -120,6 +120,26 @@ def test_a_warning_is_a_cause_only_if_the_runs_differ() -> None:
     assert (kinds(found), found.causes[0].text, found.warnings) == (["unsaved_state"], "state_not_saved: a hook", [])
 
 
+@pytest.mark.parametrize(
+    ("event", "expected"),
+    [
+        ("random_operators", ["rng"]),
+        ("other_draws", ["rng", "outside_checkpoint"]),
+        ("optimizer_not_saved", ["unsaved_state"]),
+    ],
+)
+def test_mindspore_warnings_are_quoted(event: str, expected: list[str]) -> None:
+    def mindspore(step: int, rank: int) -> dict[str, str]:
+        return {"framework": "'mindspore'"}
+
+    restarted = trace(AFTER, lambda step, rank: {**mindspore(step, rank), "W": "x"}, resumed=3)
+    restarted.add(Logged("j", 0, event, {"note": "the advice"}))
+    found = judge(trace(ALL, mindspore), trace(BEFORE, mindspore), restarted)
+    assert (kinds(found), found.warnings) == (expected, [])
+    assert "the advice" in found.causes[0].text
+    assert all("ops.dropout" in cause.text for cause in found.causes[1:])
+
+
 def test_unsaved_state_is_a_cause_and_prevents_exact() -> None:
     reference = trace(ALL)
     for rank in range(2):

@@ -41,7 +41,7 @@ from baft_mindspore._state.updates import STEP_ATTRIBUTES
 from baft_mindspore._state.walk import cell_internals
 from baft_mindspore._util.framework import OPTIMIZERS, SCHEDULERS
 
-__all__ = ["MindSporeObjects"]
+__all__ = ["MindSporeObjects", "find_random_operators"]
 
 MAX_DEVICE_BYTES = 64 << 20
 """Bytes that one look copies from the device for one object. Without an operation, a tensor can only be read whole."""
@@ -178,6 +178,20 @@ class MindSporeObjects(Framework):
             if any(isinstance(one, Sample) and is_interpolation(old, new, one) for one in targets):
                 return True
         return False
+
+
+def find_random_operators(objects: Iterable[Any]) -> list[str]:
+    """Return the types of the cells whose random operator keeps its state in the kernel, where it cannot be read."""
+    found = set()
+    for cell in (one for one in objects if _is(one, nn.Cell)):
+        attributes = _attributes(cell)
+        if _is(cell, (nn.Dropout1d, nn.Dropout2d, nn.Dropout3d)) and attributes.get("training") and attributes.get("p"):
+            found.add(type(cell).__name__)
+        operators = (*attributes.values(), *attributes.get("_primitives", {}).values())
+        for options in (one.attrs for one in operators if _is(one, Primitive)):
+            if "seed2" in options or (options.get("keep_prob", 1) < 1 and attributes.get("training")):
+                found.add(type(cell).__name__)
+    return sorted(found)
 
 
 class _SavedIndex:

@@ -92,6 +92,7 @@ def check_custom_loops() -> None:
     the_remedies_resume_exactly()
     harmless_objects_are_neither_reported_nor_touched()
     strict_mode_refuses_a_running_average()
+    random_operators_are_named_after_a_resume()
 
 
 def each_kind_is_reported_once() -> None:
@@ -171,6 +172,15 @@ def strict_mode_refuses_a_running_average() -> None:
         with pytest.raises(UsageError, match=r"the dict `means`.* is not saved"):
             step()
     assert reported(log) == {"means": "unsaved_state"}
+
+
+def random_operators_are_named_after_a_resume() -> None:
+    for job, p, attempts in (("dropout", 0.5, [False, True]), ("no-dropout", 0.0, [False, False])):
+        for expected in attempts:
+            net = nn.SequentialCell(network(), nn.Dropout(p=p)).set_train()
+            with Logged() as log, resumed(net, [], job) as ckpt:
+                ckpt.step()
+            assert ("Dropout draws other numbers" in log.text) == expected
 
 
 class Averaging(Callback):  # type: ignore[misc]
