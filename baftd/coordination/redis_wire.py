@@ -191,6 +191,7 @@ def pack_proposal(incarnation: str, proposal: CadenceProposal) -> list[Any]:
         proposal.why,
         proposal.step,
         proposal.step_seconds,
+        proposal.stride,
     ]
 
 

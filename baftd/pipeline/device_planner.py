@@ -48,15 +48,21 @@ class DeviceRankPlanner(RankPlanner):
         stall, finished = Stall.from_record(record), None
         previous, self._previous = self._previous, record._replace(events=b"")
         if previous is None or previous.step != record.step - 1:
-            seconds = _without_stall(record.period, stall.barrier)
+            seconds, stride = _without_stall(record.period, stall.barrier), record.stride
         else:
             earlier = Stall.from_record(previous)
-            seconds = _without_stall(previous.period, earlier.barrier + stall.boundary)
+            seconds, stride = _without_stall(previous.period, earlier.barrier + stall.boundary), previous.stride
             finished = TimedStep(
-                previous.step, previous.begun * 1e-9, seconds + sum(earlier), sum(earlier), previous.copied
+                previous.step,
+                previous.begun * 1e-9,
+                seconds + sum(earlier),
+                sum(earlier),
+                previous.copied,
+                None,
+                stride,
             )
         queued = record.copied and self._is_queued(record.step)
-        self._update_profile(record, trace, seconds, queued=queued)
+        self._update_profile(record, trace, seconds, stride, queued=queued)
         if not record.copied:
             return finished
         if trace is not None and record.device_timed:

@@ -9,6 +9,9 @@
 A rank's windows determine how it copies (`rank_planner.py`). The governor keeps the resulting cost (`job_costs.py`)
 within the budget by spacing out snapshots and replication. It backs off immediately when costs rise, and recovers only
 after a delay when they fall (`steady.py`), so that noise does not make decisions oscillate.
+
+The public methods and `Decision` count the job's steps. Everything else counts periods between step boundaries, which
+can hold several steps (`strides.py`).
 """
 
 from __future__ import annotations
@@ -31,6 +34,7 @@ from baftd.pipeline.reasons import job_reason
 from baftd.pipeline.records import Decision, OverheadBreakdown, RankSetup, RankSummary, StepRecord
 from baftd.pipeline.replication_cost import ReplicationCostEstimator
 from baftd.pipeline.steady import Hysteresis
+from baftd.pipeline.strides import Strides
 from baftd.pipeline.timeline import Step
 
 __all__ = ["Decision", "Governor", "RankSetup", "RankSummary", "StepRecord"]
@@ -78,16 +82,18 @@ class Governor:
             probe: Skip one snapshot in this many to measure the overhead. 0 disables probes.
             min_replication_period: The configured minimum seconds between replications.
         """
-        self._fixed = fixed
+        self._fixed = self._configured = fixed
+        self._strides = Strides()
         self._budget = Budget(budget)
         self._probe = probe
         self._min_replication_period = min_replication_period
         self._ranks: dict[int, RankPlanner] = {}
+        self._latest_steps: dict[int, int] = {}
         self._costs = JobCostEstimator()
         self._interval = Hysteresis(fixed.steps or 1)
         self._snapshots_at_interval = 0
         self._every = 1
-        """The interval that the coordinator published."""
+        """The interval that the coordinator published, in steps."""
         self._decision: Decision | None = None
         self._step_seconds = 0.0
         self._cost_error = 0.0
@@ -105,15 +111,23 @@ class Governor:
     @property
     def estimate(self) -> Estimate | None:
         """Return the measured cost of one snapshot as a fraction of a step without one, or None with too few pairs."""
-        return self._costs.pairs.estimate()
+        estimate = self._costs.pairs.estimate()
+        if estimate is None:
+            return None
+        return replace(estimate, value=estimate.value * self.stride, error=estimate.error * self.stride)
 
     @property
     def overhead(self) -> Estimate | None:
         """Return `estimate` amortized over the current interval, as a fraction of the run time."""
-        estimate = self.estimate
+        estimate, steps = self.estimate, max(self._every, self.stride)
         if estimate is None:
             return None
-        return replace(estimate, value=estimate.value / self._every, error=estimate.error / self._every)
+        return replace(estimate, value=estimate.value / steps, error=estimate.error / steps)
+
+    @property
+    def stride(self) -> int:
+        """Return the typical number of steps from one boundary to the next. No interval is effectively shorter."""
+        return self._strides.typical
 
     @property
     def replication(self) -> ReplicationCostEstimator:
@@ -123,7 +137,7 @@ class Governor:
     @property
     def report_delay(self) -> int:
         """Return the steps by which a host can be ahead of the latest record. It is 0 without accelerators."""
-        return max((rank.report_delay for rank in self._ranks.values()), default=0)
+        return max((rank.report_delay for rank in self._ranks.values()), default=0) * self.stride
 
     @property
     def _on_device(self) -> bool:
@@ -159,7 +173,10 @@ class Governor:
 
     def link_wait(self, interval: int) -> float:
         """Return the seconds per step that device ranks must wait for their links at `interval`."""
-        return max((rank.link_wait(interval) for rank in self._ranks.values()), default=0.0) / interval
+        periods = self._strides.periods(interval)
+        return max((rank.link_wait(int(periods)) for rank in self._ranks.values()), default=0.0) / (
+            periods * self.stride
+        )
 
     def expected_overhead(self, interval: int) -> float:
         """Return the total overhead at `interval`, as a fraction of the run time."""
@@ -167,18 +184,18 @@ class Governor:
 
     def breakdown(self, interval: int, now: float | None = None) -> OverheadBreakdown:
         """Return the parts of the overhead at `interval`. See `ReplicationCostEstimator.round_cost` for `now`."""
-        step = self._step_seconds
+        step, periods = self._step_seconds, self._strides.periods(interval)
         if step <= 0:
             return OverheadBreakdown()
-        snapshots = max((rank.cost_at(interval) for rank in self._ranks.values()), default=0.0) / (interval * step)
-        base, error = self._base_overhead(step), self._cost_error / (interval * step)
+        snapshots = max((rank.cost_at(int(periods)) for rank in self._ranks.values()), default=0.0) / (periods * step)
+        base, error = self._base_overhead(step), self._cost_error / (periods * step)
         cost = self.replication.round_cost(now)
         if not cost.error and not cost.value:
             return OverheadBreakdown(snapshots, base, error=error)
         # Replication may use what snapshots leave, and at least the share that is reserved for it.
         share = max(self._budget.planned - base - snapshots, self._budget.planned / 4)
         spacing = min(cost.value / share, MAX_REPLICATION_PERIOD) if self._fixed.auto and share > 0 else 0.0
-        period = max(spacing, self._min_replication_period, interval * step)
+        period = max(spacing, self._min_replication_period, periods * step)
         return OverheadBreakdown(snapshots, base, cost.value / period, hypot(error, cost.error / period), spacing)
 
     def _base_overhead(self, step: float) -> float:
@@ -214,7 +231,7 @@ class Governor:
 
         A device rank's stalls are those at `interval`, which defaults to the published one.
         """
-        return self._ranks[rank].summary(interval or self._every)
+        return self._ranks[rank].summary(int(self._strides.periods(interval or self._every)))
 
     # ------------------------------------------------------------ inputs
 
@@ -224,12 +241,13 @@ class Governor:
         if known is not None and _identity(known.setup) == _identity(setup):
             known.register(setup)
             return
-        self._costs.forget_rank(setup.rank)
+        self.forget(setup.rank)
         self._ranks[setup.rank] = DeviceRankPlanner(setup) if setup.device_bytes else HostRankPlanner(setup)
 
     def forget(self, rank: int) -> None:
         """Unregister a rank."""
         self._ranks.pop(rank, None)
+        self._latest_steps.pop(rank, None)
         self._costs.forget_rank(rank)
 
     def cadence(self, every: int, probe: int, from_step: int) -> None:
@@ -238,10 +256,10 @@ class Governor:
         If nothing has been measured yet, the interval came from an earlier governor and becomes the starting point.
         """
         if max(1, every) != self._every:
-            self._costs.record_interval_change(from_step)
+            self._costs.record_interval_change(self._strides.number(from_step))
         self._every = max(1, every)
         if self._fixed.auto and not any(rank.profile.taken for rank in self._ranks.values()):
-            self._interval = Hysteresis(self._every)
+            self._interval = Hysteresis(round(self._strides.periods(self._every)))
 
     def add(self, record: StepRecord) -> None:
         """Record one step of one rank.
@@ -253,17 +271,34 @@ class Governor:
             FormatError: The period or its events are invalid. No state has changed.
         """
         rank = self._ranks.get(record.rank)
-        if rank is None or record.step <= rank.latest_step:
+        if rank is None or record.step <= self._latest_steps.get(record.rank, -1):
             return
         trace = None
         if record.events or not 0 < record.period <= _MAX_PERIOD_NS:
             trace = Step.of(record.rank, record.step, record.begun, record.period, unpack_events(record.events))
         if record.device_timed and not rank.on_device:  # It registered with an older daemon, which ignored its device.
             rank = self._ranks[record.rank] = DeviceRankPlanner(rank.setup)
-        timed = rank.add(self._clip(record), trace)
+        self._latest_steps[record.rank], before = record.step, self.stride
+        self._strides.add(record.step, record.stride)
+        stride = rank.profile.stride = self.stride
+        if stride != before:
+            self._rescale(before)
+        timed = rank.add(self._clip(record)._replace(step=self._strides.number(record.step)), trace)
         if timed is not None:
-            snapshot = self._costs.add(record.rank, timed, len(self._ranks), on_device=self._on_device)
+            snapshot = self._costs.add(record.rank, timed, len(self._ranks), on_device=self._on_device, stride=stride)
             self._snapshots_at_interval += snapshot
+
+    def _rescale(self, before: int) -> None:
+        """Convert what is counted in periods after the typical stride has changed from `before`."""
+        periods, level = self._strides.periods, self._interval.level
+        if self._configured.steps:
+            self._fixed = Interval(steps=int(periods(self._configured.steps)))
+        # A snapshot at every boundary stays that until it proves too expensive. Longer intervals keep their steps.
+        self._interval.level = self._fixed.steps or (1 if level == 1 else round(periods(level * before)))
+        self._step_seconds *= self.stride / before
+        self._costs.forget_pairs()
+        for rank in self._ranks.values():
+            rank.profile.stride = self.stride
 
     def _clip(self, record: StepRecord) -> StepRecord:
         clipped = {}
@@ -356,7 +391,7 @@ class Governor:
         self._interval.to(interval, step)
         self._snapshots_at_interval = 0
 
-    def _probe_period(self, interval: int, overhead: OverheadBreakdown) -> int:
+    def _probe_period(self, interval: float, overhead: OverheadBreakdown) -> int:
         """Return N such that one snapshot in N is skipped to measure the overhead, or 0 for no probes."""
         if not self._fixed.auto or not self._probe or interval > MAX_PROBED_INTERVAL:
             return 0
@@ -369,19 +404,19 @@ class Governor:
     def _make_decision(self, choice: Choice, stats: Mapping[int, RankStats], changed: Sequence[int]) -> Decision | None:
         """Store the decision with current figures. Return it, or None if only the figures changed."""
         last = self._decision
-        interval = max(self._interval.level, self._every)
-        overhead = self.breakdown(interval)
+        steps = self._configured.steps or self._interval.level * self.stride
+        overhead, interval = self.breakdown(max(steps, self._every)), self._strides.periods(max(steps, self._every))
         slowest = choice.slowest
         if last is not None and last.slowest in choice.ranks and choice.ranks[last.slowest].cost >= 0.9 * choice.cost:
             slowest = last.slowest  # Avoid alternating between ranks of similar cost.
         decision = self._decision = Decision(
             rung=choice.rung,
-            interval=self._interval.level,
+            interval=steps,
             probe=self._probe_period(interval, overhead),
             plans={number: rank.plan for number, rank in self._ranks.items() if rank.plan is not None},
             slowest=slowest,
-            step_seconds=choice.step,
-            snapshot=choice.overhead(1),
+            step_seconds=choice.step / self.stride,
+            snapshot=choice.overhead(1) * self.stride,
             why=job_reason(choice, slowest, stats, interval, self._budget, self._fixed, self.overhead, overhead),
             changed=tuple(sorted(changed)),
         )

@@ -59,7 +59,7 @@ class HostRankPlanner(RankPlanner):
 
     def _add_step(self, record: StepRecord, trace: Step | None) -> TimedStep:
         seconds, stall = record.period * 1e-9, Stall.from_record(record)
-        self._update_profile(record, trace, seconds)
+        self._update_profile(record, trace, seconds, record.stride)
         if trace is not None:
             self.profile.add_barrier(trace, stall.barrier)
             usable = self.profile.usable()
@@ -72,7 +72,7 @@ class HostRankPlanner(RankPlanner):
             self._barrier_waits.append(stall.barrier)
             if not self.plan.outside and record.at_fence > self.plan.left + max(BLOCK, size // 100):
                 self._max_fraction = self._fraction = max(MIN_WINDOW_FRACTION, FRACTION_BACKOFF * self._fraction)
-        return TimedStep(record.step, record.begun * 1e-9, seconds, sum(stall), record.copied, trace)
+        return TimedStep(record.step, record.begun * 1e-9, seconds, sum(stall), record.copied, trace, record.stride)
 
     def capacity(self, stats: RankStats) -> int:
         """Return the bytes that reliably fit in one step's windows."""
@@ -94,7 +94,8 @@ class HostRankPlanner(RankPlanner):
     def _replacement(self, option: Option, stats: RankStats, step: int) -> RankPlan | None:
         plan, setup, basis = option.plan, self.setup, self.profile.basis()
         if setup.schedule is not None and not self.profile.has_operations and not plan.blocking:
-            gaps = clock_gaps(setup.schedule, setup.place, stats.step, setup.idle)
+            # The copy must be complete at the first update, so only the gaps of the first step can be used.
+            gaps = clock_gaps(setup.schedule, setup.place, stats.step / stats.stride, setup.idle)
             plan = replace(plan, timed=timed_plan(gaps, setup.nbytes, stats.inside, INITIAL_WINDOW_FRACTION))
         drifted = self._basis is not None and (self._basis.drifted(basis) or self._is_misplaced(stats))
         planned_for = (plan.rung, bool(plan.timed), self._early_trace is None)

@@ -54,8 +54,11 @@ class JobCostEstimator:
         """Record that another interval applies from `from_step` on."""
         self._interval_changes.append(from_step)
 
-    def add(self, rank: int, timed: TimedStep, world: int, *, on_device: bool) -> bool:
-        """Record one rank's step. Return True if that completes a step with a snapshot for all `world` ranks."""
+    def add(self, rank: int, timed: TimedStep, world: int, *, on_device: bool, stride: int = 1) -> bool:
+        """Record one rank's step. Return True if that completes a step with a snapshot for all `world` ranks.
+
+        Times are compared only between periods of the typical `stride`.
+        """
         step = timed.step
         if step <= self._newest:
             return False
@@ -73,7 +76,7 @@ class JobCostEstimator:
             self.pairs.forget()  # They include waits for the previous transfer, which depend on the interval.
         steps = reported.values()
         copied = any(one.copied for one in steps)
-        if all(one.copied == copied for one in steps):
+        if timed.stride == stride and all(one.copied == copied for one in steps):
             seconds = self.replication.add(step, timed.begun, fmean([one.seconds for one in steps]), copied)
             self.pairs.add(step, seconds, copied)
             if on_device:
@@ -129,5 +132,9 @@ class JobCostEstimator:
         if before:
             self._carried, self.paired_steps = estimate, 0
         self._paired_for = dict(copying)
+        self.forget_pairs()
+
+    def forget_pairs(self) -> None:
+        """Discard the paired steps, which no longer describe the job."""
         self.pairs.forget()
         self.device.forget()

@@ -154,7 +154,7 @@ class Choice:
             return "interval"
         return max((option.rung for option in self.ranks.values()), key=RUNGS.index, default="windows")
 
-    def overhead(self, interval: int) -> float:
+    def overhead(self, interval: float) -> float:
         """Return the overhead, as a fraction of the run time, with a snapshot every `interval` steps."""
         return self.cost / (interval * self.step) if self.step > 0 else 0.0
 

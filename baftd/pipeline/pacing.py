@@ -95,6 +95,8 @@ class RankStats:
     """Time from the step boundary to the staging barrier, or 0 if not measured. It also applies to host ranks."""
     link_idle: float = 0.0
     """The part of `barrier` in which the link was idle."""
+    stride: int = 1
+    """Number of the job's steps that `step` covers. See `baftd.pipeline.strides`."""
 
     @property
     def inside(self) -> float:

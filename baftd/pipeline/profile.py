@@ -87,7 +87,10 @@ class Profile:
         self.bad = 0
         """Number of invalid events."""
         self.overruns = 0
+        self.stride = 1
+        """The typical number of the job's steps in what is recorded as one step. See `baftd.pipeline.strides`."""
         self._seconds: deque[float] = deque(maxlen=KEPT)
+        """Times divided by their stride."""
         self._windows: deque[tuple[float, ...]] = deque(maxlen=KEPT)
         self._overflow: deque[float] = deque(maxlen=KEPT)
         self._times: dict[tuple[int, EventKind], deque[float]] = {}
@@ -118,6 +121,7 @@ class Profile:
         held: float = 0.0,
         overruns: int = 0,
         queued: bool = False,
+        stride: int = 1,
     ) -> None:
         """Record a step's totals. `held` is the stall time, excluding the barrier wait `fence`.
 
@@ -127,7 +131,7 @@ class Profile:
         self.taken += 1
         if self.taken == _WARMUP_STEPS + 1 and len(self._seconds) > _WARMUP_STEPS - 1:
             self._seconds.popleft()
-        self._seconds.append(seconds)
+        self._seconds.append(seconds / stride)
         if queued:
             fence += held
         else:
@@ -182,8 +186,8 @@ class Profile:
 
     def add_barrier(self, step: Step, fence: float) -> float:
         """Record and return the time from the step boundary to a staging barrier that waited `fence` seconds."""
-        # Without a barrier event, the update is assumed to be at the end of the step.
-        barrier = max(0.0, step.seconds - fence) if step.barrier is None else step.barrier
+        # Without a barrier event, the update is assumed to be at the end of the first step.
+        barrier = max(0.0, step.seconds - fence) / self.stride if step.barrier is None else step.barrier
         self._barriers.add(self.taken, barrier)
         return barrier
 
@@ -237,8 +241,8 @@ class Profile:
 
     @property
     def step_seconds(self) -> float:
-        """Return the median step time."""
-        return _median(self._seconds)
+        """Return the median time from one boundary to the next, at the typical stride."""
+        return _median(self._seconds) * self.stride
 
     def windows(self) -> tuple[float, ...]:
         """Return the median duration of each window in order, up to the median number of windows per step."""

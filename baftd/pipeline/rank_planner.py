@@ -58,6 +58,7 @@ class TimedStep(NamedTuple):
     stall: float
     copied: bool
     trace: Step | None = None
+    stride: int = 1
 
 
 class RankPlanner(ABC):
@@ -113,7 +114,10 @@ class RankPlanner(ABC):
     def _add_step(self, record: StepRecord, trace: Step | None) -> TimedStep | None:
         """Record a training step. See `add`."""
 
-    def _update_profile(self, record: StepRecord, trace: Step | None, seconds: float, *, queued: bool = False) -> None:
+    def _update_profile(
+        self, record: StepRecord, trace: Step | None, seconds: float, stride: int, *, queued: bool = False
+    ) -> None:
+        """Record a step. `seconds` is the time of `stride` steps, and may come from the previous record."""
         stall = Stall.from_record(record)
         self.profile.add(
             seconds,
@@ -125,6 +129,7 @@ class RankPlanner(ABC):
             held=stall.boundary,
             queued=queued,
             overruns=record.overruns,
+            stride=stride,
         )
         if trace is not None:
             self.profile.look(trace, record.copied)
@@ -206,6 +211,7 @@ class RankPlanner(ABC):
             rung=self.plan.rung if self.plan is not None else "",
             rate_fence=profile.rate(EventKind.COPY_FENCE),
             barrier=profile.barrier_seconds,
+            stride=profile.stride,
         )
 
     def _modeled_windows(self, ranks: Iterable[RankPlanner]) -> tuple[float, ...] | None:

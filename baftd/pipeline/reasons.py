@@ -27,10 +27,9 @@ def rank_reason(option: Option, facts: RankStats) -> str:
         return f"{size} per snapshot; the copy cannot overlap computation, so training waits for it."
     windows = low_percentile(facts.usable)
     capacity = (
-        f"{_format_seconds(windows)} of windows in a {_format_seconds(facts.step)} "
-        f"step fit {format_bytes(windows * facts.inside)}"
+        f"{_format_seconds(windows)} of windows in {_format_period(facts)} fit {format_bytes(windows * facts.inside)}"
         if windows > 0
-        else f"a {_format_seconds(facts.step)} step has no copy windows"
+        else f"{_format_period(facts)} has no copy windows"
     )
     rate = f"{format_bytes(facts.inside)}/s" + ("" if facts.rate or facts.rate_outside else ", assumed")
     text = f"{size} per snapshot; {capacity} ({rate})"
@@ -48,7 +47,7 @@ def _device_reason(option: Option, stats: RankStats) -> str:
     rate = f"{format_bytes(stats.inside)}/s" + ("" if stats.rate else ", assumed")
     transfer = _format_seconds(stats.device_bytes / stats.inside)
     text = f"{format_bytes(stats.bytes)} per snapshot; the device copy takes {transfer} ({rate})"
-    step = f"a {_format_seconds(stats.step)} step"
+    step = _format_period(stats)
     if option.rung == "fence":
         return f"{text} and cannot overlap computation, so training waits for it."
     if option.rung in ("windows", "divided"):
@@ -60,7 +59,7 @@ def _device_reason(option: Option, stats: RankStats) -> str:
     if option.plan.staged:
         text += f"; {format_bytes(option.plan.staged)} is staged in device memory"
         if (steps := option.min_interval(stats.step)) > 1:
-            text += f" and reaches the host within {steps} steps"
+            text += f" and reaches the host within {steps * stats.stride} steps"
     if option.planned > 0:
         text += f"; the update waits {_format_seconds(option.planned)}"
         needed = staged_bytes(replace(stats, device_free=stats.device_bytes))
@@ -73,7 +72,7 @@ def job_reason(
     choice: Choice,
     slowest: int,
     facts: Mapping[int, RankStats],
-    interval: int,
+    interval: float,
     budget: Budget,
     fixed: Interval,
     measured: Estimate | None,
@@ -81,26 +80,28 @@ def job_reason(
 ) -> str:
     """Return a sentence that explains the job's copy strategy and interval.
 
-    `measured` is the overhead amortized over the current interval. Its value is left out of the text, because status
-    output shows the latest figure next to it. `overhead` adds the other costs and the error.
+    `interval` is in periods (`baftd.pipeline.strides`). `measured` is the overhead amortized over the current interval.
+    Its value is left out of the text, because status output shows the latest figure next to it. `overhead` adds the
+    other costs and the error.
     """
     option = choice.ranks.get(slowest)
     if option is None:
         return "No measurements yet: copying in all available windows."
-    expected = choice.overhead(interval)
+    expected, stride = choice.overhead(interval), facts[slowest].stride
+    unit = "step" if stride == 1 else "launch"
     text = f"Rank {slowest}: {rank_reason(option, facts[slowest])[:-1]}"
     if interval == 1:
-        text += f"; a snapshot every step costs {_format_percent(expected)}"
+        text += f"; a snapshot every {unit} costs {_format_percent(expected)}"
     else:
         text += (
-            f"; a snapshot costs {_format_percent(choice.overhead(1))} of a step, or "
-            f"{_format_percent(expected)} every {interval} steps"
+            f"; a snapshot costs {_format_percent(choice.overhead(1))} of a {unit}, or "
+            f"{_format_percent(expected)} every {round(interval * stride)} steps"
         )
     error = overhead.error if overhead is not None else 0.0
     other = overhead.base + overhead.replication if overhead is not None else 0.0
     expected += other
     if overhead is not None and other > budget.part / 20:
-        cause = "replication" if overhead.replication > overhead.base else "the stall at every step"
+        cause = "replication" if overhead.replication > overhead.base else f"the stall at every {unit}"
         text += f" ({_format_percent(expected)} in total with {cause})"
     if fixed.auto and interval >= LONGEST:
         return f"{text}: no interval is long enough for the budget of {_format_percent(budget.part)}."
@@ -125,6 +126,10 @@ def job_reason(
         planned = f"planning for {HEADROOM:.0%} of it; a shorter interval is tried once costs stay low"
         return f"{text}, within the budget of {_format_percent(budget.part)} ({planned})."
     return f"{text}, within the budget of {_format_percent(budget.part)}."
+
+
+def _format_period(stats: RankStats) -> str:
+    return f"a {_format_seconds(stats.step)} " + ("step" if stats.stride == 1 else f"launch of {stats.stride} steps")
 
 
 def _format_seconds(seconds: float) -> str:

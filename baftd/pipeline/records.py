@@ -43,6 +43,8 @@ class StepRecord(NamedTuple):
     """Bytes of the snapshot that its slot already held."""
     boundary_ns: int = 0
     """The end of `period` that the next step's boundary took."""
+    stride: int = 1
+    """Number of steps in the period."""
 
 
 @dataclass(frozen=True)

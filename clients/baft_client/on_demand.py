@@ -30,7 +30,7 @@ from baftd.wire.messages import (
 __all__ = ["COPY_TIMEOUT", "OnDemandSaver"]
 
 MIN_REQUEST_STEPS = 3
-"""A request expires after `exit_wait` and at least this many steps."""
+"""A request expires after `exit_wait` and at least this many step boundaries."""
 COMMIT_WAIT = 3.0
 """Seconds that a rank waits for a requested snapshot to be committed or aborted before it takes another."""
 COPY_TIMEOUT = 600.0
@@ -43,8 +43,8 @@ class _Request(NamedTuple):
     step: int
     """The request is satisfied when this step or a later one is committed in memory."""
     expires_at: float
-    last_step: int
-    """The request does not expire before this step has been reached."""
+    last_boundary: int
+    """The request does not expire before the run has passed this many boundaries."""
 
 
 class OnDemandSaver:
@@ -102,7 +102,8 @@ class OnDemandSaver:
     # ------------------------------------------------------------ requests
 
     def _make_request(self, step: int) -> _Request:
-        return _Request(step, self._clock() + self._settings.exit_wait, self._step + MIN_REQUEST_STEPS)
+        last_boundary = self._state.boundaries.count + MIN_REQUEST_STEPS
+        return _Request(step, self._clock() + self._settings.exit_wait, last_boundary)
 
     def _target(self) -> int | None:
         """Return the step that the open requests need, or None if there are none."""
@@ -111,7 +112,7 @@ class OnDemandSaver:
             for request in (self._daemon_request, self._sigterm_request)
             if request is not None
             and not self.is_committed(request.step)
-            and (self._clock() < request.expires_at or self._step < request.last_step)
+            and (self._clock() < request.expires_at or self._state.boundaries.count < request.last_boundary)
         ]
         return max(steps) if steps and self.enabled and self.training and not self._state.fenced else None
 
@@ -144,7 +145,7 @@ class OnDemandSaver:
         return self._decision[1]
 
     def _follows_rank_loss(self, step: int) -> bool:
-        return self.enabled and 0 <= self.lost_at >= step - 1
+        return self.enabled and self.lost_at >= 0 and self.lost_at >= self._state.boundaries.before(step)
 
     def _await_last_snapshot(self) -> None:
         """Wait briefly for a snapshot that would satisfy the requests.

@@ -28,6 +28,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 from typing import Literal, TypeVar, cast
 
+from baft_client.connection.boundaries import Boundaries
 from baft_client.connection.handshake import Handshake
 from baft_client.connection.health import ProblemReporter
 from baft_client.connection.io_thread import IoThread, LinkState
@@ -339,6 +340,7 @@ class Session:
         if self._probe is not None:
             self._probe.resumed(resumed.step)
         with self._state.changed:
+            self._state.boundaries = Boundaries(resumed.step)
             self._state.progress.record_commit(resumed.step)
         self._phase = "restoring"
         if self._handshake.plan is None:
@@ -379,7 +381,11 @@ class Session:
         return self._phase == "training" and not self._state.pause_depth and not self.fenced
 
     def due(self, step: int) -> bool:
-        """Return whether the snapshot schedule includes `step`. See also `needs_state`."""
+        """Return whether the snapshot schedule includes the boundary of `step`. See also `needs_state`.
+
+        A boundary is due if it reaches or passes a multiple of the interval. For a future step, this assumes that it
+        is the next boundary.
+        """
         return self._is_active and self._state.due(step)
 
     def requested(self, step: int) -> bool:
@@ -457,7 +463,8 @@ class Session:
         A step without a snapshot is staged as a standby snapshot (`baft_client.snapshot.standby`).
 
         Args:
-            step: Number of steps completed since the beginning of the job, including this one.
+            step: Number of steps completed since the beginning of the job, including this one. It may advance by any
+                number of steps, the same on all ranks.
             updates: Number of optimizer updates since the beginning of the job.
             sources: All tensors of this rank, in a fixed order. If the set changes, the call blocks to register it.
             small: Auxiliary (non-tensor) state as a state tree, or a `DeferredAuxState`.

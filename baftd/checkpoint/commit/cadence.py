@@ -1,8 +1,8 @@
 """Combine the nodes' proposals into one snapshot schedule (cadence) for the job.
 
 The longest interval wins, because a step is complete only if every rank holds it. A change takes effect at a step that
-no rank will have reached when it is notified: a few steps ahead or, if steps are short, as many as can pass while the
-message is delivered. The change is published together with the schedules that apply until then.
+no rank will have reached when it is notified: a few boundaries ahead or, if steps are short, as many as can pass while
+the message is delivered. The change is published together with the schedules that apply until then.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ from baftd.errors import FormatError, UsageError
 __all__ = ["CADENCE_MARGIN", "CADENCE_MARGIN_SECONDS", "CadenceAgreement"]
 
 CADENCE_MARGIN = 8
-"""The minimum steps between the newest known step and the start of a new schedule, so that ranks learn of it in
-time.
+"""The minimum step boundaries between the newest known step and the start of a new schedule, so that ranks learn of
+it in time.
 """
 CADENCE_MARGIN_SECONDS = 2.0
 """The same margin in seconds. Persisting and publishing the decision can take this long on a busy disk."""
@@ -134,7 +134,8 @@ class CadenceAgreement:
             default=0.0,
         )
         ahead = math.ceil(min(CADENCE_MARGIN_SECONDS / seconds, _MAX_MARGIN)) if seconds > 0 else 0
-        return max(CADENCE_MARGIN, ahead)
+        stride = max((proposal.stride for _, proposal in self._proposals.values()), default=1)
+        return max(CADENCE_MARGIN * stride, ahead)
 
     # ------------------------------------------------------------ records
 

@@ -11,6 +11,7 @@ from collections.abc import Callable, Container, Iterator
 from dataclasses import dataclass, field
 
 from baftd.checkpoint.commit.events import CommitPolicy, ReportedShard, WriteManifest, plan_digest
+from baftd.checkpoint.model.cadence import crosses
 from baftd.checkpoint.model.history import History
 from baftd.checkpoint.model.ids import CheckpointId
 from baftd.checkpoint.model.metadata import ShardReport
@@ -84,7 +85,7 @@ class DurableCommitTracker:
 
     def _is_scheduled(self, step: int, now: float) -> bool:
         steps, seconds = self._policy.durable_steps, self._policy.durable_seconds
-        if steps is not None and step // steps > self.selected_step // steps:
+        if steps is not None and crosses(self.selected_step, step, steps):
             return True
         return seconds is not None and now - self._selected_at >= seconds
 

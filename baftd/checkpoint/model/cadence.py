@@ -4,15 +4,25 @@ A schedule is published for a step that no rank has reached, and includes the sc
 therefore covers every step, even for a rank that starts late. A rank that still receives it too late has passed steps
 that the other ranks saved. It reports the newest of them (`SnapshotCadence.missed`) as skipped, so no step stays
 pending.
+
+A step boundary can advance by any number of steps, its *stride*. Whatever is due every N steps is therefore due at the
+boundary that reaches or passes a multiple of N (`crosses`). Ranks have the same boundaries, so they decide alike
+without communicating, whichever snapshots each of them took before.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from baftd.errors import UsageError
 
-__all__ = ["CadenceProposal", "SnapshotCadence", "is_probe"]
+__all__ = ["CadenceProposal", "SnapshotCadence", "crosses", "is_probe"]
+
+
+def crosses(previous: int, step: int, every: int) -> bool:
+    """Return True if advancing from `previous` to `step` reaches or passes a multiple of `every`."""
+    return step // every > previous // every
 
 
 def is_probe(step: int, one_in: int) -> bool:
@@ -30,7 +40,7 @@ def is_probe(step: int, one_in: int) -> bool:
 
 @dataclass(frozen=True)
 class SnapshotCadence:
-    """A snapshot schedule. From `from_step` on, each step divisible by `every` is saved unless it is a probe step."""
+    """From `from_step` on, each boundary that crosses a multiple of `every` takes a snapshot, unless it is a probe."""
 
     from_step: int
     every: int
@@ -45,17 +55,24 @@ class SnapshotCadence:
             return self
         return next((schedule for schedule in reversed(self.earlier) if schedule.from_step <= step), self.earlier[0])
 
-    def is_due(self, step: int) -> bool:
-        """Return True if a snapshot should be taken at `step`."""
+    def is_due(self, step: int, previous: int | None = None) -> bool:
+        """Return True if the boundary of `step` takes a snapshot. `previous` is the one before (default: step - 1)."""
         schedule = self.at(step)
-        return step % schedule.every == 0 and not is_probe(step, schedule.probe)
+        crossed = crosses(step - 1 if previous is None else previous, step, schedule.every)
+        return crossed and not is_probe(step - step % schedule.every, schedule.probe)
 
-    def missed(self, known: SnapshotCadence, reached: int) -> int | None:
+    def missed(self, known: SnapshotCadence, reached: int, boundaries: Sequence[int] = ()) -> int | None:
         """Return the newest step up to `reached` that is due under this schedule but was not under `known`.
 
         Return None if the rank has missed no step since its last snapshot, whose report settles all earlier steps.
+        `boundaries` are the rank's latest ones, oldest first. Every step before them is taken to be a boundary.
         """
         step = reached
+        for previous in reversed(boundaries):
+            if previous < step:
+                if self.is_due(step, previous):
+                    return None if known.is_due(step, previous) else step
+                step = previous
         while step > 0:
             schedule = self.at(step)
             newest = step - step % schedule.every
@@ -85,6 +102,8 @@ class CadenceProposal:
     """The newest step boundary that a rank on the node is known to have reached, or 0 if unknown."""
     step_seconds: float = 0.0
     """The step time, or 0 if unknown. It is used to schedule a change a few seconds ahead."""
+    stride: int = 1
+    """The steps from one boundary to the next. It is used to schedule a change a few boundaries ahead."""
 
     def validate(self) -> None:
         """Raise `UsageError` if the interval or the probe rate is out of range.

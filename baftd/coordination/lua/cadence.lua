@@ -17,7 +17,8 @@ local function newest_passed()
   return newest
 end
 
--- Return each live node's proposal: {node, instance ID, interval, probe period, rank, reason, step, step seconds}.
+-- Return each live node's proposal: {node, instance ID, interval, probe period, rank, reason, step, step seconds,
+-- stride}. Daemons up to release 0.2.0 leave out the stride.
 local function proposals()
   local result = {}
   for _, value in pairs(read('proposals')) do
@@ -46,9 +47,9 @@ local function change_cadence(every, probe, proposed)
   if every == current[2] and probe == current[3] then
     return false
   end
-  local passed, newest, seconds = newest_passed(), 0, 0
+  local passed, newest, seconds, stride = newest_passed(), 0, 0, 1
   for _, item in ipairs(proposed) do
-    newest = math.max(newest, item[7])
+    newest, stride = math.max(newest, item[7]), math.max(stride, item[9] or 1)
     if item[8] > 0 and (seconds == 0 or item[8] < seconds) then
       seconds = item[8]
     end
@@ -58,7 +59,7 @@ local function change_cadence(every, probe, proposed)
   else
     newest = (passed or number('highest')) + every_at(current, passed or 0) - 1
   end
-  local margin = MARGIN
+  local margin = MARGIN * stride
   if seconds > 0 then
     margin = math.max(margin, math.ceil(math.min(SECONDS / seconds, MAX_MARGIN)))
   end

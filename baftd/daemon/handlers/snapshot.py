@@ -289,7 +289,7 @@ class SnapshotHandler:
     def begin(self, job: LocalJob, client: Client, message: Begin) -> None:
         """Record that the trainer has started filling a slot."""
         token = self.authorize(job, client, message.token, message.rank)
-        check_step(job, client, message.step, "begin")
+        check_step(job, client, message, "begin")
         self._record_step(job, client, message.step)
         writer = job.writer_of(client)
         job.apply(job.machine.begin(client.rank, writer, token, message.step, message.slot, message.generation))
@@ -337,7 +337,7 @@ class SnapshotHandler:
         token = read_token(message.token)
         writer = job.writer_of(client)
         try:
-            check_step(job, client, message.step, "skip")
+            check_step(job, client, message, "skip")
         except FormatError:
             if message.slot is not None:
                 job.apply(job.machine.discard_slot(client.rank, writer, message.slot, message.generation))

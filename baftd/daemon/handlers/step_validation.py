@@ -8,8 +8,9 @@ from __future__ import annotations
 
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.runtime.clients import Client
-from baftd.daemon.scheduling.planner import MAX_STEP_JUMP, MAX_STEPS_AHEAD
+from baftd.daemon.scheduling.planner import MAX_STEPS_AHEAD, max_step_jump
 from baftd.errors import FormatError
+from baftd.wire.messages import Begin, Skip
 
 __all__ = ["check_step", "is_plausible_step"]
 
@@ -20,20 +21,22 @@ def _latest_known_step(job: LocalJob, client: Client) -> int:
 
 
 def is_plausible_step(job: LocalJob, client: Client, step: int) -> bool:
-    """Return True if `step` is at most `MAX_STEP_JUMP` ahead of the latest known step."""
-    return step <= _latest_known_step(job, client) + MAX_STEP_JUMP
+    """Return True if `step` is at most `MAX_STEP_JUMP` boundaries ahead of the latest known step."""
+    return step <= _latest_known_step(job, client) + max_step_jump(client.max_stride)
 
 
-def check_step(job: LocalJob, client: Client, step: int, message_type: str) -> None:
+def check_step(job: LocalJob, client: Client, message: Begin | Skip, message_type: str) -> None:
     """Raise `FormatError` for a step far ahead of the job, unless it confirms the rank's previous message.
 
     Rejections are counted, and the first one per trainer is logged as a warning.
     """
+    client.max_stride = max(client.max_stride, message.max_stride)
+    step, jump = message.step, max_step_jump(client.max_stride)
     known, before, client.unconfirmed_step = _latest_known_step(job, client), client.unconfirmed_step, -1
-    if step <= known + MAX_STEP_JUMP:
+    if step <= known + jump:
         return
     confirmable = step <= known + MAX_STEPS_AHEAD
-    if confirmable and 0 <= before < step <= before + MAX_STEP_JUMP:
+    if confirmable and 0 <= before < step <= before + jump:
         return
     client.unconfirmed_step = step
     job.counters.add("steps_refused")

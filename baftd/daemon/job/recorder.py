@@ -132,7 +132,7 @@ class ActivityRecorder:
 
     def on_timings(self, client: Client, message: Timings) -> None:
         """Record a rank's step time and stall."""
-        self.on_step(client, message.step + 1)
+        self.on_step(client, message.step + message.stride)
         counts = self._counts
         counts.record_stall(message.held_ns * 1e-9)
         if not message.apart:

@@ -77,6 +77,8 @@ class Client:
     """Whether the trainer has loaded that checkpoint."""
     progress_sent_at: float = float("-inf")
     """Time of the last progress message for a pending request."""
+    max_stride: int = 1
+    """The most steps by which one of the trainer's step boundaries has advanced."""
     unconfirmed_step: int = -1
     """The last reported step if it was implausibly far ahead, else -1. Steps in timings are tracked separately."""
     sent_implausible_step: bool = False

@@ -19,8 +19,9 @@ from dataclasses import dataclass, field, replace
 from statistics import median_low
 from typing import NamedTuple
 
+from baftd.checkpoint.model.cadence import crosses
 from baftd.checkpoint.model.ids import FencingToken
-from baftd.checkpoint.model.metadata import CadenceProposal, JobView, is_probe
+from baftd.checkpoint.model.metadata import CadenceProposal, JobView
 from baftd.daemon.runtime.clients import Client
 from baftd.daemon.scheduling.interface import ScheduledJob
 from baftd.daemon.scheduling.mtbf import FailureStats
@@ -34,7 +35,7 @@ from baftd.pipeline.interval import Interval
 from baftd.wire import codec
 from baftd.wire.messages import CopyPlan, DeviceInfo, RankStep, ScheduleInfo, Timings, WireToken
 
-__all__ = ["AttemptTimings", "CopyMode", "SnapshotPlanner"]
+__all__ = ["AttemptTimings", "CopyMode", "SnapshotPlanner", "max_step_jump"]
 
 DECISION_INTERVAL = 1.0
 """Seconds between decisions. A tenth of this during a job's first steps, and longer if deciding exceeds
@@ -43,20 +44,25 @@ DECISION_INTERVAL = 1.0
 MAX_STEPS_AHEAD = 1 << 20
 """How far a reported step may be ahead of the job's latest known step."""
 MAX_STEP_JUMP = 256
-"""How far a step may be ahead without confirmation. Ranks advance step by step, and few timings are lost. A larger jump
-is accepted from the second such step on, and one such rank alone does not move the job's step.
+"""How many boundaries a step may be ahead without confirmation. Ranks report each one, and few timings are lost. A
+larger jump is accepted from the second such step on, and one such rank alone does not move the job's step.
 """
 RANK_TIMEOUT = 60.0
 """Seconds without timings after which a rank no longer counts toward the job's step."""
 MAX_PERIOD_NS = 7 * 86400 * 10**9
 """Upper limit on the duration of one step."""
 RESEND_PLAN_STEPS = 4
-"""Steps after which a plan that the rank does not follow is sent again."""
+"""Step boundaries after which a plan that the rank does not follow is sent again."""
 MAX_COUNT = 1 << 32
 """Upper limit on the windows or events of one step."""
 MAX_GENERATION = 1 << 48
 IDLE_INTERVALS = 3.5
 """Snapshot intervals without a commit after which a job counts as idle. Two consecutive probes must not suffice."""
+
+
+def max_step_jump(stride: int) -> int:
+    """Return `MAX_STEP_JUMP` in steps, for a rank whose boundaries advance by up to `stride` steps."""
+    return min(MAX_STEP_JUMP * stride, MAX_STEPS_AHEAD)
 
 
 class CopyMode(NamedTuple):
@@ -81,6 +87,7 @@ class _RankState:
     """Size of the largest snapshot that the rank has registered."""
     copy_mode: CopyMode = field(default_factory=CopyMode)
     latest_step: int = -1
+    """The step before the boundary that ended the latest reported period."""
     reported_at: float = 0.0
     """Time at which `latest_step` was reported."""
     unconfirmed_step: int = -1
@@ -104,6 +111,7 @@ class _Proposal(NamedTuple):
     rung: str
     stalled_at: int
     """The interval whose link wait is included in the proposed step time, or 0 if there is no such wait."""
+    stride: int
 
 
 class AttemptTimings(NamedTuple):
@@ -140,6 +148,8 @@ class SnapshotPlanner:
         self._sampler = EventSampler()
         self._latest_step = -1
         """See `latest_step`."""
+        self._previous_boundary = -1
+        """The step at which the latest reported period began."""
         self._view: JobView | None = None
         self._previous_attempt: AttemptTimings | None = None
         """The previous attempt's timings, kept for inspection after a crash until a rank of a newer attempt
@@ -246,7 +256,7 @@ class SnapshotPlanner:
         self.traces = TraceStore()
         self.governor = self._new_governor()
         self._sampler = EventSampler()
-        self._latest_step = -1
+        self._latest_step = self._previous_boundary = -1
         self._proposed = None
         if self._view is not None:
             self._update_governor_cadence(self._view)
@@ -291,7 +301,7 @@ class SnapshotPlanner:
         decision = self.governor.decision
         if decision is None or self._view is None:
             return {}
-        interval = self._view.cadence.every
+        interval = max(self._view.cadence.every, self.governor.stride)
         return {
             "spacing": self.governor.breakdown(interval, time.monotonic()).replication_spacing,
             "idle": IDLE_INTERVALS * interval * decision.step_seconds,
@@ -309,19 +319,19 @@ class SnapshotPlanner:
 
     @property
     def latest_step(self) -> int:
-        """Return the latest step that this node's ranks reported, or -1.
+        """Return the step before the latest boundary that this node's ranks reported, or -1.
 
         A rank far ahead of the median, because it is faulty or counts steps differently, is ignored.
         """
         return self._latest_step
 
-    def _consensus_step(self, now: float) -> int:
+    def _consensus_step(self, now: float, jump: int) -> int:
         steps = [
             one.latest_step
             for one in self._ranks.values()
             if one.latest_step >= 0 and now - one.reported_at <= RANK_TIMEOUT
         ]
-        limit = median_low(steps) + MAX_STEP_JUMP
+        limit = median_low(steps) + jump
         return max(step for step in steps if step <= limit)
 
     def on_reconnect(self, client: Client) -> None:
@@ -340,7 +350,9 @@ class SnapshotPlanner:
         job, step = self._job, message.step
         if step <= rank.latest_step:
             return  # duplicate
-        self._validate(rank, message)
+        stride = max(client.max_stride, message.stride)
+        self._validate(rank, message, max_step_jump(stride))
+        client.max_stride, reached = stride, step + message.stride
         now = self._clock()
         sampled = self._sampler.should_sample(step, message.copied, now, device_timed=message.device_timed)
         mode = CopyMode(message.host_memory, message.gate)
@@ -365,10 +377,11 @@ class SnapshotPlanner:
                 blocking=mode.is_blocking,
                 unchanged=message.unchanged,
                 boundary_ns=message.boundary_ns,
+                stride=message.stride,
             )
         )
-        rank.latest_step, rank.reported_at, rank.copy_mode = step, now, mode
-        before, self._latest_step = self._latest_step, self._consensus_step(now)
+        rank.latest_step, rank.reported_at, rank.copy_mode = reached - 1, now, mode
+        before, self._latest_step = self._latest_step, self._consensus_step(now, max_step_jump(stride))
         if sampled:
             self._sampler.record_cost(message.copied, time.thread_time() - began)
         if message.at_fence:  # only the barrier matters: bytes that slipped to a later window are harmless
@@ -385,12 +398,13 @@ class SnapshotPlanner:
             )
         )
         self._update_counters(message)
-        client.step = max(client.step, step + 1)
+        client.step = max(client.step, reached)
         if self._latest_step > before:
             job.progress.record_boundary(self._latest_step + 1, now)
             self.failures.record_training(message.period * 1e-9)
             if not message.copied:
                 self._count_step_without_snapshot(step)
+            self._previous_boundary = step
         if rank.generation and message.plan != rank.generation:
             self._resync_plan(client, rank, message.plan)
         if self._timer is None:
@@ -399,15 +413,15 @@ class SnapshotPlanner:
                 DECISION_INTERVAL / 10 if early else max(DECISION_INTERVAL, self._decision_cpu_seconds / CPU_BUDGET)
             )
 
-    def _validate(self, rank: _RankState, message: Timings) -> None:
-        """Raise `FormatError` for out-of-range values and for an unconfirmed step jump."""
+    def _validate(self, rank: _RankState, message: Timings, jump: int) -> None:
+        """Raise `FormatError` for out-of-range values, and for an unconfirmed step more than `jump` ahead."""
         prefix = f"rank {message.rank}, step {message.step}: "
         if len(message.events) % EVENT_BYTES:
             raise FormatError(
                 f"{prefix}invalid events: expected a multiple of {EVENT_BYTES} bytes, got {len(message.events)}."
             )
         known = max(rank.latest_step, self._latest_step, self._job.machine.history.highest_step)
-        if message.step > known + MAX_STEPS_AHEAD:
+        if message.step + message.stride - 1 > known + MAX_STEPS_AHEAD:
             raise FormatError(f"{prefix}implausible step: the job's latest known step is {known}.")
         if not 0 < message.period <= MAX_PERIOD_NS:
             raise FormatError(f"{prefix}invalid step period of {message.period} ns.")
@@ -424,7 +438,7 @@ class SnapshotPlanner:
                 f"{prefix}invalid counts: {message.lost} events lost, {message.overruns} windows overrun."
             )
         before, rank.unconfirmed_step = rank.unconfirmed_step, -1
-        if message.step > known + MAX_STEP_JUMP and not 0 <= before < message.step <= before + MAX_STEP_JUMP:
+        if message.step > known + jump and not 0 <= before < message.step <= before + jump:
             rank.unconfirmed_step = message.step
             raise FormatError(
                 f"{prefix}implausible step: the job's latest known step is {known}; it is accepted once a following "
@@ -455,10 +469,10 @@ class SnapshotPlanner:
         view = self._view
         if view is None:
             return
-        cadence = view.cadence.at(step)
-        if step % cadence.every:
+        previous = self._previous_boundary if 0 <= self._previous_boundary < step else step - 1
+        if not crosses(previous, step, view.cadence.at(step).every):
             self._job.counters.add("left_out")
-        elif is_probe(step, cadence.probe):
+        elif not view.cadence.is_due(step, previous):
             self._job.counters.add("probes")
 
     def _resync_plan(self, client: Client, rank: _RankState, plan: int) -> None:
@@ -466,7 +480,9 @@ class SnapshotPlanner:
         if plan > rank.generation:
             # A previous daemon process sent that plan. The rank accepts ours only with a higher generation.
             self._send(client.rank, rank, plan + 1)
-        elif rank.latest_step >= rank.plan_sent_at_step + RESEND_PLAN_STEPS + self.governor.report_delay:
+        elif rank.latest_step - rank.plan_sent_at_step >= (
+            RESEND_PLAN_STEPS * self.governor.stride + self.governor.report_delay
+        ):
             self._send(client.rank, rank, rank.generation)
 
     # ------------------------------------------------------------------ deciding
@@ -551,10 +567,11 @@ class SnapshotPlanner:
         cadence, step = view.cadence, self._latest_step
         pending = [schedule.every for schedule in (*cadence.earlier, cadence) if schedule.from_step > step]
         longest = max([cadence.at(step).every, *pending])
-        wait = self.governor.link_wait(longest)
+        wait, stride = self.governor.link_wait(longest), self.governor.stride
         proposal = _Proposal(
-            view.store, self._token, wanted.interval, wanted.probe, wanted.slowest, wanted.rung, longest if wait else 0
-        )
+            view.store, self._token, wanted.interval, wanted.probe, wanted.slowest, wanted.rung,
+            longest if wait else 0, stride,
+        )  # fmt: skip
         if proposal == self._proposed:
             return
         self._proposing = True
@@ -566,6 +583,7 @@ class SnapshotPlanner:
             why=wanted.why,
             step=max(0, self._latest_step + 1 + self.governor.report_delay),
             step_seconds=wanted.step_seconds + wait,
+            stride=stride,
         )
         name = f"interval of {self._job.name}"
         self._job.context.tasks.start(self._send_proposal(message, self._token, proposal), name)

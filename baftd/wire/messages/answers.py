@@ -162,7 +162,7 @@ class Grant(Message, tag="grant"):
 
 
 class Cadence(Message, tag="cadence"):
-    """The job-wide snapshot schedule: from `from_step` on, snapshot step k if k % every == 0, except for probes."""
+    """The job-wide snapshot schedule. See `baftd.checkpoint.model.cadence.SnapshotCadence`."""
 
     token: WireToken
     from_step: Count

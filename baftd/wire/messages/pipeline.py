@@ -102,6 +102,8 @@ class Timings(Message, tag="timings"):
     """Bytes of the snapshot that its slot already held."""
     boundary_ns: Count = 0
     """Duration of the boundary that ended the period. It is part of `period`, and of the next report's `held_ns`."""
+    stride: Annotated[int, Meta(ge=1)] = 1
+    """Number of steps in the period. It ended at the boundary of `step + stride`."""
 
 
 class CopyPlan(Message, tag="copy_plan"):

@@ -161,6 +161,8 @@ class Begin(Message, tag="begin"):
     step: Count
     slot: Count
     generation: Count
+    max_stride: Count = 1
+    """The most steps by which a boundary of this rank has advanced. It tells the daemon which steps are plausible."""
 
 
 class Seal(Message, tag="seal"):
@@ -200,6 +202,8 @@ class Skip(Message, tag="skip"):
     slot: Count | None = None
     """The slot that the snapshot had started to fill, if any."""
     generation: Count = 0
+    max_stride: Count = 1
+    """See `Begin.max_stride`."""
 
 
 class Save(Message, tag="save"):

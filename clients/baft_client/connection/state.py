@@ -13,6 +13,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
+from baft_client.connection.boundaries import Boundaries
 from baft_client.connection.health import ProblemReporter, StallDetector
 from baft_client.connection.io_thread import ConnectionHandler, IoThread
 from baft_client.connection.outbox import Outbox
@@ -146,6 +147,8 @@ class SessionState(ConnectionHandler):
         self._plan_generation = 0
         """Generation of the newest plan for this connection and layout. A restarted daemon resets the count."""
         self._current_step = self._forced_step = self._retryable_step = 0
+        self.boundaries = Boundaries()
+        """Changed only by the training thread, under `changed`."""
         self.last_skipped_step = -1
         """The newest step that this rank has reported as skipped. It can no longer be saved."""
         self.late_cadences = 0
@@ -166,9 +169,9 @@ class SessionState(ConnectionHandler):
         return self._daemon_problems if stall is None else [Problem("no_commit", stall.message), *self._daemon_problems]
 
     def due(self, step: int) -> bool:
-        """Return whether the snapshot schedule includes `step`, which may be a future step. True without a schedule."""
+        """Return whether the schedule includes the latest or the next boundary, at `step`. True without a schedule."""
         with self.changed:
-            return self._cadence is None or self._cadence.is_due(step)
+            return self._cadence is None or self._cadence.is_due(step, self.boundaries.before(step))
 
     def interval_at(self, step: int) -> int:
         """Return the scheduled snapshot interval at `step`, in steps."""
@@ -201,9 +204,10 @@ class SessionState(ConnectionHandler):
         with self.changed:
             missed = 0 if force and self._retryable_step == step else self._retryable_step
             self._current_step, self._retryable_step = step, 0
+            self.boundaries.add(step)
             if force:
                 self._forced_step = step
-            due = force or self._cadence is None or self._cadence.is_due(step)
+            due = force or self.due(step)
         self._report_missed(missed or None)
         return due
 
@@ -466,12 +470,12 @@ class SessionState(ConnectionHandler):
             message.probe,
             tuple(model.SnapshotCadence(*earlier) for earlier in message.earlier),
         )
-        previous, self._cadence = self._cadence, cadence
-        missed = None if previous is None else cadence.missed(previous, self._current_step)
+        previous, self._cadence, boundaries = self._cadence, cadence, self.boundaries
+        missed = None if previous is None else cadence.missed(previous, self._current_step, boundaries.recent)
         if missed is not None and missed == self._current_step != self._forced_step:
             self._retryable_step = missed  # the state is still intact, so `save` or `finish` can take it
             assert previous is not None
-            missed = cadence.missed(previous, self._current_step - 1)
+            missed = cadence.missed(previous, boundaries.before(missed), boundaries.recent)
         return missed if missed != self._forced_step else None
 
     def abort_retryable_step(self) -> None:
@@ -489,7 +493,8 @@ class SessionState(ConnectionHandler):
         why = f"cadence: the snapshot schedule that includes step {step} arrived too late"
         self._log.warning("cadence_heard_late", step=step, note="this step and earlier ones cannot be committed")
         self.last_skipped_step = max(self.last_skipped_step, step)
-        self.outbox.post(Skip(token=self.token, rank=self.identity.rank, step=step, reason=why))
+        stride = self.boundaries.max_stride
+        self.outbox.post(Skip(token=self.token, rank=self.identity.rank, step=step, reason=why, max_stride=stride))
 
     def _handle_error_reply(self, reply: ErrorReply) -> None:
         error = reply_error(reply)

@@ -9,6 +9,8 @@ keep the daemon overloaded. This module does no I/O and reads no clock.
 
 from __future__ import annotations
 
+from baftd.checkpoint.model.cadence import crosses
+
 __all__ = ["MAX_INTERVAL", "SlotBackoff"]
 
 MAX_INTERVAL = 1.0
@@ -30,17 +32,21 @@ class SlotBackoff:
         self._missed = self._commits = self._committed = 0
         self._last: float | None = None
         self._step_time = 0.0
+        self._stride = 1
+        """Scheduled steps that the latest boundary crossed."""
 
-    def should_snapshot(self, number: int, committed: int, now: float) -> bool:
+    def should_snapshot(self, number: int, committed: int, now: float, previous: int | None = None) -> bool:
         """Return whether to snapshot this step.
 
         Args:
             number: Index of the step within the snapshot schedule.
             committed: The newest step known to be committed.
             now: Monotonic seconds.
+            previous: `number` of the boundary before this one. By default it is one less.
         """
+        self._stride = 1 if previous is None else max(1, number - previous)
         if self._last is not None:
-            gap = now - self._last
+            gap = (now - self._last) / self._stride
             self._step_time = self._step_time + (gap - self._step_time) / 8 if self._step_time else gap
         self._last = now
         if self.every > 1 and self.every * self._step_time > 2 * MAX_INTERVAL:  # the schedule has become sparser
@@ -49,14 +55,11 @@ class SlotBackoff:
             self._committed, self._missed, self._commits = committed, 0, self._commits + 1
             if self._commits >= COMMITS_TO_RECOVER and self.every > 1:
                 self.every, self._commits = self.every // 2, 0
-        return number % self.every == 0
+        return crosses(number - self._stride, number, self.every)
 
     def record_miss(self) -> None:
         """Record that a snapshot was due but no slot was available."""
         self._commits, self._missed = 0, self._missed + 1
-        if (
-            self._missed >= MISSES_TO_BACK_OFF
-            and not self._single_rank
-            and 2 * self.every * self._step_time <= MAX_INTERVAL
-        ):
-            self.every, self._missed = 2 * self.every, 0
+        longer = 1 << max(self.every, self._stride).bit_length()  # an interval within the stride would skip nothing
+        if self._missed >= MISSES_TO_BACK_OFF and not self._single_rank and longer * self._step_time <= MAX_INTERVAL:
+            self.every, self._missed = longer, 0

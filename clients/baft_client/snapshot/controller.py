@@ -102,6 +102,8 @@ class SnapshotController:
         self._windows_seen = True
         """Whether windows opened in the previous period. Also True right after the sources change."""
         self._backoff = SlotBackoff(identity.world)
+        self._attempts = 0
+        """Number of snapshots that were due or forced while a layout was registered."""
         self.results = ResultReporter(
             layout=layout, state=state, skips=skips, counters=counters, audit=self._audit, clock=clock
         )
@@ -209,11 +211,13 @@ class SnapshotController:
         writer = self._layout.writer
         assert writer is not None
         sources, recheck = self._layout.select_saved(sources, recheck)
-        number, committed = step // self._state.interval_at(step), self._state.committed.get("memory", 0)
-        if not force and not self._backoff.should_snapshot(number, committed, began):
+        interval, committed = self._state.interval_at(step), self._state.committed.get("memory", 0)
+        number, previous = step // interval, self._state.boundaries.before(step) // interval
+        self._attempts += 1
+        if not force and not self._backoff.should_snapshot(number, committed, began, previous):
             why = (
-                f"slot grants are slower than steps; taking one snapshot every {self._backoff.every} steps until "
-                "they catch up"
+                f"slot grants are slower than steps; taking one snapshot every {self._backoff.every * interval} steps "
+                "until they catch up"
             )
             # Sending no message avoids overloading the daemon.
             return skip(step, "no_slot", why, Degraded, notify=False, warn=not self._is_starting_up())
@@ -230,7 +234,7 @@ class SnapshotController:
             if (
                 self._pending
                 and self._state.has_used_all_slots
-                and self.registrar.spare_slots.record_miss(number, committed)
+                and self.registrar.spare_slots.record_miss(self._attempts, committed)
             ):
                 self._state.must_register = True
             why = self._state.no_grant_reason or "no snapshot buffer was free for this step; training continues"
@@ -285,7 +289,10 @@ class SnapshotController:
         self.results.last_started, self._aux_state = step, aux_state
         self._layout.publish(updates=snapshot.updates)
         self._counters.began += 1
-        return Begin(token=token, rank=rank, step=step, slot=snapshot.slot, generation=snapshot.generation)
+        return Begin(
+            token=token, rank=rank, step=step, slot=snapshot.slot, generation=snapshot.generation,
+            max_stride=self._state.boundaries.max_stride,
+        )  # fmt: skip
 
     def _start_promoted(self, standby: Standby, until: float) -> None:
         """Make a standby snapshot the one in progress, and copy its device tensors by `until`. Requires `_lock`."""

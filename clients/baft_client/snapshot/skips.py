@@ -95,6 +95,7 @@ class SkipReporter:
                 step=step,
                 reason=f"{kind}: {reason}"[:4096],
                 torn=state_changed,
+                max_stride=self._state.boundaries.max_stride,
             )
             if slot_owner is not None:
                 message.slot, message.generation = slot_owner.slot, slot_owner.generation

@@ -178,6 +178,7 @@ class StepTimings:
                 cadence=cadence,
                 gate=self.gate,
                 boundary_ns=now - began,
+                stride=max(1, step - self.step),
             )
             report = partial(_add_copy_stats, message, self.copied, granted, self._plan)
         if self.relay is not None:
