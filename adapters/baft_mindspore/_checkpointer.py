@@ -98,9 +98,10 @@ class Checkpointer(LoopCheckpointer):
             launches: If True, the next step starts when `step()` returns. Otherwise it starts at `launch()`.
             launch_gate: Creates the gate for compiled steps from the function that it must call, if there is one.
         """
-        self._hooks: OptimizerUpdates = self._track_updates(optimizers, hooks=hooks)
+        local = {id(one.parameter) for one in parameters.parameters.named}
+        self._hooks: OptimizerUpdates = self._track_updates(optimizers, local, hooks=hooks)
         super().__init__(session, self._hooks, framework="mindspore")
-        session.clock_windows.update_skipped = self._is_counter_unchanged
+        session.clock_windows.update_skipped = self._is_update_skipped
         self._registry = parameters
         self._optimizers = optimizers
         self._hyperparameters = Hyperparameters((), ())
@@ -119,8 +120,6 @@ class Checkpointer(LoopCheckpointer):
         self._launch_identities: list[tuple[int, ...]] = []
         """Identities of the stable sources when the step was launched."""
         self._count = 1
-        self._known_updates = 0
-        """The optimizers' step counters when they were last read."""
         self._initial_step = 0
         self.checkpoint_step: int | None = None
         """The step of the checkpoint that `resume()` found, or None if the job had none."""
@@ -155,8 +154,8 @@ class Checkpointer(LoopCheckpointer):
 "background",
             )  # fmt: skip
 
-    def _track_updates(self, optimizers: Sequence[Any], *, hooks: bool) -> OptimizerUpdates:
-        return OptimizerUpdates(optimizers, self._before_update, hooks=hooks)
+    def _track_updates(self, optimizers: Sequence[Any], local: Collection[int], *, hooks: bool) -> OptimizerUpdates:
+        return OptimizerUpdates(optimizers, local, self._before_update, hooks=hooks)
 
     @property
     def _parameters(self) -> Parameters:
@@ -227,7 +226,6 @@ class Checkpointer(LoopCheckpointer):
             self._hyperparameters = Hyperparameters(self._optimizers, self._parameters.named, parse_keep(keep))
             self._initial_step = initial_step
         step = super().resume(fresh=fresh, takeover=takeover, reshard=reshard, timeout=timeout)
-        self._known_updates = self._hooks.updates
         if step < initial_step:
             self.data.trained += initial_step - step
             self._step = step = initial_step
@@ -292,8 +290,8 @@ class Checkpointer(LoopCheckpointer):
             self._launch_identities = (
                 self._parameters.cached_identities() if self._launches else self._parameters.identities()
             )
-            if self._hooks.lacks_counter:
-                self._session.clock_windows.distrust("an optimizer does not count its updates")
+            if not self._hooks.is_reliable:
+                self._session.clock_windows.distrust("an update cannot be detected from the optimizer's state")
             overlaps = self._session.clock_windows.step_begin()
             self._session.gate = self._gate_name if self._session.clock_windows.believed else "none"
             self._arm_launch_gate(windows=overlaps)
@@ -364,17 +362,15 @@ class Checkpointer(LoopCheckpointer):
     def _wait_for_step(self) -> None:
         """Wait until the step's operations have finished, since the boundary reads their results."""
         wait_for_device()
-        self._hooks.refresh()
-        self._check_counter_order()
 
     def _check_counter_order(self) -> None:
-        """Warn if the optimizers were reset to an earlier update. Call it only while `updates` is exact."""
-        previous, self._known_updates = self._known_updates, self._hooks.updates
+        """Warn if the optimizers were reset to an earlier update."""
+        setback = self._hooks.setback
         # With batches() or Model.train, the step is the position in the data, which does not go back.
-        if self._known_updates < previous and self._launches and not self.epoch_steps:
+        if setback and self._launches and not self.epoch_steps:
             self._warn_once(
                 "rolled_back",
-                f"the optimizer's step counter went back from {previous} to {self._known_updates}, but checkpoints "
+                f"the optimizer's step counter went back from {setback[0]} to {setback[1]}, but checkpoints "
                 "and resume() keep counting the calls of step(). If the loop has also gone back to an earlier step, "
                 "keep its step number in `extra` and continue from that after resume()",
             )
@@ -390,7 +386,8 @@ class Checkpointer(LoopCheckpointer):
         problem = self._search.on_step(self._since_resume + 1, step)
         if problem is not None and self._session.strict:
             self._pending = problem
-        self._hooks.check_counter(self._updates_at_boundary)
+        self._hooks.end_step()
+        self._check_counter_order()
         if self._hooks.fired_twice:
             self._session.clock_windows.distrust("an optimizer started two updates in one step")
         if self._compiled_write_first:
@@ -421,13 +418,13 @@ class Checkpointer(LoopCheckpointer):
 
     def _end_copy(self) -> Outcome:
         self._addresses_current = False
-        if self._is_counter_unchanged():
+        if self._is_update_skipped():
             # No update ran (an overflow, or save() right after step()), so a gate that did not fire is not a failure.
             self._session.clock_windows.called_off()
         return self._session.fence(self._hooks.updates)
 
-    def _is_counter_unchanged(self) -> bool:
-        return self._hooks.counter_trusted and self._hooks.updates == self._updates_at_boundary
+    def _is_update_skipped(self) -> bool:
+        return self._hooks.is_reliable and self._hooks.updates == self._updates_at_boundary
 
     def _collect(self) -> Sequence[Source]:
         self._check_counter_order()  # on a device, the counters are read only for a snapshot

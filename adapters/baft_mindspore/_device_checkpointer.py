@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from time import monotonic_ns
 from typing import Any
 
@@ -45,8 +45,8 @@ class DeviceCheckpointer(Checkpointer):
         super().__init__(*args, **kwargs)
         self._session.clock_windows.update_skipped = lambda: False  # the cached counters may be outdated
 
-    def _track_updates(self, optimizers: Sequence[Any], *, hooks: bool) -> DeviceUpdates:
-        return DeviceUpdates(optimizers, self._before_update, self._compute, hooks=hooks)
+    def _track_updates(self, optimizers: Sequence[Any], local: Collection[int], *, hooks: bool) -> DeviceUpdates:
+        return DeviceUpdates(optimizers, local, self._before_update, self._compute, hooks=hooks)
 
     @property
     def updates(self) -> int:

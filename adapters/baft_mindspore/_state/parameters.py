@@ -19,6 +19,7 @@ from mindspore import Parameter, amp
 from baft_client.adapter.loading import Put, in_host_memory
 from baft_client.source import Source
 from baft_mindspore._state.optimizers import unwrap
+from baft_mindspore._state.witness import SMALL_PARAMETER_BYTES
 from baft_mindspore._util.framework import OPTIMIZERS
 from baftd.checkpoint.serialization.shard import TensorEntry, TensorKind, check_entries
 from baftd.checkpoint.sharding.ranges import Box
@@ -37,12 +38,6 @@ TRANSIENT_PATTERNS = (
 These are accumulated gradients, inference caches, and per-step norms and losses; MindFormers excludes the same ones.
 Parameters that an optimizer updates are never excluded. Other jobs exclude nothing, because gradients that a user's
 cell accumulates over several steps are state.
-"""
-SMALL_PARAMETER_BYTES = 256
-"""Parameters of at most this many bytes are copied at the step boundary.
-
-The optimizer writes counters, learning rates and Adam's beta powers without waiting for gradients, so a gate may fire
-too late for them.
 """
 LARGE_PARAMETER_BYTES = 16 << 20
 """Size in bytes from which a volatile parameter causes a warning."""

@@ -37,7 +37,6 @@ from baft_client.adapter._unsaved.search import (
     generator_candidate,
 )
 from baft_mindspore._state.registry import StateRegistry
-from baft_mindspore._state.updates import STEP_ATTRIBUTES
 from baft_mindspore._state.walk import cell_internals
 from baft_mindspore._util.framework import OPTIMIZERS, SCHEDULERS
 
@@ -45,6 +44,8 @@ __all__ = ["MindSporeObjects", "find_random_operators"]
 
 MAX_DEVICE_BYTES = 64 << 20
 """Bytes that one look copies from the device for one object. Without an operation, a tensor can only be read whole."""
+STEP_ATTRIBUTES = ("global_step", "state_step", "step_t")
+"""Names of the update counters of MindSpore's optimizers."""
 _NUMERIC = re.compile(r"Bool|U?Int\d+|B?Float(16|32|64)")
 
 _attributes = ObjectGraph.attributes

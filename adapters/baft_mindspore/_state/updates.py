@@ -1,30 +1,30 @@
 """Detect and count the updates of MindSpore optimizers.
 
-In PYNATIVE mode, an optimizer's forward hooks signal an update. In GRAPH mode they do not fire, and the graph operation
-in `_gate.py` signals it instead. Either can miss an update, for example if the optimizer is called inside a compiled
-function. Updates are therefore counted with the step parameter (`global_step`) that nearly every optimizer increments
-in both modes.
+In PYNATIVE mode, an optimizer's forward hooks announce an update. In GRAPH mode they do not fire, and a gate inside the
+graph announces it instead. Either can miss an update, for example if the optimizer is called inside a compiled
+function. An update therefore counts if it was announced, or if the optimizer's tensors show it (see `UpdateWitness`).
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
+from threading import RLock
 from typing import Any
 
 from baft_mindspore._state.optimizers import unwrap
+from baft_mindspore._state.witness import Reader, witnesses_of
 from baft_mindspore._util.framework import is_compiling
 
 __all__ = ["OptimizerUpdates"]
-
-STEP_ATTRIBUTES = ("global_step", "state_step", "step_t")
-"""Names that optimizers use for their update counter. Each has at most one of them."""
 
 
 class OptimizerUpdates:
     """Implements the update tracking of `baft_client.loop`. `fence` is called before each update and must not raise."""
 
-    def __init__(self, optimizers: Sequence[Any], fence: Callable[[], None], *, hooks: bool) -> None:
-        """Install forward hooks if `hooks` is True (PYNATIVE mode)."""
+    def __init__(
+        self, optimizers: Sequence[Any], local: Collection[int], fence: Callable[[], None], *, hooks: bool
+    ) -> None:
+        """Install forward hooks if `hooks` is True (PYNATIVE mode). `local` holds the ids of the saved parameters."""
         self.hooked = False
         self.fired_twice = False
         """True if a gate fired twice in this step, so it is unknown which update it guards.
@@ -32,27 +32,25 @@ class OptimizerUpdates:
         This does not apply to hooks: they fire before every update, so a step may have any number of updates.
         """
         self._fence = fence
-        inner = [one for optimizer in optimizers for one in unwrap(optimizer)]
-        counts = [getattr(one, name) for one in inner for name in STEP_ATTRIBUTES if hasattr(one, name)]
-        self._steps = list({id(count): count for count in counts}.values())  # a wrapper may share its optimizer's
-        self._views: list[Any] = []
-        """NumPy views of the counters. Reading a parameter waits for all launched work, which deadlocks inside a
-        launch.
+        self._lock = RLock()
+        """Lets other threads read `updates`. It is never held while waiting for MindSpore."""
+        self._groups = [witnesses_of(unwrap(optimizer), local) for optimizer in optimizers]
+        """The witnesses of each attached optimizer. A wrapper may have several."""
+        self._witnesses = [witness for group in self._groups for witness in group]
+        self._total = 0
+        """The number of updates at the last `_advance`."""
+        self._announced = [0] * len(optimizers)
+        """The updates that each optimizer has announced since then."""
+        self._unseen: set[int] = set()
+        """The optimizers whose last announced update left no trace in their witnesses."""
+        self._views: dict[int, Any] = {}
+        """NumPy views of the witnesses' tensors, by id. Reading a parameter waits for all launched work, which
+        deadlocks inside a launch.
         """
-        self.lacks_counter = not counts or len(counts) < len(inner)
-        """True if some optimizer has no counter. A step without an update then looks like one whose update no hook
-        saw.
-        """
-        self.counter_trusted = not self.lacks_counter and all(_is_builtin(optimizer) for optimizer in optimizers)
-        """True if the counters work: they increased in the last step in which an update was seen.
-
-        MindSpore's own optimizers are trusted from the start, which matters if loss scaling begins with overflows.
-        """
-        self._counted = 0
         self._fired: set[int] = set()
         self._open: set[int] = set()
         self._handles: list[Any] = []
-        self.refresh()
+        self._reset(0)
         if hooks:
             for number, optimizer in enumerate(optimizers):
                 self._handles.append(optimizer.register_forward_pre_hook(self._before(number)))
@@ -61,23 +59,33 @@ class OptimizerUpdates:
     @property
     def updates(self) -> int:
         """Return the number of updates started since the job began, summed over all optimizers."""
-        if self.lacks_counter:
-            return self._counted
-        return sum(int(view.reshape(-1)[0]) for view in self._views)
+        with self._lock:
+            seen = (sum(witness.count(self._view) for witness in group) for group in self._groups)
+            return self._total + sum(map(max, seen, self._announced))
 
-    def refresh(self) -> None:
-        """Locate the step counters again, since assignment may reallocate them. Waits for launched kernels."""
-        self._views = [step.asnumpy() for step in self._steps]
+    @property
+    def has_witnesses(self) -> bool:
+        """Return True if every optimizer has tensors to watch."""
+        return bool(self._witnesses) and all(witness.tensors for witness in self._witnesses)
+
+    @property
+    def is_reliable(self) -> bool:
+        """Return True if `updates` also counts unannounced updates, so that no change means that there was none."""
+        return self.has_witnesses and not self._unseen
+
+    @property
+    def setback(self) -> tuple[int, int] | None:
+        """Return the values before and after, if an optimizer's counter has decreased."""
+        return next((witness.setback for witness in self._witnesses if witness.setback), None)
 
     @property
     def inside(self) -> bool:
         """Return True if an update has started but not finished."""
         return bool(self._open)
 
-    def check_counter(self, before: int) -> None:
-        """Check at a step boundary that the counters increased. `before` is `updates` at the previous boundary."""
-        if self.hooked:
-            self.counter_trusted = not self.lacks_counter and self.updates > before
+    def end_step(self) -> None:
+        """Count the updates of the step that has ended. Waits for launched kernels."""
+        self._advance(self._read_tensors(), self._announced)
 
     def forget(self) -> None:
         """Reset the per-step flags at a step boundary."""
@@ -86,12 +94,13 @@ class OptimizerUpdates:
         self._open.clear()
 
     def by_hand(self) -> None:
-        """Count an update that was announced only by `ckpt.fence()`."""
-        self._counted += 1
+        """Count an update that was announced only by `ckpt.fence()`, unless the witnesses would show it."""
+        if not self.is_reliable:
+            self._total += 1
 
     def resumed(self, updates: int) -> None:
         """Set the update count to that of the loaded checkpoint."""
-        self._counted = updates
+        self._reset(updates)
 
     def on_update_begin(self, optimizer: int) -> None:
         """Handle the start of an update by the optimizer with this index. It runs inside a step and never raises."""
@@ -99,13 +108,46 @@ class OptimizerUpdates:
         self.fired_twice |= optimizer in self._fired and not self._handles
         self._fired.add(optimizer)
         self.hooked = True
-        self._counted += 1
+        if self._announced:
+            self._announced[optimizer] += 1
+        else:  # a launch gate also guards a step that updates its weights without an optimizer
+            self._total += 1
 
     def remove(self) -> None:
         """Remove the hooks."""
         for handle in self._handles:
             handle.remove()
         self._handles.clear()
+
+    def _reset(self, updates: int) -> None:
+        read = self._read_tensors()
+        with self._lock:
+            for witness in self._witnesses:
+                witness.reset(read)
+            self._total, self._announced = updates, [0] * len(self._groups)
+
+    def _advance(self, read: Reader, announced: Sequence[int]) -> None:
+        """Add the updates that `read` shows to the total. `announced` are those announced before these values."""
+        for number, (group, count) in enumerate(zip(self._groups, list(announced), strict=True)):
+            with self._lock:
+                seen = sum(witness.advance(read) for witness in group)
+                self._total += max(seen, count)
+                self._announced[number] -= count
+            if count and not seen and not all(witness.is_conclusive for witness in group):
+                self._unseen.add(number)
+            elif count:
+                self._unseen.discard(number)
+
+    def _tensors(self) -> list[Any]:
+        return [tensor for witness in self._witnesses for tensor in witness.tensors]
+
+    def _read_tensors(self) -> Reader:
+        """Locate the witnesses' tensors again, since assignment may reallocate them."""
+        self._views |= {id(tensor): tensor.asnumpy() for tensor in self._tensors()}
+        return self._view
+
+    def _view(self, tensor: Any) -> Any:
+        return self._views[id(tensor)]
 
     def _before(self, number: int) -> Callable[..., None]:
         def before(cell: Any, inputs: Any) -> None:
@@ -129,8 +171,3 @@ class OptimizerUpdates:
             self._open.discard(number)
 
         return after
-
-
-def _is_builtin(optimizer: Any) -> bool:
-    """Return True if the optimizer's update is MindSpore's own code and not a subclass's override."""
-    return str(type(optimizer).construct.__module__).startswith("mindspore.nn.optim.")

@@ -126,7 +126,7 @@ class _ExportPlanner:
         yield "Auxiliary state (random number generators, schedulers, data position) is not exported."
 
     def step_num(self) -> bytes:
-        """Return the data position of a MindSpore job as an Int64, or b"" if it equals the update count."""
+        """Return the data position of a MindSpore job as an Int64, or b"" if `global_step` equals it."""
         first = self.export.shards[0]
         image = first.image
         state = _mindspore_state(bytes(first.read(image.aux_offset, image.aux_length)))
@@ -134,7 +134,9 @@ class _ExportPlanner:
             return b""
         data = state.get("data", {})
         position = int(data.get("origin", {}).get("init_step", 0) + data.get("trained", image.step))
-        return b"" if position == image.updates else position.to_bytes(8, "little")
+        counters = (first.read(one.offset, one.nbytes) for one in image.placements if one.entry.name == "global_step")
+        is_recorded = any(int.from_bytes(counter, "little") == position for counter in counters)
+        return b"" if is_recorded else position.to_bytes(8, "little")
 
     def keep_sharding(self) -> tuple[JobCuts, _TensorsByRank]:
         """Return the job's original sharding and the tensors that each rank held."""

@@ -25,7 +25,7 @@ from mindspore import dataset, nn, ops
 from mindspore.experimental import optim
 
 import baft_mindspore
-from baftd.errors import ModelMismatch, Unreachable, UsageError
+from baftd.errors import Degraded, ModelMismatch, Unreachable, UsageError
 
 WIDTH = 64
 
@@ -113,8 +113,7 @@ def check_newer_optimizers_have_other_names_for_the_same() -> None:
             one.step(seed)
             ops.assign(one.optimizer.param_groups[0]["lr"], ms.Tensor(1e-2 / (seed + 1)))
             one.boundary()
-        beside = one.ckpt._session.clock_windows._copy_overlaps
-        assert beside == (make is not optim.SGD), "the copy is concurrent only if the optimizer counts its updates"
+        assert one.ckpt._session.clock_windows._copy_overlaps, "the copy is concurrent, with or without a counter"
         one.ckpt.save(durable=False)
         saved = one.state()
         one.step(4)
@@ -127,6 +126,62 @@ def check_newer_optimizers_have_other_names_for_the_same() -> None:
         assert two.state() == expected
         assert two.ckpt.updates == 5
         two.ckpt.close()
+
+
+class Descent(nn.Optimizer):  # type: ignore[misc]
+    """Inherits `global_step` and never increments it, like the offloaded optimizer of PanGu-alpha."""
+
+    def __init__(self, parameters: Any, rate: float) -> None:
+        super().__init__(rate, parameters)
+
+    def construct(self, gradients: Any) -> None:
+        """Update the weights."""
+        for weight, gradient in zip(self.parameters, gradients):  # noqa: B905  MindSpore compiles this
+            ops.assign_sub(weight, gradient * self.get_lr())
+
+
+class CountingDescent(Descent):
+    """Has a counter of its own, which starts at -1 like that of `mint.optim.AdamW`."""
+
+    def __init__(self, parameters: Any, rate: float) -> None:
+        super().__init__(parameters, rate)
+        self.ticks = ms.Parameter(ms.Tensor([-1.0], ms.float32), name="ticks")
+
+    def construct(self, gradients: Any) -> None:
+        """Count, and update the weights."""
+        ops.assign_add(self.ticks, ms.Tensor([1.0], ms.float32))
+        super().construct(gradients)
+
+
+def train_with_own_optimizers() -> None:
+    """Keep the steps without an update and the last step, and notice an update that bypasses the hooks."""
+    for make in (Descent, CountingDescent):
+        one = again(make.__name__, make=make, audit=0)
+        one.ckpt.resume()
+        with Logged() as log:
+            for seed in range(7):
+                one.step(seed, overflow=seed in (0, 1, 4))
+                one.boundary()
+            assert one.ckpt._session.clock_windows._copy_overlaps
+            one.ckpt.save(durable=False)
+        assert (one.ckpt.updates, one.ckpt.counters.skipped, one.ckpt.counters.torn) == (4, {}, 0)
+        assert "no_gate" not in log.text
+        saved = one.state()
+        one.step(7)
+        one.boundary()
+        one.optimizer.construct(one._gradients(ms.Tensor(np.ones((8, WIDTH), np.float32)))[1])
+        with pytest.raises(Degraded):
+            one.ckpt.save(durable=False)
+        assert one.ckpt.updates == 6
+        one.ckpt.close()
+        two = again(make.__name__, make=make)
+        assert (two.ckpt.resume(takeover=True), two.ckpt.updates, two.state()) == (7, 4, saved)
+        two.ckpt.close()
+
+
+def check_own_optimizers_need_no_particular_counter() -> None:
+    """See `train_with_own_optimizers`."""
+    train_with_own_optimizers()
 
 
 def check_python_and_numpy_rngs_are_restored() -> None:

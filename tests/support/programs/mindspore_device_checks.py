@@ -18,7 +18,7 @@ import baft_mindspore
 from baft_mindspore._device import memory
 from baftd.errors import Degraded, UnsupportedTensor
 from scripts.harness.device.mindspore_backend import Backend, install
-from tests.support.programs.mindspore_checks import WIDTH, Logged, Loop, Net, again, run
+from tests.support.programs.mindspore_checks import WIDTH, Logged, Loop, Net, again, run, train_with_own_optimizers
 
 SLOW_LINK = 2e6
 """Bytes per second. A snapshot then takes far longer than a step, so an unguarded update would tear it."""
@@ -251,6 +251,13 @@ def check_an_overflow_keeps_the_snapshot_and_an_unguarded_update_drops_it() -> N
     two = again("gate")
     assert two.ckpt.resume(takeover=True) == 8
     assert (two.state(), two.ckpt.updates) == (saved, 7)
+
+
+def check_own_optimizers_on_a_device() -> None:
+    """See `train_with_own_optimizers`."""
+    backend = install()
+    train_with_own_optimizers()
+    backend.sim.assert_clean()
 
 
 def check_steps_without_a_snapshot_never_wait() -> None:
