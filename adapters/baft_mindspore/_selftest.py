@@ -18,9 +18,10 @@ from mindspore import dataset, nn, ops
 from mindspore.train import Callback
 
 from baft_mindspore import BaftCallback, attach
+from baft_mindspore._launch.trial import run_trial
 from baft_mindspore._util.framework import wait_for_device
 from baftd.errors import UsageError
-from baftd.selftest.protocol import JOB, Platform, Task
+from baftd.selftest.protocol import JOB, Platform, Task, Trial
 from baftd.selftest.reference import COUNTER, WIDTH, Array, Reference, momentum_name, weight_name
 from baftd.selftest.trainer import WINDOWS_PER_STEP, Monitor, Workload, main
 from baftd.settings import load_settings
@@ -34,6 +35,7 @@ _MIN_CORES_FOR_CALLBACKS = 12
 """With fewer cores, MindSpore defaults to one dispatch thread and runs no launch callbacks."""
 _EPOCH_STEPS = 2000
 """More than all rounds together, so that training stays in the first epoch."""
+_SMALL_KERNELS = 256
 
 
 class Network(nn.Cell):  # type: ignore[misc]
@@ -90,6 +92,18 @@ class TrainStep(nn.Cell):  # type: ignore[misc]
             gradients = tuple([ops.broadcast_to(self.inputs, weight.shape) for weight in self.network.weights])
         self.optimizer(ops.depend(gradients, matrix))
         return matrix.sum()
+
+
+class TrialStep(TrainStep):
+    """A step that begins with many small kernels, so that its time includes what the host spends on each launch."""
+
+    def construct(self, batch: Any) -> Any:
+        """Run the whole step."""
+        matrix = self.begin()
+        small = matrix[:1, :1]
+        for _ in range(_SMALL_KERNELS):
+            small = ops.sin(small)
+        return self.update(self.multiply(matrix + small, self.repeats))
 
 
 class MonitorCallback(Callback):  # type: ignore[misc]
@@ -175,6 +189,10 @@ class MindSporeBackend:
         callback = BaftCallback(JOB, model, audit=monitor.audit)
         batches = dataset.NumpySlicesDataset(np.zeros((_EPOCH_STEPS, 1), np.float32), shuffle=False)
         model.train(1, batches, callbacks=[MonitorCallback(monitor, callback), callback], dataset_sink_mode=False)
+
+    def run_trial(self, task: Task, workload: Workload) -> Trial:
+        """Time steps with and without a snapshot."""
+        return run_trial(TrialStep(self._reference, workload), task)
 
     def read(self, name: str) -> Array:
         """See `Backend`."""

@@ -6,7 +6,7 @@ from typing import Literal
 
 from msgspec import Struct
 
-__all__ = ["JOB", "Measurements", "Platform", "Restore", "Round", "RoundKind", "Task", "TrainerReport"]
+__all__ = ["JOB", "Measurements", "Platform", "Restore", "Round", "RoundKind", "Task", "TrainerReport", "Trial"]
 
 JOB = "selftest"
 
@@ -36,6 +36,10 @@ class Task(Struct, kw_only=True):
     fresh: bool
     """Whether this is the job's first process."""
     commit_timeout: float
+    trial: bool = False
+    """Run a `Trial` instead of rounds."""
+    workload: tuple[int, int] | None = None
+    """The `Workload` of an earlier process, so that their times can be compared. If None, one is calibrated."""
 
 
 class Platform(Struct, kw_only=True):
@@ -93,6 +97,19 @@ class Round(Struct, kw_only=True):
     """Whether the round ended with SIGKILL, so that a new process restored it."""
 
 
+class Trial(Struct, kw_only=True):
+    """The median times of one process that trains in MindSpore's GRAPH mode, with or without the launch callback."""
+
+    launch_callback: bool
+    gate: str = ""
+    step_seconds: float = 0.0
+    """A step without a snapshot."""
+    snapshot_seconds: float = 0.0
+    """What a snapshot adds to a step."""
+    problem: str = ""
+    """Why the times could not be measured."""
+
+
 class TrainerReport(Struct, kw_only=True):
     """The results of one trainer process."""
 
@@ -100,5 +117,7 @@ class TrainerReport(Struct, kw_only=True):
     restore: Restore | None = None
     """The restore of the previous process's last checkpoint."""
     rounds: list[Round] = []
+    trial: Trial | None = None
+    workload: tuple[int, int] | None = None
     error: tuple[str, str, str] | None = None
     """Code, message and hint of the `BaftError` that ended the process."""

@@ -15,11 +15,11 @@ from baftd import __version__
 from baftd.display import format_bytes
 from baftd.errors import BaftError, NoRoom, UsageError, error_class
 from baftd.memory import preflight
-from baftd.selftest.protocol import Platform, Round, RoundKind, Task, TrainerReport
+from baftd.selftest.protocol import Platform, Round, RoundKind, Task, TrainerReport, Trial
 from baftd.selftest.sandbox import SLOTS, Sandbox, open_sandbox
 from baftd.settings import Settings
 
-__all__ = ["Result", "choose_framework", "run_selftest"]
+__all__ = ["Result", "choose_framework", "run_selftest", "run_trials"]
 
 _ALL_ROUNDS: list[RoundKind] = ["audit", "overlap", "windows", "barrier"]
 _PROCESSES: dict[str, list[tuple[str, list[RoundKind]]]] = {
@@ -112,6 +112,42 @@ def run_selftest(
     return result
 
 
+def run_trials(
+    settings: Settings,
+    *,
+    device: str,
+    nbytes: int,
+    steps: int,
+    count: int,
+    timeout: float,
+    progress: Callable[[str], None],
+) -> list[Trial]:
+    """Time MindSpore's GRAPH mode `count` times with the launch callback and as often without it.
+
+    The list ends at the first trial that has a problem, which may be a crash. The arguments are those of `run_selftest`.
+    """
+    trials: list[Trial] = []
+    task = Task(
+        device=device, mode="graph", nbytes=nbytes, steps=steps, rounds=[], fresh=True, commit_timeout=timeout / 4,
+        trial=True,
+    )  # fmt: skip
+    with open_sandbox(settings, timeout, interval="2 steps") as sandbox:
+        while len(trials) < 2 * count and not (trials and trials[-1].problem):
+            enabled = len(trials) % 4 in (0, 3)  # on, off, off, on: a drift of the machine's speed affects both alike
+            sandbox.set_launch_callback(enabled)
+            try:
+                report = _run_trainer(
+                    sandbox, "mindspore", task, lambda phase: progress(f"{phase} {len(trials) + 1} of {2 * count}")
+                )
+            except BaftError as error:
+                problem = f"The trial {'with' if enabled else 'without'} it failed: {error.message}"
+                report = TrainerReport(trial=Trial(launch_callback=enabled, problem=problem))
+            assert report.trial is not None
+            trials.append(report.trial)
+            task.workload = report.workload
+    return trials
+
+
 def _check_memory(settings: Settings, nbytes: int) -> None:
     try:
         # A restored checkpoint keeps its slot until the next commit.
@@ -136,6 +172,8 @@ def _run_trainer(sandbox: Sandbox, framework: str, task: Task, progress: Callabl
         return msgspec.json.decode(path.read_bytes(), type=TrainerReport) if path.exists() else TrainerReport()
 
     def phase() -> str:
+        if task.trial:
+            return "launch_callback: trial"
         report = read_report()
         if report.platform is None:
             return f"starting {framework}"

@@ -33,7 +33,9 @@ _LAUNCHER_VARIABLES = frozenset(
 _LAUNCHER_PREFIXES = ("BAFTD_", "SLURM_", "TORCHELASTIC_", "MASTER_", "OMPI_", "PMI_", "PMIX_", "MS_SCHED_")
 
 
-def child_environment(environ: Mapping[str, str], settings: Settings, work: Path, shm: Path) -> dict[str, str]:
+def child_environment(
+    environ: Mapping[str, str], settings: Settings, work: Path, shm: Path, *, interval: str = "1 step"
+) -> dict[str, str]:
     """Return the environment of the daemon and the trainers.
 
     It has no launcher variables, and it sets every setting, so that no settings file has an effect.
@@ -47,7 +49,7 @@ def child_environment(environ: Mapping[str, str], settings: Settings, work: Path
     values |= {name: settings.shown(name) for name in INHERITED_SETTINGS}
     # The socket's path must be short, which $TMPDIR may not be.
     values |= {"shm_dir": shm, "run_dir": shm / "run", "state_dir": work / "state", "node": "selftest"}
-    values |= {"interval": "1 step", "slots": SLOTS}
+    values |= {"interval": interval, "slots": SLOTS}
     child |= {SETTINGS[name].variable: str(value) for name, value in values.items()}
     child["TMPDIR"] = str(work)
     if paths := environ.get("PYTHONPATH"):  # the children have another working directory
@@ -58,9 +60,14 @@ def child_environment(environ: Mapping[str, str], settings: Settings, work: Path
 class Sandbox(PrivateDaemon):
     """Runs Python modules against a private daemon. Create it with `open_sandbox`."""
 
-    def __init__(self, cleanup: ExitStack, settings: Settings, timeout: float) -> None:
-        super().__init__(cleanup, "selftest", settings.shm_dir, partial(child_environment, os.environ, settings))
+    def __init__(self, cleanup: ExitStack, settings: Settings, timeout: float, interval: str = "1 step") -> None:
+        environment = partial(child_environment, os.environ, settings, interval=interval)
+        super().__init__(cleanup, "selftest", settings.shm_dir, environment)
         self._timeout = timeout
+
+    def set_launch_callback(self, enabled: bool) -> None:
+        """Change that setting for the processes that start from now on."""
+        self.environment = {**self.environment, SETTINGS["launch_callback"].variable: str(enabled).lower()}
 
     def run(self, name: str, arguments: list[str], on_poll: Callable[[], None]) -> int | None:
         """Run `python -m` with `arguments`. Return its exit status, or None if it has exceeded the timeout."""
@@ -68,7 +75,7 @@ class Sandbox(PrivateDaemon):
 
 
 @contextmanager
-def open_sandbox(settings: Settings, timeout: float) -> Iterator[Sandbox]:
+def open_sandbox(settings: Settings, timeout: float, interval: str = "1 step") -> Iterator[Sandbox]:
     """Start a private daemon. Call this on the main thread.
 
     Inside the block, SIGINT, SIGTERM and SIGHUP make the sandbox's waits raise KeyboardInterrupt.
@@ -76,8 +83,9 @@ def open_sandbox(settings: Settings, timeout: float) -> Iterator[Sandbox]:
     Args:
         settings: The user's settings. Only the `INHERITED_SETTINGS` are used.
         timeout: Seconds that `Sandbox.run` waits for a process.
+        interval: The daemon's `interval` setting.
     """
     with ExitStack() as cleanup:
-        sandbox = Sandbox(cleanup, settings, timeout)
+        sandbox = Sandbox(cleanup, settings, timeout, interval)
         sandbox.start()
         yield sandbox

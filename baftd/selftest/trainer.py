@@ -17,7 +17,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import NamedTuple, NoReturn, Protocol
+from typing import NamedTuple, NoReturn, Protocol, runtime_checkable
 
 import msgspec
 import numpy as np
@@ -29,7 +29,7 @@ from baft_client.snapshot.skips import MUTATION_HINT
 from baftd import telemetry
 from baftd.errors import BaftError
 from baftd.selftest.measure import measure_device, measure_host
-from baftd.selftest.protocol import Platform, Restore, Round, RoundKind, Task, TrainerReport
+from baftd.selftest.protocol import Platform, Restore, Round, RoundKind, Task, TrainerReport, Trial
 from baftd.selftest.reference import Array, Reference
 from baftd.wire.messages import CopyPlan
 
@@ -74,6 +74,14 @@ class Backend(Protocol):
 
     def is_busy(self) -> bool | None:
         """Return whether the device has unfinished work, without waiting, or None if that is unknown."""
+
+
+@runtime_checkable
+class _TrialBackend(Protocol):
+    """A backend whose framework has the `launch_callback` setting."""
+
+    def run_trial(self, task: Task, workload: Workload) -> Trial:
+        """Time steps with and without a snapshot."""
 
 
 class _RoundEnded(Exception):
@@ -231,6 +239,12 @@ class _Process:
         self.backend = create_backend(task, self.reference)
         self.report.platform = self.backend.platform
         self.write_report()
+        if task.trial:
+            assert isinstance(self.backend, _TrialBackend)
+            self.report.workload = workload = Workload(*task.workload) if task.workload else self._calibrate()
+            self.report.trial = self.backend.run_trial(task, workload)
+            self.write_report()
+            return
         idle = Workload(size=1, repeats=0)
         workload = self._calibrate() if task.rounds else idle
         kinds: list[RoundKind | None] = [*task.rounds] or [None]

@@ -202,8 +202,12 @@ def test_torch_passes_and_ignores_the_users_cluster_and_launcher(selftest: Selft
 @pytest.mark.slow
 @needs_mindspore
 def test_mindspore_passes_in_both_modes(selftest: Selftest) -> None:
+    selftest.environ |= {"XDG_CACHE_HOME": str(selftest.root), "CXX": "missing-compiler"}
     code, report = selftest.json("--framework", "mindspore")
     assert_passed(code, report, [*ROUNDS, "audit", "overlap", "barrier"])
+    comparison = report["launch_callback"]
+    assert (comparison["use"], comparison["outcome"], len(comparison["trials"])) == (False, "unavailable", 1)
+    assert "missing-compiler was not found" in comparison["text"]
     assert (report["kind"], report["device"]) == ("selftest", "cpu")
     assert [each["mode"] for each in report["rounds"]] == ["pynative"] * 4 + ["graph"] * 3
 
@@ -212,9 +216,12 @@ def test_mindspore_passes_in_both_modes(selftest: Selftest) -> None:
 @needs_mindspore
 def test_the_launch_callback_is_used_on_any_number_of_cores(selftest: Selftest) -> None:
     selftest.environ["BAFTD_LAUNCH_CALLBACK"] = "true"
-    code, report = selftest.json("--framework", "mindspore", "--device", "cpu")
+    code, report = selftest.json("--framework", "mindspore", "--device", "cpu", "--trials", "2")
     assert_passed(code, report, [*ROUNDS, "audit", "overlap", "barrier"])
     assert [each["gate"] for each in report["rounds"]] == ["hook"] * 4 + ["launch_callback"] * 3
+    trials = report["launch_callback"]["trials"]
+    assert [each["gate"] for each in trials] == ["launch_callback", "custom_op", "custom_op", "launch_callback"]
+    assert all(each["step_seconds"] > 0 and not each["problem"] for each in trials)
     assert "launch_callback" not in str(report["findings"])
 
 
@@ -280,7 +287,8 @@ def test_a_copy_that_does_not_wait_for_the_update_fails(selftest: Selftest) -> N
 def test_mindspore_passes_on_the_simulated_device(selftest: Selftest) -> None:
     selftest.inject(SHARED_BUILD_CACHE + SIMULATED_MINDSPORE)
     selftest.environ["BAFTD_DEVICE_STAGING"] = "3 MiB"
-    code, report = selftest.json("--framework", "mindspore")
+    code, report = selftest.json("--framework", "mindspore", "--trials", "0")
+    assert "launch_callback" not in report
     assert_passed(code, report, [*ROUNDS, "staging", "audit", "overlap", "barrier", "staging"])
     assert [each["staged_bytes"] for each in report["rounds"] if each["kind"] == "staging"] == [3 << 20] * 2
     assert report["device"] == "npu"

@@ -16,7 +16,7 @@ from baftd.errors import Degraded, UsageError
 from baftd.settings import Settings, load_settings
 from baftd.telemetry import get_logger
 
-__all__ = ["Report", "Watcher", "configure_runtime", "install", "install_if_enabled", "load_library", "register"]
+__all__ = ["Report", "Watcher", "configure_runtime", "install", "install_if_enabled", "load_library", "refusal", "register"]
 
 RUNTIME_VARIABLE = "MS_DEV_RUNTIME_CONF"
 RUNTIME_OPTIONS = ("high_performance_mode", "graph_pipeline")
@@ -41,13 +41,24 @@ class Report(IntEnum):
     """A kernel could not be inspected, so it may write anything."""
 
 
-@cache
 def install() -> ctypes.CDLL | None:
     """Register the callback once per process. It affects only graphs that are compiled afterwards.
 
     Returns:
         The library, or None after a warning if it is unavailable.
     """
+    result = _install_once()
+    return None if isinstance(result, Degraded) else result
+
+
+def refusal() -> Degraded | None:
+    """Call `install`, and return why it failed, or None."""
+    result = _install_once()
+    return result if isinstance(result, Degraded) else None
+
+
+@cache
+def _install_once() -> ctypes.CDLL | Degraded:
     import mindspore
 
     try:
@@ -55,7 +66,7 @@ def install() -> ctypes.CDLL | None:
     except Degraded as error:
         note = "training continues without it"
         get_logger("mindspore").warning("no_launch_callback", why=error.message, note=note, hint=error.hint)
-        return None
+        return error.with_traceback(None)
 
 
 def register(path: Path) -> ctypes.CDLL:

@@ -1,7 +1,8 @@
-"""Verify checkpointing on this machine's framework and device, in about a minute.
+"""Verify checkpointing on this machine's framework and device, in a minute or two.
 
 Trains a model with a temporary daemon, audits its snapshots, kills the trainer, restores in a new
 process and compares every bit with a reference. Reports pinning, copy bandwidth, overlap and stall.
+With MindSpore, it also measures GRAPH mode with and without `launch_callback`, and prints which to use.
 Running daemons and their jobs are not affected.
 
 Exits with 4 if a checkpoint is wrong or missing. A warning does not affect the exit code.
@@ -25,6 +26,7 @@ from baftd.display import format_bytes
 from baftd.errors import VerificationFailed
 
 if TYPE_CHECKING:
+    from baftd.selftest.comparison import Comparison
     from baftd.selftest.protocol import Round
     from baftd.selftest.runner import Result
     from baftd.selftest.verdict import Finding
@@ -44,6 +46,13 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--size", type=_size, default="256 MiB", help="size of the training state [256 MiB]")
     parser.add_argument("--steps", type=_steps, default=10, metavar="N", help="snapshots in each round [10]")
     parser.add_argument(
+        "--trials",
+        type=_trials,
+        default=3,
+        metavar="N",
+        help="MindSpore: processes that are timed with `launch_callback`, and without; 0 skips this [3]",
+    )
+    parser.add_argument(
         "--timeout",
         type=duration_argument,
         default="5 min",
@@ -58,7 +67,8 @@ def run(arguments: argparse.Namespace) -> int:
     """Run the test and print its results."""
     import msgspec
 
-    from baftd.selftest.runner import choose_framework, run_selftest
+    from baftd.selftest.comparison import compare
+    from baftd.selftest.runner import choose_framework, run_selftest, run_trials
     from baftd.selftest.sandbox import INHERITED_SETTINGS
     from baftd.selftest.verdict import judge
 
@@ -75,10 +85,22 @@ def run(arguments: argparse.Namespace) -> int:
             timeout=arguments.timeout,
             progress=lambda phase: progress.show(phase, 0, 0),
         )
+        findings = judge(result.rounds, arguments.steps, launch_callback=settings.launch_callback)
+        ok = all(finding.state != "fail" for finding in findings)
+        comparison = None
+        if ok and framework == "mindspore" and arguments.trials:
+            trials = run_trials(
+                settings,
+                device=result.platform.device,
+                nbytes=arguments.size,
+                steps=arguments.steps,
+                count=arguments.trials,
+                timeout=arguments.timeout,
+                progress=lambda phase: progress.show(phase, 0, 0),
+            )
+            comparison = compare(trials, settings.overhead_budget)
     finally:
         progress.close()
-    findings = judge(result.rounds, arguments.steps, launch_callback=settings.launch_callback)
-    ok = all(finding.state != "fail" for finding in findings)
     if arguments.json:
         document = {
             "ok": ok,
@@ -88,12 +110,15 @@ def run(arguments: argparse.Namespace) -> int:
             "settings": {name: settings.shown(name) for name in INHERITED_SETTINGS},
             "rounds": result.rounds,
             "findings": findings,
+            **({} if comparison is None else {"launch_callback": comparison}),
         }
         print_json("selftest", msgspec.to_builtins(document))
     else:
         changed = [f"{name}={settings.shown(name)}" for name in INHERITED_SETTINGS if name in settings.origins]
         _print_setup(arguments, framework, result, changed)
         _print_rounds(result.rounds)
+        if comparison is not None:
+            _print_comparison(comparison, tested=settings.launch_callback)
         _print_verdict(findings, ok=ok)
     return 0 if ok else VerificationFailed.exit_code
 
@@ -137,6 +162,22 @@ def _format_round(result: Round) -> list[str]:
     return [f"{result.mode} {result.kind}", str(result.snapshots), *figures, restore]
 
 
+def _print_comparison(comparison: Comparison, *, tested: bool) -> None:
+    rows = [
+        [name, *(f"{seconds * 1e3:.1f} ms" for seconds in (times.off, times.on, times.margin))]
+        for name, times in (("step", comparison.step_seconds), ("added by a snapshot", comparison.snapshot_seconds))
+        if times is not None
+    ]
+    if rows:
+        columns = ["launch_callback", "off", "on", "noise"]
+        print_table(columns, rows, right=columns[1:])
+        print()
+    print_line(f"Use BAFTD_LAUNCH_CALLBACK={str(comparison.use).lower()}")
+    verify = " First run this test with that setting, to verify its checkpoints." if comparison.use and not tested else ""
+    print_wrapped(comparison.text + verify)
+    print()
+
+
 def _print_verdict(findings: list[Finding], *, ok: bool) -> None:
     for finding in findings:
         print_wrapped(f"{finding.state}: {finding.name}: {finding.text.rstrip('.')}. {finding.advice}".rstrip())
@@ -153,6 +194,14 @@ def _size(text: str) -> int:
     if size < _MIN_SIZE:
         raise argparse.ArgumentTypeError(f"expected at least {format_bytes(_MIN_SIZE)}, got {text!r}")
     return size
+
+
+def _trials(text: str) -> int:
+    from baftd.selftest.comparison import MAX_TRIALS
+
+    if not text.isdecimal() or int(text) == 1 or int(text) > MAX_TRIALS:
+        raise argparse.ArgumentTypeError(f"expected 0, or a number from 2 to {MAX_TRIALS}, got {text!r}")
+    return int(text)
 
 
 def _steps(text: str) -> int:
