@@ -303,7 +303,7 @@ class Checkpointer(LoopCheckpointer):
         previous, self._updates_at_snapshot = self._updates_at_snapshot, self._hooks.updates
         if overlaps:
             self._blocking.record_overlapped()
-        elif self._session.gate == "none" and self._updates_at_snapshot != previous and not self._hooks.lacks_counter:
+        elif self._session.gate == "none" and self._updates_at_snapshot != previous and self._hooks.is_reliable:
             self._blocking.record_blocked(self.steps)
             if self._launch_gate is not None:
                 self._launch_gate.record_blocked()
