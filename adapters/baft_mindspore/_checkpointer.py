@@ -407,7 +407,6 @@ class Checkpointer(LoopCheckpointer):
         """
         self._compiled_write_first |= not self._fenced
         self._before_update()
-        self._hooks.hooked = True
 
     def _before_update(self) -> None:
         if self._fenced and not self._begun:

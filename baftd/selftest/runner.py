@@ -124,7 +124,7 @@ def run_trials(
 ) -> list[Trial]:
     """Time MindSpore's GRAPH mode `count` times with the launch callback and as often without it.
 
-    The list ends at the first trial that has a problem, which may be a crash. The arguments are those of `run_selftest`.
+    The list ends at the first trial that has a problem, which may be a crash. See `run_selftest` for the arguments.
     """
     trials: list[Trial] = []
     task = Task(

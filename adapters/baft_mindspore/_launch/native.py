@@ -16,7 +16,16 @@ from baftd.errors import Degraded, UsageError
 from baftd.settings import Settings, load_settings
 from baftd.telemetry import get_logger
 
-__all__ = ["Report", "Watcher", "configure_runtime", "install", "install_if_enabled", "load_library", "refusal", "register"]
+__all__ = [
+    "Report",
+    "Watcher",
+    "configure_runtime",
+    "install",
+    "install_if_enabled",
+    "load_library",
+    "refusal",
+    "register",
+]
 
 RUNTIME_VARIABLE = "MS_DEV_RUNTIME_CONF"
 RUNTIME_OPTIONS = ("high_performance_mode", "graph_pipeline")

@@ -173,7 +173,9 @@ def _print_comparison(comparison: Comparison, *, tested: bool) -> None:
         print_table(columns, rows, right=columns[1:])
         print()
     print_line(f"Use BAFTD_LAUNCH_CALLBACK={str(comparison.use).lower()}")
-    verify = " First run this test with that setting, to verify its checkpoints." if comparison.use and not tested else ""
+    verify = (
+        " First run this test with that setting, to verify its checkpoints." if comparison.use and not tested else ""
+    )
     print_wrapped(comparison.text + verify)
     print()
 
