@@ -7,7 +7,7 @@ With `use_legacy_format: False`, each step is a directory:
     iteration_<step>/metadata.json                    the blocks in each file; only with several ranks
     iteration_<step>/[<prefix>-]model-<index>-<count>.safetensors, and the same with "opt"
 
-Sources: `mindformers.checkpoint` and `CheckpointMonitor` of MindFormers 2.1.0.
+Sources: `mindformers.checkpoint` and `CheckpointMonitor` of MindFormers 1.8.0 to 2.1.0.
 """
 
 from __future__ import annotations
@@ -22,11 +22,13 @@ from msgspec import Meta, Struct
 
 from baftd.checkpoint.model.ids import MAX_WORLD
 from baftd.errors import FormatError
-from baftd.formats.mindspore_cuts import coordinates
+from baftd.formats.mindspore_cuts import Cut, coordinates
 from baftd.limits import LARGEST, MAX_DIMENSIONS
 from baftd.text import check_json_nesting
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from baftd.checkpoint.sharding.ranges import Box
 
 __all__ = ["Block", "Common", "is_never_saved", "parse_common", "parse_last_file", "parse_metadata"]
@@ -76,15 +78,24 @@ class Block:
     files: dict[int, str]
 
 
+class _Layout(Struct):
+    device_matrix: Annotated[tuple[Annotated[int, Meta(ge=1, le=MAX_WORLD)], ...], Meta(max_length=MAX_DIMENSIONS)]
+    tensor_map: tuple[int | tuple[int, ...], ...]
+    rank_list: tuple[_Rank, ...]
+
+
 class _Tensor(Struct):
     global_shape: Annotated[tuple[_Count, ...], Meta(max_length=MAX_DIMENSIONS)]
     axis_fragmentations: tuple[Annotated[int, Meta(ge=1)], ...] | None = None
+    layout: msgspec.Raw = msgspec.Raw(b"null")
+    """Decoded only if needed, because the PyNative trainer writes another structure."""
 
 
 class _Storage(Struct):
     file_name: str
     storage_rank: _Rank
-    rank_group: tuple[_Rank, ...]
+    rank_group: tuple[_Rank, ...] | None = None
+    """All ranks that hold the block. MindFormers 1.8 does not write it."""
 
 
 class _Metadata(Struct):
@@ -121,6 +132,7 @@ def parse_metadata(data: bytes, source: str) -> list[Block]:
             raise FormatError(f"{source}: storage_data has an entry for an unknown block, {block_id[:200]}.")
         stored[match[1]][int(match[2])] = copies
     blocks = []
+    holders: dict[tuple[bytes, tuple[int, ...]], dict[Box, list[int]]] = {}  # most parameters share a few layouts
     for name, tensor in metadata.state_dict_metadata.items():
         shape = tensor.global_shape
         parts = tensor.axis_fragmentations or (1,) * len(shape)
@@ -132,10 +144,35 @@ def parse_metadata(data: bytes, source: str) -> list[Block]:
         for index, copies in stored[name].items():
             box = tuple((at * size, (at + 1) * size) for at, size in zip(coordinates(parts, index), sizes, strict=True))
             files = {copy.storage_rank: copy.file_name for copy in copies}
-            blocks.append(Block(name, shape, box, frozenset((*copies[0].rank_group, *files)), files))
+            group: Sequence[int] | None = copies[0].rank_group
+            if group is None:
+                key = (bytes(tensor.layout), shape)
+                if key not in holders:
+                    holders[key] = _find_holders(*key, f"{source}: the layout of parameter {name!r}")
+                group = holders[key].get(box)
+            if group is None:
+                raise FormatError(f"{source}: the layout of parameter {name!r} does not split it into {parts} blocks.")
+            blocks.append(Block(name, shape, box, frozenset((*group, *files)), files))
     if not blocks:
         raise FormatError(f"{source} lists no parameters.")
     return blocks
+
+
+def _find_holders(data: bytes, shape: tuple[int, ...], source: str) -> dict[Box, list[int]]:
+    """Return the ranks that hold each block of a parameter, given its layout as JSON."""
+    layout = _decode(data, source, _Layout)
+    tensor_map = ((axes,) if isinstance(axes, int) else axes for axes in layout.tensor_map)
+    cut = Cut(layout.device_matrix, tuple(tuple(axis for axis in axes if axis != -1) for axes in tensor_map), shape)
+    if cut.devices != len(layout.rank_list):
+        raise FormatError(f"{source} has {cut.devices} devices, but lists {len(layout.rank_list)} ranks.")
+    if not all(0 <= axis < len(cut.dev_matrix) for axes in cut.tensor_map for axis in axes):
+        raise FormatError(f"{source} is invalid: tensor_map names a dimension that device_matrix lacks.")
+    if problem := cut.problem():
+        raise FormatError(f"{source} is invalid: {problem}.")
+    holders: dict[Box, list[int]] = {}
+    for rank, box in zip(layout.rank_list, cut.boxes(tensor="", rank=0), strict=True):
+        holders.setdefault(box, []).append(rank)
+    return holders
 
 
 def _decode(data: bytes, source: str, kind: type[_T]) -> _T:

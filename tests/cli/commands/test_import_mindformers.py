@@ -159,7 +159,7 @@ def test_both_formats_need_name(cli: Cli, tmp_path: Path) -> None:
     assert run_import(cli, output, "--name", "*.ckpt")["step"] == 6
 
 
-@pytest.mark.parametrize("name", ["sharded", "sharded_balanced"])
+@pytest.mark.parametrize("name", ["sharded", "sharded_balanced", "sharded-1.8", "sharded_balanced-1.8"])
 def test_sharded_iteration(cli: Cli, name: str) -> None:
     document = run_import(cli, SAMPLES / name)
     assert (document["step"], document["world"]) == (8, 4)
@@ -174,6 +174,23 @@ def test_sharded_iteration(cli: Cli, name: str) -> None:
             assert (placement.entry.global_shape, placement.entry.ranges) == ((4, 4), box)
             expected = full[slice(*box[0]), slice(*box[1])].tobytes()
             assert data[placement.offset : placement.offset + placement.nbytes] == expected
+
+
+@pytest.mark.parametrize(
+    ("change", "reason"),
+    [
+        ({"rank_list": [0, 1]}, "has 4 devices, but lists 2 ranks"),
+        ({"tensor_map": [-1, 5]}, "is invalid"),
+        ({"tensor_map": [0, -1]}, "does not split it into (1, 2) blocks"),
+        ({"device_matrix": None}, "is malformed"),
+    ],
+)
+def test_damaged_layout_of_release_1_8(cli: Cli, tmp_path: Path, change: dict[str, Any], reason: str) -> None:
+    path = copy_sample("sharded_balanced-1.8", tmp_path) / "iteration_00000008/metadata.json"
+    metadata = json.loads(path.read_text())
+    metadata["state_dict_metadata"]["w"]["layout"].update(change)
+    path.write_text(json.dumps(metadata))
+    assert reason in " ".join(refusal(cli, path.parent).split())
 
 
 @pytest.mark.parametrize("pattern", ["metadata.json", "*-opt-0000002-*", "*-opt-*"])

@@ -3,6 +3,8 @@
     export PYTHONPATH=.venv/frameworks/mindformers
     python tests/data/mindformers/make_samples.py ckpt|safetensors|iteration|sharded
 
+`sharded-1.8` needs MindFormers 1.8.0, so put mindformers-1.8 and mindspore-2.7 from .venv/frameworks first on the path.
+
 The first three train a tiny model for 6 steps and save at steps 2, 4 and 6. The first updates overflow, so
 `global_step` is lower than the step. A CPU cannot run a sharded job: `sharded` passes the layouts of four ranks to
 MindFormers' metadata writer, and cuts the blocks with MindSpore's own slicing function.
@@ -91,7 +93,7 @@ def train(kind):
     shutil.copytree(output / "checkpoint", HERE / kind / "checkpoint", copy_function=shutil.copyfile)
 
 
-def write_sharded():
+def write_sharded(suffix):
     """Write step 8 of a 2 x 2 mesh with and without remove_redundancy. Each tensor is arange(16) as a 4 x 4 matrix."""
     mesh = ms.Layout((2, 2), ("dp", "tp"), [0, 1, 2, 3])
     layouts = {"w": mesh("None", "tp"), "both": mesh("tp", "dp"), "adam_m.w": mesh("dp", "tp")}
@@ -109,7 +111,7 @@ def write_sharded():
         path = get_checkpoint_name(str(directory), "tiny", index, count, kind)
         ms.save_checkpoint(blocks, path, format="safetensors")
 
-    redundant, balanced = (HERE / name / "iteration_00000008" for name in ("sharded", "sharded_balanced"))
+    redundant, balanced = (HERE / (name + suffix) / "iteration_00000008" for name in ("sharded", "sharded_balanced"))
     for directory in (redundant, balanced):
         directory.mkdir(parents=True)
         checkpoint.CommonInfo(epoch_num=1, step_num=8, global_step=7).save_common(str(directory / "common.json"))
@@ -118,19 +120,33 @@ def write_sharded():
         for rank in range(4):
             save(redundant, kind, rank, 4, rank, names)
         side = {rank: {name: tensors[name] for name in sorted(names)} for rank, tensors in metas.items()}
+        if suffix:
+            save_balanced_1_8(side, balanced, kind, save)
+            continue
         _, assignment = fully_parallel._compute_balanced_assignment_on_rank0(side, 4)
         for index, (rank, blocks) in enumerate(assignment.items()):
             save(balanced, kind, index, len(assignment), rank, {block.split("'")[1] for block in blocks})
         plans.append((mock.Mock(full_assignment=assignment, total_files_num=len(assignment)), kind, None))
     with mock.patch.object(metadata, "get_group_size", return_value=4):
         checkpoint.save_metadata_json(metas, sides[FileType.MODEL], "tiny", str(redundant / "metadata.json"))
-    fully_parallel.save_balanced_metadata(str(balanced.parent), 8, "tiny", plans, metas)
+    if plans:
+        fully_parallel.save_balanced_metadata(str(balanced.parent), 8, "tiny", plans, metas)
+
+
+def save_balanced_1_8(tensors, directory, kind, save):
+    """Write the files of one kind. MindFormers 1.8 adds their blocks to metadata.json separately."""
+    with mock.patch.object(fully_parallel, "get_all_sharded_tensor", return_value=tensors):
+        strategy = fully_parallel.BalancedSaveStrategy(None, "tiny", True, str(directory.parent), file_type=kind)
+        assignment, count = strategy.apply_saving_parallelization(), strategy.get_total_files()
+        for index, (rank, names) in enumerate(strategy._get_rank_params_mappings(assignment).items()):
+            save(directory, kind, index, count, rank, names)
+        strategy._save_metadata(assignment, 8)
 
 
 if __name__ == "__main__":
     with tempfile.TemporaryDirectory() as scratch:
         os.chdir(scratch)
-        if sys.argv[1] == "sharded":
-            write_sharded()
+        if sys.argv[1].startswith("sharded"):
+            write_sharded(sys.argv[1].removeprefix("sharded"))
         else:
             train(sys.argv[1])
