@@ -60,8 +60,11 @@ class Launcher:
             stdout=subprocess.PIPE,
         )
         self._buffer = b""
-        if not self._hear(90.0).get("ready"):
+        greeting = self._hear(90.0)
+        if not greeting.get("ready"):
             raise AssertionError("the process that forks ranks did not start")
+        self.version: str = greeting["version"]
+        """The version of the framework that the ranks use."""
 
     def __enter__(self) -> Launcher:
         return self

@@ -58,7 +58,7 @@ def main() -> None:
         keep_gloo_groups_alive(torch.distributed)
     running: dict[int, int] = {}
     with os.fdopen(os.dup(0), "rb", buffering=0) as commands:
-        say({"ready": True})
+        say({"ready": True, "version": str(sys.modules[sys.argv[1]].__version__)})
         buffered = b""
         while True:
             ready, _, _ = select.select([commands], [], [], 0.01 if running else 1.0)

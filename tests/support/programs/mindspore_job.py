@@ -8,6 +8,7 @@ Each rank appends "step loss" lines, with the loss as a hexadecimal float, to DI
 from __future__ import annotations
 
 import argparse
+import ctypes
 import datetime
 import hashlib
 import os
@@ -24,6 +25,7 @@ from mindspore.train import Callback, Model
 import baft_mindspore
 from baft_client.source import Counters
 
+PR_SET_PDEATHSIG = 1
 SETTLE = 30.0
 """Seconds to wait for the commit of the last snapshot and a slot for the next."""
 IN, HIDDEN, CLASSES, ROWS, BATCH = 32, 64, 8, 72, 8
@@ -103,13 +105,33 @@ def batches(rank: int, world: int) -> Any:
 
 def join(world: int, rank: int) -> None:
     """Join a group without a scheduler process. This starts in 3 s and does not hang."""
-    from mindspore.communication.management import _init_with_store
+    from mindspore.communication import management
     from mindspore.mint.distributed import TCPStore
 
+    if not hasattr(management, "_init_with_store"):  # before MindSpore 2.9
+        join_with_scheduler(world, rank)
+        return
     store = TCPStore("127.0.0.1", int(os.environ["MASTER_PORT"]), world, rank == 0)
-    _init_with_store(
+    management._init_with_store(
         backend="mccl", timeout=datetime.timedelta(seconds=60), world_size=world, rank=rank, store=store
     )  # fmt: skip
+
+
+def join_with_scheduler(world: int, rank: int) -> None:
+    """Join a group as under msrun. Rank 0 forks the scheduler, which dies with it."""
+    os.environ.update(
+        MS_WORKER_NUM=str(world), MS_SCHED_HOST="127.0.0.1", MS_SCHED_PORT=os.environ["MASTER_PORT"],
+        MS_RETRY_INTERVAL_LOWER="1", MS_RETRY_INTERVAL_UPPER="1",
+    )  # fmt: skip
+    if rank == 0 and os.fork() == 0:
+        try:
+            ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
+            os.environ["MS_ROLE"] = "MS_SCHED"
+            ms.communication.init("mccl")
+        finally:
+            os._exit(0)
+    os.environ.update(MS_ROLE="MS_WORKER", MS_NODE_ID=str(rank))
+    ms.communication.init("mccl")
 
 
 def main() -> None:
