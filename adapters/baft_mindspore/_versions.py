@@ -1,4 +1,4 @@
-"""Check that the installed versions of MindSpore and NumPy work with the adapter."""
+"""Check that the installed versions of MindSpore, NumPy and MindFormers work with the adapter."""
 
 from __future__ import annotations
 
@@ -6,10 +6,14 @@ from importlib import metadata
 
 from baftd.errors import UsageError
 
-__all__ = ["MIN_VERSION", "check_versions", "installed_version"]
+__all__ = ["MIN_VERSION", "check_mindformers", "check_versions", "installed_version"]
 
 MIN_VERSION = (2, 7)
 """The oldest MindSpore version that the adapter supports."""
+MINDFORMERS_REQUIRES = {(1, 8): (2, 7), (1, 9): (2, 9), (2, 0): (2, 10), (2, 1): (2, 11)}
+"""The supported MindFormers releases, and the MindSpore version that each one's package metadata requires."""
+NEWEST_TESTED = (2, 10)
+"""The newest MindSpore version that the tests run on."""
 
 
 def check_versions(mindspore: str | None = None, numpy: str | None = None) -> None:
@@ -22,7 +26,7 @@ def check_versions(mindspore: str | None = None, numpy: str | None = None) -> No
     if not mindspore:
         raise UsageError("MindSpore is not installed.", hint="Run `pip install '.[mindspore]'` in the baftd checkout.")
     if _parse_version(mindspore) < MIN_VERSION:
-        oldest = ".".join(map(str, MIN_VERSION))
+        oldest = _format_version(MIN_VERSION)
         raise UsageError(
             f"MindSpore {mindspore} is too old: baft_mindspore needs {oldest} or newer.",
             hint=f"pip install 'mindspore>={oldest}'",
@@ -32,6 +36,32 @@ def check_versions(mindspore: str | None = None, numpy: str | None = None) -> No
             f"MindSpore {mindspore} does not work with numpy {numpy}: datasets and bfloat16 fail.",
             hint="pip install 'numpy<2'",
         )
+
+
+def check_mindformers(mindformers: str, mindspore: str) -> str:
+    """Return a warning if these versions do not belong together or are untested, and otherwise "".
+
+    Raises:
+        UsageError: The MindFormers release is too old.
+    """
+    release, framework = _parse_version(mindformers)[:2], _parse_version(mindspore)[:2]
+    tested = ", ".join(
+        f"{_format_version(one)} with MindSpore {_format_version(required)}"
+        for one, required in MINDFORMERS_REQUIRES.items()
+        if required <= NEWEST_TESTED
+    )
+    if len(release) == 2 and release < min(MINDFORMERS_REQUIRES):
+        raise UsageError(
+            f"MindFormers {mindformers} is too old for BaftCheckpoint.", hint=f"Use one of these releases: {tested}."
+        )
+    required = MINDFORMERS_REQUIRES.get(release)
+    if required is not None and framework != required:
+        problem = f"requires MindSpore {_format_version(required)}, but {mindspore} is installed"
+    elif required is None or required > NEWEST_TESTED:
+        problem = f"with MindSpore {mindspore} has not been tested with baftd"
+    else:
+        return ""
+    return f"MindFormers {mindformers} {problem}. Verify a resume with `baftd check`, or use one of these: {tested}"
 
 
 def installed_version(package: str) -> str:
@@ -51,3 +81,7 @@ def _parse_version(version: str) -> tuple[int, ...]:
             break
         found.append(int(part))
     return tuple(found)
+
+
+def _format_version(version: tuple[int, ...]) -> str:
+    return ".".join(map(str, version))

@@ -1,4 +1,7 @@
-"""Kill and resume `mindformers.Trainer`, with the callback enabled from YAML. An epoch has 6 steps, and a run 18."""
+"""Kill and resume `mindformers.Trainer`, with the callback enabled from YAML. An epoch has 6 steps, and a run 18.
+
+Every test runs on each release in `RELEASES`: the first in the slow group, and the others under `--full`.
+"""
 
 from __future__ import annotations
 
@@ -20,6 +23,13 @@ PROGRAM = "tests.support.programs.mindformers_job"
 GRAPH, PYNATIVE = 0, 1
 """Values of `context.mode`. PYNATIVE is the same trainer without graph compilation, which saves time."""
 RESUME_TRAINING = {"load_checkpoint": "output/checkpoint", "resume_training": True}
+RELEASES = {
+    "2.0.0": ("2.10.0", ["mindformers-2.0"]),
+    "1.8.0": ("2.7.2", ["mindformers-1.8", "mindspore-2.7"]),
+    "1.9.0": ("2.9.0", ["mindformers-1.9", "mindspore-2.9"]),
+    "2.1.0": ("2.10.0", []),  # it requires MindSpore 2.11, which is not on PyPI
+}
+"""For each MindFormers release, the MindSpore version and the directories that go before `mindformers` on the path."""
 
 
 class Launcher:
@@ -52,12 +62,22 @@ class Launcher:
         assert reason in run.output.rpartition("UsageError: ")[2], run.output[-4000:]
 
 
+@pytest.fixture(
+    scope="module",
+    params=[pytest.param(one, marks=[pytest.mark.full] if index else []) for index, one in enumerate(RELEASES)],
+)
+def release(request: pytest.FixtureRequest) -> str:
+    return str(request.param)
+
+
 @pytest.fixture(scope="module")
-def zygote(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Zygote]:
+def zygote(release: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Zygote]:
+    path = [framework_path(name) for name in (*RELEASES[release][1], "mindformers")]
+    stand_ins = ["tests.support.fakes.mindformers_deepseek4"] if release == "2.0.0" else []
     with pytest.MonkeyPatch.context() as patch:
         # Importing MindFormers creates log files, by default in the working directory.
         patch.setenv("LOCAL_DEFAULT_PATH", str(tmp_path_factory.mktemp("mindformers")))
-        running = Zygote(PROGRAM, path=[framework_path("mindformers")])
+        running = Zygote(*stand_ins, PROGRAM, path=path)
     with running:
         yield running
 
@@ -74,16 +94,17 @@ def launcher(zygote: Zygote, daemon: Daemon, register_path: str) -> Launcher:
 
 
 @pytest.fixture(scope="module")
-def reference_dirs() -> Iterator[RunDirs]:
+def reference_dirs(release: str) -> Iterator[RunDirs]:
     dirs = RunDirs()
     yield dirs
     assert not dirs.close()
 
 
 @pytest.fixture(scope="module")
-def reference(zygote: Zygote, reference_dirs: RunDirs) -> Any:
+def reference(release: str, zygote: Zygote, reference_dirs: RunDirs) -> Any:
     """Return the report of an uninterrupted run without baftd."""
     result = Jobs(zygote, PROGRAM, reference_dirs).run().check().reports[0]
+    assert result["versions"] == [release, RELEASES[release][0]]
     assert result["logged"] == list(range(1, 19))
     assert samples(result)[:24] != samples(result)[24:48], "each epoch must have its own order"
     assert any(step["overflow"] for step in result["steps"][1:])
@@ -102,12 +123,13 @@ def joined(name: str, *results: Any) -> list[Any]:
     return [item for result in results for item in result[name]]
 
 
-def test_resumes_mid_epoch_and_at_an_epoch_end(launcher: Launcher, reference: Any) -> None:
+def test_resumes_mid_epoch_and_at_an_epoch_end(release: str, launcher: Launcher, reference: Any) -> None:
     runs = [launcher.kill(kill=9), launcher.kill(kill=12), launcher.finish()]
     assert [run["resumed"] for run in runs] == [0, 9, 12]
     assert runs[-1]["weights"] == reference["weights"]
     for name in ("steps", "logged", "saved", "model_checkpoints"):
         assert joined(name, *runs) == reference[name], name
+    assert runs[0]["output"].count("untested_versions") == (release == "2.1.0")
     assert reference["saved"] == [4, 8, 12, 16]
     assert reference["model_checkpoints"] == [5, 10, 15]
 
@@ -250,5 +272,7 @@ def test_a_stopped_job_stays_stopped_and_refuses_changes_to_its_data(launcher: L
     ],
     ids=["in_process_recovery", "streaming", "expert_relocation", "pynative_trainer"],
 )
-def test_refuses_before_the_first_step(launcher: Launcher, reason: str, options: dict[str, Any]) -> None:
+def test_refuses_before_the_first_step(release: str, launcher: Launcher, reason: str, options: dict[str, Any]) -> None:
+    if release == "1.8.0" and options.keys() & {"relocate_experts", "pynative_trainer"}:
+        pytest.skip("MindFormers 1.8 lacks this feature")
     launcher.refuse(reason, **options)

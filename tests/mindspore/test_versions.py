@@ -49,3 +49,29 @@ def test_what_cannot_work_is_said(mindspore: str, numpy: str, said: str) -> None
 @pytest.mark.parametrize("mindspore", ["2.7.0", "2.7.1.post1", "2.9.0.post1", "2.10.0", "3.0.0rc1"])
 def test_what_works_passes(mindspore: str) -> None:
     checked(mindspore, "1.26.4")
+
+
+@pytest.mark.parametrize(("mindformers", "mindspore"), [("1.8.0", "2.7.2"), ("1.9.1", "2.9.0"), ("2.0.0", "2.10.0rc1")])
+def test_tested_mindformers_pairs_get_no_warning(mindformers: str, mindspore: str) -> None:
+    assert versions().check_mindformers(mindformers, mindspore) == ""
+
+
+@pytest.mark.parametrize(
+    ("mindformers", "mindspore", "problem"),
+    [
+        ("1.8.0", "2.8.0", "requires MindSpore 2.7, but 2.8.0 is installed"),
+        ("2.1.0", "2.10.0", "requires MindSpore 2.11, but 2.10.0 is installed"),
+        ("2.1.0", "2.11.0", "has not been tested"),
+        ("2.2.0", "2.10.0", "has not been tested"),
+        ("dev", "2.10.0", "has not been tested"),
+    ],
+)
+def test_other_mindformers_pairs_get_a_warning(mindformers: str, mindspore: str, problem: str) -> None:
+    warning = versions().check_mindformers(mindformers, mindspore)
+    assert problem in warning
+    assert warning.endswith("1.8 with MindSpore 2.7, 1.9 with MindSpore 2.9, 2.0 with MindSpore 2.10")
+
+
+def test_an_older_mindformers_is_refused() -> None:
+    with pytest.raises(UsageError, match=r"MindFormers 1\.7\.0 is too old.*1\.8 with MindSpore 2\.7"):
+        versions().check_mindformers("1.7.0", "2.7.1")

@@ -10,6 +10,7 @@ from collections import OrderedDict
 from pathlib import Path
 from typing import Any
 
+import mindformers
 import mindspore as ms
 import numpy as np
 import yaml
@@ -84,7 +85,7 @@ class Recorder(ms.Callback):  # type: ignore[misc]
 
     def flush(self) -> None:
         names = ("steps", "logged", "saved", "model_checkpoints", "resumed", "weights")
-        report(**{name: getattr(self, name) for name in names})
+        report(versions=[mindformers.__version__, ms.__version__], **{name: getattr(self, name) for name in names})
 
     def on_train_begin(self, run_context: Any) -> None:
         for callback in run_context.original_args().list_callback:

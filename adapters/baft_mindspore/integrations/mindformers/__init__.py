@@ -28,7 +28,9 @@ def __getattr__(name: str) -> object:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     from importlib import import_module
 
-    from baft_mindspore._versions import check_versions
+    from baft_mindspore._versions import check_mindformers, check_versions
 
     check_versions()
+    # A release that is too old lacks names that the callback imports. A checkout has no package metadata.
+    check_mindformers(import_module("mindformers").__version__, import_module("mindspore").__version__)
     return getattr(import_module(f"{__name__}._callback"), name)

@@ -6,6 +6,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import mindformers
+import mindspore
 from mindformers.core.callback.callback import TrainCallBack
 from mindformers.tools.register import MindFormerModuleType, MindFormerRegister
 from mindspore import Model
@@ -14,6 +16,7 @@ from baft_mindspore._callback import BaftCallback
 from baft_mindspore._callback_counters import CallbackCounters
 from baft_mindspore._checkpointer import Checkpointer
 from baft_mindspore._util.framework import disable_dataset_warmup
+from baft_mindspore._versions import check_mindformers
 from baft_mindspore.integrations.mindformers import _internals
 from baft_mindspore.integrations.mindformers._origin import Origin, resolve_origin
 from baft_mindspore.integrations.mindformers._validation import check_training
@@ -78,6 +81,8 @@ class BaftCheckpoint(BaftCallback):
             profile=profile, fresh=fresh, takeover=takeover, reshard=reshard, keep=keep, strict=strict, audit=audit,
             settings=settings,
         )  # fmt: skip
+        if note := check_mindformers(mindformers.__version__, mindspore.__version__):
+            self._log.warning("untested_versions", note=note)
         _internals.install_model_class(_ResumableModel)
         self._config: Any = None
         self._epochs = 0
@@ -125,7 +130,7 @@ class BaftCheckpoint(BaftCallback):
 
     def _restore(self, ckpt: Checkpointer, callbacks: Sequence[Any]) -> int:
         ckpt.callbacks = CallbackCounters(callbacks, _internals.COUNTERS)
-        own_step, own_path = int(self._config.runner_config.initial_step), self._config.checkpoint.load_path
+        own_step, own_path = int(self._config.runner_config.initial_step), _internals.load_path(self._config)
         step = ckpt.resume(keep=self._keep, initial_step=own_step, **self._resume)
         if ckpt.checkpoint_step is not None and ckpt.checkpoint_step < own_step:
             note = f"resuming from {own_path}, which is newer than the job's checkpoint at step {ckpt.checkpoint_step}"

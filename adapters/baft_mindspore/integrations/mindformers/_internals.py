@@ -22,6 +22,7 @@ __all__ = [
     "COUNTERS",
     "check_monitors",
     "install_model_class",
+    "load_path",
     "reset_intervals",
     "set_initial_step",
     "trainer_config",
@@ -71,6 +72,11 @@ def trainer_config() -> Any:
     raise _unsupported("Model.train was not called by BaseTrainer.training_process")
 
 
+def load_path(config: Any) -> Any:
+    """Return the checkpoint that MindFormers loads, if any. Release 1.8 has no `checkpoint` section."""
+    return (config.checkpoint or {}).get("load_path", config.load_checkpoint)
+
+
 def unregister_initial_loss_scale(network: Any) -> None:
     """Give `network` the same parameters whether or not MindFormers resumed from its own checkpoint.
 
@@ -117,5 +123,5 @@ def _check_config(config: Any) -> Any:
 def _unsupported(reason: str) -> UsageError:
     return UsageError(
         f"BaftCheckpoint cannot attach to MindFormers {mindformers.__version__}: {reason}.",
-        hint="Use MindFormers 2.1 with its stock trainer.",
+        hint="Use a MindFormers release from 1.8 to 2.1, with its stock trainer.",
     )

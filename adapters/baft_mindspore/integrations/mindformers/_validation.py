@@ -20,7 +20,8 @@ def check_training(config: Any, callbacks: Sequence[Any]) -> None:
             f"{loader.get('type')} with streaming: True can resume only at the steps for which it wrote a state file.",
             hint="Set train_dataset.data_loader.streaming to False.",
         )
-    if any(isinstance(one, ExpertMigrateCallback) and one.enable_expert_relocation for one in callbacks):
+    migrations = [one for one in callbacks if isinstance(one, ExpertMigrateCallback)]
+    if any(getattr(one, "enable_expert_relocation", False) for one in migrations):  # in 1.8, it only logs the load
         raise UsageError(
             "expert relocation keeps the placement of experts outside the parameters, where it is not saved.",
             hint="Set enable_expert_relocation to False.",
