@@ -11,10 +11,11 @@ from typing import Any
 import mindspore as ms
 from mindspore.communication import GlobalComm, get_group_size, get_rank
 
-from baft_client.adapter.auto_attach.training import Training, is_attached_by_script
+from baft_client.adapter.auto_attach.training import BY_ORDER_VARIABLE, Training, is_attached_by_script
 from baft_mindspore._callback import BaftCallback, find_optimizers
 from baft_mindspore._checkpointer import Checkpointer
 from baft_mindspore._layout.group import any_rank, broadcast_bytes
+from baft_mindspore._model_patch import PATCHED_METHODS
 from baft_mindspore._rollback import refuse_in_process_recovery
 from baft_mindspore._state.hyperparameters import format_options
 from baft_mindspore._util.framework import disable_dataset_warmup
@@ -24,13 +25,12 @@ from baftd.errors import UsageError
 __all__ = ["build", "fit", "train"]
 
 _ENTRY_POINT = "MindSpore Model.train()"
-_WRAPPED_METHODS = ("_train_process", "_train_dataset_sink_process")
-"""The methods that `BaftCallback` replaces on the instance."""
 
 
 class _AutoCallback(BaftCallback):
     def __init__(self, model: Any, training: Training) -> None:
-        super().__init__(training.job, model, extra=training.extra)
+        keep = ("epochs",) if os.environ.get(BY_ORDER_VARIABLE) == "1" else ()
+        super().__init__(training.job, model, extra=training.extra, keep=keep)
         self._training = training
 
     def _connect(self, params: Any) -> Checkpointer | None:
@@ -44,8 +44,7 @@ class _AutoCallback(BaftCallback):
         return ckpt
 
     def on_train_step_end(self, run_context: Any) -> None:
-        progress = run_context.original_args()
-        self._training.on_step(is_last=progress.cur_step_num == progress.epoch_num * progress.batch_num)
+        self._training.on_step(is_last=self._is_final_step(run_context.original_args()))
         super().on_train_step_end(run_context)
 
     def nothing_left(self) -> None:
@@ -69,12 +68,12 @@ def train(model: Any, original: Callable[..., Any], /, *args: Any, **kwargs: Any
     rank, world = (int(get_rank()), int(get_group_size())) if GlobalComm.INITED else (0, 1)
     describe = partial(_describe, model, call.arguments)
     training.claim(describe, rank=rank, world=world, broadcast=broadcast_bytes, any_rank=any_rank)
-    overrides = {name: vars(model)[name] for name in _WRAPPED_METHODS if name in vars(model)}
+    overrides = {name: vars(model)[name] for name in PATCHED_METHODS if name in vars(model)}
     call.arguments["callbacks"] = [*callbacks, _AutoCallback(model, training)]
     try:
         result = original(*call.args, **call.kwargs)
     finally:  # a script may call train() once per epoch, and the wrappers would pile up
-        for name in _WRAPPED_METHODS:
+        for name in PATCHED_METHODS:
             delattr(model, name)
         vars(model).update(overrides)
     training.finish()
@@ -93,7 +92,7 @@ def build(model: Any, original: Callable[..., Any], /, *args: Any, **kwargs: Any
 def _check_supported(model: Any, callbacks: list[Any]) -> None:
     check_versions()
     refuse_in_process_recovery()
-    for name in (*_WRAPPED_METHODS, "_optimizer", "_train_network"):
+    for name in (*PATCHED_METHODS, "_optimizer", "_train_network"):
         if not hasattr(model, name):
             raise UsageError(f"MindSpore {ms.__version__} is not supported: it has no Model.{name}.")
     find_optimizers(model._optimizer, model._train_network)

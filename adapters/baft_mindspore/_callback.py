@@ -8,21 +8,21 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any
 
 import mindspore as ms
-from mindspore.train import Callback
+from mindspore.train import Callback, RunContext
 
 from baft_client.adapter.overrides import NOT_SAVED
 from baft_client.source import Counters, DeviceCounters
 from baft_mindspore._attach import attach, scalers_of
-from baft_mindspore._callback_counters import CallbackCounters
 from baft_mindspore._checkpointer import Checkpointer
 from baft_mindspore._gate import insert_gates, remove_gates
 from baft_mindspore._launch.native import install_if_enabled
-from baft_mindspore._layout.parallel import GRAPH_PARALLEL, parallel_of
 from baft_mindspore._model_checkpoints import find_additions
-from baft_mindspore._rollback import refuse_in_process_recovery
+from baft_mindspore._model_patch import launches_whole_sinks, patch_model, start_inside_sink, suggest_sink_size
+from baft_mindspore._rollback import check_step_number, refuse_in_process_recovery
 from baft_mindspore._state import seeds
 from baft_mindspore._state.hyperparameters import parse_keep
-from baft_mindspore._util.framework import OPTIMIZERS, disable_dataset_warmup, has_device_queue, is_warmed_up
+from baft_mindspore._train_calls import ScriptState, TrainCalls
+from baft_mindspore._util.framework import OPTIMIZERS, is_warmed_up
 from baftd.errors import UsageError
 from baftd.telemetry import get_logger
 
@@ -35,14 +35,17 @@ __all__ = ["BaftCallback", "find_optimizers"]
 class BaftCallback(Callback):  # type: ignore[misc]
     """Checkpoints a `Model.train` or `Model.fit` run.
 
-    With `model=`, a restarted script resumes automatically: the parameters, optimizer, seeds, epoch and data position
-    are restored. The callback then also runs after all other callbacks. Without `model=`, it can only save, and it must
-    be listed after any callback that modifies parameters.
+    With `model=`, a restarted script resumes automatically: the parameters, optimizer, seeds, epoch, data position and
+    the state of the other callbacks are restored. The callback then also runs after all other callbacks. Without
+    `model=`, it can only save, and it must be listed after any callback that modifies parameters.
 
     Example:
         model = mindspore.Model(network, loss_fn, optimizer)
         model.train(epochs, dataset, callbacks=[BaftCallback(job="pangu", model=model)])
     """
+
+    _process_counters: tuple[str, ...] = ()
+    """Counters of the framework's callbacks that describe the process, and must not be restored."""
 
     def __init__(
         self,
@@ -75,6 +78,7 @@ class BaftCallback(Callback):  # type: ignore[misc]
             takeover: Fence a previous run of the job that is still alive, instead of waiting for it.
             reshard: Accept a checkpoint saved with a different world size or layout, and reshard it.
             keep: Hyperparameters ("lr", "momentum") for which a value changed in the script replaces the saved one.
+                "epochs" confirms that a changed number of epochs still counts from the start of the job.
             finish: If True, the job finishes when `train()` returns. Pass False to use this callback in several
                 `train()` calls, and call `finish()` after the last one.
             strict: If True, snapshot errors are raised instead of only logged. None uses the setting.
@@ -98,14 +102,13 @@ class BaftCallback(Callback):  # type: ignore[misc]
             "settings": settings,
         }  # fmt: skip
         self._resume: dict[str, Any] = {"fresh": fresh, "takeover": takeover, "reshard": reshard}
-        self._keep = parse_keep(keep)
+        self._keep = parse_keep(keep, also=("epochs",))
         self._auto_finish = finish
         self._finished = False
         self._counters, self._device_counters = Counters(), DeviceCounters()
-        self._calls = 0
-        """Number of `train` calls so far, including those skipped because an earlier run completed them."""
-        self._call_start = self._call_end = 0
-        """The job's batch count at the start and at the planned end of the current call."""
+        self._calls: TrainCalls | None = None
+        self._final_step_num: int | None = None
+        """`cur_step_num` at the planned end of the current call, if it is known."""
         self._epoch_offset = 0
         """Batches of the call's first epoch that the script skipped with `set_init_step`."""
         self._last_step_num = 0
@@ -114,7 +117,7 @@ class BaftCallback(Callback):  # type: ignore[misc]
         """Reverts the parameter changes that other callbacks make when training begins, which a resumed run must
         skip.
         """
-        self._on_first_batch: Callable[[], None] | None = None
+        self._on_first_batch: list[Callable[[], None]] = []
         self._network: Any = None
         self._log = get_logger("mindspore").bind(job=job)
         self._has_model = False
@@ -123,13 +126,7 @@ class BaftCallback(Callback):  # type: ignore[misc]
             self._bind(model)
 
     def _bind(self, model: Any) -> None:
-        """Patch `model` to resume before it creates the data iterator, whose position cannot be set later."""
-        for name in ("_train_process", "_train_dataset_sink_process"):
-            process = getattr(model, name, None)
-            if process is None:
-                raise UsageError(f"invalid model: expected a mindspore.train.Model, got {type(model).__name__}.")
-            setattr(model, name, _wrap_train_process(model, process, self, sinks=name != "_train_process"))
-        disable_dataset_warmup(model)
+        patch_model(model, self)
         self._has_model = True
 
     # ------------------------------------------------------------ hooks called by Model
@@ -138,16 +135,20 @@ class BaftCallback(Callback):  # type: ignore[misc]
         """Attach to the daemon, unless the patched `model` has already done so."""
         params = run_context.original_args()
         if self._has_model:
-            if self._on_first_batch is None:
+            if not self._on_first_batch:
                 raise UsageError(
                     f"the BaftCallback of job {self.job} was created for another Model and cannot save this one.",
                     hint="Pass the Model that calls train() as model=. Give each Model its own callback and job name.",
                 )
             self._undo_startup_changes()
+            self._restore_callbacks(run_context)
+            if self._undo_begin_hooks is not None and self.ckpt is not None:
+                self._undo_begin_hooks = self.ckpt.remember()  # now with the callbacks
             return
         first_call = self.ckpt is None
         self.begin_run(params)
         assert self.ckpt is not None
+        self._restore_callbacks(run_context)
         if not first_call:
             return
         if self.ckpt.steps:
@@ -169,9 +170,9 @@ class BaftCallback(Callback):  # type: ignore[misc]
 
     def on_train_step_begin(self, run_context: Any) -> None:
         """Record that the step is being launched."""
-        if self._on_first_batch is not None:
-            self._on_first_batch()
-            self._on_first_batch = None
+        check_step_number(self._last_step_num, int(run_context.original_args().cur_step_num))
+        while self._on_first_batch:
+            self._on_first_batch.pop()()
         if self.ckpt is not None:
             self.ckpt.launch()
 
@@ -186,8 +187,13 @@ class BaftCallback(Callback):  # type: ignore[misc]
             self._step_boundary(params)
 
     def on_train_epoch_end(self, run_context: Any) -> None:
-        """Mark the step boundary of the epoch's last step."""
-        self._step_boundary(run_context.original_args())
+        """Mark the step boundary of the epoch's last step, unless it is the last step of the call."""
+        params = run_context.original_args()
+        if not self._is_final_step(params):
+            self._step_boundary(params)
+
+    def _is_final_step(self, params: Any) -> bool:
+        return int(params.cur_step_num) == self._final_step_num
 
     def _between_epochs(self, params: Any) -> bool:
         # batch_num is the requested sink size, even where data sinking is unavailable (CPU).
@@ -196,14 +202,22 @@ class BaftCallback(Callback):  # type: ignore[misc]
 
     def _step_boundary(self, params: Any) -> None:
         now = int(params.cur_step_num)
+        check_step_number(self._last_step_num, now)
         if self.ckpt is not None and now > self._last_step_num:
             self.ckpt.step(now - self._last_step_num)
         self._last_step_num = now
 
     def on_train_end(self, run_context: Any) -> None:
-        """Finish the job, unless the callback was created with `finish=False`."""
+        """Mark the last step boundary, and finish the job unless the callback was created with `finish=False`.
+
+        The boundary is deferred until now so that a run that dies while another callback exports the final model still
+        has a step to train, and exports it again.
+        """
+        self._step_boundary(run_context.original_args())
         if self._auto_finish:
             self.finish()
+        elif self.ckpt is not None:
+            self.ckpt.callbacks.state()  # notice this call's changes before the next one takes a new baseline
 
     def __exit__(self, *error: Any) -> None:
         kind: type[BaseException] | None = error[0] if error else None
@@ -256,7 +270,12 @@ class BaftCallback(Callback):  # type: ignore[misc]
             for note in find_additions(params.list_callback, saved, self._extra):
                 self._log.warning(NOT_SAVED, note=note)
             ckpt._saved_elsewhere(lambda: [params.train_dataset])
-            if self._restore(ckpt, params.list_callback):
+            weights = [one.parameter for one in ckpt._parameters.named if one.updated and one.weight]
+            script = ScriptState.read(ckpt.updates, weights)
+            self._calls = TrainCalls(
+                ckpt.data, script, self._log, keep_epochs="epochs" in self._keep, single=self._auto_finish
+            )
+            if self._restore(ckpt):
                 self._undo_begin_hooks = ckpt.remember()
             if seeds.fix_data_seed(ckpt.incarnation):
                 note = "the datasets had no seed, so one was set to let a resumed run reproduce the shuffle order"
@@ -283,10 +302,16 @@ class BaftCallback(Callback):  # type: ignore[misc]
             raise
         return ckpt
 
-    def _restore(self, ckpt: Checkpointer, callbacks: Sequence[Any]) -> int:
-        """Load the job's checkpoint, including the counters of `callbacks`, and return its step."""
-        ckpt.callbacks = CallbackCounters(callbacks)
-        return ckpt.resume(keep=self._keep, **self._resume)
+    def _restore(self, ckpt: Checkpointer) -> int:
+        """Load the job's checkpoint and return its step."""
+        return ckpt.resume(keep=self._keep - {"epochs"}, **self._resume)
+
+    def _restore_callbacks(self, run_context: Any) -> None:
+        """Start tracking the other callbacks, and give them the state that the checkpoint has for them."""
+        assert self.ckpt is not None
+        others = [one for one in run_context.original_args().list_callback if not isinstance(one, BaftCallback)]
+        saved = [self, *self._extra.values()]
+        self.ckpt.callbacks.begin(run_context, others, saved=saved, ignored=self._process_counters)
 
     def nothing_left(self) -> None:
         """Handle a `train()` call whose epochs were all trained by earlier runs."""
@@ -298,13 +323,22 @@ class BaftCallback(Callback):  # type: ignore[misc]
         if self._auto_finish:
             self.finish()
 
-    def say_sinks(self, steps: int) -> None:
-        """Warn that data sinking runs `steps` steps per launch, and calls the callbacks only once for them."""
-        note = (
-            f"with data sinking, a snapshot is taken at most every {steps} steps; use train(sink_size=1) to allow "
-            "one per step"
-        )
-        self._log.warning("sinks", sink_size=steps, note=note)
+    def say_sinks(self, steps: int, *, epochs: int = 0, batches: int = 0) -> None:
+        """Warn that data sinking runs `steps` steps per launch, and calls the callbacks only once for them.
+
+        `epochs` is the call's `epoch` argument, and `batches` the size of its dataset.
+        """
+        if steps == batches:  # Model.train has replaced -1
+            size = suggest_sink_size(steps)
+            limit = f"with sink_size=-1, one launch runs a whole epoch ({steps} steps), so there is at most one"
+            limit += " snapshot per epoch"
+        else:
+            size, limit = 1, f"with data sinking, a snapshot is taken at most every {steps} steps"
+        self._log.warning("sinks", sink_size=steps, note=f"{limit}. {self._sink_hint(size, epochs * steps // size)}")
+
+    def _sink_hint(self, size: int, sinks: int) -> str:
+        hint = f"For more, pass sink_size={size}. `epoch` then counts sinks"
+        return f"{hint}, so the same training is train({sinks}, ..., sink_size={size})" if sinks else hint
 
     def place(
         self, epochs: int, params: Any, dataset: Any, initial_epoch: int, steps: int, *, sinks: bool = False
@@ -314,31 +348,24 @@ class BaftCallback(Callback):  # type: ignore[misc]
         `steps` is the number of steps per epoch. `sinks` is True in dataset sink mode.
         """
         assert self.ckpt is not None
-        data = self.ckpt.data
-        start = int(dataset.get_init_step())
-        if not self._calls:
-            data.resolve_import(steps)
-            start = data.pin_origin("init_step", start)
-            initial_epoch = data.pin_origin("initial_epoch", initial_epoch)
-        elif data.trained < self._call_end:
-            data.stopped[str(self._calls - 1)] = data.trained - self._call_start
-            self._call_end = data.trained
-        self._epoch_offset = 0 if sinks else start % steps  # MindSpore rounds init_step down to a whole sink
-        length = data.stopped.get(str(self._calls), max(0, (epochs - initial_epoch) * steps - self._epoch_offset))
-        self._calls += 1
-        self._call_start, self._call_end = self._call_end, self._call_end + length
-        done = data.trained - self._call_start
-        if done >= length:
+        assert self._calls is not None
+        start, loops = int(dataset.get_init_step()), sinks and launches_whole_sinks()
+        position = self._calls.place(epochs, initial_epoch, start, steps, sinks=sinks, loops=loops)
+        done, self._epoch_offset, self._final_step_num = position.done, position.offset, position.length
+        if done >= position.length:
             self._undo_startup_changes()
+            if done == position.length:  # the script may read its callbacks' results
+                self._restore_callbacks(RunContext(params))
             return epochs
-        self._seek(dataset, start, done, steps)
-        if done:
-            self._last_step_num = params.cur_step_num = done
-            initial_epoch += (self._epoch_offset + done) // steps
-            params.epoch_num = epochs - initial_epoch
-        else:
+        self._seek(dataset, position.start, done, steps)
+        if sinks and done % steps:
+            self._on_first_batch.append(start_inside_sink(dataset, params, done % steps))
+        if not done:
             self._undo_begin_hooks = None
-        return initial_epoch
+            self.ckpt.callbacks.load(None)
+        self._last_step_num = params.cur_step_num = done
+        params.epoch_num = epochs - position.initial_epoch
+        return position.initial_epoch + (position.offset + done) // steps
 
     def _seek(self, dataset: Any, start: int, done: int, steps: int) -> None:
         """Make `dataset` begin `done` batches after batch `start`. Raise UsageError if it is already being read."""
@@ -349,7 +376,7 @@ class BaftCallback(Callback):  # type: ignore[misc]
             if start + done != int(dataset.get_init_step()):
                 raise UsageError(f"cannot resume the data at batch {start + done}: {reason}.", hint=hint)
             self._log.warning("dataset_started", note=f"a restart will fail because {reason}. {hint}")
-        self._on_first_batch = self.ckpt.data.seek(dataset, start, done, steps)
+        self._on_first_batch = [self.ckpt.data.seek(dataset, start, done, steps)]
 
     def _undo_startup_changes(self) -> None:
         if self._undo_begin_hooks is not None and (names := self._undo_begin_hooks()):
@@ -368,40 +395,3 @@ def find_optimizers(given: Any, network: Any) -> list[Any]:
             hint="Pass one to Model(optimizer=...), or use baft_mindspore.attach() in a custom training loop.",
         )
     return found
-
-
-def _wrap_train_process(
-    model: Any, process: Callable[..., None], callback: BaftCallback, *, sinks: bool
-) -> Callable[..., None]:
-    """Wrap one of `model`'s training methods so that it starts at the job's saved position."""
-
-    def resuming_process(
-        epoch: int, train_dataset: Any, list_callback: Any = None, cb_params: Any = None, *rest: Any
-    ) -> None:
-        if callback not in cb_params.list_callback:
-            process(epoch, train_dataset, list_callback, cb_params, *rest)
-            return
-        epoch_index = 1 if sinks else 0  # index of initial_epoch, which follows sink_size
-        args = [*rest, *([-1, 0] if sinks else [0])[len(rest) :]]
-        if parallel_of(cb_params.train_network).mode in GRAPH_PARALLEL and not has_device_queue(train_dataset):
-            # The network is sharded, and its parameters get their shapes, only when it is compiled.
-            model.build(train_dataset, sink_size=args[0] if sinks else -1, epoch=epoch, sink_mode=sinks)
-        callback.begin_run(cb_params)
-        order = list_callback._callbacks
-        if callback.ckpt is None:
-            order.remove(callback)
-            process(epoch, train_dataset, list_callback, cb_params, *rest)
-            return
-        order.sort(key=lambda one: one is callback)
-        steps = int(train_dataset.get_dataset_size())
-        if sinks and args[0] > 0:
-            steps = args[0]  # sink_size then defines the epoch length, regardless of the dataset's size
-        if sinks and steps > 1:
-            callback.say_sinks(steps)
-        args[epoch_index] = callback.place(epoch, cb_params, train_dataset, args[epoch_index], steps, sinks=sinks)
-        if args[epoch_index] < epoch:
-            process(epoch, train_dataset, list_callback, cb_params, *args)
-        else:
-            callback.nothing_left()
-
-    return resuming_process

@@ -23,11 +23,11 @@ from baft_client.loop import LoopCheckpointer
 from baft_client.restore.checkpoint_reader import SavedShards, split_aux_state
 from baft_client.session import Session
 from baft_client.source import Outcome, Resumed, Source
-from baft_mindspore._callback_counters import CallbackCounters
 from baft_mindspore._launch.blocking import BlockingReporter
 from baft_mindspore._launch.gate import LaunchGate, in_launch_callback
 from baft_mindspore._rollback import check_step_count
 from baft_mindspore._state import seeds
+from baft_mindspore._state.callbacks import CallbackState
 from baft_mindspore._state.data import DataPosition
 from baft_mindspore._state.hyperparameters import Hyperparameters, parse_keep
 from baft_mindspore._state.parameters import Parameters
@@ -132,8 +132,8 @@ class Checkpointer(LoopCheckpointer):
             "after the end-of-epoch work",
             limit_hint="shorten the dataset with dataset.take(n)",
         )
-        self.callbacks = CallbackCounters()
-        """Counters of MindSpore's own callbacks. Saved with each snapshot and restored by `resume()`."""
+        self.callbacks = CallbackState(self._log)
+        """The state of the other callbacks of `Model.train`. It is saved with each snapshot."""
         self._indirectly_saved: list[Callable[[], Iterable[object]]] = []
         self._dataset: Callable[[], object] = lambda: None
         self._search = UnsavedStateSearch(MindSporeObjects(parameters, self._saved_objects), self._log)
@@ -321,7 +321,7 @@ class Checkpointer(LoopCheckpointer):
         return lambda: self._hooks.on_update_begin(optimizer)
 
     def remember(self) -> Callable[[], list[str]]:
-        """Capture the volatile parameters, `extra` and the callback counters, so that changes to them can be undone.
+        """Capture the volatile parameters, `extra` and the callbacks' state, so that changes to them can be undone.
 
         Volatile parameters include learning rates, counters and moving averages.
 
@@ -329,16 +329,16 @@ class Checkpointer(LoopCheckpointer):
             A function that restores the captured values and returns the names of the parameters that had changed.
         """
         wait_for_device()
-        restore_parameters, extra, callback_state = (
+        restore_parameters, extra, restore_callbacks = (
             self._parameters.capture_volatile(),
             self._extra.state(),
-            self.callbacks.state(),
+            self.callbacks.remember(),
         )
 
         def undo() -> list[str]:
             wait_for_device()
             self._extra.load(extra)
-            self.callbacks.load(callback_state)
+            restore_callbacks()
             return restore_parameters()
 
         return undo
@@ -474,6 +474,7 @@ class Checkpointer(LoopCheckpointer):
             "optional": self._optional,
             "hyperparameters": self._hyperparameters.initial,
             "callbacks": self.callbacks.state(),
+            "first_call": self.data.first_call,
             "data_random": self.data_random,
             "extra": self._extra.state(),
             "rng": seeds.capture(),
@@ -551,7 +552,7 @@ class Checkpointer(LoopCheckpointer):
                 aux_state[name] = value
         if shards.world != self.world:
             aux_state.pop("epoch_and_batch", None)  # an epoch had a different number of batches
-        bookkeeping = ("strategy", "alike", "optional", "hyperparameters")
+        bookkeeping = ("strategy", "alike", "optional", "hyperparameters", "first_call")
         self._not_carried = tuple(name for name in dropped if name not in bookkeeping)
         if self._not_carried:
             self._log.warning(

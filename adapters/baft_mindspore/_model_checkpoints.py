@@ -1,11 +1,11 @@
-"""Find state that a `ModelCheckpoint` callback writes to its files and that snapshots lack."""
+"""Find state that snapshots lack and that `ModelCheckpoint` writes to its files or `EarlyStopping` keeps."""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any
 
-from mindspore.train import ModelCheckpoint
+from mindspore.train import EarlyStopping, ModelCheckpoint
 
 from baft_client.adapter.overrides import describe_overrides, saved_names
 
@@ -20,6 +20,11 @@ def find_additions(callbacks: Sequence[Any], tensors: Collection[Any], extra: Ma
     saved = set(map(id, tensors))
     known = {*_RESTORED_INFO, *saved_names(extra)}
     for callback in callbacks:
+        if isinstance(callback, EarlyStopping) and callback.restore_best_weights:
+            yield (
+                f"baftd does not save the best weights that {type(callback).__name__} keeps for restore_best_weights, "
+                "so after a restart it can return only to weights that it has seen since. Write them to a file instead"
+            )
         if not isinstance(callback, ModelCheckpoint):
             continue
         owner, config = type(callback).__name__, callback._config

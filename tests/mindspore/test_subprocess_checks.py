@@ -12,15 +12,19 @@ from tests.support.rank_launch import Launcher
 
 pytestmark = pytest.mark.slow
 
+PROGRAMS = (
+    "mindspore_checks", "mindspore_train_checks", "mindspore_data_checks", "mindspore_state_checks",
+    "mindspore_callback_checks",
+)  # fmt: skip
 CHECKS = [
-    (program, name)
-    for program in ("mindspore_checks", "mindspore_train_checks", "mindspore_data_checks", "mindspore_state_checks")
+    pytest.param(program, name, id=name, marks=[pytest.mark.full] if name.endswith("_in_every_mode") else [])
+    for program in PROGRAMS
     for name in re.findall(
         r"^def check_(\w+)", (ROOT / f"tests/support/programs/{program}.py").read_text(), re.MULTILINE
     )
 ]
 
 
-@pytest.mark.parametrize(("program", "name"), CHECKS, ids=[name for _, name in CHECKS])
+@pytest.mark.parametrize(("program", "name"), CHECKS)
 def test_check(program: str, name: str, daemon: Daemon, launcher: Launcher, tmp_path: Path) -> None:
     launcher.run(name, 1, 1, tmp_path, env=daemon.environ(), program=program).check()

@@ -23,6 +23,8 @@ class DataPosition:
         """The `init_step` and `initial_epoch` of the job's first run."""
         self.stopped: dict[str, int] = {}
         """Batches trained by each `Model.train` call that was stopped early, by the index of the call."""
+        self.first_call: dict[str, int] = {}
+        """What the job's first `Model.train` call started from and asked for. It may differ between ranks."""
         self.epoch_steps = 0
         self.initial_rng: dict[str, Any] = {}
         """Python's and NumPy's random state when the first batch was read."""
@@ -55,6 +57,7 @@ class DataPosition:
         self.trained = int(saved.get("trained", step))
         self.origin = dict(saved.get("origin", origin))
         self.stopped = dict(saved.get("stopped", {}))
+        self.first_call = dict(aux_state.get("first_call", {}))
         self.epoch_steps = int(aux_state.get("epoch_steps", 0))
         self.initial_rng = dict(aux_state.get("data_random", {}))
         self._prefetch = saved.get("prefetch")

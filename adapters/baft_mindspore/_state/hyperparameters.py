@@ -21,16 +21,17 @@ __all__ = ["Hyperparameters", "format_options", "parse_keep"]
 _OPTIONS = {"lr": "lr", "learning_rate": "lr", "momentum": "momentum"}
 
 
-def parse_keep(keep: str | Iterable[str]) -> frozenset[str]:
-    """Return the options that `keep=` names. Raise UsageError for an unknown one."""
+def parse_keep(keep: str | Iterable[str], *, also: Sequence[str] = ()) -> frozenset[str]:
+    """Return the options that `keep=` names. Raise UsageError for one that is neither known nor in `also`."""
     names = [keep] if isinstance(keep, str) or not isinstance(keep, Iterable) else list(keep)
     for name in names:
-        if not isinstance(name, str) or name not in _OPTIONS:
+        if not isinstance(name, str) or name not in (*_OPTIONS, *also):
+            *others, last = map(repr, ("lr", "momentum", *also))
             raise UsageError(
-                f"keep accepts 'lr' and 'momentum', got {name!r}.",
+                f"keep accepts {', '.join(others)} and {last}, got {name!r}.",
                 hint="Other options of a MindSpore optimizer are not saved: the script's values always apply.",
             )
-    return frozenset(_OPTIONS[name] for name in names)
+    return frozenset(_OPTIONS.get(name, name) for name in names)
 
 
 class Hyperparameters:

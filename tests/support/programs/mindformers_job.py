@@ -24,6 +24,7 @@ from mindspore import nn, ops
 from mindspore.mindrecord import FileWriter
 
 from tests.support.framework_jobs import kill_self, options, report
+from tests.support.programs.mindspore_probe import RunProbe
 from tests.support.programs.mindspore_sink import emulate_sink_mode
 
 VOCABULARY, WIDTH, SAMPLES = 50, 16, 24
@@ -66,7 +67,7 @@ class CpuTrainer(CausalLanguageModelingTrainer):  # type: ignore[misc]
         """Keep gradient accumulation, which MindFormers turns off outside semi-auto parallel mode."""
 
 
-class Recorder(ms.Callback):  # type: ignore[misc]
+class Recorder(RunProbe):
     """Reports what each step trained and what MindFormers logged, and kills or fails the run on request."""
 
     def __init__(self, given: dict[str, Any]) -> None:

@@ -13,12 +13,13 @@ import mindspore as ms
 import numpy as np
 import pytest
 from mindspore import dataset, nn, ops
-from mindspore.train import Callback, CheckpointConfig, Model, ModelCheckpoint
+from mindspore.train import CheckpointConfig, Model, ModelCheckpoint
 
 from baft_mindspore import BaftCallback, attach
 from baftd.cli.main import main as baftd
 from baftd.errors import UsageError
 from tests.support.programs.mindspore_checks import Logged, run
+from tests.support.programs.mindspore_probe import RunProbe
 
 EPOCH = 4
 
@@ -33,7 +34,7 @@ def start(init_step: int = 0) -> tuple[Any, Any, Any]:
     return net, nn.SGD(net.trainable_params(), 0.5), data
 
 
-class Recorder(Callback):  # type: ignore[misc]
+class Recorder(RunProbe):
     """Records epoch, batch and learning rate. Saves and crashes when it has recorded `limit` steps."""
 
     def __init__(self, baft: Any = None, limit: int = -1) -> None:

@@ -13,12 +13,13 @@ from typing import Any
 import mindspore as ms
 import numpy as np
 from mindspore import dataset, nn
-from mindspore.train import Callback, Model
+from mindspore.train import Model
 
 from baft_mindspore import BaftCallback
+from tests.support.programs.mindspore_probe import RunProbe
 
 
-class Failure(Callback):  # type: ignore[misc]
+class Failure(RunProbe):
     """Raises after the start of one step's launch, or after its update."""
 
     def __init__(self, baft: BaftCallback, step: int, updated: bool) -> None:

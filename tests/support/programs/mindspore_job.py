@@ -20,10 +20,11 @@ from typing import Any
 import mindspore as ms
 import numpy as np
 from mindspore import dataset, nn, ops
-from mindspore.train import Callback, Model
+from mindspore.train import Model
 
 import baft_mindspore
 from baft_client.source import Counters
+from tests.support.programs.mindspore_probe import RunProbe
 
 PR_SET_PDEATHSIG = 1
 SETTLE = 30.0
@@ -54,7 +55,7 @@ class Net(nn.Cell):  # type: ignore[misc]
         return self.last(ops.relu(self.norm(self.first(x))))
 
 
-class Losses(Callback):  # type: ignore[misc]
+class Losses(RunProbe):
     """Writes each step's loss, and kills the process before a chosen step boundary. It runs before `BaftCallback`."""
 
     def __init__(self, out: Path, kill: int) -> None:

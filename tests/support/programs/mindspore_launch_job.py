@@ -17,10 +17,11 @@ from typing import Any
 import mindspore as ms
 import numpy as np
 from mindspore import dataset, nn, ops
-from mindspore.train import Callback, Model
+from mindspore.train import Model
 
 from baft_mindspore import _attach, _callback
 from tests.support.fakes.throttled import throttle
+from tests.support.programs.mindspore_probe import RunProbe
 
 WIDTH, BATCH = 256, 8
 RATE = 64 << 20
@@ -71,7 +72,7 @@ class Step(nn.Cell):  # type: ignore[misc]
         return loss
 
 
-class Progress(Callback):  # type: ignore[misc]
+class Progress(RunProbe):
     """Records each step before its boundary, and kills the process at a chosen one."""
 
     def __init__(self, args: argparse.Namespace) -> None:

@@ -16,6 +16,7 @@ from mindspore.train import Callback, Model, TrainFaultTolerance
 from baft_mindspore import BaftCallback, _auto, attach
 from baftd.errors import UsageError
 from tests.support.programs.mindspore_checks import Logged, run
+from tests.support.programs.mindspore_probe import RunProbe
 from tests.support.programs.mindspore_state_checks import network, resumed
 
 Values = list[np.ndarray[Any, Any]]
@@ -32,7 +33,7 @@ def write(optimizer: Any, values: Values) -> None:
         ops.assign(parameter, ms.Tensor(value))
 
 
-class Rollback(Callback):  # type: ignore[misc]
+class Rollback(RunProbe):
     """Records the state after each step, and returns to that of step 2 after step 5."""
 
     def __init__(self, optimizer: Any, hook: str, *, renumber: bool, stop: int = 0) -> None:

@@ -40,7 +40,7 @@ class HostQueue:
 
 
 class SinkNetwork(nn.Cell):  # type: ignore[misc]
-    """Runs one sink of steps per call, and appends their batches to `trained`."""
+    """Runs one sink of steps per call, or one step in PYNATIVE mode, and appends their batches to `trained`."""
 
     def __init__(self, network: Any, queue: HostQueue, trained: list[Any]) -> None:
         super().__init__(auto_prefix=False)
@@ -48,7 +48,7 @@ class SinkNetwork(nn.Cell):  # type: ignore[misc]
         self.sink = SimpleNamespace(queue=queue, trained=trained)
 
     def __call__(self) -> Any:
-        for _ in range(self.sink.queue.sink_size):
+        for _ in range(self.sink.queue.sink_size if context.get_context("mode") == context.GRAPH_MODE else 1):
             self.sink.trained.append(next(self.sink.queue.batches))
             outputs = self.network(*self.sink.trained[-1])
         return outputs

@@ -20,16 +20,17 @@ from mindspore.dataset.vision import RandomHorizontalFlip
 from mindspore.train import Callback, CheckpointConfig, Model, ModelCheckpoint, ReduceLROnPlateau
 
 import baft_mindspore
-from baft_mindspore import _callback
+from baft_mindspore import _model_patch
 from baft_mindspore._layout.parallel import ParallelConfig
 from baftd.errors import UsageError
 from tests.support.programs.mindspore_checks import WIDTH, Logged, Net, run
+from tests.support.programs.mindspore_probe import RunProbe
 from tests.support.programs.mindspore_sink import emulate_sink_mode
 
 EPOCH = 6
 
 
-class Data(Callback):  # type: ignore[misc]
+class Data(RunProbe):
     """Records each step's batch, and interrupts training before a chosen step boundary."""
 
     def __init__(self, stop: int = -1) -> None:
@@ -276,7 +277,7 @@ def check_sink_mode_resumes_the_data_and_checkpoint_interval_after_build() -> No
     trained: list[Any] = []
     emulate_sink_mode(trained, build=False)
     # In this mode the callback itself builds the model, unless the script has done so.
-    pytest.MonkeyPatch().setattr(_callback, "parallel_of", lambda network: ParallelConfig("semi_auto_parallel"))
+    pytest.MonkeyPatch().setattr(_model_patch, "parallel_of", lambda network: ParallelConfig("semi_auto_parallel"))
 
     def start(*, stop: int = -1, build: str = "") -> tuple[list[float], list[int]]:
         os.environ["BAFTD_INCARNATION"] = os.urandom(16).hex()

@@ -13,7 +13,6 @@ from mindformers.tools.register import MindFormerModuleType, MindFormerRegister
 from mindspore import Model
 
 from baft_mindspore._callback import BaftCallback
-from baft_mindspore._callback_counters import CallbackCounters
 from baft_mindspore._checkpointer import Checkpointer
 from baft_mindspore._util.framework import disable_dataset_warmup
 from baft_mindspore._versions import check_mindformers
@@ -40,6 +39,8 @@ class BaftCheckpoint(BaftCallback):
             auto_register: baft.BaftCheckpoint
             job: pangu
     """
+
+    _process_counters = _internals.PROCESS_COUNTERS
 
     def __init__(
         self,
@@ -85,7 +86,7 @@ class BaftCheckpoint(BaftCallback):
             self._log.warning("untested_versions", note=note)
         _internals.install_model_class(_ResumableModel)
         self._config: Any = None
-        self._epochs = 0
+        self._intervals_are_saved = False
 
     def prepare(self, model: Any, callbacks: Sequence[Any]) -> None:
         """Validate the trainer's configuration and bind the callback to `model`, which is about to train."""
@@ -114,24 +115,22 @@ class BaftCheckpoint(BaftCallback):
 
     def on_train_epoch_end(self, run_context: Any) -> None:
         """Mark the step boundary of the epoch's last step, unless training ends here."""
-        if not run_context.get_stop_requested() and run_context.original_args().cur_epoch_num < self._epochs:
+        if not run_context.get_stop_requested():
             super().on_train_epoch_end(run_context)
 
-    def on_train_end(self, run_context: Any) -> None:
-        """Mark the last step boundary and finish the job.
-
-        The boundary is deferred until now so that a run that dies while MindFormers writes its final checkpoint still
-        has a step to train, and writes that checkpoint again.
-        """
-        self._step_boundary(run_context.original_args())
-        super().on_train_end(run_context)
+    def _sink_hint(self, size: int, sinks: int) -> str:
+        return f"For more, set runner_config.sink_size: {size}"
 
     # ------------------------------------------------------------ resume
 
-    def _restore(self, ckpt: Checkpointer, callbacks: Sequence[Any]) -> int:
-        ckpt.callbacks = CallbackCounters(callbacks, _internals.COUNTERS)
+    def _restore_callbacks(self, run_context: Any) -> None:
+        super()._restore_callbacks(run_context)
+        if not self._intervals_are_saved:
+            _internals.reset_intervals(run_context.original_args().list_callback, self._last_step_num)
+
+    def _restore(self, ckpt: Checkpointer) -> int:
         own_step, own_path = int(self._config.runner_config.initial_step), _internals.load_path(self._config)
-        step = ckpt.resume(keep=self._keep, initial_step=own_step, **self._resume)
+        step = ckpt.resume(keep=self._keep - {"epochs"}, initial_step=own_step, **self._resume)
         if ckpt.checkpoint_step is not None and ckpt.checkpoint_step < own_step:
             note = f"resuming from {own_path}, which is newer than the job's checkpoint at step {ckpt.checkpoint_step}"
             self._log.warning("load_checkpoint_newer", step=step, note=note)
@@ -156,7 +155,8 @@ class BaftCheckpoint(BaftCallback):
         data.resolve_import(steps)
         configured = Origin.from_config(self._config, int(dataset.get_init_step()), steps, sinks=sinks)
         origin = resolve_origin(configured, data.origin, data.trained, steps, sinks=sinks)
-        counters_restored = data.origin == origin.state_dict() and self.ckpt.checkpoint_step == self.ckpt.steps
+        is_same_origin = data.origin == origin.state_dict()
+        self._intervals_are_saved = is_same_origin and self.ckpt.checkpoint_step == self.ckpt.steps
         data.origin = origin.state_dict()
         done = data.trained - origin.initial_step
         epoch = (origin.loop_step + done) // steps
@@ -171,11 +171,10 @@ class BaftCheckpoint(BaftCallback):
 
         # With cur_step_num counted from the origin, every callback sees the numbers of an uninterrupted run.
         self._last_step_num = params.cur_step_num = done
-        self._epochs, params.epoch_num = epochs, epochs - epoch
+        self._final_step_num = epochs * steps - origin.loop_step
+        params.epoch_num = epochs - origin.loop_step // steps
         self._epoch_offset = origin.init_step % steps
         _internals.set_initial_step(callbacks, origin.initial_step)
-        if not counters_restored:
-            _internals.reset_intervals(callbacks, done)
         self._undo_begin_hooks = self.ckpt.remember() if done else None
         if sinks:
             data.epoch_steps = steps  # a new sink_size does not mean that the dataset changed

@@ -6,7 +6,7 @@ MindFormers creates callbacks before its `Model` and gives them neither the mode
 from __future__ import annotations
 
 import inspect
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import mindformers
@@ -15,11 +15,10 @@ from mindformers.trainer import base_trainer
 from mindspore import Model, Parameter
 from mindspore.train import ModelCheckpoint
 
-from baft_mindspore._callback_counters import MINDSPORE_COUNTERS, CounterTable
 from baftd.errors import UsageError
 
 __all__ = [
-    "COUNTERS",
+    "PROCESS_COUNTERS",
     "check_monitors",
     "install_model_class",
     "load_path",
@@ -28,6 +27,9 @@ __all__ = [
     "trainer_config",
     "unregister_initial_loss_scale",
 ]
+
+CounterTable = Mapping[tuple[type, ...], Sequence[str]]
+"""Attribute names by callback class."""
 
 _INTERVAL_STARTS: CounterTable = {
     (ModelCheckpoint,): ("_last_triggered_step",),
@@ -44,12 +46,8 @@ _INITIAL_STEPS: CounterTable = {
 _OPTIONAL = ("sr_last_print_time",)
 """Attributes that exist only if their feature is configured."""
 
-COUNTERS: CounterTable = {
-    **MINDSPORE_COUNTERS,
-    **_INTERVAL_STARTS,
-    (monitors.TrainingStateMonitor,): (*_INTERVAL_STARTS[monitors.TrainingStateMonitor,], "global_norm_spike_count"),
-}
-"""The callback attributes that are saved with each snapshot."""
+PROCESS_COUNTERS = ("dump_step",)
+"""Counters of the monitors that must not be restored: `dump_step` indexes the files that this process dumped."""
 
 
 def install_model_class(model_class: type) -> None:
