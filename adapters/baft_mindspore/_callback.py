@@ -23,6 +23,7 @@ from baft_mindspore._state import seeds
 from baft_mindspore._state.hyperparameters import parse_keep
 from baft_mindspore._train_calls import ScriptState, TrainCalls
 from baft_mindspore._util.framework import OPTIMIZERS, is_warmed_up
+from baftd.display import join_limited
 from baftd.errors import UsageError
 from baftd.telemetry import get_logger
 
@@ -117,6 +118,7 @@ class BaftCallback(Callback):  # type: ignore[misc]
         """Reverts the parameter changes that other callbacks make when training begins, which a resumed run must
         skip.
         """
+        self._revert_callbacks: Callable[[], None] = lambda: None
         self._on_first_batch: list[Callable[[], None]] = []
         self._network: Any = None
         self._log = get_logger("mindspore").bind(job=job)
@@ -142,8 +144,6 @@ class BaftCallback(Callback):  # type: ignore[misc]
                 )
             self._undo_startup_changes()
             self._restore_callbacks(run_context)
-            if self._undo_begin_hooks is not None and self.ckpt is not None:
-                self._undo_begin_hooks = self.ckpt.remember()  # now with the callbacks
             return
         first_call = self.ckpt is None
         self.begin_run(params)
@@ -166,7 +166,8 @@ class BaftCallback(Callback):  # type: ignore[misc]
         params = run_context.original_args()
         if self._undo_begin_hooks is not None and not self._between_epochs(params):
             self._undo_startup_changes()
-        self._undo_begin_hooks = None
+            self._revert_callbacks()
+        self._undo_begin_hooks, self._revert_callbacks = None, lambda: None
 
     def on_train_step_begin(self, run_context: Any) -> None:
         """Record that the step is being launched."""
@@ -312,6 +313,8 @@ class BaftCallback(Callback):  # type: ignore[misc]
         others = [one for one in run_context.original_args().list_callback if not isinstance(one, BaftCallback)]
         saved = [self, *self._extra.values()]
         self.ckpt.callbacks.begin(run_context, others, saved=saved, ignored=self._process_counters)
+        if self._undo_begin_hooks is not None:
+            self._revert_callbacks = self.ckpt.callbacks.remember()
 
     def nothing_left(self) -> None:
         """Handle a `train()` call whose epochs were all trained by earlier runs."""
@@ -381,7 +384,7 @@ class BaftCallback(Callback):  # type: ignore[misc]
     def _undo_startup_changes(self) -> None:
         if self._undo_begin_hooks is not None and (names := self._undo_begin_hooks()):
             note = "the script or a callback changed these after the resume; they were reset to the checkpoint's values"
-            self._log.warning("put_back", names=",".join(names), note=note)
+            self._log.warning("put_back", names=join_limited(names, separator=","), note=note)
 
 
 def find_optimizers(given: Any, network: Any) -> list[Any]:

@@ -321,16 +321,17 @@ class Checkpointer(LoopCheckpointer):
         return lambda: self._hooks.on_update_begin(optimizer)
 
     def remember(self) -> Callable[[], list[str]]:
-        """Capture the volatile parameters, `extra` and the callbacks' state, so that changes to them can be undone.
+        """Capture the parameters, `extra` and the callbacks' state, so that changes to them can be undone.
 
-        Volatile parameters include learning rates, counters and moving averages.
+        Learning rates, counters and moving averages are always captured. Weights and optimizer state are captured up to
+        128 MiB; in a larger model, the returned function raises UsageError if it finds one of them changed.
 
         Returns:
             A function that restores the captured values and returns the names of the parameters that had changed.
         """
         wait_for_device()
         restore_parameters, extra, restore_callbacks = (
-            self._parameters.capture_volatile(),
+            self._parameters.capture(),
             self._extra.state(),
             self.callbacks.remember(),
         )

@@ -17,7 +17,7 @@ PROGRAMS = (
     "mindspore_callback_checks",
 )  # fmt: skip
 CHECKS = [
-    pytest.param(program, name, id=name, marks=[pytest.mark.full] if name.endswith("_in_every_mode") else [])
+    pytest.param(program, name, id=name, marks=[pytest.mark.full] if name.endswith("_matrix") else [])
     for program in PROGRAMS
     for name in re.findall(
         r"^def check_(\w+)", (ROOT / f"tests/support/programs/{program}.py").read_text(), re.MULTILINE

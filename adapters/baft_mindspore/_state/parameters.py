@@ -12,6 +12,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from functools import partial
+from itertools import accumulate
 from typing import Any
 
 from mindspore import Parameter, amp
@@ -39,6 +40,8 @@ These are accumulated gradients, inference caches, and per-step norms and losses
 Parameters that an optimizer updates are never excluded. Other jobs exclude nothing, because gradients that a user's
 cell accumulates over several steps are state.
 """
+MAX_CAPTURED_BYTES = 128 << 20
+"""The most weights and optimizer state that a resume copies, to undo what start-up hooks do to them."""
 LARGE_PARAMETER_BYTES = 16 << 20
 """Size in bytes from which a volatile parameter causes a warning."""
 
@@ -232,12 +235,14 @@ class Parameters:
         """Return the current identities of all stable sources."""
         return [(self._parameters[index]._data_ptr(),) for index in self._stable]
 
-    def capture_volatile(self) -> Callable[[], list[str]]:
-        """Capture the volatile parameters for `Checkpointer.remember`."""
+    def capture(self) -> Callable[[], list[str]]:
+        """Capture the volatile parameters and the smallest others, up to a limit, for `Checkpointer.remember`."""
+        pairs = sorted(zip(self.sources, self._parameters, strict=True), key=lambda pair: pair[0].entry.nbytes)
+        totals = accumulate(0 if source.entry.kind == "volatile" else source.entry.nbytes for source, _ in pairs)
         captured = [
             (source, parameter, parameter.get_bytes())
-            for source, parameter in zip(self.sources, self._parameters, strict=True)
-            if source.entry.kind == "volatile"
+            for (source, parameter), total in zip(pairs, totals, strict=True)
+            if source.entry.kind == "volatile" or total <= MAX_CAPTURED_BYTES
         ]
 
         def restore() -> list[str]:
@@ -246,6 +251,13 @@ class Parameters:
             with self.writer() as put:
                 for source, parameter, saved in captured:
                     if parameter.get_bytes() != saved:
+                        if source.entry.kind != "volatile" and len(captured) < len(pairs):
+                            raise UsageError(
+                                f"the script or a callback overwrote {source.entry.name} after the resume, and the "
+                                "model is too large to undo that.",
+                                hint="Do not load or initialize weights in on_train_begin, as BackupAndRestore does, "
+                                "or between train() calls that an earlier run has completed.",
+                            )
                         put(source.address, len(saved), partial(_copy, saved))
                         names.append(source.entry.name)
             return names

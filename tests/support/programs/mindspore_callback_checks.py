@@ -20,10 +20,21 @@ import mindspore as ms
 import numpy as np
 import pytest
 from mindspore import dataset, nn
-from mindspore.train import Callback, EarlyStopping, History, LossMonitor, Model, ReduceLROnPlateau, RunContext
+from mindspore.train import (
+    BackupAndRestore,
+    Callback,
+    EarlyStopping,
+    History,
+    LossMonitor,
+    Model,
+    ReduceLROnPlateau,
+    RunContext,
+    serialization,
+)
 from mindspore.train.callback._callback import InternalCallbackParam
 
 from baft_mindspore import BaftCallback
+from baft_mindspore._state import parameters
 from baft_mindspore._state.callbacks import CallbackState
 from baftd.checkpoint.serialization import state_tree
 from baftd.errors import UsageError
@@ -97,10 +108,14 @@ class Observer(Callback):  # type: ignore[misc]
 class Script:
     """One run of a script. An empty job name trains without baftd."""
 
-    def __init__(self, job: str, *, seed: int = 1, **options: Any) -> None:
+    def __init__(self, job: str, *, seed: int = 1, width: int = 0, **options: Any) -> None:
         os.environ["BAFTD_INCARNATION"] = os.urandom(16).hex()
         dataset.config.set_seed(3)
         self.net = nn.Dense(1, 1, weight_init=ms.Tensor([[seed / 4]], ms.float32), bias_init="zeros")
+        if width:  # so that the weights are not copied with the counters
+            self.net = nn.SequentialCell(
+                self.net, nn.Dense(1, width, "ones", "zeros"), nn.Dense(width, 1, "zeros", "zeros")
+            )
         self.optimizer = nn.SGD(self.net.trainable_params(), 1 / 64)
         self.model = Model(self.net, nn.MSELoss(), self.optimizer, metrics={"loss"})
         self.baft: Any = BaftCallback(job, self.model, takeover=True, **options) if job else None
@@ -170,15 +185,30 @@ def check_callbacks_see_an_uninterrupted_run() -> None:
     assert "sinks" not in log.text, "every step can be saved"
 
 
-def check_callbacks_see_an_uninterrupted_run_in_every_mode() -> None:
-    """Restart after every launch."""
-    starts: list[dict[str, Any]] = [{}, {"initial_epoch": 1}, {"initial_epoch": 1, "init_step": 5}]
-    compare("plain", [Mode(**start) for start in starts] + [Mode(fit=True), Mode(sink_size=3)], 1)
+STARTS: list[dict[str, Any]] = [{}, {"initial_epoch": 1}, {"initial_epoch": 1, "init_step": 5}]
+SINKS = [
+    *(Mode(sink_size=size) for size in (-1, 1, 6)),
+    *(Mode(sink_size=3, **start) for start in STARTS),
+    Mode(sink_size=2, fit=True),
+]
+
+
+def check_restarts_without_sinks_matrix() -> None:
+    """Restart after every step. The CPU ignores `sink_size`, but still reports it as `batch_num`."""
+    compare("job", [*(Mode(**start) for start in STARTS), Mode(fit=True), Mode(sink_size=3)], 1)
+
+
+def check_restarts_in_pynative_sinks_matrix() -> None:
+    """Restart after every step."""
     emulate_sink_mode([], build=False)
-    sinks = [Mode(sink_size=size) for size in (-1, 1, 3, 6)] + [Mode(sink_size=3, **start) for start in starts[1:]]
-    compare("pynative", [*sinks, Mode(sink_size=2, fit=True)], 1)
+    compare("job", SINKS, 1)
+
+
+def check_restarts_between_graph_sinks_matrix() -> None:
+    """Restart after every sink."""
     ms.set_context(mode=ms.GRAPH_MODE)
-    compare("graph", [*sinks, Mode(sink_size=2, fit=True), Mode(2)], 1)
+    emulate_sink_mode([], build=False)
+    compare("job", SINKS, 1)
 
 
 def check_a_launch_advances_by_its_sink_size() -> None:
@@ -246,6 +276,26 @@ def check_a_script_that_asks_for_the_remaining_epochs_is_refused() -> None:
     script.optimizer.global_step.set_data(ms.Tensor([EPOCH], ms.int32))
     with pytest.raises(UsageError, match="would train 0 more steps instead of 4"):
         script.train(Mode(1))
+
+
+def check_weights_that_a_callback_loads_do_not_replace_the_resumed_ones() -> None:
+    """Undo `BackupAndRestore`'s load of an older file, or refuse if the model is too large for that."""
+
+    def train(job: str, launches: int = -1) -> list[bytes]:
+        script = Script(job, width=128)
+        script.train(Mode(2), [BackupAndRestore(f"{directory}/{job}")], launches)
+        return [one.get_bytes() for one in script.net.get_parameters()]
+
+    with tempfile.TemporaryDirectory() as directory, pytest.MonkeyPatch.context() as patch:
+        patch.setattr(serialization, "_get_available_memory", lambda: None, raising=False)  # it omits the page cache
+        train("job", EPOCH + 2)
+        with patch.context() as small:
+            small.setattr(parameters, "MAX_CAPTURED_BYTES", 2 * 128 * 4)
+            with pytest.raises(UsageError, match=r"overwrote \S+ after the resume"):
+                train("job")
+        with Logged() as log:
+            assert train("job") == train("")
+    assert "put_back" in log.text
 
 
 def begin(callbacks: Sequence[Any], saved: Any = None) -> CallbackState:
