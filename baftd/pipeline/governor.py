@@ -276,6 +276,7 @@ class Governor:
         trace = None
         if record.events or not 0 < record.period <= _MAX_PERIOD_NS:
             trace = Step.of(record.rank, record.step, record.begun, record.period, unpack_events(record.events))
+            trace = trace.until_barrier() if record.stride > 1 else trace
         if record.device_timed and not rank.on_device:  # It registered with an older daemon, which ignored its device.
             rank = self._ranks[record.rank] = DeviceRankPlanner(rank.setup)
         self._latest_steps[record.rank], before = record.step, self.stride

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import NamedTuple
 
@@ -132,6 +132,15 @@ class Step:
         gaps = _gaps(operations, waits)
         return Step(rank, step, begun, period * 1e-9, tuple(operations), tuple(waits), windows, tuple(copying), gaps,
                     bad + overlapping, min(barriers, default=None))  # fmt: skip
+
+    def until_barrier(self) -> Step:
+        """Drop the operations and waits after the first staging barrier: those of a launch's later steps."""
+        barrier = self.barrier
+        if barrier is None:
+            return self
+        operations = [item for item in self.operations if item.begin < barrier]
+        waits = [item for item in self.waits if item[1] < barrier]
+        return replace(self, operations=tuple(operations), waits=tuple(waits), gaps=_gaps(operations, waits))
 
     def copied_seconds(self, kind: EventKind) -> float:
         """Return the wall-clock seconds of `kind` copying, counting concurrent threads once."""

@@ -565,7 +565,7 @@ class Settings:
         _integer(1, 1 << 20), "3", "number of recent durable checkpoints to keep", kind="number"
     )
     durable_keep_every: int = _setting(
-        _steps_or_off, "off", "also keep every durable checkpoint whose step is a multiple of this number",
+        _steps_or_off, "off", "also keep the first durable checkpoint at or after each multiple of this step",
         kind="steps or off", show=lambda steps: str(Every(steps=steps)) if steps else "off",
     )  # fmt: skip
     abandoned_retention: float = _setting(

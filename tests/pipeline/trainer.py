@@ -11,6 +11,7 @@ import random
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
+from baftd.checkpoint.model.cadence import crosses
 from baftd.pipeline.events import Event, EventKind, pack_event
 from baftd.pipeline.governor import Decision, Governor, RankSetup, StepRecord
 from baftd.pipeline.pacing import BLOCK, NO_LIMIT, RankPlan
@@ -225,24 +226,29 @@ class Run:
     every: int = 1
     probe: int = 0
     decisions: list[tuple[int, Decision]] = field(default_factory=list)
+    stride: int = 1
+    """The governor is told that each simulated step is a launch of this many steps."""
 
     def __post_init__(self) -> None:
         self.random = random.Random(self.job.seed + 1)
         for rank in range(self.job.ranks):
             self.governor.declare(RankSetup(rank, self.job.nbytes))
         self._generation = 0
+        self.reached, self._previous = self.number, self.number - 1
 
     def steps(self, count: int) -> None:
         """Run `count` more steps."""
         for _ in range(count):
-            copied = self.number % self.every == 0 and not (self.probe and self.random.random() < 1 / self.probe)
+            due = crosses(self._previous, self.reached, self.every)
+            copied = due and not (self.probe and self.random.random() < 1 / self.probe)
             for record in self.job.step(self.number, copied and self.number > 0):
-                self.governor.add(record)
+                self.governor.add(record._replace(step=self.reached, stride=self.stride))
+            self._previous, self.reached = self.reached, self.reached + self.stride
             self.number += 1
             if self.number % self.decide_every == 0 and (decision := self.governor.decide()) is not None:
                 self.decisions.append((self.number, decision))
                 self.every, self.probe = decision.interval, decision.probe
-                self.governor.cadence(self.every, self.probe, self.number)
+                self.governor.cadence(self.every, self.probe, self.reached)
                 for rank in decision.changed:
                     self._generation += 1
                     self.job.plans[rank] = (self._generation, decision.plans[rank])

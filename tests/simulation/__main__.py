@@ -18,9 +18,11 @@ def main() -> int:
     parser.add_argument("--first", type=int, default=0, help="the first of them")
     parser.add_argument("--parity", action="store_true", help="with parity on other nodes, whatever the seeds draw")
     parser.add_argument("--sparse", action="store_true", help="back slots with memory on demand")
+    parser.add_argument("--strides", action="store_true", help="advance by several steps at each boundary")
     arguments = parser.parse_args()
+    variant = {"parity": arguments.parity, "sparse": arguments.sparse, "strides": arguments.strides}
     if arguments.seed is not None:
-        outcome = simulate(arguments.seed, trace=arguments.trace, parity=arguments.parity, sparse=arguments.sparse)
+        outcome = simulate(arguments.seed, trace=arguments.trace, **variant)
         print("\n".join(outcome.trace))
         print(f"seed {outcome.seed}: {outcome.events} events, {outcome.commits} commits, {outcome.runs} starts")
         print(outcome.violation or "no violation")
@@ -28,7 +30,7 @@ def main() -> int:
     began = time.perf_counter()
     bad, events, commits, starts, copied, rebuilt = [], 0, 0, 0, 0, 0
     for seed in range(arguments.first, arguments.first + arguments.seeds):
-        outcome = simulate(seed, parity=arguments.parity, sparse=arguments.sparse)
+        outcome = simulate(seed, **variant)
         events, commits, starts = events + outcome.events, commits + outcome.commits, starts + outcome.runs
         copied, rebuilt = copied + outcome.copied, rebuilt + outcome.rebuilt
         if outcome.violation:

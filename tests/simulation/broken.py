@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from baftd.checkpoint.commit.cadence import CadenceAgreement
+from baftd.checkpoint.commit.cadence import CADENCE_MARGIN, CadenceAgreement
 from baftd.checkpoint.commit.machine import JobCoordinator, ReportedShard
 from baftd.checkpoint.model.history import History
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
@@ -328,6 +328,13 @@ class AtOnce(CadenceAgreement):
         return 0
 
 
+class MarginInSteps(CadenceAgreement):
+    """A changed cadence begins a few steps ahead, although one boundary can pass many more."""
+
+    def _margin(self) -> int:
+        return CADENCE_MARGIN
+
+
 class NothingUntilThen(CadenceAgreement):
     """What holds until a changed cadence begins is not told with it."""
 
@@ -433,6 +440,12 @@ BROKEN: Mapping[str, Broken] = {
     "a changed cadence holds at once": Broken(Rules(coordinator=_coordinator(AtOnce)), "ranks disagree", ("_cadence",)),
     "a changed cadence comes without what holds until then": Broken(
         Rules(coordinator=_coordinator(NothingUntilThen)), "ranks disagree", ("_cadence",)
+    ),
+    "only a multiple of the interval is due": Broken(
+        Rules(is_due=lambda cadence, step, _: cadence.is_due(step)), "interval of .* is not kept", ("strides",)
+    ),
+    "the margin of a changed cadence ignores the stride": Broken(
+        Rules(coordinator=_coordinator(MarginInSteps)), "ranks disagree", ("strides", "_cadence")
     ),
     "a wiped coordinator learns nothing": Broken(
         Rules(node=NoRejoin), "invariant 15|the history ends|" + _STUCK, ("_wipe",)

@@ -20,6 +20,7 @@ from baftd.checkpoint.model.metadata import (
     Record,
     ShardAddress,
     ShardMetadata,
+    SnapshotCadence,
     WriterId,
     is_manifest_record,
     next_incarnation,
@@ -40,6 +41,7 @@ from tests.simulation.parity_groups import Agreement, Grouping
 from tests.simulation.replication import Copying
 from tests.simulation.scheduler import Scheduler, Violation
 from tests.simulation.slot_memory import SlotMemory
+from tests.simulation.strides import StrideModel
 from tests.simulation.trace_format import show
 from tests.simulation.world import Bytes, DurableDirectory, Machine, digest
 
@@ -62,6 +64,7 @@ class Rules:
     are_left: Callable[..., bool] = are_obsolete
     parity: type[ParityBlock] = ParityBlock
     agreement: type[Agreement] = Agreement
+    is_due: Callable[[SnapshotCadence, int, int], bool] = SnapshotCadence.is_due
 
 
 TIMED = ("join", "report", "skip", "restored", "manifest_written", "durable_failed", "copy_failed", "tick")
@@ -102,6 +105,7 @@ class Cluster:
     """Draws when what ranks hold is divided anew."""
     memory: SlotMemory | None = None
     """Backs sparse slots. None if all slots are created with memory."""
+    strides: StrideModel = field(default_factory=StrideModel)
 
 
 class SimCoordinator:
@@ -329,7 +333,10 @@ class SimNode:
         if core is None or core.token is None:
             return
         newest = max((step for (token, _), step in core._last_steps.items() if token == core.token), default=0)
-        self.proposal = core.token, CadenceProposal(self.name, every, probe, step=newest, why=f"{every} steps")
+        strides = self.cluster.strides
+        every *= strides.unit
+        proposal = CadenceProposal(self.name, every, probe, step=newest, why=f"{every} steps", stride=strides.typical)
+        self.proposal = core.token, proposal
         self._say_proposal()
 
     def _say_proposal(self) -> None:

@@ -27,6 +27,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
+from baftd.checkpoint.model.cadence import SnapshotCadence
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken, ReplicatedCheckpoint
 from baftd.checkpoint.model.metadata import EpochMetadata, JobView, ShardMetadata, WriterId
 from baftd.checkpoint.model.slot_state import SlotState
@@ -92,6 +93,8 @@ class Oracle:
         self.calm_from = float("inf")
         """Since when every word arrives, and every node has heard what was said before."""
         self.decided: dict[tuple[FencingToken, int], tuple[int, bool]] = {}
+        self.interval_began: dict[WriterId, tuple[int, tuple[int, int, int]]] = {}
+        """For each trainer, its last due step or the first one under its schedule, and that schedule."""
         self.commits = 0
         self.durable_commits = 0
         self.copied_obligation: _Copied | None = None
@@ -122,6 +125,18 @@ class Oracle:
         if said != due:
             took, left = (first, rank) if said else (rank, first)
             raise Violation(f"ranks disagree: rank {took} takes step {step} and rank {left} leaves it out")
+
+    def keeps_interval(self, writer: WriterId, step: int, due: bool, cadence: SnapshotCadence | None) -> None:
+        """Check that a boundary is left out only while less than the interval has passed, unless there are probes."""
+        if cadence is None:
+            return
+        active = cadence.at(step)
+        schedule = (active.from_step, active.every, active.probe)
+        began, known = self.interval_began.get(writer, (step, None))
+        if due or known != schedule:
+            self.interval_began[writer] = (step, schedule)
+        elif not active.probe and step - began >= active.every:
+            raise Violation(f"the interval of {active.every} is not kept: no snapshot from step {began} to {step}")
 
     def starves(self, rank: int, step: int, now: float) -> None:
         """A rank has no slot for a step, though there are five of them: in peace copies never take so many."""

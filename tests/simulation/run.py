@@ -12,6 +12,7 @@ from tests.simulation.fault_model import Weather
 from tests.simulation.oracle import Oracle
 from tests.simulation.scheduler import Scheduler, Violation
 from tests.simulation.slot_memory import SlotMemory
+from tests.simulation.strides import StrideModel
 from tests.simulation.training import Launcher
 from tests.simulation.world import DurableDirectory, Machine
 
@@ -51,12 +52,14 @@ def simulate(
     stress: tuple[str, ...] = (),
     parity: bool = False,
     sparse: bool = False,
+    strides: bool = False,
 ) -> Outcome:
     """Run one seed for `trouble` seconds of virtual time with faults, then until it has committed again.
 
     `stress` names kinds of faults (`_Faults.kinds`, "loss", "late", "reshard" or "plans") that are to strike more than
     others; with "copies" or "parity" among them other nodes keep that, else nothing. `parity`: they keep parity,
-    whatever the seed draws. With `sparse`, slots get their memory on demand, and not all of them may fit.
+    whatever the seed draws. With `sparse`, slots get their memory on demand, and not all of them may fit. With
+    `strides`, or "strides" in `stress`, boundaries advance by several steps.
     """
     sched = Scheduler(seed, trace=trace)
     rng = sched.rng
@@ -76,19 +79,20 @@ def simulate(
     world = count * per
     # Of its own, as `plans` below: what is drawn for it changes nothing else.
     words = random.Random(f"{seed} cadence")
+    sinks = StrideModel.draw(seed) if strides or "strides" in stress else StrideModel()
     policy = CommitPolicy(
         interval_fixed=words.random() < 0.3,
-        interval=1 if rng.random() < 0.8 else 2,
+        interval=(1 if rng.random() < 0.8 else 2) * sinks.unit,
         copies=copying,
         durable=durable_on,
-        durable_steps=rng.choice([2, 3, 5]) if durable_on else None,
+        durable_steps=rng.choice([2, 3, 5]) * sinks.unit if durable_on else None,
         durable_seconds=rng.choice([None, 3.0]) if durable_on else None,
     )
     machines = {f"n{index}": Machine(f"n{index}") for index in range(count)}
     durable = DurableDirectory()
     oracle = Oracle(machines, durable)
     slots = 5 if copying else 4 if durable_on else 3
-    cluster = Cluster(sched, rules or Rules(), oracle, machines, durable, policy, slots)
+    cluster = Cluster(sched, rules or Rules(), oracle, machines, durable, policy, slots, strides=sinks)
     cluster.weather = Weather.draw(rng, len(_Faults.kinds))
     sched.loss, sched.doubled = rng.choice([0.0, 0.08, 0.25]), rng.choice([0.0, 0.06, 0.25])
     sched.late = rng.choice([0.0, 0.08, 0.2])
@@ -122,7 +126,7 @@ def simulate(
     for name, machine in machines.items():
         cluster.nodes[name] = SimNode(cluster, machine)
         cluster.nodes[name].boot()
-    launcher = Launcher(cluster, target=rng.randint(4, 30), world=world, most=max(world, 4))
+    launcher = Launcher(cluster, target=rng.randint(4, 30) * sinks.typical, world=world, most=max(world, 4))
     outcome = Outcome(seed, 0, 0, 0, 0)
     try:
         launcher.tick()
@@ -178,7 +182,9 @@ def _must_be_tidy(cluster: Cluster, launcher: Launcher) -> None:
     run = launcher.run
     if run is not None and run.training and not run.over:
         cluster.sched.run(cluster.sched.now + 2.0, cluster.oracle.check)
-    if run is launcher.run and run is not None and run.training and not run.over and run.step > run.plan.step + 4:
+    if run is not launcher.run or run is None or not run.training or run.over:
+        return
+    if all(process.boundaries.count > 4 for process in run.processes.values()):
         cluster.oracle.remains({rank: node.name for rank, node in run.where.items()})
 
 
@@ -328,7 +334,8 @@ class _Faults:
         if not self.cluster.policy.interval_fixed:
             self._propose()
         elif core is not None and core.token is not None:
-            self.cluster.coordinator.execute(core.set_cadence(self.cluster.sched.rng.choice([1, 2, 3])))
+            every = self.cluster.sched.rng.choice([1, 2, 3]) * self.cluster.strides.unit
+            self.cluster.coordinator.execute(core.set_cadence(every))
 
     def _propose(self) -> None:
         node = self.words.choice(sorted(self.cluster.nodes))

@@ -38,6 +38,16 @@ def test_sparse_slots_keep_the_invariants() -> None:
     assert sum(memory.denied for memory in memories) > len(outcomes) // 2
 
 
+@pytest.mark.slow
+def test_boundaries_of_many_steps_keep_the_invariants() -> None:
+    outcomes = [simulate(seed, strides=True) for seed in range(SEEDS // 15)]
+    bad = [
+        f"python -m tests.simulation --strides --trace --seed {o.seed}: {o.violation}" for o in outcomes if o.violation
+    ]
+    assert not bad, "\n".join(bad)
+    assert sum(o.changes for o in outcomes) > len(outcomes) // 2
+
+
 @pytest.mark.parametrize("seed", [5158, 21313, 90490])
 def test_a_seed_that_broke_one_once_does_not_again(seed: int) -> None:
     """Replay seeds that once failed.

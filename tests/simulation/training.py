@@ -6,6 +6,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any
 
+from baft_client.connection.boundaries import Boundaries
 from baftd.checkpoint.model.history import BadSource, EpochConflict
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.model.metadata import ShardInventory, ShardMetadata, SnapshotCadence, StoredShard, WriterId
@@ -36,6 +37,7 @@ class Process:
         self.unanswered: list[tuple[int, str, tuple[Any, ...], dict[str, Any]]] = []
         self.cadence: SnapshotCadence | None = None
         self.reached = 0
+        self.boundaries = Boundaries(run.step)
         self.filling: tuple[int, int, int] | None = None
         self.layout = run.layout
         self.division = run.division
@@ -103,7 +105,7 @@ class Process:
 
     def _take_cadence(self, cadence: SnapshotCadence) -> None:
         known, self.cadence = self.cadence, cadence
-        missed = cadence.missed(known, self.reached) if known is not None else None
+        missed = cadence.missed(known, self.reached, self.boundaries.recent) if known is not None else None
         if missed is not None:
             self.say(missed, "skip", self.rank, self.writer, self.token, missed, "heard of the cadence too late")
 
@@ -125,8 +127,10 @@ class Process:
         if not self.alive:
             return
         self.reached = step
-        due = self.cadence is None or self.cadence.is_due(step)
+        self.boundaries.add(step)
+        due = self.cadence is None or self.cluster.rules.is_due(self.cadence, step, self.boundaries.before(step))
         self.cluster.oracle.decides(self.token, step, self.rank, due, sched.now)
+        self.cluster.oracle.keeps_interval(self.writer, step, due, self.cadence)
         if not due:
             self.run.passed(self, step)
             return
@@ -373,7 +377,7 @@ class Run:
         if self.step >= launcher.target and sched.lossy:
             self._finish()
             return
-        self.step += 1
+        self.step += self.cluster.strides.next(first=self.step == self.plan.step)
         if self.cluster.weather.divisions:
             self.division += self.cluster.plans.random() < self.cluster.weather.divisions
         self.line = grow(self.line, self.token, self.step)
@@ -540,7 +544,7 @@ class Launcher:
         self.restored_from.append(plan.checkpoint)
         self.run = Run(self, token, plan, where, reshard)
         if plan.step >= self.target:
-            self.target = plan.step + self.cluster.sched.rng.randint(2, 8)
+            self.target = plan.step + self.cluster.sched.rng.randint(2, 8) * self.cluster.strides.typical
         self.run.restore()
 
     def _roll_back(self) -> None:
@@ -551,7 +555,7 @@ class Launcher:
         if found is None:
             return
         expected, quarantined = core.history.epoch, core.history.quarantined
-        at_most = max(1, core.history.highest_step - sched.rng.randint(0, 6))
+        at_most = max(1, core.history.highest_step - sched.rng.randint(0, 6) * self.cluster.strides.typical)
         try:
             plan = core.plan(found, at_most=at_most)
         except NothingRestorable:

@@ -94,7 +94,8 @@ class CadenceAgreement:
             return (), False
         longest = max(proposals, key=lambda item: (item.every, item.node))
         probe = 0 if any(item.probe == 0 for item in proposals) else max(item.probe for item in proposals)
-        previous, self._deciding_proposal = self._deciding_proposal, longest
+        # Views omit the stride, because daemons of release 0.2.0 accept no further field in the Redis view.
+        previous, self._deciding_proposal = self._deciding_proposal, replace(longest, stride=1)
         records = self.change(longest.every, probe, passed, highest)
         return records, bool(records) or _displayed_fields(previous) != _displayed_fields(longest)
 

@@ -580,6 +580,7 @@ class NodeStateMachine:
                 out.actions.append(VerifySlot(rank, slot, granted.generation, shard))
             elif header.has_boundary_digest and granted.accepts(DAEMON):
                 # A standby snapshot has no copy of its own, so `header.copied` would describe an earlier one.
+                # Without its `Begin`, a step counts as due only if it is due after any previous boundary.
                 is_due = self._view is not None and self._view.cadence.is_due(shard.step)
                 copied = header.copied if is_due or granted.step == shard.step else 0
                 granted.writer, granted.dead_writer, granted.step = DAEMON, writer, shard.step

@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 
+from baftd.checkpoint.model.cadence import crosses
 from baftd.checkpoint.model.history import History
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken, ReplicatedCheckpoint
 from baftd.checkpoint.model.metadata import JobView, Record, ShardMetadata, ShardReport, replicated_journal_entry
@@ -126,7 +127,9 @@ class NodeReplication:
         if self._aux_interval is None or newest is None or token is None or (token, newest) in self._aux_steps:
             return
         every = self._aux_interval.get(token, 1)
-        if not every or (newest.epoch == token.epoch and newest.step // view.cadence.every % every):
+        last = next((checkpoint.step for attempt, checkpoint in self._aux_steps if attempt == token), 0)
+        is_thinned = every > 1 and newest.epoch == token.epoch
+        if not every or (is_thinned and not crosses(last, newest.step, every * view.cadence.every)):
             return
         self._aux_steps = ((token, newest), *self._aux_steps[:1])
         self._mark_aux_slots()

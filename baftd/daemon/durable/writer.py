@@ -174,8 +174,9 @@ class DurableWriter:
 
     def _durable_period(self, job: LocalJob) -> float | None:
         """Return the seconds between durable checkpoints, or None if unknown."""
-        every, step = self._context.settings.durable_every, job.progress.median_step
-        return min((seconds for seconds in (every.seconds, every.steps * step) if seconds), default=None)
+        every = self._context.settings.durable_every
+        by_steps = job.progress.interval_seconds(every.steps) if every.steps else 0.0
+        return min((seconds for seconds in (every.seconds, by_steps) if seconds), default=None)
 
     def cancel_persist(self, job: LocalJob, command: CancelPersist) -> None:
         """Cancel the write of a shard of `job`."""

@@ -42,7 +42,7 @@ __all__ = ["DedupHandler", "max_load"]
 REBALANCE_RATIO = 0.9
 """A new plan is adopted only if its highest load is at most this fraction of the current one."""
 MIN_MEASURED_STEPS = 64
-"""Steps that a plan, or full copies, must be in use before they are compared with the measurements."""
+"""Step boundaries for which a plan, or full copies, must be in use before they are compared with the measurements."""
 REVIEW_INTERVAL = 60.0
 """Seconds between those comparisons."""
 REGISTRATION_WAIT = 1.0
@@ -327,7 +327,7 @@ class DedupHandler:
         if newest < current.since_step:
             current.since_step = newest  # a new attempt restarted from an earlier step
         if (
-            newest - current.since_step < MIN_MEASURED_STEPS
+            newest - current.since_step < MIN_MEASURED_STEPS * job.planner.stride
             or now - current.checked_at < REVIEW_INTERVAL
             or current.missing
             or (current.synchronized and not current.result.done())
@@ -353,8 +353,8 @@ class DedupHandler:
         if job.view is None or self._context.settings.interval is not None:
             return False
         every = job.view.cadence.every
-        is_long = every >= MIN_INTERVAL_STEPS and every * job.progress.median_step >= MIN_INTERVAL_SECONDS
-        return is_long and job.planner.is_copy_bound
+        is_long = every >= MIN_INTERVAL_STEPS * job.planner.stride
+        return is_long and every * job.progress.median_step >= MIN_INTERVAL_SECONDS and job.planner.is_copy_bound
 
     async def _deduplicate_for_overhead(self, job: LocalJob, current: _Round) -> None:
         """Switch from full copies to deduplication if that gains a lot and both layouts fit into memory together."""

@@ -65,6 +65,7 @@ METRICS = (
     MetricSpec("baftd_job_problem", "gauge", "1 while the job has a problem of this kind", ("kind",)),
     MetricSpec("baftd_job_step", "gauge", "Newest step that the last attempt has trained or resumed from"),
     MetricSpec("baftd_job_step_duration_seconds", "gauge", "Mean duration of recent steps"),
+    MetricSpec("baftd_job_stride_steps", "gauge", "Steps per call of step(); more than 1 with data sinking"),
     MetricSpec("baftd_job_step_wait_seconds", "gauge", "Training time since the last step"),
     MetricSpec("baftd_job_commit_wait_seconds", "gauge", "Time without a commit, except while paused or stopped"),
     MetricSpec("baftd_job_checkpoint_step", "gauge", "Newest step in the tier", ("tier",)),
@@ -201,6 +202,7 @@ class MetricsExporter(Collector):
             samples.add("baftd_job_problem", kind in record.problems, kind)
         samples.add("baftd_job_step", record.step)
         samples.add("baftd_job_step_duration_seconds", record.step_seconds)
+        samples.add("baftd_job_stride_steps", record.stride)
         samples.add("baftd_job_step_wait_seconds", record.step_wait)
         samples.add("baftd_job_commit_wait_seconds", record.commit_wait)
         samples.add("baftd_job_overhead_ratio", record.overhead)

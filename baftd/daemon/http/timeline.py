@@ -52,7 +52,7 @@ def select_timeline(steps: Mapping[int, Sequence[RankStep]], stages: Mapping[int
     common = sorted(set(reference).intersection(*by_number.values())) or sorted(reference)
     with_snapshot = [number for number in common if reference[number].copied]
     last = (with_snapshot or common)[-1]
-    numbers = [number for number in common if last - MAX_STEPS < number <= last]
+    numbers = [number for number in common if number <= last][-MAX_STEPS:]
     ranks = [rank for rank in ranks if last in by_number[rank]]
 
     def selected(rank: int) -> list[RankStep]:

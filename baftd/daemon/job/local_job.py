@@ -327,8 +327,8 @@ class LocalJob:
 
     def _snapshot_period(self) -> float | None:
         """Return the seconds between snapshots, within which a slot must become free, or None if unknown."""
-        step, view = self.progress.median_step, self.view
-        return step * view.cadence.every if step > 0 and view is not None else None
+        view = self.view
+        return None if view is None else self.progress.interval_seconds(view.cadence.every) or None
 
     def _start_persist(self, command: StartPersist) -> None:
         if self._persister is not None:

@@ -136,7 +136,7 @@ class ActivityRecorder:
         counts = self._counts
         counts.record_stall(message.held_ns * 1e-9)
         if not message.apart:
-            counts.periods.append(message.period * 1e-9)
+            counts.periods.append((message.period * 1e-9, message.stride))
 
     def on_heartbeat(self, client: Client, ping: Ping) -> None:
         """Record whether a rank is inside `paused()`, and whether it computes."""

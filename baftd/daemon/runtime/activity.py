@@ -8,7 +8,6 @@ across daemon restarts.
 from __future__ import annotations
 
 import bisect
-import statistics
 from collections import Counter, deque
 from dataclasses import dataclass, field
 from typing import Literal, get_args
@@ -112,6 +111,8 @@ class JobActivity(Struct, kw_only=True):
     failure: RankDeath | None = None
     """The first rank that failed in the newest attempt."""
     step_seconds: float = 0.0
+    stride: int = 1
+    """The typical number of steps from one step boundary to the next."""
     interval_steps: int = 0
     overhead: float | None = None
     problems: list[str] = []
@@ -176,8 +177,8 @@ class JobCounts:
     stalls: list[int] = field(default_factory=lambda: [0] * (len(STALL_BUCKETS) + 1))
     """Steps of single ranks in each of `STALL_BUCKETS`, and above the last."""
     stall_seconds: float = 0.0
-    periods: deque[float] = field(default_factory=lambda: deque(maxlen=64))
-    """Durations of recent steps."""
+    periods: deque[tuple[float, int]] = field(default_factory=lambda: deque(maxlen=64))
+    """The seconds and the steps from one step boundary to the next, for the recent ones."""
 
     def record_stall(self, seconds: float) -> None:
         """Count the stall of one rank in one step."""
@@ -185,9 +186,10 @@ class JobCounts:
         self.stall_seconds += seconds
 
     @property
-    def mean_period(self) -> float:
+    def mean_step(self) -> float:
         """Return the mean duration of recent steps, or 0 if there are none."""
-        return statistics.fmean(self.periods) if self.periods else 0.0
+        steps = sum(stride for _, stride in self.periods)
+        return sum(seconds for seconds, _ in self.periods) / steps if steps else 0.0
 
 
 class ActivityLog:

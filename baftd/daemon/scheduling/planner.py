@@ -288,6 +288,11 @@ class SnapshotPlanner:
         return sorted(self._ranks)
 
     @property
+    def stride(self) -> int:
+        """Return the typical number of steps from one step boundary to the next."""
+        return self.governor.stride
+
+    @property
     def is_copy_bound(self) -> bool:
         """Return True if snapshots exceed the budget because of their size. See `Governor.is_copy_bound`."""
         return self.governor.is_copy_bound
@@ -301,7 +306,7 @@ class SnapshotPlanner:
         decision = self.governor.decision
         if decision is None or self._view is None:
             return {}
-        interval = max(self._view.cadence.every, self.governor.stride)
+        interval = max(self._view.cadence.every, self.stride)
         return {
             "spacing": self.governor.breakdown(interval, time.monotonic()).replication_spacing,
             "idle": IDLE_INTERVALS * interval * decision.step_seconds,
@@ -481,7 +486,7 @@ class SnapshotPlanner:
             # A previous daemon process sent that plan. The rank accepts ours only with a higher generation.
             self._send(client.rank, rank, plan + 1)
         elif rank.latest_step - rank.plan_sent_at_step >= (
-            RESEND_PLAN_STEPS * self.governor.stride + self.governor.report_delay
+            RESEND_PLAN_STEPS * self.stride + self.governor.report_delay
         ):
             self._send(client.rank, rank, rank.generation)
 
@@ -567,7 +572,7 @@ class SnapshotPlanner:
         cadence, step = view.cadence, self._latest_step
         pending = [schedule.every for schedule in (*cadence.earlier, cadence) if schedule.from_step > step]
         longest = max([cadence.at(step).every, *pending])
-        wait, stride = self.governor.link_wait(longest), self.governor.stride
+        wait, stride = self.governor.link_wait(longest), self.stride
         proposal = _Proposal(
             view.store, self._token, wanted.interval, wanted.probe, wanted.slowest, wanted.rung,
             longest if wait else 0, stride,

@@ -8,7 +8,7 @@ from collections import deque
 __all__ = ["StepProgress"]
 
 MIN_STALL_TIMEOUT = 60.0
-"""A job is stalled after max(this many seconds, three median steps) without a step boundary."""
+"""A job is stalled after max(this many seconds, three median periods) without a step boundary."""
 
 
 class StepProgress:
@@ -17,14 +17,15 @@ class StepProgress:
     def __init__(self) -> None:
         self._last: float | None = None
         self._step = -1
-        self._intervals: deque[float] = deque(maxlen=31)
+        self._periods: deque[tuple[float, int]] = deque(maxlen=31)
+        """The seconds and the steps from one reported boundary to the next."""
 
     def record_boundary(self, step: int, now: float) -> None:
         """Record that a rank passed the boundary of `step`. Only a new highest step counts."""
         if step <= self._step:
             return
         if self._last is not None and self._step >= 0:
-            self._intervals.append((now - self._last) / (step - self._step))
+            self._periods.append((now - self._last, step - self._step))
         self._step = step
         self._last = now
 
@@ -35,7 +36,12 @@ class StepProgress:
     @property
     def median_step(self) -> float:
         """Return the median seconds per step, or 0 before the second boundary."""
-        return statistics.median(self._intervals) if self._intervals else 0.0
+        return statistics.median(seconds / steps for seconds, steps in self._periods) if self._periods else 0.0
+
+    def interval_seconds(self, every: int) -> float:
+        """Return the seconds between events that are due every `every` steps, but only happen at a boundary."""
+        stride = statistics.median_low(steps for _, steps in self._periods) if self._periods else 1
+        return max(every, stride) * self.median_step
 
     def is_advancing(self, now: float) -> bool:
         """Return True if there was activity within `stall_timeout`."""
@@ -44,7 +50,7 @@ class StepProgress:
     @property
     def stall_timeout(self) -> float:
         """Return the seconds without activity after which the job counts as stalled."""
-        return max(MIN_STALL_TIMEOUT, 3 * self.median_step)
+        return max(MIN_STALL_TIMEOUT, 3 * self.interval_seconds(1))
 
     def age(self, now: float) -> float:
         """Return the seconds since the last activity, or infinity if there was none."""

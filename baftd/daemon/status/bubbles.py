@@ -45,14 +45,17 @@ def pacing_status(job: LocalJob, timings: AttemptTimings | None = None) -> Pacin
     cadence = published.at(timings.latest_step + 1)
     by = view.cadence_by if view is not None else None
     measured = timings.governor.estimate
-    overhead = timings.governor.breakdown(cadence.every)
+    stride = timings.governor.stride
+    interval = max(cadence.every, stride)
+    overhead = timings.governor.breakdown(interval)
     decided_here = by is None or by.node == job.context.node
     next_interval, from_step = published.every, published.from_step
     if decision.interval > published.every:
         next_interval, from_step = decision.interval, 0
-    changes = next_interval != cadence.every
+    next_interval = max(next_interval, stride)
+    changes = next_interval != interval
     return PacingStatus(
-        interval=cadence.every,
+        interval=interval,
         fixed=job.context.settings.interval is not None,
         next_interval=next_interval if changes else 0,
         next_step=from_step if changes else 0,
@@ -68,13 +71,13 @@ def pacing_status(job: LocalJob, timings: AttemptTimings | None = None) -> Pacin
         base_overhead=overhead.base,
         replication_overhead=overhead.replication,
         replication_spacing=overhead.replication_spacing,
-        overhead=measured.value / cadence.every if measured is not None else None,
-        overhead_error=measured.error / cadence.every if measured is not None else None,
+        overhead=measured.value / interval if measured is not None else None,
+        overhead_error=measured.error / interval if measured is not None else None,
         pairs=measured.pairs if measured is not None else 0,
         probe=cadence.probe,
         failures=failures.count,
         young_daly=failures.young_daly(),
-        ranks=[_rank_status(timings, rank, cadence.every) for rank in timings.setups],
+        ranks=[_rank_status(timings, rank, interval) for rank in timings.setups],
     )
 
 

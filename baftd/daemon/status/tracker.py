@@ -136,10 +136,11 @@ class ActivityTracker:
             record.problems.append("replication")
         pacing = pacing_status(job)
         record.overhead = pacing.expected if pacing is not None else None
-        record.step_seconds = self._context.activity.counts(record).mean_period or record.step_seconds
+        record.step_seconds = self._context.activity.counts(record).mean_step or record.step_seconds
+        record.stride = job.planner.stride if job.planner.latest_step >= 0 else record.stride
         if view is None:  # the coordinator has been unreachable since the daemon started
             return
-        record.interval_steps = max(view.cadence.every, view.cadence.at(record.step).every)
+        record.interval_steps = max(view.cadence.every, view.cadence.at(record.step).every, record.stride)
         newest: dict[TierName, SavedCheckpoint] = {}
         if view.committed is not None:
             newest["memory"] = job.recorder.describe(view.committed)

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 
+from baftd.checkpoint.model.cadence import crosses
 from baftd.checkpoint.model.ids import CheckpointId
 from baftd.errors import UsageError
 from baftd.storage.base.interface import DurableCheckpoint
@@ -27,14 +28,15 @@ def to_delete(
     """Return the checkpoints of one job that should be deleted now, oldest first.
 
     Abandoned, quarantined, damaged and incomplete checkpoints do not count toward `keep_last`. Abandoned ones are
-    deleted once the current epoch has a finite checkpoint of its own, except for multiples of `keep_every` (the caller
-    pins them during their grace period). Quarantined and damaged ones are deleted once `keep_last` newer finite ones
+    deleted once the current epoch has a finite checkpoint of its own, except for milestones (the caller pins them
+    during their grace period). Quarantined and damaged ones are deleted once `keep_last` newer finite ones
     exist, and incomplete ones once a newer complete one exists. Unavailable ones neither count nor are deleted. Nothing
     is deleted unless the lineage has a complete checkpoint.
 
     Args:
         keep_last: Number of complete checkpoints to keep, at least 1.
-        keep_every: Also keep complete checkpoints whose step is a multiple of this. 0 disables it.
+        keep_every: Also keep the first complete checkpoint at or after each multiple of this step, on every branch. 0
+            disables it.
         pinned: Checkpoints that are never deleted.
         busy: Checkpoints that are being written.
         abandoned: Returns whether a checkpoint is past the step that a later epoch resumed from.
@@ -59,7 +61,7 @@ def to_delete(
     for limit in keep_before:
         kept.update([c for c in good if c < limit][-1:])
     if keep_every:
-        kept.update(c for c in complete if c.step % keep_every == 0)
+        kept.update(_milestones(complete, keep_every, abandoned))
     branched = any(c.epoch >= current_epoch for c in good)  # the current epoch has its own checkpoint to resume from
     expired: list[CheckpointId] = []
     for found in checkpoints:
@@ -77,3 +79,19 @@ def to_delete(
         if remove:
             expired.append(checkpoint)
     return sorted(expired)
+
+
+def _milestones(
+    checkpoints: Sequence[CheckpointId], every: int, abandoned: Callable[[CheckpointId], bool]
+) -> Iterator[CheckpointId]:
+    """Yield those of the sorted `checkpoints` that are the first of their branch to reach a multiple of `every`.
+
+    Deleting the others does not change the result.
+    """
+    trunk = 0  # the newest step so far that has not been abandoned
+    for before, checkpoint in zip((None, *checkpoints), checkpoints, strict=False):
+        previous = before.step if before is not None and before.epoch == checkpoint.epoch else trunk
+        if crosses(min(previous, checkpoint.step - 1), checkpoint.step, every):
+            yield checkpoint
+        if not abandoned(checkpoint):
+            trunk = checkpoint.step

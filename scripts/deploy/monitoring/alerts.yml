@@ -22,7 +22,9 @@ groups:
             or
             min by (training_job) (
               baftd_job_step_wait_seconds and ignoring (state) baftd_job_state{state="training"} == 1
-            ) > 600 + 3 * max by (training_job) (baftd_job_step_duration_seconds)
+            ) > 600 + 3 * max by (training_job) (
+              baftd_job_step_duration_seconds * baftd_job_stride_steps or baftd_job_step_duration_seconds
+            )
           )
           unless on (training_job) baftd_job_state{state="paused"} == 1
         for: 5m

@@ -88,6 +88,20 @@ tests:
         eval_time: 16m
         exp_samples: [{labels: '{alertname="BaftdJobNotCommitting"}', value: 1}]
 
+  - name: a healthy job whose launches of 1,800 steps take one hour
+    interval: 1m
+    input_series:
+      - {series: 'baftd_job_interval_seconds{instance="a", training_job="gpt", tier="memory"}', values: 3600x120}
+      - {series: 'baftd_job_step_duration_seconds{instance="a", training_job="gpt"}', values: 2x120}
+      - {series: 'baftd_job_stride_steps{instance="a", training_job="gpt"}', values: 1800x120}
+      - {series: 'baftd_job_state{instance="a", training_job="gpt", state="training"}', values: 1x120}
+      - {series: 'baftd_job_commit_wait_seconds{instance="a", training_job="gpt"}', values: 0+60x59 0+60x60}
+      - {series: 'baftd_job_step_wait_seconds{instance="a", training_job="gpt"}', values: 0+60x59 0+60x60}
+    promql_expr_test:
+      - expr: count_over_time(ALERTS[2h])
+        eval_time: 2h
+        exp_samples: []
+
   - name: a job that never gets past its start
     interval: 1m
     input_series:

@@ -35,6 +35,14 @@ def test_of_which_steps_small_state_is_copied(every: int, steps: list[int]) -> N
     assert held(job) == {1, 8, *steps[-2:]}, "the tensors of the last two are there, too"
 
 
+def test_auxiliary_state_is_replicated_although_no_boundary_is_a_multiple_of_its_interval() -> None:
+    job = Job()
+    job.node.set_aux_interval(4)
+    for number in range(1, 14, 2):
+        job.step(number)
+    assert lit(job) == [5, 9, 13]
+
+
 def test_a_step_gives_way_only_where_no_slot_is_free() -> None:
     """The rank has 5: one is filled, one holds what is copied whole, one the newest; two are left."""
     job = Job()

@@ -306,3 +306,13 @@ def test_pace() -> None:
     assert pace.median_step == 40.0
     assert pace.is_advancing(160.0 + 120.0)
     assert not pace.is_advancing(160.0 + 121.0)
+
+
+def test_a_job_with_long_launches_advances_until_three_of_them_are_overdue() -> None:
+    pace = StepProgress()
+    for launch in range(1, 5):
+        pace.record_boundary(100 * launch, 200.0 * launch)
+    assert pace.median_step == 2.0
+    assert (pace.interval_seconds(10), pace.interval_seconds(300)) == (200.0, 600.0)
+    assert pace.is_advancing(800.0 + 600.0)
+    assert not pace.is_advancing(800.0 + 601.0)

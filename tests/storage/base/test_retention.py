@@ -32,6 +32,25 @@ def test_the_last_and_every_nth_are_kept() -> None:
     assert to_delete(all_of_them, keep_last=99, current_epoch=1) == []
 
 
+@pytest.mark.parametrize("stride", [1, 7, 30, 101, 250])
+def test_the_first_checkpoint_at_or_after_each_multiple_is_a_milestone(stride: int) -> None:
+    written, found = range(13 + stride, 1100, stride), []
+    for step in written:  # retention runs after every write
+        found.append(at(step))
+        gone = to_delete(found, keep_last=1, keep_every=100, current_epoch=1)
+        found = [one for one in found if one.checkpoint not in gone]
+    milestones = {min(step for step in written if step >= mark) for mark in range(100, written[-1] + 1, 100)}
+    assert {one.checkpoint.step for one in found} == milestones | {written[-1]}
+
+
+def test_each_branch_has_its_own_milestones() -> None:
+    """Epoch 2 resumed from step 105, and epoch 3 from step 203 of epoch 2."""
+    found = [at(105), at(210), at(217), at(112, 2), at(203, 2), at(210, 3), at(217, 3)]
+    abandoned = {CheckpointId(1, 210), CheckpointId(1, 217)}
+    gone = to_delete(found, keep_last=1, keep_every=100, abandoned=abandoned.__contains__, current_epoch=3)
+    assert steps(gone) == [(1, 217), (2, 112), (3, 210)]
+
+
 def test_pinned_and_busy_ones_stay() -> None:
     found = [at(1), at(2), at(3), at(4, state="incomplete"), at(9)]
     gone = to_delete(found, keep_last=1, pinned=[CheckpointId(1, 2)], busy={CheckpointId(1, 4)}, current_epoch=1)

@@ -1,0 +1,68 @@
+"""Test sessions whose step boundaries advance by several steps."""
+
+from __future__ import annotations
+
+import itertools
+import random
+
+import pytest
+
+from baft_client.connection.boundaries import Boundaries
+from baft_client.snapshot.backoff import SlotBackoff
+from baftd.checkpoint.model.cadence import SnapshotCadence
+from baftd.wire.messages import Begin, Cadence, Skip, Timings
+from tests.support.trainer import Places, Trainer
+
+
+def launch(trainer: Trainer, *strides: int) -> None:
+    for stride in strides:
+        trainer.step += stride - 1
+        trainer.one_step()
+        assert trainer.session.settle(5)
+
+
+def test_a_snapshot_follows_the_first_launch_that_passes_the_interval(where: Places) -> None:
+    with where.daemon(every=10) as daemon, Trainer(where).join() as trainer:
+        launch(trainer, 7, 7, 3, 2, 1, 101, 7)
+        begun = daemon.wait_for(Begin, count=4)
+        assert [(one.step, one.max_stride) for one in begun] == [(7, 7), (14, 7), (20, 7), (121, 101)]
+        assert [trainer.session.due(step) for step in (128, 129, 135)] == [False, False, True]
+        timings = daemon.wait_for(Timings, count=3)
+        assert [(one.step, one.stride) for one in timings[:3]] == [(7, 7), (14, 3), (17, 2)]
+
+
+def test_a_late_schedule_is_answered_with_a_step_that_was_a_boundary(where: Places) -> None:
+    with where.daemon(every=100) as daemon, Trainer(where).join() as trainer:
+        launch(trainer, 7, 7, 7, 7, 7)
+        assert daemon.token is not None
+        daemon.push(Cadence(token=daemon.token, from_step=10, every=20, earlier=[(0, 100, 0)]))
+        assert [one.step for one in daemon.wait_for(Skip)] == [21]
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_the_missed_step_is_the_newest_boundary_that_other_ranks_saved(seed: int) -> None:
+    rng = random.Random(seed)
+    known = SnapshotCadence(0, rng.randint(1, 40))
+    late = SnapshotCadence(rng.randint(1, 200), rng.randint(1, 40), rng.choice([0, 3]), (known,))
+    boundaries, expected, step = Boundaries(), None, 0
+    for _ in range(30):
+        previous, step = step, step + rng.randint(1, 15)
+        boundaries.add(step)
+        if late.is_due(step, previous):
+            expected = None if known.is_due(step, previous) else step
+        assert late.missed(known, step, boundaries.recent) == expected
+
+
+@pytest.mark.parametrize("stride", [2, 7, 100])
+def test_ranks_that_back_off_keep_steps_in_common(stride: int) -> None:
+    """The job resumed at an odd step, so that with an even stride no boundary is a multiple of two."""
+    taken = []
+    for misses in (3, 6):
+        backoff = SlotBackoff(2)
+        backoff.should_snapshot(1, 0, 0.0, 1 - stride)
+        for _ in range(misses):
+            backoff.record_miss()
+        steps = itertools.islice(itertools.count(1 + stride, stride), 64)
+        taken.append({step for step in steps if backoff.should_snapshot(step, 0, step * 1e-5, step - stride)})
+    assert 16 <= len(taken[1]) < len(taken[0]) < 64
+    assert taken[1] < taken[0]
