@@ -65,7 +65,8 @@ class MindSporeObjects(Framework):
         """Return what is saved now, and index it."""
         saved, objects = self._others(), self._registry.saved_objects()
         self._saved = _SavedIndex(objects, self._registry.found)
-        saved.direct += [*objects, default_generator]
+        # The search starts from these too, and tensors would use up its limit on objects.
+        saved.direct += [default_generator, *(one for one in objects if not _is(one, Tensor))]
         saved.holders += [one for one in objects if _is(one, nn.Cell) and _has_extra_state(one)]
         return saved
 
@@ -160,12 +161,10 @@ class MindSporeObjects(Framework):
         if unsaved and all(_is(one, Parameter) for one in tensors):
             return Candidate(node, is_certain=self._is_running_average, anchor=unsaved[0])
         if len(unsaved) == len(self._saved.trained) > 1 and _shapes(unsaved) == _shapes(self._saved.trained):
-            # A loop replaces the items of such a container, as it does those of its gradients.
+            # A loop replaces the items, so only the variable's name identifies it. Gradients look the same.
             remedy = "Keep them in parameters, such as ParameterTuple(weights).clone('ema'), and add those to extra"
-            return Candidate(
-                node, remedy + NEW_JOB_NAME, is_certain=self._is_running_average, only_if_certain=True,
-                anchor=self._saved.trained[0],
-            )  # fmt: skip
+            is_certain = self._is_running_average
+            return Candidate(node, remedy + NEW_JOB_NAME, is_certain=is_certain, only_if_certain=True, anchor=self)
         return None
 
     def _is_running_average(self, before: Fingerprint, after: Fingerprint) -> bool:
