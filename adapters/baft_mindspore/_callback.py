@@ -270,7 +270,6 @@ class BaftCallback(Callback):  # type: ignore[misc]
             saved = [one.parameter for one in ckpt._registry.found]
             for note in find_additions(params.list_callback, saved, self._extra):
                 self._log.warning(NOT_SAVED, note=note)
-            ckpt._saved_elsewhere(lambda: [params.train_dataset])
             weights = [one.parameter for one in ckpt._parameters.named if one.updated and one.weight]
             script = ScriptState.read(ckpt.updates, weights)
             self._calls = TrainCalls(

@@ -134,7 +134,6 @@ class Checkpointer(LoopCheckpointer):
         )
         self.callbacks = CallbackState(self._log)
         """The state of the other callbacks of `Model.train`. It is saved with each snapshot."""
-        self._indirectly_saved: list[Callable[[], Iterable[object]]] = []
         self._dataset: Callable[[], object] = lambda: None
         self._search = UnsavedStateSearch(MindSporeObjects(parameters, self._saved_objects), self._log)
         _ATTACHED.add(self)
@@ -248,16 +247,13 @@ class Checkpointer(LoopCheckpointer):
         finished = not self._since_resume and self.data.is_past(dataset, epochs)
         yield from self._epoch_checks.watch(batches, epochs, already_trained=finished)
 
-    def _saved_elsewhere(self, objects: Callable[[], Iterable[object]]) -> None:
-        """Exempt objects that a callback saves or replays, and what they hold, from the unsaved-state search."""
-        self._indirectly_saved.append(objects)
-
     def _saved_objects(self) -> SavedObjects:
         """Return what this process saves besides the objects in this job's registry."""
         saved = SavedObjects()
         for job in _ATTACHED:
             saved.direct += job._registry.saved_objects() if job is not self else []
-            saved.holders += [job._extra, job._dataset(), *(one for read in job._indirectly_saved for one in read())]
+            saved.holders += [job._extra, job._dataset()]
+            job.callbacks.add_saved_objects(saved)
             saved.data += job._extra.dicts
         return saved
 

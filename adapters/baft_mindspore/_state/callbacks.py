@@ -20,6 +20,7 @@ import numpy as np
 from mindspore import Parameter, Tensor, nn
 from mindspore.train import Callback, History
 
+from baft_client.adapter._unsaved.search import SavedObjects, has_state_dict
 from baft_client.adapter.overrides import is_own
 from baft_mindspore._state.attributes import Packer, Unsupported, unpack
 from baft_mindspore._util.values import from_tree, to_tree
@@ -58,6 +59,7 @@ class CallbackState:
         self._loaded: Mapping[str, Any] | None = None
         """A checkpoint's items until `begin()` applies them."""
         self._unrestored: set[str] = set()
+        self._dataset: object = None
 
     def load(self, saved: Mapping[str, Any] | None) -> None:
         """Keep a checkpoint's items for `begin()`. None drops them."""
@@ -75,6 +77,7 @@ class CallbackState:
             ignored: Names of a framework's counters that describe the process.
         """
         context = _Context(run_context, frozenset(map(id, (*saved, *callbacks))), ignored)
+        self._dataset = context.objects["train_dataset"]
         earlier = {id(tracker.callback): tracker for tracker in self._trackers.values()}
         self._trackers, numbers = {}, Counter[str]()
         for callback in callbacks:
@@ -115,6 +118,12 @@ class CallbackState:
                 note = f"the checkpoint has no state for the callback {kind}, which began with its initial values"
                 self._log.warning("begins_anew", names=name, note=note)
         return items
+
+    def add_saved_objects(self, saved: SavedObjects) -> None:
+        """Exempt the call's dataset, and whatever `state()` saves or reports, from the search for unsaved state."""
+        saved.holders.append(self._dataset)
+        for tracker in self._trackers.values():
+            tracker.add_saved_objects(saved)
 
     def remember(self) -> Callable[[], None]:
         """Return a function that reverts later changes to the callbacks, except those that had no state to restore."""
@@ -189,6 +198,15 @@ class _Tracker:
         for one in self._attributes():
             if one.path in self._changed or one.path not in self._baseline or self._baseline[one.path].encoded:
                 yield one
+
+    def add_saved_objects(self, saved: SavedObjects) -> None:
+        """See `CallbackState`."""
+        references = set(map(id, self._context.objects.values()))
+        for one in self._comparable():
+            saved.direct.append(one.owner)
+            saved.holders += [] if id(one.value) in references else [one.value]
+        if has_state_dict(self.callback):
+            saved.holders.append(self.callback)
 
     def read_changes(self) -> tuple[dict[str, Any], dict[str, Any]]:
         """Return the framework's changed counters and the other changed attributes, by path. May set `problem`."""

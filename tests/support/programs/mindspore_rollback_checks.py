@@ -71,6 +71,7 @@ def model_and_data() -> tuple[Any, Any, Any]:
 def check_rollbacks_in_process() -> None:
     """Run all cases in one process."""
     every_entry_point_refuses_in_process_recovery()
+    lowering_the_step_number_stops_training()
     reloading_weights_without_renumbering_resumes_exactly()
     custom_loop_cannot_go_back_silently()
 

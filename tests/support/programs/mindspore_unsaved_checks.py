@@ -194,6 +194,29 @@ class Averaging(Callback):  # type: ignore[misc]
         average(self.shadow, self.weights)
 
 
+class SavedAveraging(Averaging):
+    """Saves its parameters itself."""
+
+    def state_dict(self) -> dict[str, Any]:
+        return {one.name: one.asnumpy() for one in self.shadow}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        for one in self.shadow:
+            ops.assign(one, ms.Tensor(state[one.name]))
+
+
+class PlainAveraging(Callback):  # type: ignore[misc]
+    """Keeps an average in plain tensors, which `BaftCallback` saves, and a reference that leads to all callbacks."""
+
+    def __init__(self, net: Any) -> None:
+        self.weights = net.trainable_params()
+        self.means = [one * 1 for one in self.weights]
+
+    def on_train_step_end(self, run_context: Any) -> None:
+        self.params = run_context.original_args()
+        self.means = [0.9 * mean + 0.1 * one for mean, one in zip(self.means, self.weights, strict=True)]
+
+
 def check_model_train() -> None:
     """Find a callback's parameters, and nothing in MindSpore's own objects, without and with sinks of 7 steps."""
 
@@ -202,12 +225,16 @@ def check_model_train() -> None:
         x = np.random.RandomState(0).randn(7, 16).astype(np.float32)
         data = dataset.NumpySlicesDataset((x, x[:, :8]), ["x", "y"]).batch(1)
         model, ema = Model(net, nn.MSELoss(), nn.Adam(net.trainable_params())), Averaging(net)
+        restored = [SavedAveraging(net), PlainAveraging(net)]
         baft = BaftCallback(job, model, extra={"shadow": ema.shadow} if saves else None)
         config = CheckpointConfig(save_checkpoint_steps=2, keep_checkpoint_max=1)
         with Logged() as log, tempfile.TemporaryDirectory() as directory:
             files = ModelCheckpoint(job, directory, config)
             model.train(
-                3 if options else 1, data, callbacks=[LossMonitor(), TimeMonitor(), files, ema, baft], **options
+                3 if options else 1,
+                data,
+                callbacks=[LossMonitor(), TimeMonitor(), files, ema, *restored, baft],
+                **options,
             )
         return reported(log)
 
