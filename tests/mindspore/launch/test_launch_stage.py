@@ -1,4 +1,4 @@
-"""Test a pipeline stage in GRAPH mode with the real adapter and daemon, on the simulated Ascend device."""
+"""Test a pipeline stage whose step is compiled, with the real adapter and daemon, on the simulated Ascend device."""
 
 from __future__ import annotations
 
@@ -17,14 +17,18 @@ pytestmark = pytest.mark.slow
 MAX_STEPS = 200
 
 
+@pytest.mark.parametrize("mode", ["graph", "jit"])
+@pytest.mark.sample(1)
 def test_copies_use_the_bubbles_and_a_silent_gate_commits_nothing(
-    daemon: Daemon, launcher: Launcher, tmp_path: Path
+    mode: str, daemon: Daemon, launcher: Launcher, tmp_path: Path
 ) -> None:
     env, library = daemon.environ(launch_callback="true"), str(build_launcher(tmp_path))
 
     def run(kind: str) -> Any:
         program = "mindspore_stage_job"
-        ended = launcher.run(kind, 1, MAX_STEPS, tmp_path, env=env, start=kind, program=program, library=library)
+        ended = launcher.run(
+            kind, 1, MAX_STEPS, tmp_path, env=env, start=kind, program=program, library=library, mode=mode
+        )
         assert ended.codes == [-9], ended.outputs[0]
         return json.loads((tmp_path / f"result-{kind}.json").read_text())
 

@@ -1,4 +1,4 @@
-"""One pipeline stage in GRAPH mode on the simulated Ascend device, with the launch callback.
+"""One pipeline stage, in GRAPH mode or a jit function, on the simulated Ascend device, with the launch callback.
 
     python -m tests.support.programs.mindspore_stage_job --kind train|resume --steps 99 --out DIR --library FILE
 
@@ -42,9 +42,11 @@ def main() -> None:
     parser.add_argument("--out", type=Path, required=True)
     parser.add_argument("--start", default="0")
     parser.add_argument("--library", type=Path, required=True)
+    parser.add_argument("--mode", choices=["graph", "jit"], default="graph")
     args = parser.parse_args()
     ms.set_device("CPU")
-    ms.set_context(mode=ms.GRAPH_MODE)
+    if args.mode == "graph":
+        ms.set_context(mode=ms.GRAPH_MODE)
     backend = install("Ascend", to_host_rate=RATE)
     sim = backend.sim
     launcher = KernelLauncher(args.library, sim)
@@ -55,13 +57,20 @@ def main() -> None:
     train = nn.TrainOneStepCell(nn.WithLossCell(net, nn.MSELoss()), optimizer)
     x = ms.Tensor(np.ones((4, WIDTH), np.float32))
 
+    def call(x: Any) -> Any:
+        return train(x, x)
+
+    compiled = call if args.mode == "graph" else ms.jit(call)
+
     def digest() -> str:
         return hashlib.sha256(b"".join(map(backend.launched, train.get_parameters()))).hexdigest()
 
     def launch() -> None:
         weight = net.weight._data_ptr(), net.weight.nbytes
+        sim.drain()  # a pause during a copy would make the link look as slow as the host
         sim.pause()  # the host launches the whole step before the device starts it
-        train(x, x)
+        backend.move(train.get_parameters())
+        compiled(x)
         for _ in range(MICRO):
             launcher.compute_with(*weight, COMPUTE_SECONDS)
             launcher.communicate(RECEIVE_SECONDS)
