@@ -18,7 +18,7 @@ from mindspore import dataset, nn, ops
 from mindspore.train import Callback
 
 from baft_mindspore import BaftCallback, attach
-from baft_mindspore._launch.trial import run_trial
+from baft_mindspore._selftest_trial import run_trial
 from baft_mindspore._util.framework import wait_for_device
 from baftd.errors import UsageError
 from baftd.selftest.protocol import JOB, Platform, Task, Trial
