@@ -30,12 +30,16 @@ from typing import Any
 import mindspore as ms
 import numpy as np
 from mindspore import _c_expression, nn
-from mindspore.graph.api import _pynative_executor
 
 from baft_client.device.ascend import AscendRuntime
 from baft_client.device.cuda import CudaRuntime
 from baft_mindspore._device import transport
 from scripts.harness.device.simulator import Simulator
+
+try:
+    from mindspore.graph.api import _pynative_executor
+except ImportError:  # before 2.9
+    from mindspore.common.api import _pynative_executor
 
 __all__ = ["Backend", "install"]
 
