@@ -10,7 +10,9 @@ __all__ = ["MIN_VERSION", "check_mindformers", "check_versions", "installed_vers
 
 MIN_VERSION = (2, 7)
 """The oldest MindSpore version that the adapter supports."""
-MINDFORMERS_REQUIRES = {(1, 8): (2, 7), (1, 9): (2, 9), (2, 0): (2, 10), (2, 1): (2, 11)}
+MINDFORMERS_REQUIRES: dict[tuple[int, ...], tuple[int, int]] = {
+    (1, 8): (2, 7), (1, 9): (2, 9), (2, 0): (2, 10), (2, 1): (2, 11),
+}  # fmt: skip
 """The supported MindFormers releases, and the MindSpore version that each one's package metadata requires."""
 NEWEST_TESTED = (2, 10)
 """The newest MindSpore version that the tests run on."""
