@@ -19,14 +19,15 @@ from baft_mindspore._device.transport import open_device
 from baft_mindspore._device_checkpointer import DeviceCheckpointer
 from baft_mindspore._launch.gate import LaunchAwareStream, LaunchGate
 from baft_mindspore._launch.native import install_if_enabled
+from baft_mindspore._layout.compiled import find_step, select_local
 from baft_mindspore._layout.group import identify
-from baft_mindspore._layout.layout import RankLayout, is_local, rank_layout
-from baft_mindspore._layout.parallel import GRAPH_PARALLEL, parallel_of
+from baft_mindspore._layout.layout import RankLayout, rank_layout
+from baft_mindspore._layout.parallel import GRAPH_PARALLEL
 from baft_mindspore._layout.schedule import profiled_idle_fraction, schedule_of
 from baft_mindspore._rollback import refuse_in_process_recovery
 from baft_mindspore._state.generators import wrap_generator
 from baft_mindspore._state.optimizers import check_optimizer
-from baft_mindspore._state.parameters import NamedParameter, Parameters, parameters_in
+from baft_mindspore._state.parameters import NamedParameter, Parameters, find_parameters, parameters_in
 from baft_mindspore._state.registry import StateRegistry
 from baft_mindspore._util.framework import SCHEDULERS, check_target
 from baft_mindspore._util.values import from_tree, to_tree
@@ -63,7 +64,8 @@ def attach(
     compile the network first. Then call `resume()` once on the result, and `step()` at the end of every training step.
 
     Args:
-        network: A cell that contains all parameters of this rank.
+        network: A cell that contains all parameters of this rank, or an `AutoParallel` around a cell or a function.
+            Parameters created under `no_init_parameters()` are initialized if this rank holds them.
         optimizer: An optimizer, a cell that wraps one, or a list of these.
         job: Name of the job. A restart with the same name resumes from the job's checkpoints.
         extra: Other state to save, by name: loss scalers (`amp.DynamicLossScaler`), LR schedulers, other cells, random
@@ -128,7 +130,11 @@ def attach(
         job, **identity._asdict(), settings=settings, strict=strict, framework="mindspore", audit=audit
     )  # fmt: skip
     try:
-        parallel = parallel_of(network)
+        step = find_step(network, optimizers, session.world)
+        parallel, compiled = step.parallel, graph or step.wrapper is not None
+        sharded = compiled and parallel.mode in GRAPH_PARALLEL
+        if sharded:
+            step.check_compiled([one.parameter for one in find_parameters(network, optimizers) if one.weight])
         checker = None if device is None else LayoutChecker(device)
 
         def layout(found: Sequence[NamedParameter]) -> RankLayout:
@@ -138,22 +144,19 @@ def attach(
                 session.world,
                 parallel,
                 updated={one.name for one in found if one.updated},
-                layouts=network.parameter_layout_dict,
+                layouts=step.layouts,
                 strategy=_paths(strategy),
             )
 
         def register(found: Sequence[NamedParameter]) -> Parameters:
-            local = [
-                one
-                for one in found
-                if not (one.is_transient and parallel.mode in GRAPH_PARALLEL)
-                and (not isinstance(one.parameter, ms.Parameter) or is_local(one.parameter, parallel, graph=graph))
-            ]
+            local = select_local(found, parallel, graph=compiled)
             if checker is None:
                 return Parameters(local, stable=stable, shards=layout(found).shards)
             return DeviceParameters(local, checker, stable=stable, shards=layout(found).shards)
 
-        registry = StateRegistry(network, optimizers, others, by_value, register)
+        registry = StateRegistry(
+            network, optimizers, others, by_value, register, captured=step.captured, sharded=sharded
+        )
         validate(registry.state_dict())
         found = registry.found
         parts = layout(found)

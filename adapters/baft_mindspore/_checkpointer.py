@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from threading import get_ident
 from typing import Any
@@ -497,13 +498,13 @@ class Checkpointer(LoopCheckpointer):
         shards, image = resumed.shards, resumed.image
         if shards is not None and shards.world == self.world:
             own_shard = shards.image(self.rank)
-            sources, ignored = self._select(_check_format(own_shard.small), own_shard.entries)
+            sources, ignored = self._select_own(_check_format(own_shard.small), own_shard.entries)
             saved = {name: entry for name, entry in own_shard.entries.items() if name not in ignored}
             if {name: source.entry for name, source in sources.items()} == saved:
                 image = own_shard
         if image is not None:
             aux_state = _check_format(image.small)
-            sources, ignored = self._select(aux_state, image.entries)
+            sources, ignored = self._select_own(aux_state, image.entries)
             saved = {name: entry for name, entry in image.entries.items() if name not in ignored}
             check_entries_match({name: source.entry for name, source in sources.items()}, saved, image.step)
             load_own_shard(image, sources, put, allow_unexpected=True)
@@ -570,10 +571,27 @@ class Checkpointer(LoopCheckpointer):
             name: source
             for name, source in (parameters.sources_for_import(saved) if imported else parameters.stored).items()
             if source.entry.name not in kept
-            and (source.entry.name not in optional or (name in saved and saved[name].shape == source.entry.shape))
+            and (source.entry.name not in optional or (name in saved and _is_same_tensor(saved[name], source.entry)))
         }
         dispensable = {*kept, *aux_state.get("optional", ())}
         return sources, {name for name in saved.keys() - sources.keys() if imported or saved[name].name in dispensable}
+
+    def _select_own(
+        self, aux_state: Mapping[str, Any], saved: Mapping[str, TensorEntry]
+    ) -> tuple[dict[str, Source], set[str]]:
+        """Like `_select`, for the shard that this rank saved.
+
+        If its sharding was not known when it was saved or imported, its tensors are taken as this rank's slices, as
+        `load_param_into_net` does.
+        """
+        sources, ignored = self._select(aux_state, saved)
+        if "strategy" in aux_state or not (aux_state.get("imported") or self._registry.sharded):
+            return sources, ignored
+        for name, source in sources.items():
+            if name in saved and saved[name].ranges is None:
+                sources[name] = replace(source, entry=replace(source.entry, global_shape=None, ranges=None))
+        held_elsewhere = {one.name for one in self._registry.found} - self._parameters.stored.keys()
+        return sources, ignored | (held_elsewhere & saved.keys())
 
     def _report_unloaded(self, aux_state: Mapping[str, Any], loaded: Collection[str], ignored: set[str]) -> None:
         kept = self._hyperparameters.select_kept(aux_state.get("hyperparameters", {}))
@@ -597,6 +615,11 @@ class Checkpointer(LoopCheckpointer):
             self._log.warning("not_taken", names=",".join(unexpected), note=note)
         if "rng" in aux_state:
             seeds.restore(aux_state["rng"])
+
+
+def _is_same_tensor(saved: TensorEntry, entry: TensorEntry) -> bool:
+    """Return True if the shapes are equal, locally or before sharding."""
+    return saved.shape == entry.shape or (saved.global_shape or saved.shape) == (entry.global_shape or entry.shape)
 
 
 def _flatten(aux_state: Mapping[str, Any]) -> dict[str, object]:

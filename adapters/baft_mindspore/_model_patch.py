@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import mindspore as ms
 
+from baft_mindspore._layout.compiled import build_model
 from baft_mindspore._layout.parallel import GRAPH_PARALLEL, parallel_of
 from baft_mindspore._util.framework import disable_dataset_warmup, has_device_queue
 from baftd.errors import UsageError
@@ -74,7 +75,7 @@ def _wrap(model: Any, process: Callable[..., None], callback: BaftCallback, *, s
         args = [*rest, *([-1, 0] if sinks else [0])[len(rest) :]]
         if parallel_of(cb_params.train_network).mode in GRAPH_PARALLEL and not has_device_queue(train_dataset):
             # The network is sharded, and its parameters get their shapes, only when it is compiled.
-            model.build(train_dataset, sink_size=args[0] if sinks else -1, epoch=epoch, sink_mode=sinks)
+            build_model(model, train_dataset, sink_size=args[0] if sinks else -1, epoch=epoch, sink_mode=sinks)
         callback.begin_run(cb_params)
         order = list_callback._callbacks
         if callback.ckpt is None:

@@ -33,14 +33,16 @@ class ParallelConfig:
     """True if the optimizer's work is sharded across ranks (`enable_parallel_optimizer`)."""
 
 
-def parallel_of(network: Any) -> ParallelConfig:
-    """Return the configuration of the train network, or of any cell that contains the `PipelineCell`.
+def parallel_of(*networks: Any) -> ParallelConfig:
+    """Return the configuration of the train network, or of any cells among which is the `PipelineCell`.
 
     An `AutoParallel` cell takes precedence over the context, which reflects the cell only during compilation.
     """
     import mindspore
 
-    cells = [cell for _, cell in network.cells_and_names()]
+    # The order of the cells shows the interleaving, so the one that contains the most comes first.
+    trees = sorted(([cell for _, cell in one.cells_and_names()] for one in networks), key=len, reverse=True)
+    cells = list({id(cell): cell for tree in trees for cell in tree}.values())
     for cell in cells:
         if type(cell).__name__ == "AutoParallel":
             found = _from_auto_parallel(cell)

@@ -15,7 +15,7 @@ from functools import partial
 from itertools import accumulate
 from typing import Any
 
-from mindspore import Parameter, amp
+from mindspore import Parameter, amp, nn
 
 from baft_client.adapter.loading import Put, in_host_memory
 from baft_client.source import Source
@@ -57,7 +57,7 @@ class NamedParameter:
     weight: bool = True
     """True if it is part of the network, as opposed to optimizer state or a value of `extra`."""
     optional: bool = False
-    """`get_parameters()` does not list it, so imported checkpoints and those of earlier versions lack it."""
+    """The attached objects do not list it, so imported checkpoints and those of earlier versions lack it."""
 
     @property
     def is_transient(self) -> bool:
@@ -70,6 +70,7 @@ def find_parameters(
     optimizers: Sequence[Any],
     others: Mapping[str, Mapping[str, Any]] | None = None,
     names: Mapping[int, str] | None = None,
+    captured: Iterable[Any] = (),
 ) -> list[NamedParameter]:
     """Return every parameter once, in a deterministic order.
 
@@ -78,11 +79,12 @@ def find_parameters(
         optimizers: The optimizers. If their parameter names collide, the optimizer's index is prepended.
         others: Parameters that belong to no cell, by owner and name. They are saved as "<owner>.<name>".
         names: Names to keep, by `id` of the parameter.
+        captured: Other cells, parameters and loss scalers that the step uses. Their parameters are optional.
     """
     found: dict[int, NamedParameter] = {}
     taken: set[str] = set()
 
-    def add(name: str, parameter: Any, updated: bool, owner: str) -> None:
+    def add(name: str, parameter: Any, updated: bool, owner: str, *, optional: bool = False) -> None:
         if id(parameter) in found:
             return
         name = (names or {}).get(id(parameter), name)
@@ -90,7 +92,7 @@ def find_parameters(
             name = f"{owner}.{name}"
         taken.add(name)
         weight = id(parameter) in trained if updated else owner == "network"
-        found[id(parameter)] = NamedParameter(name, parameter, updated, weight)
+        found[id(parameter)] = NamedParameter(name, parameter, updated, weight, optional)
 
     updated = {id(parameter) for optimizer in optimizers for parameter in _parameters_of(optimizer)}
     trained = {id(parameter) for outer in optimizers for inner in unwrap(outer) for parameter in inner.parameters}
@@ -102,6 +104,9 @@ def find_parameters(
     for owner, parameters in (others or {}).items():
         for name, parameter in parameters.items():
             add(f"{owner}.{name}", parameter, False, f"extra.{owner}")
+    for value in captured:
+        for parameter in value.get_parameters() if isinstance(value, nn.Cell) else parameters_in(value, "").values():
+            add(parameter.name, parameter, False, "network", optional=True)
     return list(found.values())
 
 

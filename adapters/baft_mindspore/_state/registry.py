@@ -28,6 +28,8 @@ class StateRegistry:
         extra: The values of `attach(extra=)` that hold parameters.
         by_value: The other values of `extra`. They are only checked for misuse.
         register: Turns the tensors that were found into sources.
+        captured: Other cells, parameters and loss scalers that the step uses, by name.
+        sharded: True if MindSpore's compiler decides which parameters this rank holds.
     """
 
     def __init__(
@@ -37,6 +39,9 @@ class StateRegistry:
         extra: Mapping[str, Any],
         by_value: Mapping[str, Any],
         register: Callable[[list[NamedParameter]], Parameters],
+        *,
+        captured: Mapping[str, Any],
+        sharded: bool,
     ) -> None:
         self._network = network
         self._optimizers = optimizers
@@ -45,7 +50,11 @@ class StateRegistry:
         self._register = register
         self._roots = {f"optimizer{number}": optimizer for number, optimizer in enumerate(optimizers)}
         self._roots |= {"network": network} | {f"extra.{name}": value for name, value in extra.items()}
+        self._roots |= {f"step.{name}": value for name, value in captured.items()}
+        self._captured = captured
+        self.sharded = sharded
         self._walk = StateWalk(self._roots)
+        self._initialize()
         self.parameters: Parameters
         self.found: list[NamedParameter] = []
         self.large_buffers = {
@@ -104,6 +113,13 @@ class StateRegistry:
                 _load_buffer(cell, name, from_tree(saved))
         return unexpected
 
+    def _initialize(self) -> None:
+        """Give data to the parameters that were created under `no_init_parameters()`, network first."""
+        for parameter in (*self._network.get_parameters(), *self._walk.parameters.values()):
+            is_held = not self.sharded or (parameter.sliced and not parameter.param_info.is_pipeline_shared_param)
+            if parameter.has_init and is_held:
+                parameter.init_data(set_sliced=parameter.sliced)
+
     def _buffer_replaced(self) -> bool:
         buffers = dict(_buffers(self._with_buffers)) if self._by_pointer else {}
         return any(buffers.get(path) is not buffer for path, buffer in self._by_pointer.items())
@@ -115,7 +131,7 @@ class StateRegistry:
             if path in walk.parameters and id(old) in names:
                 names.setdefault(id(walk.parameters[path]), names[id(old)])
         others = {name: parameters_in(value, name) for name, value in self._extra.items()}
-        found = find_parameters(self._network, self._optimizers, others, names)
+        found = find_parameters(self._network, self._optimizers, others, names, self._captured.values())
         listed = {id(one.parameter) for one in found}
         unlisted = {path: one for path, one in walk.parameters.items() if id(one) not in listed and data_address(one)}
         by_pointer = {path: buffer for path, buffer in _buffers(walk.cells) if self._can_point_at(path, buffer)}

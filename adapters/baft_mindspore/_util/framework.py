@@ -14,9 +14,9 @@ from mindspore.ops.primitive import constexpr
 from baftd.errors import UsageError
 
 try:
-    from mindspore.graph.api import _pynative_executor
+    from mindspore.graph import api as graph_api
 except ImportError:  # before 2.9
-    from mindspore.common.api import _pynative_executor
+    from mindspore.common import api as graph_api
 
 __all__ = [
     "OPTIMIZERS",
@@ -24,6 +24,7 @@ __all__ = [
     "check_target",
     "data_address",
     "disable_dataset_warmup",
+    "graph_api",
     "has_device_queue",
     "is_compiling",
     "is_warmed_up",
@@ -56,7 +57,7 @@ def data_address(tensor: Any) -> int:
 
 def wait_for_device() -> None:
     """Wait for all launched operations, since an update may still be running after its call returns."""
-    _pynative_executor.sync()
+    graph_api._pynative_executor.sync()
     if _on_device():
         ms.runtime.synchronize()
 

@@ -38,7 +38,7 @@ class _Template(NamedTuple):
     width: int = 0
     after: str = ""
 
-    def index(self, rank: int, paths: Sequence[Path]) -> dict[FileName, Path]:
+    def select(self, rank: int, paths: Sequence[Path]) -> dict[FileName, Path]:
         """Return the files of `rank` that have this prefix."""
         number = str(rank).zfill(self.width) if self.width else ""
         prefix = re.compile(re.escape(self.before + number + self.after) + _RUN)
@@ -60,7 +60,7 @@ def index_files(ranks: Sequence[Sequence[Path]], like: str | None = None) -> lis
     example = _NAME.fullmatch(like or next((path.name for path in ranks[0]), ""))
     if example is None:
         return None
-    candidates = ([one.index(rank, paths) for rank, paths in enumerate(ranks)] for one in _templates(example[1]))
+    candidates = ([one.select(rank, paths) for rank, paths in enumerate(ranks)] for one in _templates(example[1]))
     best = max(candidates, key=lambda indexed: sum(map(len, indexed)))
     is_complete = list(map(len, best)) == list(map(len, ranks))
     return best if is_complete or (like and best[0]) else None

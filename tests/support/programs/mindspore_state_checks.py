@@ -13,8 +13,10 @@ import mindspore as ms
 import numpy as np
 import pytest
 from mindspore import dataset, nn, ops
+from mindspore.common.initializer import initializer
 from mindspore.experimental import optim
 from mindspore.experimental.optim import lr_scheduler
+from mindspore.nn.utils import no_init_parameters
 from mindspore.train import Model
 
 from baft_mindspore import BaftCallback, attach
@@ -275,6 +277,32 @@ def check_the_gate_passes_any_arguments() -> None:
     weight = update.weight.asnumpy()
     Step(GatedOptimizer(update, lambda: seen.append(float(weight[0]))))(ms.Tensor([2.0])).asnumpy()
     assert [*seen, float(update.weight.asnumpy()[0])] == [0, 6, 2, 10, 13]
+
+
+def check_lazy_parameters_train_and_resume_as_without_baftd() -> None:
+    """Initialize what `no_init_parameters()` deferred, including a parameter in a plain list."""
+
+    def train(job: str) -> list[bytes]:
+        os.environ["BAFTD_INCARNATION"] = os.urandom(16).hex()
+        ms.set_seed(1)
+        with no_init_parameters():
+            net = nn.SequentialCell(nn.Dense(16, 8), nn.Dense(8, 16))
+            net[0].spare = {"all": [ms.Parameter(initializer("ones", [4]), name="spare")]}
+            optimizer = nn.Momentum(net.trainable_params(), 0.1, 0.9)
+        assert net[0].weight.has_init
+        model, rows = Model(net, nn.MSELoss(), optimizer), np.ones((4, 16), np.float32)
+        data = dataset.NumpySlicesDataset((rows, rows), ["x", "y"], shuffle=False).batch(2)
+        model.train(1, data, callbacks=[BaftCallback(job, model)] if job else None)
+        assert net[0].spare["all"][0].has_init == (not job)
+        return [one.get_bytes() for one in optimizer.get_parameters()]
+
+    for mode in (ms.PYNATIVE_MODE, ms.GRAPH_MODE):
+        ms.set_context(mode=mode)
+        expected = train("")
+        assert train(f"lazy{mode}") == expected
+        with Logged() as log:
+            assert train(f"lazy{mode}") == expected
+        assert "nothing_left" in log.text
 
 
 def main() -> None:

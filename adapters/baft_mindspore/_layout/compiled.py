@@ -1,0 +1,101 @@
+"""Find the `AutoParallel` cell that runs a network, and read what MindSpore compiled."""
+
+from __future__ import annotations
+
+import gc
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+import mindspore as ms
+from mindspore import nn
+from mindspore.parallel import _utils as parallel_utils
+from mindspore.parallel.auto_parallel import AutoParallel
+
+from baft_mindspore._layout.layout import is_local
+from baft_mindspore._layout.parallel import GRAPH_PARALLEL, ParallelConfig, parallel_of
+from baft_mindspore._state.captured import find_captured
+from baft_mindspore._state.parameters import NamedParameter
+from baft_mindspore._util.framework import graph_api
+from baftd.errors import UsageError
+
+__all__ = ["CompiledStep", "build_model", "find_step", "select_local"]
+
+
+@dataclass(frozen=True)
+class CompiledStep:
+    """What a training step consists of, and how MindSpore has partitioned it.
+
+    Attributes:
+        parallel: The job's parallel configuration.
+        layouts: MindSpore's layout of each sharded parameter, by name.
+        wrapper: The `AutoParallel` cell, if there is one.
+        captured: The cells, parameters and loss scalers that the wrapper runs, which the network may not contain.
+    """
+
+    parallel: ParallelConfig
+    layouts: Mapping[str, Sequence[object]]
+    wrapper: Any = None
+    captured: Mapping[str, Any] = field(default_factory=dict)
+
+    def check_compiled(self, weights: Sequence[Any]) -> None:
+        """Raise UsageError if MindSpore has yet to decide which of `weights`, and which slices, this rank holds."""
+        if weights and not any(one.sliced for one in weights):
+            name = "train_network" if self.wrapper is None else "parallel_net"
+            raise UsageError(
+                "the network has not been compiled, so this rank's share of the parameters is not known yet.",
+                hint=f"Call {name}.compile(*batch) or model.build() first. Only the batch's shapes matter.",
+            )
+
+
+def find_step(network: Any, optimizers: Sequence[Any], world: int) -> CompiledStep:
+    """Describe the step that trains `network`, which may contain an `AutoParallel` cell or be used by one."""
+    wrapper = next((cell for _, cell in network.cells_and_names() if isinstance(cell, AutoParallel)), None)
+    if wrapper is None and world > 1 and ms.get_auto_parallel_context("parallel_mode") == "stand_alone":
+        wrapper = _find_wrapper(network, optimizers)
+    captured = {} if wrapper is None else find_captured(wrapper.network)
+    cells = [value for value in (wrapper, *captured.values()) if isinstance(value, nn.Cell)]
+    parallel = parallel_of(network, *cells)
+    if parallel.mode not in GRAPH_PARALLEL:
+        return CompiledStep(parallel, {}, wrapper, captured)
+    executor = graph_api.GraphExecutor_.get_instance()
+    for phase in sorted(() if wrapper is None else filter(executor.has_compiled, wrapper.compile_cache)):
+        captured |= {f"graph.{name}": one for name, one in sorted(executor.get_params(phase).items())}
+    layouts = network.parameter_layout_dict or ({} if wrapper is None else wrapper.parameter_layout_dict)
+    # Only the executor has the layouts of a `jit` function.
+    return CompiledStep(parallel, layouts or graph_api._get_parameter_layout(), wrapper, captured)
+
+
+def select_local(found: Sequence[NamedParameter], parallel: ParallelConfig, *, graph: bool) -> list[NamedParameter]:
+    """Return the parameters that this rank saves. `graph` is True if the step is compiled."""
+    local = []
+    for one in found:
+        if one.is_transient and parallel.mode in GRAPH_PARALLEL:
+            continue
+        parameter = one.parameter
+        if not isinstance(parameter, ms.Parameter) or is_local(parameter, parallel, graph=graph):
+            local.append(one)
+        elif not (one.weight or one.updated or parameter.has_init or parameter.param_info.is_pipeline_shared_param):
+            local.append(replace(one, optional=True))  # used outside the graph, like a scheduler or a loss scaler
+    return local
+
+
+def build_model(model: Any, dataset: Any, **options: Any) -> None:
+    """Call `Model.build` from inside `Model.train`, which still needs the `AutoParallel` context that it clears."""
+    model.build(dataset, **options)
+    parallel_utils._init_auto_parallel_context(model._network)
+
+
+def _find_wrapper(network: Any, optimizers: Sequence[Any]) -> Any:
+    """Return the `AutoParallel` cell that trains `network`, or None. Nothing in a network refers to its wrapper."""
+    own = set(map(id, network.get_parameters()))
+    ranked = []
+    for wrapper in gc.get_referrers(AutoParallel):
+        if type(wrapper) is not AutoParallel:
+            continue
+        roots = [value for value in find_captured(wrapper.network).values() if isinstance(value, nn.Cell)]
+        updates = any(cell is one for root in roots for _, cell in root.cells_and_names() for one in optimizers)
+        uses_network = any(id(parameter) in own for root in roots for parameter in root.get_parameters())
+        if updates or (uses_network and wrapper.compile_cache):
+            ranked.append(((updates, bool(wrapper.compile_cache), wrapper.create_time), wrapper))
+    return max(ranked, key=lambda pair: pair[0])[1] if ranked else None

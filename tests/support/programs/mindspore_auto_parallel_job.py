@@ -1,0 +1,173 @@
+"""One stage of a pipeline that `AutoParallel` partitions from a step function.
+
+MindSpore's CPU build cannot run such a graph, but it can compile one for an Ascend target (see
+tests/data/mindspore/make_samples.py). The "training" then writes the rank's parameters directly.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import os
+from functools import partial
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import mindspore as ms
+import numpy as np
+import pytest
+from mindspore import amp, nn, ops
+from mindspore._c_expression import MSContext, ms_ctx_param
+from mindspore.nn.utils import no_init_parameters
+from mindspore.ops.operations import comm_ops
+from mindspore.parallel import _auto_parallel_context, auto_parallel
+from mindspore.parallel.nn import Pipeline
+
+from baft_mindspore import _attach, attach
+from baft_mindspore._layout.compiled import CompiledStep
+from baft_mindspore._layout.parallel import ParallelConfig
+from baft_mindspore._util.framework import graph_api
+from baftd.errors import UsageError
+from tests.support.programs.mindspore_checks import run
+
+WORLD, MICRO = 2, 4
+
+
+class Net(nn.Cell):  # type: ignore[misc]
+    """Two stages. The second has moving averages, which no optimizer knows."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.front, self.norm, self.back = nn.Dense(16, 16), nn.BatchNorm1d(16), nn.Dense(16, 16)
+
+    def construct(self, x: Any) -> Any:
+        """Run both stages."""
+        return self.back(self.norm(self.front(x)))
+
+
+def pretend_ascend(rank: int) -> None:
+    """Let MindSpore partition a graph for `rank` without a communication backend."""
+    os.environ["MS_DEV_PRECOMPILE_ONLY"] = "1"
+    for module in (comm_ops, auto_parallel):
+        module.get_group_size, module.get_rank = lambda group="": WORLD, lambda group="": rank
+
+    handle = _auto_parallel_context.auto_parallel_context()._context_handle
+    initialize = graph_api._init_auto_parallel_context
+
+    def initialize_without_devices(cell: Any) -> None:
+        initialize(cell)
+        handle.set_hccl_test_avaible(True)
+
+    _auto_parallel_context._AutoParallelContext.set_device_num = lambda _, number: handle.set_device_num(number)
+    graph_api._init_auto_parallel_context = initialize_without_devices
+    core = ctypes.CDLL(str(Path(ms.__file__).parent / "lib/libmindspore_core.so"))
+    ctypes.c_void_p.in_dll(core, "_ZN9mindspore9MsContext6seter_E").value = None
+
+
+def check_stage() -> None:
+    """Save and restore this rank's stage, whichever cell is attached."""
+    rank = int(os.environ["RANK"])
+    ms.set_context(mode=ms.GRAPH_MODE if rank else ms.PYNATIVE_MODE)
+    pretend_ascend(rank)
+    with no_init_parameters():
+        net = Net()
+        optimizer = nn.Momentum(net.trainable_params(), 0.1, 0.9)
+        reducer = nn.PipelineGradReducer(optimizer.parameters, opt_shard=False)
+    stages = {"_backbone.front": 0, "_backbone.norm": 1, "_backbone.back": 1}
+    piped = Pipeline(nn.WithLossCell(net, nn.MSELoss()), MICRO, stage_config=stages).set_train()
+    scaler = amp.DynamicLossScaler(2.0, 2, 10)
+
+    def forward(x: Any, y: Any) -> Any:
+        return piped(x, y)
+
+    differentiate = ops.value_and_grad(forward, None, optimizer.parameters)
+
+    @ms.jit  # type: ignore[untyped-decorator]
+    def train_step(x: Any, y: Any) -> Any:
+        loss, gradients = differentiate(x, y)
+        optimizer(reducer(gradients))
+        return loss
+
+    parallel = auto_parallel.AutoParallel(train_step)
+    parallel.pipeline(stages=WORLD)
+    attempts = (f"{number:032x}" for number in range(1, 100))
+
+    def start(cell: Any, job: str = "stages", **options: Any) -> Any:
+        os.environ["BAFTD_INCARNATION"] = next(attempts)
+        return attach(cell, optimizer, job=job, **options)
+
+    with pytest.raises(UsageError, match=r"parallel_net\.compile"):
+        start(piped, "early")
+    x = ms.Tensor(np.ones((2 * MICRO, 16), np.float32))
+    set_target = partial(MSContext.get_instance().set_param, ms_ctx_param.device_target)
+    set_target("Ascend")
+    parallel.compile(x, x)
+    set_target("CPU")
+
+    weight = (net.back if rank else net.front).weight
+    state = [weight, scaler.counter, reducer.scale_sense, *([net.norm.moving_mean] if rank else [])]
+    for step, cell in enumerate((parallel, piped, net)):
+        with start(cell, extra={"scaler": scaler}) as ckpt:
+            assert ckpt.resume() == step
+            assert not step or all((one.asnumpy() == step).all() for one in state)
+            entries = {name: source.entry for name, source in ckpt._parameters.stored.items()}
+            assert ("front.weight" in entries, "norm.moving_mean" in entries) == (not rank, bool(rank))
+            assert not any(name.startswith("accu_grads") for name in entries)
+            assert entries[weight.name].global_shape == entries[f"moments.{weight.name}"].global_shape == (16, 16)
+            schedule = ckpt._session.schedule
+            assert (schedule.name, schedule.ranks, schedule.place, schedule.micro) == ("1F1B", WORLD, rank, MICRO)
+            for one in state:
+                one.asnumpy()[...] = step + 1
+            ckpt.step()
+        for one in state:
+            one.asnumpy()[...] = 0
+    assert (net.front if rank else net.back).weight.has_init, "the other stage takes no memory"
+
+    # Earlier releases took this for a stand-alone job, and saved all stages without their layout.
+    stand_alone = mock.patch.object(_attach, "find_step", return_value=CompiledStep(ParallelConfig(), {}))
+    with stand_alone, start(piped, "earlier") as ckpt:
+        ckpt.resume()
+        weight.asnumpy()[...] = 7
+        ckpt.step()
+    weight.asnumpy()[...] = 0
+    with start(piped, "earlier") as ckpt:
+        assert ckpt.resume() == 1
+        assert (weight.asnumpy() == 7).all()
+
+
+def check_one_device() -> None:
+    """Train a step function for real, which the CPU can do if there is nothing to partition, and resume it."""
+    ms.set_context(mode=ms.GRAPH_MODE)
+
+    def train(job: str, steps: int, seed: int) -> list[bytes]:
+        os.environ["BAFTD_INCARNATION"] = os.urandom(16).hex()
+        ms.set_seed(seed)
+        with no_init_parameters():
+            net = Net().set_train()
+            optimizer = nn.Momentum(net.trainable_params(), 0.1, 0.9)
+
+        def forward(x: Any) -> Any:
+            return (net(x) ** 2).mean()
+
+        differentiate = ops.grad(forward, None, optimizer.parameters)
+
+        def train_step(x: Any) -> None:
+            optimizer(differentiate(x))
+
+        parallel = auto_parallel.AutoParallel(train_step)
+        with attach(parallel, optimizer, job=job) as ckpt:
+            for step in range(ckpt.resume(), steps):
+                parallel(ms.Tensor(np.random.RandomState(step).randn(4, 16).astype(np.float32)))
+                ckpt.step()
+        return [one.get_bytes() for one in net.get_parameters()]
+
+    assert train("stopped", 2, seed=1) != train("stopped", 4, seed=2) == train("reference", 4, seed=1)
+
+
+def main() -> None:
+    """Run the check named on the command line."""
+    run(globals())
+
+
+if __name__ == "__main__":
+    main()
