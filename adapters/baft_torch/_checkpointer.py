@@ -196,8 +196,8 @@ class Checkpointer(LoopCheckpointer):
         """Mark the end of a training step and start its snapshot if one is due.
 
         Args:
-            count: Number of steps to add. Pass more than 1 to follow a step counter that began above zero, for example
-                after loading another library's checkpoint.
+            count: Number of steps to add, the same on all ranks. Pass more than 1 after running several steps at once,
+                or to follow a step counter that began above zero, for example in another library's checkpoint.
 
         Raises:
             UsageError: Called before `resume()`, or `count` is not a positive integer.

@@ -125,8 +125,7 @@ class ExplicitSession(Session):
         self._handshake.close()
         self._await_checked_commit()
         self._step, self._reserved_at = step, self._clock()
-        with self._state.changed:
-            self._state.boundaries.add(step)
+        self._state.record_boundary(step)
         self._report_problems()
         self._skips.raise_pending()
         sources = [Source(entry, 0, None) for entry in entries]

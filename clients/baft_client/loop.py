@@ -464,7 +464,7 @@ class LoopCheckpointer(ABC):
         self._versions_at_fence = None
         hooks.forget()
         self._passing()
-        due = force or session.due(self._step)
+        due = force or session.due(self._step, ended=True)
         if not due and not session.needs_state(self._step):
             session.pass_by(self._step)
             return

@@ -380,13 +380,16 @@ class Session:
     def _is_active(self) -> bool:
         return self._phase == "training" and not self._state.pause_depth and not self.fenced
 
-    def due(self, step: int) -> bool:
+    def due(self, step: int, *, ended: bool = False) -> bool:
         """Return whether the snapshot schedule includes the boundary of `step`. See also `needs_state`.
 
-        A boundary is due if it reaches or passes a multiple of the interval. For a future step, this assumes that it
-        is the next boundary.
+        A boundary is due if it reaches or passes a multiple of the interval.
+
+        Args:
+            step: A past or future step. For a future one, boundaries are assumed to be as far apart as they have been.
+            ended: `step` has just ended, so it is the next boundary, however far it is from the last.
         """
-        return self._is_active and self._state.due(step)
+        return self._is_active and self._state.due(step, ended=ended)
 
     def requested(self, step: int) -> bool:
         """Return whether a signal or the daemon has asked for a snapshot of `step`, which has just ended."""
@@ -402,7 +405,7 @@ class Session:
         staged = self._is_active and self._snapshots.standby.enabled
         # Registration is retried on only some ranks, so a retry must not run collectives.
         registers = self.undeclared and self._on_demand.enabled
-        return self.requested(step) or staged or self.due(step) or registers
+        return self.requested(step) or staged or self.due(step, ended=True) or registers
 
     def record_collective(self) -> None:
         """Record that collecting the state ran a collective, so that no rank may collect it at a step of its own."""
@@ -495,7 +498,7 @@ class Session:
                 return Outcome(OutcomeKind.BEGAN, step)
             self._skips.withdraw_retryable_skip(step)
         self._skips.abort_retryable_step()
-        self._skips.raise_pending()
+        self._raise_pending_at(step)
 
         def begin(began: float) -> Outcome:
             if self.fenced:
@@ -584,11 +587,19 @@ class Session:
         if self._phase == "training":
             self._withdraw_standby()
             self._skips.abort_retryable_step()
-            self._skips.raise_pending()
+            self._raise_pending_at(step)
             if error:
                 self._snapshots.standby.report("error", error)
             why = "the snapshot schedule that includes this step arrived too late"
             self._advance(step, lambda began: self._skips.skip(step, "cadence", why), keep=standby)
+
+    def _raise_pending_at(self, step: int) -> None:
+        """Raise a deferred error. The boundary of `step` still counts, or only this rank would save the next one."""
+        try:
+            self._skips.raise_pending()
+        except BaftError:
+            self._state.record_boundary(step)
+            raise
 
     def _withdraw_standby(self) -> None:
         """End the time in which the last step can be promoted. This must precede reporting that step as skipped."""

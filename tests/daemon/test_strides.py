@@ -33,7 +33,7 @@ def attempt(dirs: Any, attempt_id: str) -> Iterator[list[Trainer]]:
 
 def launch(ranks: list[Trainer], stride: int, *, skipped_by: int | None = None) -> bool:
     """End a launch on all ranks, wait for its commit if it is due, and return whether it was."""
-    due = {trainer.session.due(trainer.step + stride) for trainer in ranks}
+    due = {trainer.session.due(trainer.step + stride, ended=True) for trainer in ranks}
     assert len(due) == 1
     for rank, trainer in enumerate(ranks):
         trainer.step += stride - 1

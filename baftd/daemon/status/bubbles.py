@@ -115,7 +115,7 @@ async def bubble_report(job: LocalJob, timings: AttemptTimings, message: Bubbles
     )
     setups = timings.setups
     profiles = {rank: timings.governor.profile(rank) for rank in setups}
-    reply.steps = min((profile.steps for profile in profiles.values()), default=0)
+    reply.steps = min((profile.steps for profile in profiles.values()), default=0) * timings.governor.stride
     schedules = {rank: setup.schedule for rank, setup in setups.items() if setup.schedule is not None}
     reply.schedule = ", ".join(dict.fromkeys(_format_schedule(schedule) for schedule in schedules.values()))
     measured = {rank: profile.gaps() for rank, profile in profiles.items()}

@@ -168,10 +168,13 @@ class SessionState(ConnectionHandler):
         stall = self.progress.stall
         return self._daemon_problems if stall is None else [Problem("no_commit", stall.message), *self._daemon_problems]
 
-    def due(self, step: int) -> bool:
-        """Return whether the schedule includes the latest or the next boundary, at `step`. True without a schedule."""
+    def due(self, step: int, *, ended: bool = False) -> bool:
+        """See `Session.due`. True without a schedule."""
         with self.changed:
-            return self._cadence is None or self._cadence.is_due(step, self.boundaries.before(step))
+            previous = self.boundaries.before(step)
+            if not ended:
+                previous = max(previous, step - self.boundaries.max_stride)
+            return self._cadence is None or self._cadence.is_due(step, previous)
 
     def interval_at(self, step: int) -> int:
         """Return the scheduled snapshot interval at `step`, in steps."""
@@ -195,6 +198,11 @@ class SessionState(ConnectionHandler):
             self._forced_step = step
             if self._retryable_step == step:
                 self._retryable_step = 0
+
+    def record_boundary(self, step: int) -> None:
+        """Record a boundary that `enter_step` does not see."""
+        with self.changed:
+            self.boundaries.add(step)
 
     def enter_step(self, step: int, *, force: bool = False) -> bool:
         """Record that the rank reached `step` and return whether to snapshot it.
