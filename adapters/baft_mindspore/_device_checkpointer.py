@@ -88,7 +88,7 @@ class DeviceCheckpointer(Checkpointer):
         unguarded = self._since_resume > 1 and not (force or self._fenced)
         self._unguarded_since = self._updates_at_boundary if unguarded else None
         session = self._session
-        if (session.due(self.steps) or session.requested(self.steps)) and self._snapshot_must_wait():
+        if (session.due(self.steps, ended=True) or session.requested(self.steps)) and self._snapshot_must_wait():
             wait_for_device()
         try:
             super()._boundary(force=force)
