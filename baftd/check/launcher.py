@@ -27,10 +27,13 @@ from baftd.launch.signals import signal_name
 from baftd.settings import SETTINGS, Settings, format_duration, load_settings
 from baftd.settings.isolation import CHECK_VARIABLE, ISOLATED_SETTINGS, write_isolation
 
-__all__ = ["INHERITED_SETTINGS", "Command", "Launcher", "Run", "open_launcher"]
+__all__ = ["INHERITED_SETTINGS", "OUTPUT_VARIABLE", "Command", "Launcher", "Run", "open_launcher"]
 
 INHERITED_SETTINGS = ("shm_dir", "memory_limit", "memory_reserve", "deduplicate", "rendezvous_timeout")
 """The user's settings that apply to the private daemon. Trainers read theirs as usual."""
+
+OUTPUT_VARIABLE = "BAFT_CHECK_OUTPUT"
+"""Names a directory for the script's own files. Only the restart finds files there: those of the killed run."""
 
 _DAEMON_SETTINGS = {
     "node": "check",
@@ -105,6 +108,8 @@ class Launcher:
         self._command = command
         self._daemon = daemon
         self._restarts = 0
+        self._output_directory = daemon.directory / "output"
+        self._output_directory.mkdir()
         job = command.auto_attach_job
         self._auto_attach = None if job is None else AutoAttach(job, daemon.directory / "auto-attach")
 
@@ -138,6 +143,7 @@ class Launcher:
     def _environment(self) -> Mapping[str, str]:
         environment = {name: value for name, value in os.environ.items() if name not in _SUPERVISOR_VARIABLES}
         environment.setdefault("PYTHONUNBUFFERED", "1")  # SIGKILL would discard buffered output
+        environment[OUTPUT_VARIABLE] = str(self._output_directory)
         # These also confine a client of an older release, which does not know about the check.
         for variable in (SETTINGS[name].variable for name in ISOLATED_SETTINGS):
             environment[variable] = self._daemon.environment[variable]

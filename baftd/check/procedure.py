@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from msgspec.structs import replace
 
 from baftd.check.compare import choose_kill_index
-from baftd.check.launcher import Launcher, Run
+from baftd.check.launcher import OUTPUT_VARIABLE, Launcher, Run
 from baftd.check.protocol import Plan
 from baftd.check.verdict import Verdict, format_names, format_warning, judge, needs_control_run
 from baftd.errors import BaftError
@@ -17,8 +17,8 @@ from baftd.errors import BaftError
 __all__ = ["Options", "run_check"]
 
 _OWN_FILES_HINT = (
-    "The script may have found files that it wrote in run 1, such as its own checkpoints. Remove them at the start of "
-    "the command, or check fewer steps so that it writes none."
+    "The script may have found files that it wrote in run 1, such as its own checkpoints. Let it write to the "
+    f"directory ${OUTPUT_VARIABLE}, which is empty in each run that starts from the beginning."
 )
 
 

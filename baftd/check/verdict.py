@@ -186,7 +186,13 @@ def _with_comparison(verdict: Verdict, comparison: Comparison) -> Verdict:
 def _not_resumed(killed: Trace, restarted: Trace) -> Cause | None:
     if not restarted.job:
         return None
-    if restarted.job != killed.job:
+    if restarted.job != killed.job and re.search(r"-train\d+$", restarted.job):
+        text = (
+            f"Auto-attach took the restart for another training, job {restarted.job}, instead of resuming "
+            f"{killed.job}. Make the same call in every run, without loading the script's own checkpoint or asking "
+            "for only the remaining epochs."
+        )
+    elif restarted.job != killed.job:
         text = f"The restart trained job {restarted.job}, not {killed.job}. Use the same job name in every run."
     elif restarted.resumed_step != killed.steps[-1]:
         text = (

@@ -69,6 +69,13 @@ def test_a_running_daemon_sees_nothing(daemon: Daemon) -> None:
     assert daemon.status().jobs == []
 
 
+@pytest.mark.slow
+def test_only_the_restart_finds_files_in_the_output_directory(env: dict[str, str], tmp_path: Path) -> None:
+    script = 'ls "$BAFT_CHECK_OUTPUT" | wc -l >> "$CHECK_TEST/found"; touch "$BAFT_CHECK_OUTPUT/own"; exec "$@"'
+    assert_exact(["sh", "-c", script, "sh", *JOB], env=env)
+    assert (tmp_path / "found").read_text().split() == ["0", "0", "1"]
+
+
 def test_a_mismatch_names_the_step_rank_tensor_and_cause(env: dict[str, str]) -> None:
     checked = run_check([*TWO_RANKS, *JOB, "forgets_position=1", "steps=6"], options=(), env=env | ATTEMPT_ID)
     assert checked.code == 4, checked.err

@@ -155,6 +155,7 @@ def test_unsaved_state_is_a_cause_and_prevents_exact() -> None:
     [
         (trace(ALL), "not_resumed"),
         (trace(ALL, job="j-2"), "not_resumed"),
+        (trace(ALL, job="j-train2"), "not_resumed"),
         (trace([4, 5], resumed=3), "step_count"),
         (trace([], resumed=3), "step_count"),
         (trace([7], resumed=3), "step_count"),

@@ -18,7 +18,7 @@ import pytest
 from scripts.harness.daemon import Daemon
 from tests.mindspore.device import test_device_session
 from tests.mindspore.launch.test_gate import test_a_slow_copy_beside_the_update
-from tests.mindspore.state.test_unsaved import test_check as test_unsaved_state
+from tests.mindspore.state.test_unsaved import test_unsaved_state
 from tests.mindspore.test_on_demand import test_a_failed_run_resumes_exactly
 from tests.mindspore.test_resume_equality import (
     test_data_parallel_ranks_come_and_go,
