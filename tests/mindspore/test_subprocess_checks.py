@@ -16,8 +16,10 @@ PROGRAMS = (
     "mindspore_checks", "mindspore_train_checks", "mindspore_data_checks", "mindspore_state_checks",
     "mindspore_callback_checks",
 )  # fmt: skip
+MATRIX = (pytest.mark.full, pytest.mark.timeout(300))
+"""The marks of a check that restarts dozens of times."""
 CHECKS = [
-    pytest.param(program, name, id=name, marks=[pytest.mark.full] if name.endswith("_matrix") else [])
+    pytest.param(program, name, id=name, marks=MATRIX if name.endswith("_matrix") else ())
     for program in PROGRAMS
     for name in re.findall(
         r"^def check_(\w+)", (ROOT / f"tests/support/programs/{program}.py").read_text(), re.MULTILINE
@@ -27,4 +29,5 @@ CHECKS = [
 
 @pytest.mark.parametrize(("program", "name"), CHECKS)
 def test_check(program: str, name: str, daemon: Daemon, launcher: Launcher, tmp_path: Path) -> None:
-    launcher.run(name, 1, 1, tmp_path, env=daemon.environ(), program=program).check()
+    timeout = 240 if name.endswith("_matrix") else 90
+    launcher.run(name, 1, 1, tmp_path, env=daemon.environ(), program=program, timeout=timeout).check()

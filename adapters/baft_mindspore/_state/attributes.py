@@ -42,7 +42,7 @@ class Packer:
     def pack(self, value: Any, depth: int = 0) -> Any:
         """Return a copy of `value` for the state tree. Raise Unsupported if it is too large or not data."""
         kind = type(value)
-        self._spend(1)
+        self._spend(1 + len(value) // _BYTES_PER_UNIT if kind in (str, bytes) else 1)
         if kind in _SCALARS:
             return value
         if id(value) in self._references:
@@ -52,7 +52,7 @@ class Packer:
         if (kind is np.ndarray or isinstance(value, np.generic)) and value.dtype.kind in "biufc":
             self._spend(_ARRAY_COST + value.nbytes // _BYTES_PER_UNIT)
             return value.copy()
-        if isinstance(value, Tensor) and not isinstance(value, Parameter) and not value.has_init:
+        if isinstance(value, Tensor) and not isinstance(value, Parameter) and _has_data(value):
             self._spend(_ARRAY_COST + value.nbytes // _BYTES_PER_UNIT)
             return to_tree(value)
         if kind is list:
@@ -101,6 +101,11 @@ class Packer:
         self._budget -= units
         if self._budget < 0:
             raise Unsupported("is too large to copy at every snapshot")
+
+
+def _has_data(tensor: Any) -> bool:
+    """Return False for a lazy tensor, or a placeholder such as those of `set_inputs`."""
+    return not tensor.has_init and all(size >= 0 for size in tensor.shape) and bool(tensor._data_ptr())
 
 
 def unpack(data: Any, references: Mapping[str, Any]) -> Any:

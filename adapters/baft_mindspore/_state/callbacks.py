@@ -17,7 +17,7 @@ from functools import cache
 from typing import Any, NamedTuple
 
 import numpy as np
-from mindspore import Parameter, Tensor, nn
+from mindspore import Parameter, Tensor
 from mindspore.train import Callback, History
 
 from baft_client.adapter._unsaved.search import SavedObjects, has_state_dict
@@ -153,7 +153,11 @@ class _Context:
 
     def pack(self, value: Any, budget: int) -> Any:
         # In sink mode MindSpore replaces train_network with a wrapper.
-        return Packer(self._names | {id(self._params.get("train_network")): "train_network"}, budget).pack(value)
+        names = self._names | {id(self._params.get("train_network")): "train_network"}
+        try:
+            return Packer(names, budget).pack(value)
+        except (RuntimeError, ReferenceError) as error:  # a released tensor, or a container that a thread is changing
+            raise Unsupported(f"cannot be read ({type(error).__name__})") from error
 
 
 class _Attribute(NamedTuple):
@@ -180,7 +184,7 @@ class _Tracker:
         self.problem = ""
         """Why the callback's own attributes are no longer saved."""
         self._has_state_dict = all(
-            callable(getattr(callback, name, None)) for name in ("state_dict", "load_state_dict")
+            callable(getattr(type(callback), name, None)) for name in ("state_dict", "load_state_dict")
         )
         self._changed: set[str] = set()
         self._context: _Context
@@ -210,7 +214,8 @@ class _Tracker:
 
     def read_changes(self) -> tuple[dict[str, Any], dict[str, Any]]:
         """Return the framework's changed counters and the other changed attributes, by path. May set `problem`."""
-        counters, changes = {}, {}
+        counters: dict[str, Any] = {}
+        changes: dict[str, Any] = {}
         for one in self._attributes():
             if (one.is_counter or not self.problem) and (one.path in self._changed or self._differs(one)):
                 self._changed.add(one.path)
@@ -282,8 +287,9 @@ class _Tracker:
 
     def _walk(self, owner: Any, prefix: str, seen: set[int], *, discover: bool) -> Iterator[_Attribute]:
         """Yield the attributes of `owner`. A helper object is entered only if the baseline has one of its class."""
-        counters = _framework_attributes(type(owner))
-        shared = {name: getattr(type(owner), name) for name in _class_containers(type(owner))}
+        kind: type = type(owner)
+        counters = _framework_attributes(kind)
+        shared = {name: getattr(kind, name) for name in _class_containers(kind)}
         for name, value in (shared | vars(owner)).items():
             path = prefix + name
             if name in counters:
@@ -310,12 +316,13 @@ def _upgrade(items: Mapping[str, Any]) -> dict[str, Any]:
 
 def _assign(owner: Any, name: str, value: Any) -> None:
     """Set an attribute. A container is refilled, because the script may hold it too."""
-    old = getattr(owner, name, None)
+    old: Any = getattr(owner, name, None)
     if type(old) is not type(value) or not isinstance(old, _CONTAINERS) or old is value:
         vars(owner)[name] = value
         return
     old.clear()
-    (old.update if isinstance(old, dict | set) else old.extend)(value)
+    refill: Callable[[Any], None] = old.update if isinstance(old, dict | set) else old.extend
+    refill(value)
 
 
 def _length(value: Any) -> int:
@@ -363,14 +370,14 @@ def _class_containers(kind: type) -> tuple[str, ...]:
 def _is_helper(value: Any, callback: Any) -> bool:
     """Return True for a wrapped callback, or a plain object from the script or from the callback's own package."""
     kind = type(value)
-    if is_own(kind) or _package(kind) == "baftd" or isinstance(value, type | nn.Cell) or not hasattr(value, "__dict__"):
+    if is_own(kind) or issubclass(kind, type) or not kind.__dictoffset__:
         return False
-    if isinstance(value, Callback):
+    if issubclass(kind, Callback):
         return True
+    if any(_package(base) in (*_FRAMEWORKS, "baftd", "threading", "enum") for base in kind.__mro__):
+        return False
     if any(hasattr(kind, name) for name in ("__getitem__", "__iter__", "__enter__")):  # a data source or a resource
         return False
     path = str(getattr(sys.modules.get(kind.__module__), "__file__", ""))
-    is_script = _package(kind) == "__main__" or _package(kind) == _package(type(callback))
     is_installed = _package(kind) in sys.stdlib_module_names or "site-packages" in path or "dist-packages" in path
-    bases = (_package(base) for base in kind.__mro__[1:-1])
-    return (is_script or not is_installed) and not any(base in (*_FRAMEWORKS, "threading", "enum") for base in bases)
+    return _package(kind) in ("__main__", _package(type(callback))) or not is_installed

@@ -318,9 +318,11 @@ def check_the_state_of_callbacks() -> None:
     values = [
         None, 1.5, 1 << 70, "text", Path("a/b"), (1, [2]), {3}, deque([1, 2], 2), Counter(a=1), OrderedDict(b=[1]),
         defaultdict(list, {(1, "c"): [2]}), np.float16(2), np.arange(3), [np.float32(1)] * 9000, [np.array(1.0)] * 9000,
-        [np.array(1), np.array(2.0)], {"loss": ms.Tensor([1.0], ms.float32)},
+        [np.array(1), np.array(2.0)], {"loss": ms.Tensor([1.0], ms.float32)}, ms.Tensor(2.0) * 2, ms.Tensor(1),
     ]  # fmt: skip
+    others = [ms.Tensor(shape=[None], dtype=ms.float32), nn.Dense(1, 1), np, Meter, print]
     old = Holder(option=1, table=list(range(100_000)), log=io.StringIO(), shared=[])
+    vars(old).update({f"other{index}": value for index, value in enumerate(others)})
     state = begin([old])
     assert state.state() == {"Holder#0": {}}
     vars(old).update({f"value{index}": value for index, value in enumerate(values)}, log=None)
