@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import ctypes
 import os
+import subprocess
+import sys
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -134,6 +136,22 @@ def check_stage() -> None:
         assert ckpt.resume() == 1
         assert (weight.asnumpy() == 7).all()
 
+    # PanGu-alpha's pipeline writes a file per rank, and no strategy.
+    files = Path(sys.argv[sys.argv.index("--out") + 1], "files")
+    (files / f"rank_{rank}").mkdir(parents=True)
+    own = [{"name": one.name, "data": one.parameter + 1} for one in ckpt._parameters.named if one.weight]
+    ms.save_checkpoint(own, str(files / f"rank_{rank}/pangu{rank}-5_2.ckpt"), append_dict={"step_num": 10})
+    for barrier in ("written", "converted"):
+        with start(piped, barrier) as ckpt:
+            ckpt.resume()
+        if barrier == "written" and not rank:
+            subprocess.run(
+                [sys.executable, "-m", "baftd.cli.main", "import", files, "--job", "files"], check=True, timeout=60
+            )
+    with start(piped, "files") as ckpt:
+        assert ckpt.resume() == 10
+        assert (weight.asnumpy() == 8).all()
+
 
 def check_one_device() -> None:
     """Train a step function for real, which the CPU can do if there is nothing to partition, and resume it."""
@@ -166,7 +184,8 @@ def check_one_device() -> None:
 
 def main() -> None:
     """Run the check named on the command line."""
-    run(globals())
+    with mock.patch.object(ms, "set_device"):  # in MindSpore 2.7, it overrides the target that is set later
+        run(globals())
 
 
 if __name__ == "__main__":
