@@ -124,7 +124,9 @@ class OptimizerUpdates:
         with self._lock:
             for witness in self._witnesses:
                 witness.reset(read)
-            self._total, self._announced = updates, [0] * len(self._groups)
+            # The script may have loaded a checkpoint of its own.
+            self._total = max(updates, sum(witness.estimate_total(read) for witness in self._witnesses))
+            self._announced = [0] * len(self._groups)
 
     def _advance(self, read: Reader, announced: Sequence[int]) -> None:
         """Add the updates that `read` shows to the total. `announced` are those announced before these values."""

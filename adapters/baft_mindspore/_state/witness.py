@@ -68,6 +68,14 @@ class UpdateWitness:
         """Return True if no change means no update. Samples alone can miss a sparse update."""
         return self._has_counter or (self._builtin and bool(self._scalars))
 
+    def estimate_total(self, read: Reader) -> int:
+        """Return how many updates the optimizer's state has behind it, judging by the scalars' values alone."""
+        values = ((read(one).dtype.kind in "iu", _scalar(read(one))) for one in self._scalars)
+        # A float of 1 is more likely a beta power or a scale.
+        return max(
+            (int(value) for is_integer, value in values if (0 if is_integer else 1) < value < MAX_INCREMENT), default=0
+        )
+
     def count(self, read: Reader) -> int:
         """Return the number of updates since the last `advance` or `reset`."""
         evidence = self._compare(read)

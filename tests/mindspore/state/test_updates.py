@@ -107,6 +107,13 @@ def test_a_counter_shows_every_update_of_a_launch_and_a_rollback() -> None:
     assert (updates.updates, updates.setback) == (108, (6, 2))
 
 
+def test_counting_continues_from_a_state_that_the_script_loaded() -> None:
+    updates = track(Optimizer(writing(None), 1, 0.5, 40))
+    assert updates.updates == 40
+    updates.resumed(0)
+    assert updates.updates == 40
+
+
 def test_an_update_that_leaves_no_trace_makes_the_count_unreliable() -> None:
     optimizer = Optimizer(lambda optimizer, calls: None, 0)
     updates = track(optimizer)
