@@ -144,6 +144,8 @@ class BaftCallback(Callback):  # type: ignore[misc]
                 )
             self._undo_startup_changes()
             self._restore_callbacks(run_context)
+            if self._undo_begin_hooks is not None and self.ckpt is not None:
+                self._revert_callbacks = self.ckpt.callbacks.remember()
             return
         first_call = self.ckpt is None
         self.begin_run(params)
@@ -312,8 +314,6 @@ class BaftCallback(Callback):  # type: ignore[misc]
         others = [one for one in run_context.original_args().list_callback if not isinstance(one, BaftCallback)]
         saved = [self, *self._extra.values()]
         self.ckpt.callbacks.begin(run_context, others, saved=saved, ignored=self._process_counters)
-        if self._undo_begin_hooks is not None:
-            self._revert_callbacks = self.ckpt.callbacks.remember()
 
     def nothing_left(self) -> None:
         """Handle a `train()` call whose epochs were all trained by earlier runs."""
