@@ -19,12 +19,12 @@ from baft_mindspore._device.transport import open_device
 from baft_mindspore._device_checkpointer import DeviceCheckpointer
 from baft_mindspore._launch.gate import LaunchAwareStream, LaunchGate
 from baft_mindspore._launch.native import install_if_enabled
-from baft_mindspore._layout.compiled import find_step, select_local
 from baft_mindspore._layout.group import identify
 from baft_mindspore._layout.layout import RankLayout, rank_layout
 from baft_mindspore._layout.parallel import GRAPH_PARALLEL
 from baft_mindspore._layout.schedule import profiled_idle_fraction, schedule_of
 from baft_mindspore._rollback import refuse_in_process_recovery
+from baft_mindspore._state.compiled import find_step, select_local
 from baft_mindspore._state.generators import wrap_generator
 from baft_mindspore._state.optimizers import check_optimizer
 from baft_mindspore._state.parameters import NamedParameter, Parameters, find_parameters, parameters_in

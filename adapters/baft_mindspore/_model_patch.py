@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any
 
 import mindspore as ms
 
-from baft_mindspore._layout.compiled import build_model
 from baft_mindspore._layout.parallel import GRAPH_PARALLEL, parallel_of
+from baft_mindspore._state.compiled import build_model
 from baft_mindspore._util.framework import disable_dataset_warmup, has_device_queue
 from baftd.errors import UsageError
 

@@ -14,8 +14,8 @@ from mindspore import amp, nn  # noqa: E402
 from mindspore.parallel import _utils as parallel_utils  # noqa: E402
 from mindspore.parallel.auto_parallel import AutoParallel  # noqa: E402
 
-from baft_mindspore._layout.compiled import build_model, find_step  # noqa: E402
 from baft_mindspore._state.captured import find_captured  # noqa: E402
+from baft_mindspore._state.compiled import build_model, find_step  # noqa: E402
 from scripts.harness.daemon import Daemon  # noqa: E402
 from tests.support.rank_launch import Launcher  # noqa: E402
 

@@ -26,8 +26,8 @@ from mindspore.parallel import _auto_parallel_context, auto_parallel
 from mindspore.parallel.nn import Pipeline
 
 from baft_mindspore import _attach, attach
-from baft_mindspore._layout.compiled import CompiledStep
 from baft_mindspore._layout.parallel import ParallelConfig
+from baft_mindspore._state.compiled import CompiledStep
 from baft_mindspore._util.framework import graph_api
 from baftd.errors import UsageError
 from tests.support.programs.mindspore_checks import run
