@@ -162,7 +162,7 @@ def _saved_step(monitor: Any) -> int:
     """Return the step number in the checkpoint that `monitor` has just written."""
     if monitor.use_legacy_format:
         return int(ms.load_checkpoint(monitor.latest_ckpt_file_name)["step_num"])
-    return int(Path(monitor.directory, "latest_checkpointed_iteration.txt").read_text())
+    return int(Path("output/checkpoint/latest_checkpointed_iteration.txt").read_text())
 
 
 def write_dataset(path: Path) -> None:
