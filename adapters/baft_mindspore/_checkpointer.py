@@ -350,7 +350,7 @@ class Checkpointer(LoopCheckpointer):
             count: Number of steps completed. It is greater than 1 if one launch runs several steps (data sinking).
 
         Raises:
-            UsageError: `resume()` was not called, or `count` is not a positive integer.
+            UsageError: `resume()` was not called, or `count` is negative or not an integer.
             BaftError: A snapshot failed and the job is `strict`.
         """
         check_step_count(count)

@@ -46,9 +46,9 @@ def check_step_number(previous: int, now: int) -> None:
 
 
 def check_step_count(count: object) -> None:
-    """Raise UsageError unless `count`, the argument of `step()`, advances the job."""
-    if not isinstance(count, Integral) or int(count) < 1:
+    """Raise UsageError if `count`, the argument of `step()`, is not a number of steps."""
+    if not isinstance(count, Integral) or int(count) < 0:
         raise UsageError(
-            f"invalid step(count=): expected a positive integer, got {count!r}.",
+            f"invalid step(count=): expected a non-negative integer, got {count!r}.",
             hint="A job's steps cannot go back inside the process. To roll back, restart the job.",
         )

@@ -139,9 +139,10 @@ def custom_loop_cannot_go_back_silently() -> None:
                 write(optimizer, initial)
             optimizer(tuple(one * 1.0 for one in net.trainable_params()))
             ckpt.step()
-        for count in (0, -2, 1.5):
-            with pytest.raises(UsageError, match="expected a positive integer"):
+        for count in (-2, 1.5):
+            with pytest.raises(UsageError, match="expected a non-negative integer"):
                 ckpt.step(count)
+        ckpt.step(0)  # as release 0.2.0 allows
         assert ckpt.steps == 5
     assert "counter went back from 3 to 1" in log.text
 
