@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 import mindspore as ms
 
@@ -12,16 +12,24 @@ from baft_mindspore._state.compiled import build_model
 from baft_mindspore._util.framework import disable_dataset_warmup, has_device_queue
 from baftd.errors import UsageError
 
-if TYPE_CHECKING:
-    from baft_mindspore._callback import BaftCallback
-
 __all__ = ["PATCHED_METHODS", "launches_whole_sinks", "patch_model", "start_inside_sink", "suggest_sink_size"]
 
 PATCHED_METHODS = ("_train_process", "_train_dataset_sink_process")
 _MAX_SUGGESTED_SINK = 16
 
 
-def patch_model(model: Any, callback: BaftCallback) -> None:
+class _Resumer(Protocol):
+    """The part of `BaftCallback` that a patched training loop calls."""
+
+    @property
+    def ckpt(self) -> object: ...
+    def begin_run(self, params: Any) -> None: ...
+    def say_sinks(self, steps: int, *, epochs: int, batches: int) -> None: ...
+    def place(self, epochs: int, params: Any, dataset: Any, initial_epoch: int, steps: int, *, sinks: bool) -> int: ...
+    def nothing_left(self) -> None: ...
+
+
+def patch_model(model: Any, callback: _Resumer) -> None:
     """Make `model` resume before it creates the data iterator, whose position cannot be set later."""
     for name in PATCHED_METHODS:
         process = getattr(model, name, None)
@@ -64,7 +72,7 @@ def start_inside_sink(dataset: Any, params: Any, skipped: int) -> Callable[[], N
     return shorten_sink
 
 
-def _wrap(model: Any, process: Callable[..., None], callback: BaftCallback, *, sinks: bool) -> Callable[..., None]:
+def _wrap(model: Any, process: Callable[..., None], callback: _Resumer, *, sinks: bool) -> Callable[..., None]:
     def resuming_process(
         epoch: int, train_dataset: Any, list_callback: Any = None, cb_params: Any = None, *rest: Any
     ) -> None:
