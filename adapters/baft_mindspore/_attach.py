@@ -110,7 +110,10 @@ def attach(
     """
     refuse_in_process_recovery()
     if not isinstance(network, nn.Cell):
-        raise UsageError(f"invalid network: expected a mindspore.nn.Cell, got {type(network).__name__}.")
+        raise UsageError(
+            f"invalid network: expected a mindspore.nn.Cell, got {type(network).__name__}.",
+            hint="Pass further networks by name: attach(generator, optimizers, extra={'critic': critic}, ...).",
+        )
     optimizers = list(optimizer) if isinstance(optimizer, (list, tuple)) else [optimizer]
     for one in optimizers:
         check_optimizer(one)

@@ -27,7 +27,7 @@ from baft_client.source import Outcome, Resumed, Source
 from baft_mindspore._launch.blocking import BlockingReporter
 from baft_mindspore._launch.gate import LaunchGate, in_launch_callback
 from baft_mindspore._rollback import check_step_count
-from baft_mindspore._state import seeds
+from baft_mindspore._state import seeds, sharing
 from baft_mindspore._state.callbacks import CallbackState
 from baft_mindspore._state.data import DataPosition
 from baft_mindspore._state.hyperparameters import Hyperparameters, parse_keep
@@ -103,6 +103,7 @@ class Checkpointer(LoopCheckpointer):
         self._hooks: OptimizerUpdates = self._track_updates(optimizers, local, hooks=hooks)
         super().__init__(session, self._hooks, framework="mindspore")
         session.clock_windows.update_skipped = self._is_update_skipped
+        session.run_specific.append("rng.op_seeds*")  # a restart compiles again, which draws them
         self._registry = parameters
         self._optimizers = optimizers
         self._hyperparameters = Hyperparameters((), ())
@@ -470,6 +471,7 @@ class Checkpointer(LoopCheckpointer):
             "data": self.data.state_dict(),
             "cells": self._registry.state_dict(),
             "optional": self._optional,
+            "shared": self._parameters.shared,
             "hyperparameters": self._hyperparameters.initial,
             "callbacks": self.callbacks.state(),
             "first_call": self.data.first_call,
@@ -491,10 +493,18 @@ class Checkpointer(LoopCheckpointer):
         if resumed.step < self._initial_step:
             self._load_data_order(resumed)
             return
-        with self._parameters.writer() as put:
-            self._load_state(resumed, put)
+        # Older releases and imports do not record the groups. Then the script's apply, as far as their values agree.
+        groups = self._parameters.shared
+        sharing.separate(self._parameters.select(groups))
+        try:
+            self._registry.refresh()
+            with self._parameters.writer() as put:
+                groups = self._load_state(resumed, put).get("shared", groups)
+        finally:
+            sharing.share(self._parameters.select(groups))
 
-    def _load_state(self, resumed: Resumed, put: Put) -> None:
+    def _load_state(self, resumed: Resumed, put: Put) -> Mapping[str, Any]:
+        """Load the tensors and the auxiliary state, and return the latter."""
         shards, image = resumed.shards, resumed.image
         if shards is not None and shards.world == self.world:
             own_shard = shards.image(self.rank)
@@ -506,13 +516,15 @@ class Checkpointer(LoopCheckpointer):
             aux_state = _check_format(image.small)
             sources, ignored = self._select_own(aux_state, image.entries)
             saved = {name: entry for name, entry in image.entries.items() if name not in ignored}
-            check_entries_match({name: source.entry for name, source in sources.items()}, saved, image.step)
+            entries = {name: source.entry for name, source in sources.items()}
+            self._hyperparameters.check_tables(entries, saved)
+            check_entries_match(entries, saved, image.step)
             load_own_shard(image, sources, put, allow_unexpected=True)
             self._report_unloaded(aux_state, sources, ignored)
             self._load_aux_state(aux_state, resumed.step)
-            return
+            return aux_state
         assert shards is not None
-        self._load_resharded(shards, put)
+        return self._load_resharded(shards, put)
 
     def _load_data_order(self, resumed: Resumed) -> None:
         """Load only the data position and the seeds, from a checkpoint that is older than the attached state."""
@@ -525,8 +537,8 @@ class Checkpointer(LoopCheckpointer):
         if "rng" in aux_state:
             seeds.restore(aux_state["rng"])
 
-    def _load_resharded(self, shards: SavedShards, put: Put) -> None:
-        """Load from the shards of all saved ranks, resharding them for this rank."""
+    def _load_resharded(self, shards: SavedShards, put: Put) -> Mapping[str, Any]:
+        """Load from the shards of all saved ranks, resharding them for this rank. Return the auxiliary state."""
         aux_states = read_aux_states(shards)
         first = _check_format(aux_states[0])
         interchangeable = set(str(first.get("alike", "")).split("\n"))
@@ -550,7 +562,7 @@ class Checkpointer(LoopCheckpointer):
                 aux_state[name] = value
         if shards.world != self.world:
             aux_state.pop("epoch_and_batch", None)  # an epoch had a different number of batches
-        bookkeeping = ("strategy", "alike", "optional", "hyperparameters", "first_call")
+        bookkeeping = ("strategy", "alike", "optional", "shared", "hyperparameters", "first_call")
         self._not_carried = tuple(name for name in dropped if name not in bookkeeping)
         if self._not_carried:
             self._log.warning(
@@ -559,6 +571,7 @@ class Checkpointer(LoopCheckpointer):
 "between the ranks that saved it",
             )  # fmt: skip
         self._load_aux_state(aux_state, shards.step, partly=True)
+        return aux_state
 
     def _select(
         self, aux_state: Mapping[str, Any], saved: Mapping[str, TensorEntry]

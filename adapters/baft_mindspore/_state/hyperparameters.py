@@ -8,13 +8,15 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from math import prod
 from typing import Any
 
 from mindspore import Parameter, nn, ops
 
 from baft_mindspore._state.optimizers import unwrap
 from baft_mindspore._state.parameters import NamedParameter
-from baftd.errors import UsageError
+from baftd.checkpoint.serialization.shard import TensorEntry
+from baftd.errors import ModelMismatch, UsageError
 
 __all__ = ["Hyperparameters", "format_options", "parse_keep"]
 
@@ -67,6 +69,17 @@ class Hyperparameters:
         }
         self.initial |= {name: old for name, old in edited.items() if name not in self._kept}
         return self._kept - self._factors.keys()
+
+    def check_tables(self, local: Mapping[str, TensorEntry], saved: Mapping[str, TensorEntry]) -> None:
+        """Raise ModelMismatch if a table of rates that is to be loaded has another length."""
+        for name in sorted(self._parameters.keys() & local.keys() & saved.keys()):
+            if (here := prod(local[name].shape)) != (there := prod(saved[name].shape)):
+                raise ModelMismatch(
+                    f"{name} has {here} values in the script, but {there} in the checkpoint.",
+                    hint="If the script shortens the table for a resume of its own, remove that resume: baftd "
+                    f"continues in the full table. To change the schedule, pass keep=({self._options[name]!r},) to "
+                    "resume() or BaftCallback.",
+                )
 
     def reconcile(self) -> Iterator[tuple[str, str]]:
         """Finish applying `keep` after the load. Yield a log event and a message for each edited value."""

@@ -20,6 +20,7 @@ from mindspore import Parameter, amp, nn
 from baft_client.adapter.loading import Put, in_host_memory
 from baft_client.source import Source
 from baft_mindspore._state.optimizers import unwrap
+from baft_mindspore._state.sharing import find_shared
 from baft_mindspore._state.witness import SMALL_PARAMETER_BYTES
 from baft_mindspore._util.framework import OPTIMIZERS, data_address
 from baftd.checkpoint.serialization.shard import TensorEntry, TensorKind, check_entries
@@ -183,6 +184,8 @@ class Parameters:
         self._stable = [index for index, source in enumerate(self.sources) if source.entry.kind == "stable"]
         self.addresses: list[int] = []
         """The addresses of all parameters at the last `refresh`."""
+        self.shared: list[list[str]] = []
+        """The names of the parameters that shared memory at the last `refresh`, in groups."""
         self.stale = False
         """A parameter changed its shape or type, or lost its memory: the sources must be created again."""
 
@@ -204,6 +207,11 @@ class Parameters:
         weights = {one.name for one in self.named if one.weight and (one.updated or not is_never_saved(one.name))}
         return {name: source for name, source in self.stored.items() if name in saved or source.entry.name in weights}
 
+    def select(self, groups: Iterable[Iterable[str]]) -> list[list[Any]]:
+        """Return the parameters for each group of names, without those that this rank lacks."""
+        by_name = {one.name: one.parameter for one in self.named}
+        return [[by_name[name] for name in names if name in by_name] for names in groups]
+
     def read_addresses(self) -> list[int]:
         """Return the current addresses of all parameters."""
         return [data_address(parameter) for parameter in self._parameters]
@@ -220,7 +228,7 @@ class Parameters:
                         return self.sources
                     source.address, source.identity = new, (new,)
                     self._locate(source, parameter)
-            self.addresses = addresses
+            self.addresses, self.shared = addresses, find_shared(self.sources, addresses)
         return self.sources
 
     def _locate(self, source: Source, parameter: Any) -> None:

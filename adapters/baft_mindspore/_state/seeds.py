@@ -1,6 +1,7 @@
 """Capture and restore the seeds and RNG state of a MindSpore program as plain data.
 
-The order of a shuffled dataset follows from the dataset seed and the position. CPU random operations keep their state
+The order of a shuffled dataset follows from the dataset seed and the position. An eager call such as
+`ops.standard_normal` takes the next seed of a sequence, which is saved. Other CPU random operations keep their state
 inside the kernels, where it cannot be read, so they draw different numbers after a restart.
 """
 
@@ -12,6 +13,7 @@ from typing import Any
 import mindspore as ms
 import numpy as np
 from mindspore import dataset
+from mindspore.common.seed import _KERNEL_SEED
 from mindspore.dataset.engine.datasets import MapDataset
 
 from baft_client.adapter import rng
@@ -25,10 +27,11 @@ DEFAULT_SEED = 5489
 
 
 def capture() -> dict[str, Any]:
-    """Return the Python and NumPy RNG state, MindSpore's seed and default generator, and the dataset seed."""
+    """Return the Python and NumPy RNG state, MindSpore's seeds and default generator, and the dataset seed."""
     state = rng.capture()
     state["seed"] = ms.get_seed()
     state["generator"] = np.asarray(ms.get_rng_state().asnumpy()).tobytes()
+    state["op_seeds"] = [[*key, seed] for key, seed in _KERNEL_SEED.items()]
     state["data_seed"] = int(dataset.config.get_seed())
     return state
 
@@ -38,6 +41,7 @@ def restore(state: Mapping[str, Any]) -> None:
     try:
         if state["seed"] is not None:
             ms.set_seed(int(state["seed"]))
+        _KERNEL_SEED.update({(name, op_seed): seed for name, op_seed, seed in state.get("op_seeds", ())})
         ms.set_rng_state(ms.Tensor(np.frombuffer(state["generator"], np.uint8).copy()))
         dataset.config.set_seed(int(state["data_seed"]))
         rng.restore(state)  # last, because both set_seed() calls reseed the Python and NumPy RNGs

@@ -305,6 +305,57 @@ def check_lazy_parameters_train_and_resume_as_without_baftd() -> None:
         assert "nothing_left" in log.text
 
 
+def check_shared_memory_is_restored() -> None:
+    """`load_param_into_net` and `set_data` share memory between parameters, until one of them is set again."""
+
+    def train(job: str, steps: int, shared_at_start: bool, changes: dict[int, str]) -> list[bytes]:
+        net, teacher = network(), network()
+        if shared_at_start:
+            ms.load_param_into_net(teacher, net.parameters_dict())
+        optimizer = nn.SGD(net.trainable_params(), 0.1)
+        with resumed(net, optimizer, job, {"teacher": teacher}) as ckpt:
+            for step in range(ckpt.steps, steps):
+                optimizer(tuple(ops.ones_like(one) for one in net.trainable_params()))
+                if step in changes:
+                    teacher.weight.set_data(net.weight if changes[step] == "share" else net.weight * 1.0)
+                ckpt.step()
+        return [one.get_bytes() for one in (*net.get_parameters(), *teacher.get_parameters())]
+
+    cases = [(True, {}), (True, {0: "copy"}), (True, {1: "copy"}), (False, {1: "share"})]
+    for mode in (ms.PYNATIVE_MODE, ms.GRAPH_MODE):
+        ms.set_context(mode=mode)
+        for number, case in enumerate(cases):
+            train(f"cut{mode}{number}", 2, *case)
+            assert train(f"cut{mode}{number}", 4, *case) == train(f"whole{mode}{number}", 4, *case), (mode, case)
+
+
+def check_eager_random_operators_continue() -> None:
+    """Each call of `ops.standard_normal` takes the next seed of a sequence."""
+
+    def draw(job: str, steps: int) -> list[bytes]:
+        ms.set_seed(1)
+        net, drawn = network(), []
+        with resumed(net, nn.SGD(net.trainable_params()), job) as ckpt:
+            for _ in range(ckpt.steps, steps):
+                drawn.append(ops.standard_normal((4,)).get_bytes())
+                ckpt.step()
+        return drawn
+
+    expected = draw("whole", 4)
+    assert len(set(expected)) == 4
+    assert draw("cut", 2) + draw("cut", 4) == expected
+
+
+def check_a_shortened_table_of_rates_is_explained() -> None:
+    """Scripts with their own resume often cut off the rates that they have used."""
+    net = network()
+    with resumed(net, nn.SGD(net.trainable_params(), [0.1] * 6)) as ckpt:
+        ckpt.step()
+    net = network()
+    with pytest.raises(ModelMismatch, match=r"4 values in the script, but 6 .*remove that resume"):
+        resumed(net, nn.SGD(net.trainable_params(), [0.1] * 4)).__enter__()
+
+
 def main() -> None:
     """Run the check named on the command line."""
     run(globals())
