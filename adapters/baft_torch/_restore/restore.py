@@ -132,6 +132,7 @@ def load(image: ShardSource, state: TrainingState, aux_state: Mapping[str, Any])
             "from step 0, use a different job name.",
         )
     saved = _SavedTensors.from_shard(image)
+    _untie_as_saved(saved, state)
     trees = aux_state.get("optimizers", [])
     live = model_items(state)
     done: set[int] = set()
@@ -151,6 +152,21 @@ def load(image: ShardSource, state: TrainingState, aux_state: Mapping[str, Any])
     for tree in state.optimizers:
         tree.walk()
     state.rebuild()
+
+
+def _untie_as_saved(saved: _SavedTensors, state: TrainingState) -> None:
+    """Separate tensors that share memory now but were saved apart, such as a teacher that starts as its student."""
+    changed = False
+    for item in state.items:
+        groups: dict[str, list[str]] = {}
+        for name in (item.entry.name, *item.entry.aliases):
+            if name in saved.tensors:
+                groups.setdefault(saved.tensors[name].first.name, []).append(name)
+        for names in list(groups.values())[1:]:
+            state.models.untie(names, item.live)
+            changed = True
+    if changed:
+        state.rebuild()
 
 
 def find_mismatches(image: ShardSource, state: TrainingState, aux_state: Mapping[str, Any]) -> list[str]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from operator import getitem, is_
 from typing import Any, TypeAlias
@@ -226,6 +226,20 @@ class ModelTree:
             tensor = holder.get(key)
             if tensor is not None:
                 yield NamedTensor(name, tensor, origin)
+
+    def untie(self, names: Collection[str], other: torch.Tensor) -> None:
+        """Give the named tensors, which share the memory of `other`, one copy of it. A tied `Parameter` stays tied."""
+        if is_dtensor(other):
+            return
+        copy = other.detach().clone()
+        for name in self._parameters.keys() & names:
+            if (parameter := self._parameters[name].tensor) is not other:
+                parameter.data = copy
+        for name, holder, key, _ in self._buffers:
+            if name in names and holder[key] is other:
+                holder[key] = copy
+            elif name in names:
+                holder[key].data = copy
 
     def extra_states(self) -> dict[str, Any]:
         """Return the result of `get_extra_state()` by module name, for the modules that define it."""

@@ -249,3 +249,21 @@ def test_a_parameter_in_another_memory_order_gets_the_same_elements() -> None:
     load(image, state_of(again, torch.optim.SGD(again.parameters(), lr=0.1)), image.small)
     assert torch.equal(again.weight, model.weight)
     assert again.weight.is_contiguous()
+
+
+def test_tensors_that_start_tied_and_were_saved_apart_are_separated() -> None:
+    def build() -> nn.ModuleDict:
+        model = nn.ModuleDict({name: nn.Linear(4, 4, bias=False) for name in ("student", "teacher", "twin")})
+        model.teacher.weight.data = model.twin.weight.data = model.student.weight.data
+        zeros = torch.zeros(4)
+        for name in ("mean", "variance"):
+            model.register_buffer(name, zeros)
+        return model
+
+    first = build()
+    first.teacher.weight.data = first.teacher.weight.data + 1
+    first.variance = first.variance + 2
+    image, again = snapshot(state_of(first, [])), build()
+    load(image, state_of(again, []), image.small)
+    assert describe(again.state_dict()) == describe(first.state_dict())
+    assert again.twin.weight.data_ptr() == again.student.weight.data_ptr()
