@@ -89,7 +89,7 @@ class TrainCalls:
         data = self._data
         if not self._count:
             data.resolve_import(steps)
-            self._check_request(epochs, initial_epoch, steps)
+            self._check_request(epochs, initial_epoch, start, steps)
             start = data.pin_origin("init_step", start)
             initial_epoch = data.pin_origin("initial_epoch", initial_epoch)
         elif data.trained < self._end:
@@ -111,7 +111,7 @@ class TrainCalls:
             data.trained, done = data.trained - repeated, done - repeated
         return Position(start, initial_epoch, offset, length, done)
 
-    def _check_request(self, epochs: int, initial_epoch: int, steps: int) -> None:
+    def _check_request(self, epochs: int, initial_epoch: int, start: int, steps: int) -> None:
         """Raise UsageError if `epochs` may count from a file that the script loaded instead of from the job's start."""
         data, script = self._data, self._script
         first = data.first_call
@@ -137,3 +137,10 @@ class TrainCalls:
                 f"To continue from the script's file, use a new job name. If {epochs} is the total, pass "
                 "keep='epochs' to BaftCallback, or set BAFT_AUTO_ATTACH_BY_ORDER=1 with --auto-attach.",
             )
+        if first and script.updates > first["updates"] and start == data.origin.get("init_step", start):
+            note = (
+                "the script loaded a checkpoint of its own, which baftd's replaces. Callbacks count epochs and steps "
+                "from the start of the job, so an offset that the script adds to them, as in file names, is too "
+                "large. Remove the script's own resume"
+            )
+            self._log.warning("own_resume", note=note)

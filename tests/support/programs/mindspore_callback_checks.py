@@ -261,7 +261,9 @@ def check_a_script_that_asks_for_the_remaining_epochs_is_refused() -> None:
     for script, epochs in ((reloaded(), 2), (reloaded(), 5), (reloaded(optimizer=False), 3)):
         with pytest.raises(UsageError, match=f"asks for {epochs} epochs instead of 4"):
             script.train(Mode(epochs))
-    assert not reloaded().train(Mode(4), launches=0)
+    with Logged() as log:
+        assert not reloaded().train(Mode(4), launches=0)
+    assert "own_resume" in log.text
     assert not reloaded().train(Mode(5, initial_epoch=2), launches=0)
     assert not Script("job", seed=2).train(Mode(5), launches=0)
     assert not Script("job", seed=2, keep="epochs").train(Mode(3), launches=0)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import weakref
 from abc import ABC, abstractmethod
@@ -13,6 +14,7 @@ from typing import Any, ClassVar
 from baft_client.adapter import rng
 from baft_client.adapter._unsaved.fingerprint import Fingerprint, Fingerprinter, changed_values, is_mirrored
 from baft_client.adapter._unsaved.graph import CallStack, Edge, Node, ObjectGraph, class_attribute
+from baftd.bootstrap._baftd_hooks import JOB_VARIABLE
 from baftd.errors import UsageError
 from baftd.telemetry import Logger
 
@@ -269,4 +271,7 @@ def _describe(candidate: Candidate) -> tuple[str, str]:
         subject, path = f"the {kind} in the attribute `{node.key}` of {type(node.parent.value).__name__}", node.key
     last = re.search(r"([^\W\d]\w*)(?:'])?$", path)
     key = last[1].strip("_") if last else kind.lower()
-    return f"{subject} {candidate.problem}", candidate.remedy.format(key=key, name=name or "...")
+    remedy = candidate.remedy.format(key=key, name=name or "...")
+    if JOB_VARIABLE in os.environ and candidate.remedy.startswith(ADD_TO_EXTRA):
+        remedy += ". With --auto-attach, save it in a callback that has state_dict() and load_state_dict() instead"
+    return f"{subject} {candidate.problem}", remedy
