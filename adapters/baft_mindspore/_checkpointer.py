@@ -349,6 +349,7 @@ class Checkpointer(LoopCheckpointer):
 
         Args:
             count: Number of steps completed. It is greater than 1 if one launch runs several steps (data sinking).
+                With 0, the current step continues.
 
         Raises:
             UsageError: `resume()` was not called, or `count` is negative or not an integer.
@@ -356,7 +357,8 @@ class Checkpointer(LoopCheckpointer):
         """
         check_step_count(count)
         self._count = int(count)
-        super().step()
+        if count or self._step is None:
+            super().step()
 
     def _wait_for_step(self) -> None:
         """Wait until the step's operations have finished, since the boundary reads their results."""
