@@ -29,7 +29,7 @@ from baft_mindspore._state.generators import wrap_generator
 from baft_mindspore._state.optimizers import check_optimizer
 from baft_mindspore._state.parameters import NamedParameter, Parameters, find_parameters, parameters_in
 from baft_mindspore._state.registry import StateRegistry
-from baft_mindspore._util.framework import SCHEDULERS, check_target
+from baft_mindspore._util.framework import SCHEDULERS
 from baft_mindspore._util.values import from_tree, to_tree
 from baftd.checkpoint.serialization.state_tree import validate
 from baftd.errors import UsageError
@@ -122,9 +122,7 @@ def attach(
     by_value = {name: wrap_generator(value) for name, value in given.items() if name not in others}
     extras = ExtraState(by_value, to_tree=to_tree, from_tree=from_tree)
     graph = ms.get_context("mode") == ms.GRAPH_MODE
-    target = str(ms.get_context("device_target"))
-    check_target(target)
-    device = open_device(target, graph=graph, index=int(ms.get_context("device_id")))
+    device = open_device(str(ms.get_context("device_target")), graph=graph, index=int(ms.get_context("device_id")))
     launch_callback = install_if_enabled(settings)
     if device is not None and launch_callback is not None:
         device = device._replace(compute=LaunchAwareStream(device.compute))

@@ -8,8 +8,8 @@ from baftd.errors import UsageError
 
 __all__ = ["MIN_VERSION", "check_mindformers", "check_versions", "installed_version"]
 
-MIN_VERSION = (2, 7)
-"""The oldest MindSpore version that the adapter supports."""
+MIN_VERSION = (2, 7, 1)
+"""The oldest supported MindSpore. Before it, a tensor has two buffers and does not expose which one is current."""
 MINDFORMERS_REQUIRES: dict[tuple[int, ...], tuple[int, int]] = {
     (1, 8): (2, 7), (1, 9): (2, 9), (2, 0): (2, 10), (2, 1): (2, 11),
 }  # fmt: skip

@@ -36,7 +36,7 @@ def test_a_distribution_may_be_called_otherwise_than_its_package() -> None:
     ("mindspore", "numpy", "said"),
     [
         ("", "1.26.4", r"not installed.*pip install '\.\[mindspore\]'"),
-        ("2.6.0.post1", "1.26.4", "MindSpore 2.6.0.post1 is too old.*pip install 'mindspore>=2.7'"),
+        ("2.7.0", "1.26.4", "MindSpore 2.7.0 is too old.*pip install 'mindspore>=2.7.1'"),
         ("1.10.1", "1.26.4", "too old"),
         ("2.10.0", "2.4.6", "does not work with numpy 2.4.6.*pip install 'numpy<2'"),
     ],
@@ -46,7 +46,7 @@ def test_what_cannot_work_is_said(mindspore: str, numpy: str, said: str) -> None
         checked(mindspore, numpy)
 
 
-@pytest.mark.parametrize("mindspore", ["2.7.0", "2.7.1.post1", "2.9.0.post1", "2.10.0", "3.0.0rc1"])
+@pytest.mark.parametrize("mindspore", ["2.7.1", "2.7.1.post1", "2.9.0.post1", "2.10.0", "3.0.0rc1"])
 def test_what_works_passes(mindspore: str) -> None:
     checked(mindspore, "1.26.4")
 

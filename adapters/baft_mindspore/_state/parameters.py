@@ -22,7 +22,7 @@ from baft_client.source import Source
 from baft_mindspore._state.optimizers import unwrap
 from baft_mindspore._state.sharing import find_shared
 from baft_mindspore._state.witness import SMALL_PARAMETER_BYTES
-from baft_mindspore._util.framework import OPTIMIZERS, data_address
+from baft_mindspore._util.framework import OPTIMIZERS
 from baftd.checkpoint.serialization.shard import TensorEntry, TensorKind, check_entries
 from baftd.checkpoint.sharding.ranges import Box
 from baftd.errors import UnsupportedTensor, UsageError
@@ -214,7 +214,7 @@ class Parameters:
 
     def read_addresses(self) -> list[int]:
         """Return the current addresses of all parameters."""
-        return [data_address(parameter) for parameter in self._parameters]
+        return [parameter._data_ptr() for parameter in self._parameters]
 
     def refresh(self) -> list[Source]:
         """Update the sources' addresses and return the sources."""
@@ -246,7 +246,7 @@ class Parameters:
 
     def identities(self) -> list[tuple[int, ...]]:
         """Return the current identities of all stable sources."""
-        return [(data_address(self._parameters[index]),) for index in self._stable]
+        return [(self._parameters[index]._data_ptr(),) for index in self._stable]
 
     def capture(self) -> Callable[[], list[str]]:
         """Capture the volatile parameters and the smallest others, up to a limit, for `Checkpointer.remember`."""
@@ -280,13 +280,13 @@ class Parameters:
 
 def _describes(entry: TensorEntry, parameter: Any) -> bool:
     same = (entry.shape, entry.dtype) == (tuple(parameter.shape), tag_of(str(parameter.dtype)))
-    return same and bool(data_address(parameter) or not entry.nbytes)
+    return same and bool(parameter._data_ptr() or not entry.nbytes)
 
 
 def _source(named: NamedParameter, shard: tuple[tuple[int, ...], Box] | None, *, constant: bool) -> Source:
     parameter = named.parameter
     shape, nbytes = tuple(int(size) for size in parameter.shape), int(parameter.nbytes)
-    if nbytes and not data_address(parameter):
+    if nbytes and not parameter._data_ptr():
         raise UnsupportedTensor(
             f"parameter {named.name!r} has no memory yet.", hint="Call model.build(...) or init_data() first."
         )

@@ -9,7 +9,6 @@ from mindspore import Tensor, nn
 
 from baft_mindspore._state.parameters import NamedParameter, Parameters, find_parameters, parameters_in
 from baft_mindspore._state.walk import StateWalk
-from baft_mindspore._util.framework import data_address
 from baft_mindspore._util.values import from_tree, to_tree
 
 __all__ = ["StateRegistry"]
@@ -133,7 +132,7 @@ class StateRegistry:
         others = {name: parameters_in(value, name) for name, value in self._extra.items()}
         found = find_parameters(self._network, self._optimizers, others, names, self._captured.values())
         listed = {id(one.parameter) for one in found}
-        unlisted = {path: one for path, one in walk.parameters.items() if id(one) not in listed and data_address(one)}
+        unlisted = {path: one for path, one in walk.parameters.items() if id(one) not in listed and one._data_ptr()}
         by_pointer = {path: buffer for path, buffer in _buffers(walk.cells) if self._can_point_at(path, buffer)}
         found += [
             NamedParameter(path, tensor, updated=False, weight=False, optional=True)
@@ -150,7 +149,7 @@ class StateRegistry:
     def _can_point_at(self, path: str, buffer: Any) -> bool:
         if buffer is None or self.large_buffers.get(path) != (buffer.shape, buffer.dtype):
             return False
-        return _is_dense(buffer) and bool(data_address(buffer))
+        return _is_dense(buffer) and bool(buffer._data_ptr())
 
 
 def _identify(found: Sequence[NamedParameter]) -> list[tuple[str, int, bool]]:

@@ -38,7 +38,7 @@ from baft_client.adapter._unsaved.search import (
 )
 from baft_mindspore._state.registry import StateRegistry
 from baft_mindspore._state.walk import cell_internals
-from baft_mindspore._util.framework import OPTIMIZERS, SCHEDULERS, data_address
+from baft_mindspore._util.framework import OPTIMIZERS, SCHEDULERS
 
 __all__ = ["MindSporeObjects", "find_random_operators"]
 
@@ -212,11 +212,11 @@ class _SavedIndex:
 
     def shares_memory(self, tensor: Any) -> bool:
         """Return True if `tensor` is an alias of a saved one."""
-        return data_address(tensor) in self._addresses
+        return tensor._data_ptr() in self._addresses
 
     @cached_property
     def _addresses(self) -> set[int]:
-        return {data_address(one) for one in self._tensors} - {0}
+        return {one._data_ptr() for one in self._tensors} - {0}
 
 
 def _is(value: object, kind: Any) -> bool:
@@ -286,7 +286,7 @@ def _shapes(tensors: Iterable[Any]) -> list[tuple[int, ...]]:
 def _device_bytes(tensor: Any) -> int:
     """Return the number of bytes that reading the tensor copies from a device."""
     tensor = _initialized(tensor)
-    return 0 if not data_address(tensor) or str(tensor.device).startswith("CPU") else int(tensor.nbytes)
+    return 0 if not tensor._data_ptr() or str(tensor.device).startswith("CPU") else int(tensor.nbytes)
 
 
 def _affordable(tensors: _Named) -> _Named:
@@ -299,7 +299,7 @@ def _affordable(tensors: _Named) -> _Named:
 def _sample(tensor: Any) -> Sample | float | None:
     """Read a few elements as float64, or the value of a scalar. This waits for the device if the tensor is on one."""
     tensor = _initialized(tensor)
-    if tensor.has_init or not data_address(tensor) or not _NUMERIC.fullmatch(str(tensor.dtype)):
+    if tensor.has_init or not tensor._data_ptr() or not _NUMERIC.fullmatch(str(tensor.dtype)):
         return None
     if _device_bytes(tensor) > MAX_DEVICE_BYTES:
         return None

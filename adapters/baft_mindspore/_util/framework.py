@@ -11,8 +11,6 @@ from mindspore.experimental import optim as experimental
 from mindspore.experimental.optim import lr_scheduler
 from mindspore.ops.primitive import constexpr
 
-from baftd.errors import UsageError
-
 try:
     from mindspore.graph import api as graph_api
 except ImportError:  # before 2.9
@@ -21,8 +19,6 @@ except ImportError:  # before 2.9
 __all__ = [
     "OPTIMIZERS",
     "SCHEDULERS",
-    "check_target",
-    "data_address",
     "disable_dataset_warmup",
     "graph_api",
     "has_device_queue",
@@ -34,25 +30,6 @@ __all__ = [
 OPTIMIZERS = (nn.Optimizer, experimental.Optimizer)
 """The optimizer base classes of `mindspore.nn`, `mindspore.experimental.optim` and `mindspore.mint.optim`."""
 SCHEDULERS = (lr_scheduler.LRScheduler, lr_scheduler.SequentialLR, lr_scheduler.ReduceLROnPlateau)
-_TWO_BUFFERS = ms.__version__.startswith("2.7.0")
-"""In MindSpore 2.7.0, a tensor has a host buffer and, once an operation has used it, a device buffer."""
-
-
-def check_target(target: str) -> None:
-    """Raise UsageError if tensors on this `device_target` cannot be read and written by address."""
-    if _TWO_BUFFERS and target != "CPU":
-        raise UsageError(
-            f"MindSpore {ms.__version__} keeps a tensor both on the host and on the {target} device, and does not "
-            "expose which copy is current.",
-            hint="Use MindSpore 2.7.1 or newer.",
-        )
-
-
-def data_address(tensor: Any) -> int:
-    """Return the address of a dense tensor's data, or 0 if it has none yet."""
-    if _TWO_BUFFERS:  # on the CPU they share memory, but `_data_ptr` fails until the device buffer exists
-        return 0 if tensor.has_init else int(tensor.asnumpy().ctypes.data)
-    return tensor._data_ptr()  # type: ignore[no-any-return]
 
 
 def wait_for_device() -> None:

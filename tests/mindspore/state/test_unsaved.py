@@ -16,6 +16,4 @@ pytestmark = pytest.mark.slow
 
 @pytest.mark.parametrize("name", CHECKS)
 def test_unsaved_state(name: str, daemon: Daemon, launcher: Launcher, tmp_path: Path) -> None:
-    if name.startswith("device") and launcher.version == "2.7.0":
-        pytest.skip("accelerators are refused")
     launcher.run(name, 1, 1, tmp_path, env=daemon.environ(), program="mindspore_unsaved_checks").check()

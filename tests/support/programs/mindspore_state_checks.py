@@ -192,8 +192,7 @@ def check_a_failed_walk_never_commits() -> None:
     with resumed(net, []) as ckpt:
         ckpt.step()
         net.added = parameter(5, "added")
-        no_array = mock.Mock(ctypes=mock.Mock(data=0))  # MindSpore 2.7.0 has the address only there
-        with mock.patch.multiple(net.added, _data_ptr=lambda: 0, asnumpy=lambda: no_array):
+        with mock.patch.object(net.added, "_data_ptr", return_value=0):
             for _ in range(3):
                 ckpt.step()
                 with pytest.raises(Degraded):
