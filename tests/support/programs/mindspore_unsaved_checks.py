@@ -102,6 +102,8 @@ def each_kind_is_reported_once() -> None:
             script.step()
             ckpt.step(101)  # no step number is one at which the search looks
     expected = {f"script.{name}": "unsaved_state" for name in script.extra()}
+    if not script.generator.get_state().asnumpy().any():  # MindSpore 2.7.1 does not advance it on the CPU
+        del expected["script.generator"]
     assert reported(log) == expected | {"script.scheduler": "scheduler_not_saved"}, log.text
     assert "extra={'manager': vars(script.manager)}" in log.text
 
