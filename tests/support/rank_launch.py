@@ -113,6 +113,7 @@ class Launcher:
         for rank, place in zip(ranks, places, strict=False):
             rank.update((name, value) for name, value in place.items() if name.startswith("BAFTD_"))
         command = {
+            "timeout": timeout,
             "program": program or f"{self._framework}_job",
             "argv": ["--kind", kind, "--steps", str(steps), "--out", str(out), "--start", start, *options],
             "env": environ,

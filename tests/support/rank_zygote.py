@@ -100,7 +100,8 @@ def run_rank(command: dict[str, Any], own: dict[str, str], log: str) -> None:
         os.environ.clear()
         os.environ.update({**command["env"], **own})
         sys.argv = [command["program"], *command["argv"]]
-        faulthandler.dump_traceback_later(45)  # into the log: where a rank hangs that will be ended for it
+        # Show where a rank hangs. The dump does not take the GIL and can crash a running rank, so it must come late.
+        faulthandler.dump_traceback_later(0.95 * command["timeout"])
         importlib.import_module(f"tests.support.programs.{command['program']}").main()
         code = 0
     except SystemExit as end:
