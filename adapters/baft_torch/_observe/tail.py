@@ -127,7 +127,7 @@ class ForwardBeginHook:
 
 
 def _state_without_hooks(module: nn.Module) -> object:
-    """Return what `module` would pickle without baftd. A hook would make `torch.load()` refuse it by default."""
+    """Return what `module` would pickle without baftd. A hook would make `torch.load` refuse it by default."""
     state = type(module).__getstate__(module)  # type: ignore[no-untyped-call]
     if isinstance(state, dict) and "_forward_pre_hooks" in state:
         hooks = state["_forward_pre_hooks"].items()
