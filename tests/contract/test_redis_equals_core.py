@@ -349,11 +349,11 @@ class Both:
         node = f"n{a % 3}"
         reached, seconds = max(self.passed.values(), default=0), (0.0, 0.1, 1.0)[a % 3]
         probe, stride = 1 if c == 7 else (0, 2, 64)[c % 3], (1, 1, 7)[(a + b) % 3]
-        said = CadenceProposal(node, b, probe, a, "it is slow", reached, seconds, stride)
+        proposal = CadenceProposal(node, b, probe, a, "it is slow", reached, seconds, stride)
         token, life = self._token(c), self.lives[node]
         self.speaker.speak_for(node, life)
         await self.same(
-            lambda: self.core.propose(token, life, said), lambda: self.speaker.propose(self.job, token, said)
+            lambda: self.core.propose(token, life, proposal), lambda: self.speaker.propose(self.job, token, proposal)
         )
 
     async def _want(self, a: int, b: int, c: int) -> None:
