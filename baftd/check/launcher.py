@@ -22,10 +22,10 @@ from baftd.errors import BaftError
 from baftd.launch.attempt import Attempt
 from baftd.launch.auto_attach import AutoAttach
 from baftd.launch.private_daemon import PrivateDaemon
-from baftd.launch.rank_file import DIRECTORY_VARIABLE
 from baftd.launch.signals import signal_name
 from baftd.settings import SETTINGS, Settings, format_duration, load_settings
 from baftd.settings.isolation import CHECK_VARIABLE, ISOLATED_SETTINGS, write_isolation
+from baftd.supervision.rank_file import DIRECTORY_VARIABLE
 
 __all__ = ["INHERITED_SETTINGS", "OUTPUT_VARIABLE", "Command", "Launcher", "Run", "open_launcher"]
 

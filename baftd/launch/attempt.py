@@ -16,10 +16,10 @@ from pathlib import Path
 from typing import Any
 
 import baftd
-from baftd import syscalls
 from baftd.errors import BaftError, UsageError
 from baftd.launch import shim
-from baftd.launch.processes import Process, descendants, find_process
+from baftd.system import syscalls
+from baftd.system.processes import Process, descendants, find_process
 
 __all__ = ["Attempt", "CannotExecute", "check_command"]
 

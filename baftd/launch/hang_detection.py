@@ -2,70 +2,19 @@
 
 from __future__ import annotations
 
-import enum
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 from baftd.checkpoint.recovery.planner import format_ranks
 from baftd.display import join_limited
+from baftd.supervision.rank_state import Phase, Probe, RankState
 
-__all__ = ["MAX_TICK", "HangDetector", "Phase", "Probe", "RankState", "RemoteRank", "diagnose"]
+__all__ = ["MAX_TICK", "HangDetector", "RemoteRank", "diagnose"]
 
 MAX_TICK = 5.0
 """The most seconds that count between two observations. After a longer gap, the observer itself was suspended."""
 SILENCE = 5.0
 """Seconds without a heartbeat after which a rank on another node counts as unresponsive."""
-
-
-class Phase(enum.IntEnum):
-    """What a rank is doing. Steps are expected only while all ranks are `TRAINING`."""
-
-    STARTING = 0
-    TRAINING = 1
-    WAITING = 2
-    """In `paused()`, or in a call that waits for the daemon and has its own timeout."""
-    FINISHED = 3
-    LEFT = 4
-    """The session was closed without `finish()`, usually by an exception."""
-
-
-@dataclass(frozen=True)
-class RankState:
-    """One rank of a job on this node.
-
-    Attributes:
-        job: Name of the job.
-        attempt_id: Shared by the ranks that train together. A launcher's own restart has a new one.
-        rank: The rank.
-        world: Number of ranks on all nodes.
-        pid: PID of the process.
-        phase: What it is doing.
-        step: Its newest finished step.
-        resumed_step: The step from which it resumed.
-        epoch: Its fencing epoch, or None if it has not resumed.
-        process_state: The state letter in /proc, or "" if the process has exited.
-    """
-
-    job: str
-    attempt_id: str
-    rank: int
-    world: int
-    pid: int
-    phase: Phase = Phase.TRAINING
-    step: int = 0
-    resumed_step: int = 0
-    epoch: int | None = None
-    process_state: str = "S"
-
-    @property
-    def is_attached(self) -> bool:
-        """Whether the process is running and its session has not ended."""
-        return bool(self.process_state) and self.phase not in (Phase.FINISHED, Phase.LEFT)
-
-    @property
-    def is_stopped(self) -> bool:
-        """Whether a signal or a debugger has stopped the process."""
-        return self.process_state in ("T", "t")
 
 
 @dataclass(frozen=True)
@@ -77,21 +26,6 @@ class RemoteRank:
     step: int
     waiting: bool = False
     silent: float = 0.0
-
-
-@dataclass(frozen=True)
-class Probe:
-    """A rank's answer to the question where it is.
-
-    Attributes:
-        stack: The Python frames of its training thread, innermost first.
-        collectives: For each process group, the number of collectives that the rank has entered.
-        collectives_at_boundary: The same numbers at the end of its last step.
-    """
-
-    stack: Sequence[str] = ()
-    collectives: Mapping[str, int] = field(default_factory=dict)
-    collectives_at_boundary: Mapping[str, int] = field(default_factory=dict)
 
 
 class HangDetector:

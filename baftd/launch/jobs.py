@@ -6,8 +6,9 @@ import time
 from collections.abc import Callable, Sequence
 
 from baftd.errors import BaftError, NothingRestorable, TryAgain, Unreachable, UsageError
-from baftd.launch.hang_detection import RankState, RemoteRank
+from baftd.launch.hang_detection import RemoteRank
 from baftd.settings import Settings
+from baftd.supervision.rank_state import RankState
 from baftd.wire.client import Connection
 from baftd.wire.messages import JobStatus, SaveReply, SaveRequest, StatusReply, StatusRequest
 

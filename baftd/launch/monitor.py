@@ -10,12 +10,13 @@ from dataclasses import dataclass
 from baftd.display import join_limited
 from baftd.errors import BaftError
 from baftd.launch.attempt import Attempt
-from baftd.launch.hang_detection import HangDetector, Probe, RankState, RemoteRank, diagnose
+from baftd.launch.hang_detection import HangDetector, RemoteRank, diagnose
 from baftd.launch.jobs import query_remote_ranks
-from baftd.launch.processes import Process, Terminator, top_level
-from baftd.launch.rank_file import RankDirectory
 from baftd.launch.signals import SignalInbox, signal_name
 from baftd.settings import Settings, format_duration
+from baftd.supervision.rank_file import RankDirectory
+from baftd.supervision.rank_state import Probe, RankState
+from baftd.system.processes import Process, Terminator, top_level
 
 __all__ = ["HANG_STATUS", "AttemptMonitor", "Outcome"]
 

@@ -28,8 +28,8 @@ import time
 from pathlib import Path
 from typing import Any
 
-from baftd.launch.processes import Terminator, descendants
-from baftd.procfs import SHIM_TITLE, stat_fields
+from baftd.system.processes import Terminator, descendants
+from baftd.system.procfs import SHIM_TITLE, stat_fields
 
 __all__ = ["main", "receive", "send"]
 

@@ -12,14 +12,14 @@ from baftd.errors import BaftError, Degraded
 from baftd.launch.attempt import Attempt, CannotExecute
 from baftd.launch.auto_attach import AttachReport, AutoAttach
 from baftd.launch.daemon_watch import DaemonWatch
-from baftd.launch.hang_detection import Phase, RankState
 from baftd.launch.jobs import committed_step, query_job, save_last_step
 from baftd.launch.monitor import HANG_STATUS, AttemptMonitor, Outcome
 from baftd.launch.private_directory import PrivateDirectory
-from baftd.launch.rank_file import DIRECTORY_VARIABLE, RankDirectory
 from baftd.launch.restart_policy import AttemptResult, RestartPolicy, Stop
 from baftd.launch.signals import SignalInbox, signal_name
 from baftd.settings import Settings, format_duration
+from baftd.supervision.rank_file import DIRECTORY_VARIABLE, RankDirectory
+from baftd.supervision.rank_state import Phase, RankState
 from baftd.wire.client import Connection
 from baftd.wire.messages import HangReport
 

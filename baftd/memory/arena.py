@@ -22,13 +22,13 @@ from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
 from enum import Enum
 
-from baftd import acl
 from baftd.checkpoint.model.ids import check_job_name
 from baftd.errors import JobNameError, UsageError
 from baftd.memory import freeing
 from baftd.memory.ownership import JobLocks
 from baftd.memory.processes import is_process_key, is_running, lock_holder
 from baftd.memory.slot_file import SlotFile
+from baftd.system import acl
 
 __all__ = ["ArenaRoot", "JobArena", "JobLiveness", "SlotRef", "SweptJob", "sweep"]
 

@@ -21,9 +21,9 @@ from typing import Protocol
 
 import xxhash
 
-from baftd import syscalls
 from baftd.errors import UsageError
-from baftd.procfs import start_time, stat_fields
+from baftd.system import syscalls
+from baftd.system.procfs import start_time, stat_fields
 
 __all__ = [
     "Heartbeat",

@@ -33,7 +33,7 @@ from baftd.memory.header import (
     pack_state,
     unpack_state,
 )
-from baftd.procfs import leads_to
+from baftd.system.procfs import leads_to
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable

@@ -18,7 +18,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from baftd.errors import UsageError
-from baftd.syscalls import memfd_create
+from baftd.system.syscalls import memfd_create
 
 __all__ = ["RECORD", "Certificate", "context", "make_certificate", "permanent_failure", "receive"]
 

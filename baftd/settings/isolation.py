@@ -9,8 +9,8 @@ from dataclasses import replace
 from pathlib import Path
 
 from baftd.errors import SettingsError
-from baftd.procfs import SHIM_TITLE, stat_fields
 from baftd.settings.table import SETTINGS, Settings
+from baftd.system.procfs import SHIM_TITLE, stat_fields
 
 __all__ = ["CHECK_VARIABLE", "ISOLATED_SETTINGS", "check_directory", "isolate", "write_isolation"]
 

@@ -11,9 +11,9 @@ import struct
 from dataclasses import dataclass
 from pathlib import Path
 
-from baftd import acl
 from baftd.deadline import call_with_deadline, reporting_unreadable
 from baftd.errors import UsageError
+from baftd.system import acl
 
 __all__ = [
     "MAX_SOCKET_PATH",

@@ -9,7 +9,7 @@ import os
 from pathlib import Path
 
 from baftd.errors import TryAgain, UsageError
-from baftd.procfs import leads_to
+from baftd.system.procfs import leads_to
 
 __all__ = ["DaemonLock"]
 

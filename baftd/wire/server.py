@@ -20,10 +20,10 @@ from pathlib import Path
 import zmq
 import zmq.asyncio
 
-from baftd import acl
 from baftd.deadline import call_with_deadline
 from baftd.errors import BaftError, ProtocolError, TryAgain, Unreachable, UsageError
-from baftd.procfs import file_id
+from baftd.system import acl
+from baftd.system.procfs import file_id
 from baftd.telemetry import get_logger
 from baftd.wire import codec, messages
 from baftd.wire.credentials import check_socket_path, parse_peer_address, prepare_run_dir

@@ -60,11 +60,11 @@ from baft_client.windows.step_timings import StepTimings
 from baft_client.windows.tracker import Windows
 from baftd.checkpoint.model.ids import check_job_name
 from baftd.errors import BaftError, Degraded, Fenced, UsageError
-from baftd.launch.hang_detection import Phase
-from baftd.launch.rank_file import RankIdentity
-from baftd.procfs import start_time
 from baftd.settings import Settings, load_settings
 from baftd.settings.isolation import isolate
+from baftd.supervision.rank_file import RankIdentity
+from baftd.supervision.rank_state import Phase
+from baftd.system.procfs import start_time
 from baftd.telemetry import get_logger
 from baftd.wire.messages import Leave, Saved, ScheduleInfo
 

@@ -16,10 +16,10 @@ from pathlib import Path
 
 import pytest
 
-from baftd import syscalls
 from baftd.peers import tls
 from baftd.storage.filesystem.tier import DirectoryTier
 from baftd.storage.io.file_ops import OsFiles
+from baftd.system import syscalls
 from scripts.harness.daemon import Daemon, RunDirs
 from tests.support.images import default_entries, make_slot, save
 

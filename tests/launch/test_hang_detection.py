@@ -7,7 +7,8 @@ from typing import Any
 
 import pytest
 
-from baftd.launch.hang_detection import HangDetector, Phase, Probe, RankState, RemoteRank, diagnose
+from baftd.launch.hang_detection import HangDetector, RemoteRank, diagnose
+from baftd.supervision.rank_state import Phase, Probe, RankState
 
 
 def rank(number: int, world: int = 2, **fields: Any) -> RankState:

@@ -14,7 +14,7 @@ from collections.abc import Callable
 
 import pytest
 
-from baftd.launch.processes import find_process
+from baftd.system.processes import find_process
 from baftd.wire.messages import StopRequest
 from scripts.harness.daemon import Daemon, RunDirs, wait_until
 from scripts.harness.network import needs_namespaces

@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 import pytest
 
-from baftd.launch.processes import find_process
+from baftd.system.processes import find_process
 from scripts.harness.daemon import Daemon, wait_until
 from tests.support.supervised import TIMEOUT, SupervisedRun, torchrun
 

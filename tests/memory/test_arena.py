@@ -14,9 +14,9 @@ from pathlib import Path
 
 import pytest
 
-from baftd import acl
 from baftd.errors import FormatError, JobNameError, NoRoom, UsageError
 from baftd.memory.arena import ArenaRoot, JobArena, JobLiveness, SlotRef, sweep
+from baftd.system import acl
 from tests.support.tmpfs import as_user, shm_directory, small_tmpfs
 
 MIB = 1 << 20

@@ -27,7 +27,7 @@ from baftd.memory.processes import (
     process_key,
     watch,
 )
-from baftd.procfs import start_time
+from baftd.system.procfs import start_time
 
 DEADLINE = 20_000  # milliseconds
 

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from baftd.launch.daemon import query_daemon
-from baftd.launch.processes import Process, descendants, find_process
+from baftd.system.processes import Process, descendants, find_process
 from scripts.harness.daemon import ROOT, RunDirs, processes_with, wait_until
 
 TIMEOUT = 100.0

@@ -169,7 +169,7 @@ def _timeout_error(arguments: argparse.Namespace, pid: int, local_pid: int, endi
 def _open_process(pid: int) -> ProcessHandle | None:
     """Return a handle to the daemon's process, or None if it has exited or cannot be opened (then watch the socket)."""
     from baftd.memory.processes import ProcessHandle
-    from baftd.procfs import start_time
+    from baftd.system.procfs import start_time
 
     start = start_time(pid)
     try:

@@ -6,7 +6,7 @@ import contextlib
 from pathlib import Path
 
 from baftd.cli.doctor.finding import Finding
-from baftd.procfs import file_id
+from baftd.system.procfs import file_id
 from baftd.wire.messages import StatusReply
 
 __all__ = ["check_shared_memory"]

@@ -11,17 +11,17 @@ from collections.abc import Callable
 from importlib import metadata
 from pathlib import Path
 
-from baftd import acl
 from baftd.cli.doctor.file_systems import check_writable, nearest_existing, start_check
 from baftd.cli.doctor.finding import Finding
 from baftd.cli.doctor.logind import LogoutPolicy
 from baftd.display import format_bytes
 from baftd.errors import UsageError
 from baftd.memory import preflight
-from baftd.procfs import start_time
 from baftd.settings import Settings
 from baftd.settings.state_dir import node_state_dir
-from baftd.syscalls import pidfd_open
+from baftd.system import acl
+from baftd.system.procfs import start_time
+from baftd.system.syscalls import pidfd_open
 
 __all__ = ["check_settings", "start_machine_checks"]
 

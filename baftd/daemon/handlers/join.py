@@ -25,7 +25,7 @@ from baftd.daemon.runtime.wire_convert import read_token, wire_token
 from baftd.daemon.slots.verify import NO_INSTANCE_ID
 from baftd.errors import BaftError, Fenced, ProtocolError, RankError, TryAgain, Unreachable, UsageError
 from baftd.memory.processes import is_process_key, process_key
-from baftd.procfs import file_id, start_time
+from baftd.system.procfs import file_id, start_time
 from baftd.wire.codec import error_reply, reply_error
 from baftd.wire.messages import (
     Ack,

@@ -21,9 +21,9 @@ from baftd.memory.arena import ArenaRoot
 from baftd.memory.budget import MemoryBudget
 from baftd.memory.preflight import MEMORY_FILE_SYSTEMS
 from baftd.memory.slot_file import SlotFile
-from baftd.mounts import DependencyChanged, mount_of
-from baftd.procfs import file_id
 from baftd.settings import Settings
+from baftd.system.mounts import DependencyChanged, mount_of
+from baftd.system.procfs import file_id
 from baftd.telemetry import get_logger
 
 __all__ = ["ArenaCheck", "ArenaRescue", "check_still_mounted", "record_mount"]

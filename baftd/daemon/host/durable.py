@@ -17,8 +17,8 @@ from baftd.daemon.runtime.state_store import StateStore
 from baftd.deadline import probe_write
 from baftd.display import join_limited
 from baftd.errors import Unreachable
-from baftd.mounts import DependencyChanged
 from baftd.storage.filesystem.store_id import StoreGuard
+from baftd.system.mounts import DependencyChanged
 from baftd.telemetry import get_logger
 
 __all__ = ["DirectoryCheck", "load_guard"]

@@ -9,7 +9,7 @@ from baftd.daemon.host.watcher import registry_interval
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.display import join_limited
 from baftd.errors import BaftError, Unreachable
-from baftd.mounts import DependencyChanged
+from baftd.system.mounts import DependencyChanged
 from baftd.wire.messages.nodes import CapacityReply, CapacityRequest
 
 __all__ = ["RedisCheck"]

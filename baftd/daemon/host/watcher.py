@@ -17,7 +17,7 @@ from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.faults import Dependency
 from baftd.deadline import HUNG_TIMEOUT, start_call
 from baftd.errors import BaftError, Degraded, TryAgain
-from baftd.mounts import DependencyChanged, Mount, mount_table
+from baftd.system.mounts import DependencyChanged, Mount, mount_table
 from baftd.wire.messages import HostFault
 
 __all__ = ["BlockingProbe", "Check", "HostWatcher", "classify", "fault_error", "registry_interval"]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from baftd.procfs import stat_fields
+from baftd.system.procfs import stat_fields
 from baftd.wire.messages import Ping
 from baftd.wire.messages.progress import RankReport
 

@@ -11,7 +11,7 @@ from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.recovery.rank_failures import RankFailureNotifier
 from baftd.daemon.runtime.clients import POLL_INTERVAL
 from baftd.memory.processes import HeldLock, ProcessHandle, is_process_key
-from baftd.procfs import start_time
+from baftd.system.procfs import start_time
 
 __all__ = ["watch_orphan"]
 

@@ -23,7 +23,7 @@ from baftd.coordination.files import OpenedLog
 from baftd.daemon.runtime.state_files import JournalFiles
 from baftd.deadline import HUNG_TIMEOUT, call_with_deadline
 from baftd.memory.journal import FileOps, is_worth_rewriting, parse_journal
-from baftd.mounts import DependencyChanged, Mount, mount_of
+from baftd.system.mounts import DependencyChanged, Mount, mount_of
 from baftd.telemetry import get_logger
 
 __all__ = ["IDENTITY_FILE", "StateAppeared", "StateStore"]

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.deadline import start_call
 from baftd.errors import BaftError
-from baftd.procfs import file_id
+from baftd.system.procfs import file_id
 
 __all__ = ["JobMemory", "MemoryReading", "SharedMemoryReader"]
 

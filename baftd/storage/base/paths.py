@@ -27,7 +27,7 @@ from dataclasses import dataclass
 import xxhash
 
 from baftd.checkpoint.model.ids import CheckpointId, parse_step_directory, step_directory
-from baftd.procfs import start_time
+from baftd.system.procfs import start_time
 
 __all__ = [
     "CHECKPOINT_MANIFEST",

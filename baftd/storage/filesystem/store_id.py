@@ -15,13 +15,13 @@ from collections.abc import Callable, Collection
 from typing import Literal
 
 from baftd.errors import FormatError
-from baftd.mounts import DependencyChanged, Mount, mount_of, mount_table
 from baftd.storage.base.manifests import StoreIdRecord
 from baftd.storage.base.os_errors import translating_os_errors
 from baftd.storage.base.paths import WriterIdentity
 from baftd.storage.io.atomic_file import claim_small, read_small
 from baftd.storage.io.file_ops import FileOps, OsFiles
 from baftd.storage.io.mkdir import make_root
+from baftd.system.mounts import DependencyChanged, Mount, mount_of, mount_table
 
 __all__ = ["STORE_ID_FILE", "StoreGuard", "read_store_id", "store_identity"]
 

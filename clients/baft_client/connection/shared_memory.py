@@ -8,7 +8,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from baftd.errors import UsageError
-from baftd.procfs import file_id
+from baftd.system.procfs import file_id
 from baftd.wire.messages import Declared, Reply, ResumePlan, Welcome
 
 __all__ = ["SharedMemoryMount"]

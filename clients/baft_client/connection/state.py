@@ -22,7 +22,7 @@ from baftd import __version__
 from baftd.checkpoint.model import cadence as model
 from baftd.errors import BaftError, Fenced
 from baftd.memory.processes import RecordLock
-from baftd.procfs import pid_namespace
+from baftd.system.procfs import pid_namespace
 from baftd.telemetry import get_logger
 from baftd.wire.codec import reply_error
 from baftd.wire.messages import (

@@ -1,4 +1,4 @@
-"""Reports a session's progress to the `baftd run` that started this process, if any. See `baftd.launch.rank_file`."""
+"""Reports a session's progress to the `baftd run` that started this process, if any. See `baftd.supervision`."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 
-from baftd.launch.hang_detection import Phase, Probe
-from baftd.launch.rank_file import DIRECTORY_VARIABLE, PROBES_MARKER, RankFile, RankIdentity
+from baftd.supervision.rank_file import DIRECTORY_VARIABLE, PROBES_MARKER, RankFile, RankIdentity
+from baftd.supervision.rank_state import Phase, Probe
 from baftd.telemetry import get_logger
 
 __all__ = ["RunReporter"]

@@ -13,7 +13,7 @@ from baftd.daemon.runtime import state_store
 from baftd.daemon.runtime.state_store import StateStore
 from baftd.errors import Degraded
 from baftd.memory.journal import FileOps, read_journal
-from baftd.mounts import DependencyChanged
+from baftd.system.mounts import DependencyChanged
 from scripts.harness.daemon import wait_until
 
 

@@ -14,7 +14,7 @@ import pytest
 
 from baftd.daemon.runtime.clients import Client, ClientTable
 from baftd.errors import RankError
-from baftd.procfs import start_time
+from baftd.system.procfs import start_time
 from baftd.wire.server import Peer
 
 HOLD = """

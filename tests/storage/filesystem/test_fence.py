@@ -11,7 +11,6 @@ import pytest
 
 from baftd.checkpoint.model.ids import FencingToken
 from baftd.errors import Fenced
-from baftd.procfs import start_time
 from baftd.storage.base.interface import ShardRecord
 from baftd.storage.base.paths import (
     WriterIdentity,
@@ -24,6 +23,7 @@ from baftd.storage.base.paths import (
 )
 from baftd.storage.filesystem.tier import DirectoryTier
 from baftd.storage.io.file_ops import OsFiles
+from baftd.system.procfs import start_time
 from tests.support.fakes.memory_files import Killed, MemoryFiles, Op
 from tests.support.images import PLAN, make_slot, token
 

@@ -11,7 +11,7 @@ from baftd.daemon.replication.receiver import ReplicaReceiver
 from baftd.daemon.slots.replica_store import ChunkLocation, ReplicaStore
 from baftd.memory.copy_files import StoredReplica
 from baftd.peers.file_range import FileRange
-from baftd.syscalls import memfd_create
+from baftd.system.syscalls import memfd_create
 from baftd.wire.messages.nodes import ReplicateReply, ReplicateRequest
 
 

@@ -26,7 +26,7 @@ from baftd.checkpoint.serialization.header import plan_shard
 from baftd.checkpoint.serialization.shard import DIGEST_BYTES, TensorEntry, digest_chunks, root_digest
 from baftd.memory.header import NO_DIGEST, SlotHeader
 from baftd.memory.slot_file import SlotFile
-from baftd.procfs import start_time
+from baftd.system.procfs import start_time
 from baftd.wire import codec
 from baftd.wire.messages import (
     Ack,

@@ -22,8 +22,8 @@ from baft_client.adapter.extra import TRAINING_RECORD
 from baft_client.process.fork_hooks import active_sessions
 from baftd.bootstrap import _baftd_hooks as hooks
 from baftd.errors import ModelMismatch, UsageError
-from baftd.procfs import start_time, stat_fields
 from baftd.settings import load_settings
+from baftd.system.procfs import start_time, stat_fields
 
 __all__ = ["Training", "is_attached_by_script"]
 

@@ -8,7 +8,7 @@ import signal
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 
-from baftd.procfs import stat_fields
+from baftd.system.procfs import stat_fields
 
 __all__ = ["Process", "Terminator", "descendants", "find_process", "top_level"]
 

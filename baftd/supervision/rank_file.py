@@ -19,8 +19,8 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from baftd.deadline import call_with_deadline
-from baftd.launch.hang_detection import Phase, Probe, RankState
-from baftd.launch.processes import Process, find_process
+from baftd.supervision.rank_state import Phase, Probe, RankState
+from baftd.system.processes import Process, find_process
 
 __all__ = ["DIRECTORY_VARIABLE", "PROBES_MARKER", "RankDirectory", "RankFile", "RankIdentity"]
 

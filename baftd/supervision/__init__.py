@@ -1,0 +1,1 @@
+"""What trainers report to the `baftd run` that supervises them. The client and `baftd.launch` share this package."""

@@ -1,0 +1,1 @@
+"""Thin wrappers around Linux: access control lists, mounts, /proc, process trees and system calls."""
