@@ -40,7 +40,7 @@ JOB_COUNTERS: Mapping[str, str] = {
     "probes": "snapshots skipped to measure their overhead",
     "intervals_lengthened": "increases of the job's snapshot interval",
     "intervals_shortened": "decreases of the job's snapshot interval",
-    "divided_anew": "deduplication plans that were replaced by a better one",
+    "divided_anew": "always 0; earlier releases counted deduplication plans that they replaced",
     "copy_plans": "copy plans made for ranks of this node",
     "plans_refused": "copy plans that could not be encoded, so the rank kept its previous plan",
     "overruns": "copy windows that closed before their planned bytes were copied",

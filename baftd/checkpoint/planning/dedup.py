@@ -29,16 +29,13 @@ __all__ = ["plan_dedup"]
 
 
 def plan_dedup(
-    registered: Mapping[int, Sequence[TensorEntry]],
-    unsplittable: Mapping[int, Collection[int]],
-    capacity: Mapping[int, int] | None = None,
+    registered: Mapping[int, Sequence[TensorEntry]], unsplittable: Mapping[int, Collection[int]]
 ) -> DedupPlan:
     """Deduplicate the tensors that the ranks of a job have registered.
 
     Args:
         registered: The entries of every rank.
         unsplittable: For each rank, the indices of entries that cannot be split because they are on a device.
-        capacity: The bytes that each rank can copy in its windows per step, or None if all are equal.
 
     Raises:
         LayoutError: Ranks disagree about a tensor, or their ranges of it are inconsistent.
@@ -73,7 +70,7 @@ def plan_dedup(
     for (rank, tensor_index, _), entry_index in entry_indices.items():
         if tensor_index in no_dedup:
             saved_in_full[rank].append(entry_index)
-    plan = CommitPlan.of(assign_deduplicated(layout, capacity, unsplit=unsplit, no_dedup=no_dedup))
+    plan = CommitPlan.of(assign_deduplicated(layout, unsplit=unsplit, no_dedup=no_dedup))
     slices: list[tuple[EntrySlice, ...]] = []
     for rank in sorted(registered):
         rank_slices = [EntrySlice(entry_index, None) for entry_index in saved_in_full[rank]]

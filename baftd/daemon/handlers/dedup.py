@@ -8,9 +8,6 @@ blocks for long: a rank that registers before the others is told to retry at its
 a different tree, all ranks must register again. A daemon restart loses this state, which is harmless until a rank
 registers again, because every shard records the plan that it was saved under. A step is aborted if ranks that share a
 plan saved it under different ones.
-
-The first plan treats all ranks as equal. On a single node, once their copy capacities are measured and some rank's
-share does not fit its windows, the job is rebalanced if that reduces the highest load by at least 10%.
 """
 
 from __future__ import annotations
@@ -18,14 +15,15 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
 from baftd.checkpoint.model.ids import FencingToken
 from baftd.checkpoint.model.metadata import Record, token_from_record
-from baftd.checkpoint.planning.node_dedup import DedupPlan, can_deduplicate, find_replicas, plan_node_dedup
+from baftd.checkpoint.planning.dedup_policy import is_interval_long, is_worth_switching, node_sizes
+from baftd.checkpoint.planning.node_dedup import DedupPlan, can_deduplicate, plan_node_dedup
 from baftd.checkpoint.recovery.planner import format_ranks
 from baftd.checkpoint.redundancy.memory_policy import MemoryPolicy, slot_counts
 from baftd.checkpoint.serialization.shard import TensorEntry, aux_capacity_for, check_entries
@@ -37,22 +35,14 @@ from baftd.display import format_bytes
 from baftd.errors import BaftError, TryAgain
 from baftd.wire.messages import ErrorReply
 
-__all__ = ["DedupHandler", "max_load"]
+__all__ = ["DedupHandler"]
 
-REBALANCE_RATIO = 0.9
-"""A new plan is adopted only if its highest load is at most this fraction of the current one."""
 MIN_MEASURED_STEPS = 64
-"""Step boundaries for which a plan, or full copies, must be in use before they are compared with the measurements."""
+"""Step boundaries for which a plan, or full copies, must be in use before they are reviewed."""
 REVIEW_INTERVAL = 60.0
-"""Seconds between those comparisons."""
+"""Seconds between reviews."""
 REGISTRATION_WAIT = 1.0
 """Seconds that a rank's first registration of a tree waits for the other ranks, which are at the same boundary."""
-MIN_SPEEDUP = 3.0
-"""Factor by which deduplication must reduce the busiest rank's bytes to be chosen for overhead alone. With full copies,
-a killed rank's step is salvaged from its live replicas, which is worth more than a somewhat shorter interval.
-"""
-MIN_INTERVAL_STEPS, MIN_INTERVAL_SECONDS = 8, 10.0
-"""An automatic snapshot interval below either of these risks too little work to give up full copies."""
 
 
 class _Registration(NamedTuple):
@@ -86,24 +76,20 @@ class _Round:
     since_step: int = -1
     """The job's latest step when the plan was made."""
     checked_at: float = float("-inf")
-    """When the plan was last compared with the measurements."""
+    """When the plan was last reviewed."""
     reviewing: bool = False
 
     @property
     def missing(self) -> list[int]:
         return sorted(self.ranks - self.registered.keys())
 
+    @property
+    def entries(self) -> dict[int, list[TensorEntry]]:
+        return {rank: registration.entries for rank, registration in self.registered.items()}
+
     def restart(self) -> _Round:
         """Return a synchronized round in which no rank has registered yet."""
         return _Round(self.token, self.world, self.ranks, synchronized=True, reason=self.reason)
-
-
-class _NodeSizes(NamedTuple):
-    """The bytes of a node's full copies, as defined by `MemoryPolicy`, and of its largest one."""
-
-    shards: int
-    unique: int
-    largest: int
 
 
 class DedupHandler:
@@ -153,7 +139,7 @@ class DedupHandler:
             else:
                 if not current.missing:
                     current.since_step = job.planner.latest_step
-                    sizes = await context.workers.urgent(_node_sizes, dict(current.registered), current.aux_capacity)
+                    sizes = await context.workers.urgent(node_sizes, current.entries, current.aux_capacity)
                     self._report_shortage(job, current, available, sizes.shards, sizes.unique)
                 if self._rounds.get(job) is not current:
                     raise TryAgain(f"job {job.name}: the ranks on this node have begun to deduplicate in the meantime.")
@@ -271,7 +257,7 @@ class DedupHandler:
         """Return True if deduplication is possible, and may be needed if all ranks are as large as the largest yet."""
         if not current.can_deduplicate:
             return False
-        largest = max(_tensor_bytes(registration) for registration in current.registered.values())
+        largest = max(sum(entry.nbytes for entry in entries) for entries in current.entries.values())
         shards = len(current.ranks) * (largest + current.aux_capacity)
         return self._policy(current).peak_bytes(shards, shards) > available
 
@@ -294,8 +280,8 @@ class DedupHandler:
         """Decide whether to deduplicate, now that all ranks have registered, and set the round's result."""
         workers, result = self._context.workers, None
         try:
-            plan = await workers.urgent(_compute_plan, current, None)
-            sizes = await workers.urgent(_node_sizes, current.registered, current.aux_capacity)
+            plan = await workers.urgent(_compute_plan, current)
+            sizes = await workers.urgent(node_sizes, current.entries, current.aux_capacity)
             policy, reduced = self._policy(current), sum(plan.nbytes) + len(current.ranks) * current.aux_capacity
             decided = self._is_required() or bool(current.reason)
             if not decided and policy.should_deduplicate(available, sizes.shards, sizes.unique, reduced):
@@ -318,8 +304,8 @@ class DedupHandler:
         current.reason = reason
         job.log.warning("deduplicating", why=reason, note="a killed rank's step can no longer be salvaged")
 
-    def maybe_rebalance(self, job: LocalJob) -> None:
-        """Compare the current plan, or full copies, with the measurements. Cheap enough to call at every step."""
+    def review(self, job: LocalJob) -> None:
+        """Deduplicate if full copies have proven too slow, or repeat the plan. Cheap enough to call at every step."""
         current = self._rounds.get(job)
         if current is None or current.reviewing or not current.can_deduplicate or current.token != job.token:
             return
@@ -335,26 +321,18 @@ class DedupHandler:
             return
         current.checked_at = now
         plan = current.result.result() if current.synchronized else None
-        if plan is None:
-            if not self._is_overhead_high(job):
-                return
-            work = self._deduplicate_for_overhead(job, current)
-        else:
+        if plan is not None:
             self.announce_plan(job, current.token, plan.plan)  # a rank that was registering may have missed a switch
-            capacity = job.planner.capacities(range(current.world)) if len(current.ranks) == current.world else None
-            if capacity is None or max_load(plan.nbytes, capacity) <= 1:
-                return  # not measured yet, or everything fits
-            work = self._rebalance(job, current, plan, capacity)
-        current.reviewing = True
-        self._context.tasks.start(work, f"deduplication of {job.name}")
+        elif self._is_overhead_high(job):
+            current.reviewing = True
+            self._context.tasks.start(self._deduplicate_for_overhead(job, current), f"deduplication of {job.name}")
 
     def _is_overhead_high(self, job: LocalJob) -> bool:
         """Return True if the cost of copying forces a long automatic interval."""
         if job.view is None or self._context.settings.interval is not None:
             return False
-        every = job.view.cadence.every
-        is_long = every >= MIN_INTERVAL_STEPS * job.planner.stride
-        return is_long and every * job.progress.median_step >= MIN_INTERVAL_SECONDS and job.planner.is_copy_bound
+        is_long = is_interval_long(job.view.cadence.every, job.planner.stride, job.progress.median_step)
+        return is_long and job.planner.is_copy_bound
 
     async def _deduplicate_for_overhead(self, job: LocalJob, current: _Round) -> None:
         """Switch from full copies to deduplication if that gains a lot and both layouts fit into memory together."""
@@ -362,14 +340,14 @@ class DedupHandler:
         snapshot = current.restart()
         snapshot.registered, snapshot.aux_capacity = dict(current.registered), current.aux_capacity
         try:
-            plan = await workers.urgent(_compute_plan, snapshot, None)
+            plan = await workers.urgent(_compute_plan, snapshot)
         except BaftError as error:
             job.log.info("not_divided", why=str(error), note="every rank saves all of its tensors")
             return  # `reviewing` stays set: the registrations will conflict next time too
-        sizes = await workers.urgent(_node_sizes, snapshot.registered, snapshot.aux_capacity)
+        sizes = await workers.urgent(node_sizes, snapshot.entries, snapshot.aux_capacity)
         available = await workers.urgent(self._context.available_memory, job.name)
         policy, most = self._policy(current), max(plan.nbytes)
-        if most * MIN_SPEEDUP > sizes.largest and current.registered == snapshot.registered:
+        if not is_worth_switching(sizes, plan) and current.registered == snapshot.registered:
             return  # likewise: the gain depends only on the registrations
         current.reviewing = False
         new_slots = policy.slots.minimum * (sum(plan.nbytes) + len(current.ranks) * current.aux_capacity)
@@ -387,66 +365,19 @@ class DedupHandler:
         self._rounds[job] = snapshot
         self._request_registration(job, current.token, current.ranks)
 
-    async def _rebalance(self, job: LocalJob, current: _Round, plan: DedupPlan, capacity: Mapping[int, int]) -> None:
-        """Compute a plan weighted by capacity, and have all ranks register again if it is sufficiently better."""
-        workers = self._context.workers
-        try:
-            candidate = await workers.urgent(_compute_plan, current, capacity)
-            available = await workers.urgent(self._context.available_memory, job.name)
-        except BaftError as error:
-            job.log.warning("not_divided", why=str(error), note="keeping the current deduplication plan")
-            return
-        finally:
-            current.reviewing = False
-        before, after = max_load(plan.nbytes, capacity), max_load(candidate.nbytes, capacity)
-        if self._rounds.get(job) is not current or candidate.plan == plan.plan or after > REBALANCE_RATIO * before:
-            return
-        slots = self._policy(current).slots
-        if (slots.peak + slots.minimum) * (sum(plan.nbytes) + current.world * current.aux_capacity) > available:
-            return  # the old and the new slots would not fit together
-        current.result = asyncio.get_running_loop().create_future()
-        current.result.set_result(candidate)
-        current.since_step = job.planner.latest_step
-        job.log.info(
-            "divided", plan=candidate.plan.hex()[-8:], bytes=sum(candidate.nbytes), most=max(candidate.nbytes),
-            why=f"the busiest rank fills {after:.0%} of its windows, down from {before:.0%}",
-        )  # fmt: skip
-        job.counters.add("divided_anew")
-        self._request_registration(job, current.token, current.ranks)
 
-
-def _compute_plan(current: _Round, capacity: Mapping[int, int] | None) -> DedupPlan:
+def _compute_plan(current: _Round) -> DedupPlan:
     """Compute the plan of a round in which all ranks have registered. Blocks. Raises `LayoutError`."""
-    registered = {rank: registration.entries for rank, registration in current.registered.items()}
+    registered = current.entries
     if len(registered) < current.world:
         return plan_node_dedup(registered, current.world)
     from baftd.checkpoint.planning.dedup import plan_dedup  # imports NumPy, which most daemons never need
 
     unsplittable = {rank: registration.unsplittable for rank, registration in current.registered.items()}
-    return plan_dedup(registered, unsplittable, capacity)
+    return plan_dedup(registered, unsplittable)
 
 
 def _has_grown(job: LocalJob, rank: int, entries: Sequence[TensorEntry]) -> bool:
     """Return True if this is the rank's first registration in the attempt, or has more stable bytes than the last."""
     stable = sum(entry.nbytes for entry in entries if entry.kind == "stable")
     return not job.is_registered(rank) or stable > int(job.layouts[rank].get("stable", 0))
-
-
-def _tensor_bytes(registration: _Registration) -> int:
-    return sum(entry.nbytes for entry in registration.entries)
-
-
-def _node_sizes(registered: Mapping[int, _Registration], aux_capacity: int) -> _NodeSizes:
-    """Add up the full copies of a node's ranks. Blocks."""
-    sizes = [_tensor_bytes(registration) for registration in registered.values()]
-    replicas = find_replicas({rank: registration.entries for rank, registration in registered.items()})
-    shards = sum(sizes) + len(sizes) * aux_capacity
-    return _NodeSizes(shards, shards - sum(entry.nbytes * len(ranks) for entry, ranks in replicas.items()), max(sizes))
-
-
-def max_load(nbytes: Sequence[int], capacity: Mapping[int, int]) -> float:
-    """Return the highest ratio, over all ranks, of bytes to save to bytes that fit in one step's windows."""
-    return max(
-        ((nbytes[rank] / limit if limit else math.inf if nbytes[rank] else 0.0) for rank, limit in capacity.items()),
-        default=0.0,
-    )

@@ -371,7 +371,7 @@ class SnapshotHandler:
             job.counters.add("timings_refused")
             raise
         job.recorder.on_timings(client, message)
-        self._dedup.maybe_rebalance(job)
+        self._dedup.review(job)
 
     def _check_cadence(self, job: LocalJob, client: Client, token: FencingToken, known: tuple[int, int, int]) -> None:
         """Resend the snapshot schedule to a rank that keeps following an old one.

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from statistics import median_low
 from typing import NamedTuple
@@ -311,16 +311,6 @@ class SnapshotPlanner:
             "spacing": self.governor.breakdown(interval, time.monotonic()).replication_spacing,
             "idle": IDLE_INTERVALS * interval * decision.step_seconds,
         }
-
-    def capacities(self, ranks: Iterable[int]) -> dict[int, int] | None:
-        """Return the bytes that each rank can copy in one step's windows, or None if any of them is unknown."""
-        found: dict[int, int] = {}
-        for rank in ranks:
-            capacity = self.governor.capacity(rank) if rank in self._ranks else None
-            if capacity is None:
-                return None
-            found[rank] = capacity
-        return found
 
     @property
     def latest_step(self) -> int:

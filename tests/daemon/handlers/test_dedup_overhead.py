@@ -63,7 +63,7 @@ def test_switch(run_dirs: RunDirs, changes: dict[str, Any], switches: bool) -> N
         job.layouts = {client.rank: {"stable": 4 * GIB} for client in clients}
 
         job.planner.latest_step = MIN_MEASURED_STEPS
-        handler.maybe_rebalance(job)
+        handler.review(job)
         await asyncio.gather(*started)
         assert context.server.send.call_count == (len(clients) if switches else 0)
 
