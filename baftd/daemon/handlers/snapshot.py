@@ -23,7 +23,7 @@ from baftd.daemon.runtime.clients import Client
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.wire_convert import read_token, wire_cadence, wire_token
 from baftd.daemon.scheduling.schedules import schedule_from_record, schedule_to_record
-from baftd.errors import BaftError, Degraded, Fenced, FormatError, RankError, UsageError, VerificationFailed
+from baftd.errors import Degraded, Fenced, FormatError, RankError, UsageError, VerificationFailed
 from baftd.memory.slot_file import IMAGE_OFFSET, file_size
 from baftd.wire.messages import (
     Ack,
@@ -417,13 +417,7 @@ class SnapshotHandler:
                 f"step {message.step} of rank {client.rank} has no snapshot, so it cannot be made durable "
                 f"({job.stats.last_skip or 'it was not taken'})."
             )
-        self._waiters.add(job, client.peer, message.id, message.step, finish=False)
-        try:
-            await self._context.coordinator.want_durable(job.name, token, message.step)
-        except BaftError:
-            self._waiters.remove(job, client.peer, message.id)
-            raise
-        self._waiters.on_view(job)
+        await self._waiters.request(job, client, message.id, token, message.step)
 
     async def finish(self, job: LocalJob, client: Client, message: Finish) -> None:
         """Record that the rank has finished training."""
@@ -431,12 +425,7 @@ class SnapshotHandler:
         token = self.authorize(job, client, message.token, message.rank)
         client.state = "finished"
         job.apply(job.machine.finish(client.rank, job.writer_of(client)))
-        self._waiters.add(job, client.peer, message.id, message.step, finish=True)
-        try:
-            await self._context.coordinator.finish(job.name, token, client.rank, message.step)
-        except BaftError:
-            self._waiters.remove(job, client.peer, message.id)
-            raise
+        await self._waiters.request(job, client, message.id, token, message.step, finish=True)
 
     def leave(self, job: LocalJob, client: Client, message: Leave) -> None:
         """Record that the rank exits without finishing. Its slots are kept."""

@@ -11,6 +11,7 @@ daemon keeps running until its trainers' state is safe.
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 
 from baftd.checkpoint.model.ids import FencingToken
 from baftd.daemon.durable.drain import RECHECK_INTERVAL, can_become_durable, newest_persistable
@@ -21,7 +22,6 @@ from baftd.daemon.job.waiters import SaveWaiters
 from baftd.daemon.recovery.rank_failures import RankFailureNotifier
 from baftd.daemon.runtime.clients import Client, ClientTable
 from baftd.daemon.runtime.context import DaemonContext
-from baftd.errors import BaftError
 from baftd.wire.messages import Ack, TerminationRequest
 from baftd.wire.messages.nodes import InventoryReply, InventoryRequest
 
@@ -112,14 +112,8 @@ class TerminationHandler:
         if durable:
             step = max(known, self._persistable_step(job, client)) if job.token == token else 0
             if step > 0:
-                self._waiters.add(job, client.peer, message.id, step, finish=False)
-                try:
-                    await context.coordinator.want_durable(job.name, token, step)
-                    self._waiters.on_view(job)
-                    await self._watch_request(job, client, message.id)
-                except BaftError:
-                    self._waiters.remove(job, client.peer, message.id)
-                    raise
+                watch = partial(self._watch_request, job, client, message.id)
+                await self._waiters.request(job, client, message.id, token, step, watch=watch)
                 return
         context.server.send(client.peer, Ack(id=message.id))
 

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
-from baftd.checkpoint.model.ids import CheckpointId
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.runtime.clients import Client
 from baftd.errors import BaftError, Degraded
 from baftd.wire.codec import error_reply
 from baftd.wire.messages import Saved
@@ -51,11 +52,39 @@ class SaveWaiters:
         """Return True if this request has not been answered yet."""
         return any((one.peer, one.id) == (peer, id) for one in self._waiting.get(job.name, ()))
 
-    def add(self, job: LocalJob, peer: Peer, id: int, step: int, *, finish: bool) -> None:
-        """Add a pending request."""
-        self.remove(job, peer, id)
-        self._waiting.setdefault(job.name, []).append(_Waiter(peer, id, step, finish))
+    async def request(
+        self,
+        job: LocalJob,
+        client: Client,
+        id: int,
+        token: FencingToken,
+        step: int,
+        *,
+        finish: bool = False,
+        watch: Callable[[], Awaitable[None]] | None = None,
+    ) -> None:
+        """Ask the coordinator to make `step` or a later one durable, and answer the request `id` once it is.
+
+        If this raises, the request is no longer pending, and the caller answers it.
+
+        Args:
+            finish: Report that the rank has finished at `step`, and answer when all ranks have.
+            watch: Awaited once the coordinator has accepted the request.
+        """
+        self.remove(job, client.peer, id)
+        self._waiting.setdefault(job.name, []).append(_Waiter(client.peer, id, step, finish))
         self.on_wait(job)
+        try:
+            if finish:
+                await job.context.coordinator.finish(job.name, token, client.rank, step)
+            else:
+                await job.context.coordinator.want_durable(job.name, token, step)
+                self.on_view(job)
+            if watch is not None:
+                await watch()
+        except BaftError:
+            self.remove(job, client.peer, id)
+            raise
 
     def remove(self, job: LocalJob, peer: Peer, id: int) -> None:
         """Remove a pending request without answering it."""
@@ -70,39 +99,31 @@ class SaveWaiters:
         view = job.view
         if view is None or view.durable is None or not view.lineage:
             return
-        step, at = view.durable.step, view.lineage[0].checkpoint_at
-        kept: list[_Waiter] = []
-        for waiter in self._waiting.get(job.name, []):
-            if waiter.finish or at(waiter.step) > view.durable:
-                kept.append(waiter)
-            else:
-                saved = Saved(id=waiter.id, step=step, tier="durable", path=self.durable_path(job))
-                self._server.send(waiter.peer, saved)
-        self._waiting[job.name] = kept
+        durable, at = view.durable, view.lineage[0].checkpoint_at
+        for waiter in self._pop_saves(job, lambda step: at(step) <= durable):
+            saved = Saved(id=waiter.id, step=durable.step, tier="durable", path=self.durable_path(job))
+            self._server.send(waiter.peer, saved)
 
     def on_write_failed(self, job: LocalJob, checkpoint: CheckpointId, error: BaftError) -> None:
         """Record a failed durable write, and fail the saves that wait for this step or an earlier one."""
         job.stats.record_durable_failure(checkpoint, error, job.context.clock())
-        kept: list[_Waiter] = []
-        for waiter in self._waiting.get(job.name, []):
-            if waiter.finish or waiter.step > checkpoint.step:
-                kept.append(waiter)
-            else:
-                self._server.send(waiter.peer, error_reply(error, id=waiter.id))
-        self._waiting[job.name] = kept
+        for waiter in self._pop_saves(job, lambda step: step <= checkpoint.step):
+            self._server.send(waiter.peer, error_reply(error, id=waiter.id))
 
     def on_step_aborted(self, job: LocalJob, checkpoint: CheckpointId, reason: str) -> None:
         """Record that a step will never be committed, and fail the saves that wait for it."""
         if job.stats.aborted is None or checkpoint > job.stats.aborted[0]:
             job.stats.aborted = (checkpoint, reason)
-        kept: list[_Waiter] = []
-        for waiter in self._waiting.get(job.name, []):
-            if waiter.finish or waiter.step != checkpoint.step:
-                kept.append(waiter)
-            else:
-                error = Degraded(f"step {checkpoint.step} cannot be made durable: {reason}.")
-                self._server.send(waiter.peer, error_reply(error, id=waiter.id))
-        self._waiting[job.name] = kept
+        for waiter in self._pop_saves(job, lambda step: step == checkpoint.step):
+            error = Degraded(f"step {checkpoint.step} cannot be made durable: {reason}.")
+            self._server.send(waiter.peer, error_reply(error, id=waiter.id))
+
+    def _pop_saves(self, job: LocalJob, matches: Callable[[int], bool]) -> list[_Waiter]:
+        """Remove and return the pending saves whose step matches."""
+        waiting = self._waiting.get(job.name, [])
+        popped = [waiter for waiter in waiting if not waiter.finish and matches(waiter.step)]
+        self._waiting[job.name] = [waiter for waiter in waiting if waiter not in popped]
+        return popped
 
     def fail_all(self, job: LocalJob, error: BaftError) -> None:
         """Answer all pending requests with `error`."""
