@@ -176,6 +176,7 @@ class RejectMessage:
     writer: WriterId
     message: str
     reason: str
+    must_register: bool = False
 
 
 # ---------------------------------------------------------------- to slots and the durable tier

@@ -423,7 +423,8 @@ class NodeStateMachine:
         trainer = self._trainers.get(rank)
         if trainer is None or trainer.token != shard.token:
             self._clear(rank, granted, out)  # The trainer does not seal it again after it has registered.
-            out.actions.append(RejectMessage(rank, writer, "declare", f"rank {rank} has not registered its layout"))
+            reason = f"rank {rank} has not registered its layout"
+            out.actions.append(RejectMessage(rank, writer, "seal", reason, must_register=True))
             return self._reconcile(out)
         problem = self._validate_shard(trainer, shard, rank)
         if problem:

@@ -239,7 +239,7 @@ class DedupHandler:
         for client in job.clients.of_job(job.name):
             if client.rank in ranks and client.token == token and client.alive and job.is_registered(client.rank):
                 text = "the deduplication plan is being recomputed."
-                self._context.server.send(client.peer, ErrorReply(code="try_again", message=text, field="declare"))
+                self._context.server.send(client.peer, ErrorReply(code="try_again", message=text, must_register=True))
 
     # ------------------------------------------------------------------ memory
 

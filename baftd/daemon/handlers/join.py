@@ -193,7 +193,7 @@ class JoinHandler:
                 client.has_restore_plan = True
                 self._update_attempt(job, client.attempt_id)
             text = f"the layout of rank {client.rank} is no longer known on this node."
-            send(client.peer, ErrorReply(code="usage", message=text, field="declare"))
+            send(client.peer, ErrorReply(code="usage", message=text, must_register=True))
         job.planner.on_reconnect(client)
 
     # ------------------------------------------------------------------ rendezvous

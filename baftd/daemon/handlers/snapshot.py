@@ -346,8 +346,8 @@ class SnapshotHandler:
         self._record_step(job, client, message.step)
         client.mutation_check_passed &= not message.torn
         job.counters.add("torn" if message.torn else "skipped")
-        job.recorder.on_skip(message.reason)
-        no_slot = message.reason.startswith("no_slot:")
+        job.recorder.on_skip(message.kind)
+        no_slot = message.kind == "no_slot"
         if no_slot:
             job.counters.add("no_slot")
         repeated = job.stats.record_skip(client.rank, message.step, message.reason)

@@ -66,8 +66,8 @@ class ClientNotifier:
             self._log.warning("fenced", rank=command.rank, pid=client.pid, why=command.reason)
             reply = Fence(token=wire_token(self._machine.token), reason=command.reason)
         else:
-            self._log.warning("refused", rank=command.rank, what=command.message, why=command.reason)
-            reply = ErrorReply(code="usage", message=command.reason, field=command.message)
+            reply = ErrorReply("usage", command.reason, field=command.message, must_register=command.must_register)
+            self._log.warning("refused", rank=command.rank, what=reply.field, why=command.reason)
         self._context.server.send(client.peer, reply)
 
     def _recipient(self, command: ClientCommand) -> Client | None:

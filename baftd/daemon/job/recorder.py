@@ -147,9 +147,8 @@ class ActivityRecorder:
         elif record is not None:
             record.paused_ranks.discard(client.rank)
 
-    def on_skip(self, reason: str) -> None:
-        """Count a skipped snapshot under the kind with which `reason` begins."""
-        kind = reason.partition(":")[0]
+    def on_skip(self, kind: str) -> None:
+        """Count a skipped snapshot."""
         self._counts.skips[kind if kind in SKIP_REASONS else "other"] += 1
 
     # ------------------------------------------------------------------ checkpoints

@@ -52,6 +52,13 @@ class ErrorReply(Message, tag="error"):
     field: Text = ""
     daemon_version: Text = ""
     """The sender's release. Every protocol version must keep this field, so that a mismatch can name it."""
+    must_register: bool = False
+    """The trainer's grants are void, and it must send `Declare` again. This answers no request."""
+
+    def __post_init__(self) -> None:
+        # Releases up to 0.2.0 send and read this as a value of `field`.
+        if self.must_register or self.field == "declare":
+            self.must_register, self.field = True, "declare"
 
 
 class Welcome(Message, tag="welcome"):

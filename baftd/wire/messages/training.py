@@ -204,6 +204,12 @@ class Skip(Message, tag="skip"):
     generation: Count = 0
     max_stride: Count = 1
     """See `Begin.max_stride`."""
+    kind: Text = ""
+    """The one-word cause under which the skip is counted, such as "no_slot"."""
+
+    def __post_init__(self) -> None:
+        # Releases up to 0.2.0 send and read the kind only as a prefix of `reason`.
+        self.kind = self.kind or self.reason.partition(":")[0]
 
 
 class Save(Message, tag="save"):

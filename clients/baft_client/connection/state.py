@@ -510,13 +510,13 @@ class SessionState(ConnectionHandler):
             self._fence(error.message)
             return
         with self.changed:
-            if reply.field == "declare":
+            if reply.must_register:
                 self.must_register = True
                 self._grants.clear()
             else:
                 self.refused += 1
             self.changed.notify_all()
-        if reply.field != "declare":
+        if not reply.must_register:
             self._log.warning("refused", field=reply.field, why=str(error))
 
     def _fence(self, reason: str) -> None:

@@ -94,6 +94,7 @@ class SkipReporter:
                 rank=self._state.identity.rank,
                 step=step,
                 reason=f"{kind}: {reason}"[:4096],
+                kind=kind,
                 torn=state_changed,
                 max_stride=self._state.boundaries.max_stride,
             )
