@@ -48,7 +48,8 @@ def make_arrays(nbytes: int) -> Arrays:
     """Return `nbytes` in 300 tensors of mixed sizes, like a model and its optimizer state."""
     weights = [1.0 + 30.0 * (i % 10 == 0) for i in range(300)]
     elements = [max(16, int(nbytes / 4 * weight / sum(weights))) for weight in weights]
-    return {f"t{i:03d}": pattern(4 * n).view(np.float32) for i, n in enumerate(elements)}
+    finite = np.uint32(0xBFFFFFFF)  # clears the exponent's top bit
+    return {f"t{i:03d}": (pattern(4 * n).view(np.uint32) & finite).view(np.float32) for i, n in enumerate(elements)}
 
 
 class Work:

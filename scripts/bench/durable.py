@@ -16,12 +16,14 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+import numpy as np
 import xxhash
 from _report import Report, interleave, make_parser, median, ratio
 
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.serialization.shard import CHUNK, root_digest
-from baftd.storage.base.interface import FileSink, ShardRecord, ShardWrite
+from baftd.daemon.slots.nonfinite import Region, StreamScanner
+from baftd.storage.base.interface import FileSink, ReadObserver, ShardRecord, ShardWrite
 from baftd.storage.filesystem.tier import DirectoryTier
 
 MIB = 1 << 20
@@ -40,7 +42,7 @@ class Bench:
         self.tier = DirectoryTier(directory / "durable", node="bench")
         self.steps = itertools.count(1)
         self.cpu: dict[str, list[float]] = {}
-        noise = os.urandom(MIB)
+        noise = np.random.default_rng(0).standard_normal(MIB // 4, np.float32).tobytes()
         for offset in range(0, nbytes, MIB):
             os.pwrite(slot, noise, HEADER + offset)
         self.table = [(offset, min(CHUNK, nbytes - offset)) for offset in range(0, nbytes, CHUNK)]
@@ -66,7 +68,21 @@ class Bench:
         self.tier.delete("bench", checkpoint)
         return seconds
 
-    def save(self, checkpoint: CheckpointId) -> ShardRecord:
+    def scanned(self) -> float:
+        """Time the same with the scan for non-finite values, as the daemon runs it."""
+        checkpoint = CheckpointId(1, next(self.steps))
+
+        def work() -> None:
+            scanner = StreamScanner(Region(str(offset), "F32", offset, length) for offset, length in self.table)
+            self.save(checkpoint, scanner.feed)
+            assert not scanner.findings
+            assert not scanner.remaining()
+
+        seconds = self.measured("scanned", work)
+        self.tier.delete("bench", checkpoint)
+        return seconds
+
+    def save(self, checkpoint: CheckpointId, on_read: ReadObserver | None = None) -> ShardRecord:
         """Write and commit one shard."""
         shard = ShardWrite(
             job="bench",
@@ -81,6 +97,7 @@ class Bench:
             token=TOKEN,
             tree_digest=bytes(16),
             updates=1,
+            on_read=on_read,
         )
         record = self.tier.write_shard(shard)
         self.tier.commit("bench", checkpoint, [record], plan_digest=bytes(16), token=TOKEN, updates=1, world=1)
@@ -188,9 +205,8 @@ def bench(nbytes: int, directory: str | None) -> Iterator[Bench]:
 def bench_durable(report: Report, *, nbytes: int, rounds: int, directory: str | None = None) -> None:
     """Report durable tier throughput on the disk that holds `directory`."""
     with bench(nbytes, directory) as fixture:
-        series = interleave(
-            {name: fixture.with_cleanup(getattr(fixture, name)) for name in ("ours", "plain", "buffered")}, rounds
-        )
+        methods = ("ours", "scanned", "plain", "buffered")
+        series = interleave({name: fixture.with_cleanup(getattr(fixture, name)) for name in methods}, rounds)
         size = nbytes / 1e9
         report.add(
             "durable_ratio",
@@ -200,6 +216,14 @@ def bench_durable(report: Report, *, nbytes: int, rounds: int, directory: str | 
             better="higher",
             how=f"write_shard + commit of {size:.2f} GB, with digests; throughput relative to a 2-thread O_DIRECT "
             "write + fsync",
+        )
+        report.add(
+            "scan_ratio",
+            ratio(series["scanned"], series["ours"]),
+            unit="",
+            goal=1.1,
+            better="lower",
+            how="time of that write with the scan for non-finite values, relative to the time without",
         )
         report.add(
             "durable_gbps",

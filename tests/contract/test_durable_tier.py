@@ -14,7 +14,7 @@ import pytest
 
 from baftd.checkpoint.model.ids import CheckpointId
 from baftd.errors import Degraded, Fenced, JobNameError, NoRoom, UsageError, VerificationFailed
-from baftd.storage.base.interface import BufferSink, FileSink, ShardRecord, Tier
+from baftd.storage.base.interface import BufferSink, FileSink, IncrementalOptions, ShardRecord, Tier
 from baftd.storage.filesystem.tier import DirectoryTier
 from baftd.storage.objectstore.tier import ObjectTier
 from tests.support.images import PLAN, Slot, make_slot, save, token
@@ -84,6 +84,15 @@ def test_a_saved_checkpoint_comes_back(tier: Tier, shm: Path) -> None:
         assert (fetched.digests, list(fetched.chunks)) == (slot.digests, slot.chunks)
         assert fetched.record == saved.parts[slot.rank]
         assert (fetched.updates, fetched.world) == (8, 2)
+
+
+@pytest.mark.parametrize("incremental", [None, IncrementalOptions()], ids=["full", "incremental"])
+def test_a_first_write_shows_every_byte_to_its_observer(tier, shm, incremental):
+    (slot,) = ranks(shm, 1)
+    pieces = {}
+    slot.write(tier, "gpt", incremental=incremental, on_read=lambda offset, data: pieces.update({offset: bytes(data)}))
+    assert all(slot.image.startswith(data, offset) for offset, data in pieces.items())
+    assert b"".join(pieces[offset] for offset in sorted(pieces)) == slot.image
 
 
 def test_a_fetch_into_a_file_starts_where_it_is_told(tier: Tier, shm: Path) -> None:

@@ -30,7 +30,7 @@ from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.throttle import UNTHROTTLED_BYTES, ThrottledWork
 from baftd.errors import BaftError, Degraded, NoRoom, TryAgain, Unreachable, VerificationFailed
 from baftd.memory.slot_file import IMAGE_OFFSET
-from baftd.storage.base.interface import IncrementalOptions, ShardRecord, ShardWrite, Tier
+from baftd.storage.base.interface import IncrementalOptions, ReadObserver, ShardRecord, ShardWrite, Tier
 from baftd.wire.messages import Ack
 from baftd.wire.messages.nodes import FinalizeRequest
 
@@ -52,6 +52,7 @@ class _ActiveWrite:
     work: ThrottledWork
     quarantined: frozenset[CheckpointId]
     progress: Callable[[int], None] | None = None
+    on_read: ReadObserver | None = None
 
     def stop(self) -> None:
         self.cancel.set()
@@ -200,8 +201,9 @@ class DurableWriter:
         key = (job.name, shard.checkpoint, command.rank)
         try:
             with write.work, self._context.workers.write_progress.track(job.name, shard.image_length) as progress:
-                async with job.divergence.scanning(command.slot, shard, urgent=write.work.is_expedited):
-                    record = await self._write_with_retry(job, command, replace(write, progress=progress))
+                async with job.divergence.scanning(command.slot, shard) as on_read:
+                    observed = replace(write, progress=progress, on_read=on_read)
+                    record = await self._write_with_retry(job, command, observed)
             job.counters.add("late_work", write.work.late)
         except asyncio.CancelledError:
             write.stop()
@@ -283,6 +285,7 @@ class DurableWriter:
             plan=shard.plan,
             parent=epoch.parent if epoch is not None else None,
             incremental=incremental,
+            on_read=write.on_read,
         )
         return self._tier.write_shard(
             request, by=command.token, limiter=write.work, cancel=write.cancel, progress=write.progress

@@ -19,10 +19,10 @@ from baftd.checkpoint.model.metadata import Effects, EpochMetadata, ShardMetadat
 from baftd.checkpoint.node.commands import NodeCommand
 from baftd.checkpoint.node.machine import NodeStateMachine
 from baftd.daemon.runtime.context import DaemonContext
-from baftd.daemon.runtime.throttle import ThrottledWork
 from baftd.daemon.slots.files import SlotFiles
-from baftd.daemon.slots.nonfinite import Findings, Region, float_regions, sample_regions, scan
+from baftd.daemon.slots.nonfinite import Findings, Region, StreamScanner, float_regions, sample_regions, scan
 from baftd.errors import BaftError, Degraded
+from baftd.storage.base.interface import ReadObserver
 
 __all__ = ["DivergenceMonitor"]
 
@@ -139,29 +139,26 @@ class DivergenceMonitor:
                 await self._publish(shard, replace(mark, stop=shard.step))
 
     @contextlib.asynccontextmanager
-    async def scanning(self, slot: int, shard: ShardMetadata, *, urgent: bool) -> AsyncIterator[None]:
-        """Scan a whole shard while the body writes it to the durable tier, and mark it if it has diverged.
+    async def scanning(self, slot: int, shard: ShardMetadata) -> AsyncIterator[ReadObserver | None]:
+        """Scan a whole shard that the body writes to the durable tier, and mark it if it has diverged.
 
-        Unless `urgent`, the scan uses only idle cores until the body has finished.
+        The body passes the bytes that it reads to the yielded function. The others are read when it has finished.
         """
         enabled = self._context.settings.divergence_check and shard.token == self._machine.token
         baseline = self._baseline(slot, shard) if enabled and not self._mark(shard.checkpoint) else None
         if baseline is None or baseline.samples == baseline.regions:
-            yield
+            yield None
             return
-        workers = self._context.workers
-        with workers.create_work("scan", shard.image_length) as work:
-            if urgent:
+        scanner = StreamScanner(baseline.regions)
+        yield scanner.feed
+        findings = scanner.findings
+        if remaining := scanner.remaining():
+            workers = self._context.workers
+            with workers.create_work("scan", shard.image_length) as work:  # Digests need the urgent threads.
                 work.expedite()
-            task = asyncio.ensure_future(
-                workers.prefault(self._scan, shard.rank, slot, baseline.regions, work, throttle=work)
-            )
-            try:
-                yield
-            finally:
-                work.expedite()
-                await asyncio.gather(task, *map(asyncio.shield, baseline.scans), return_exceptions=True)
-        found = baseline.unexpected(task.result())
+                findings |= await workers.prefault(self._scan, shard.rank, slot, remaining, throttle=work)
+        await asyncio.gather(*map(asyncio.shield, baseline.scans))
+        found = baseline.unexpected(findings)
         if not found:
             baseline.clean_step = max(baseline.clean_step, shard.step)
         elif not self._mark(shard.checkpoint):
@@ -285,13 +282,11 @@ class DivergenceMonitor:
         if samples != regions:
             baseline.scans.append(self._context.tasks.start(scan_all(), f"divergence baseline of {self._machine.job}"))
 
-    def _scan(self, rank: int, slot: int, regions: list[Region], work: ThrottledWork | None = None) -> Findings:
+    def _scan(self, rank: int, slot: int, regions: list[Region]) -> Findings:
         """Scan in a worker thread. Raises `Degraded` when the daemon stops."""
 
         def pace(nbytes: int) -> None:
             if self._context.workers.cancel.is_set():
                 raise Degraded("the scan for non-finite values was canceled because the daemon is stopping.")
-            if work is not None:
-                work(nbytes)
 
         return scan(self._files.get(rank, slot), regions, pace)

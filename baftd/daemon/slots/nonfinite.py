@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import bisect
 import os
 from collections.abc import Callable, Iterable
 from typing import NamedTuple, TypeAlias
@@ -9,12 +10,12 @@ from typing import NamedTuple, TypeAlias
 from baftd.checkpoint.serialization.shard import NATIVE_DTYPES, ShardMap
 from baftd.memory.slot_file import IMAGE_OFFSET, SlotFile
 
-__all__ = ["SAMPLE_BYTES", "Findings", "Region", "float_regions", "sample_regions", "scan"]
+__all__ = ["SAMPLE_BYTES", "Findings", "Region", "StreamScanner", "float_regions", "sample_regions", "scan"]
 
 SAMPLE_BYTES = 256 << 10
 """Bytes of a shard that are read for every snapshot, shared equally among its tensors."""
 MIN_SAMPLE = 64
-BLOCK = 256 << 10
+BLOCK = 512 << 10
 
 _THRESHOLD = {"F64": 0x7FF << 52, "F32": 0xFF << 23, "BF16": 0xFF << 7, "F16": 0x7C00, "F8_E5M2": 0x7C, "F8_E4M3": 0x7F}
 """Smallest non-finite bit pattern without the sign: infinity, or NaN for F8_E4M3, which has no infinity."""
@@ -35,7 +36,7 @@ class Region(NamedTuple):
 
 
 Findings: TypeAlias = dict[tuple[str, str], Region]
-"""(tensor, "nan" or "inf") -> the first such element."""
+"""(tensor, "nan" or "inf") -> one such element."""
 
 
 def float_regions(layout: ShardMap) -> list[Region]:
@@ -70,20 +71,71 @@ def scan(slot: SlotFile, regions: Iterable[Region], pace: Callable[[int], object
             if pace is not None:
                 pace(length)
             data = os.pread(slot.fd, length, IMAGE_OFFSET + offset)
-            if any(map(data[itemsize - 1 :: itemsize].__contains__, _HIGH_BYTES[dtype])):
-                for kind, index in _classify(data, dtype).items():
-                    findings.setdefault((tensor, kind), Region(tensor, dtype, offset + index * itemsize, itemsize))
+            # The high bytes rule out ordinary values in a sample, so the event loop does not have to import NumPy.
+            if length > SAMPLE_BYTES or any(map(data[itemsize - 1 :: itemsize].__contains__, _HIGH_BYTES[dtype])):
+                _search(memoryview(data), tensor, dtype, offset, findings)
     return findings
 
 
-def _classify(data: bytes, dtype: str) -> dict[str, int]:
-    """Return the index of the first NaN and of the first infinity, where there is one."""
-    import numpy as np  # The high bytes rule out ordinary values, so most daemons never need NumPy.
+class StreamScanner:
+    """Searches the bytes that a durable write reads to verify them, while they are in the CPU cache.
 
-    itemsize = NATIVE_DTYPES[dtype]
-    bits = np.frombuffer(data, f"<u{itemsize}", count=len(data) // itemsize)
-    magnitude = bits & bits.dtype.type((1 << 8 * itemsize - 1) - 1)
-    threshold = bits.dtype.type(_THRESHOLD[dtype])
-    equal = magnitude == threshold
-    masks = {"nan": equal} if dtype == "F8_E4M3" else {"nan": magnitude > threshold, "inf": equal}
-    return {kind: int(mask.argmax()) for kind, mask in masks.items() if mask.any()}
+    `feed` may be called from several threads, in any order. `regions` must not overlap.
+    """
+
+    def __init__(self, regions: Iterable[Region]) -> None:
+        self.findings: Findings = {}
+        self._regions = sorted(regions, key=lambda region: region.offset)
+        self._ends = [region.offset + region.nbytes for region in self._regions]
+        self._searched: list[list[tuple[int, int]]] = [[] for _ in self._regions]
+
+    def feed(self, offset: int, data: memoryview) -> None:
+        """Search the whole elements in `data`, which is at `offset` in the shard."""
+        end = offset + len(data)
+        for index in range(bisect.bisect_right(self._ends, offset), len(self._regions)):
+            tensor, dtype, base, nbytes = self._regions[index]
+            if base >= end:
+                break
+            itemsize = NATIVE_DTYPES[dtype]
+            start = max(base, offset + (base - offset) % itemsize)
+            stop = min(base + nbytes, end - (end - base) % itemsize)
+            for at in range(start, stop, BLOCK):
+                _search(data[at - offset : min(stop, at + BLOCK) - offset], tensor, dtype, at, self.findings)
+            if start < stop:
+                self._searched[index].append((start, stop))
+
+    def remaining(self) -> list[Region]:
+        """Return the parts that were never fed, such as the chunks that an incremental write left out."""
+        gaps = []
+        for region, end, searched in zip(self._regions, self._ends, self._searched, strict=True):
+            at = region.offset
+            for start, stop in [*sorted(searched), (end, end)]:
+                if start > at:
+                    gaps.append(region._replace(offset=at, nbytes=start - at))
+                at = max(at, stop)
+        return gaps
+
+
+def _search(data: memoryview, tensor: str, dtype: str, offset: int, findings: Findings) -> None:
+    """Add a NaN and an infinity from `data`, which is at `offset`, unless `findings` has one for the tensor."""
+    import numpy as np
+
+    itemsize, threshold = NATIVE_DTYPES[dtype], _THRESHOLD[dtype]
+    count, sign = len(data) // itemsize, 1 << 8 * itemsize - 1
+    if not count:
+        return
+    # The largest bit pattern is the positive value of the largest magnitude if signed, and the negative one if not.
+    bits = np.frombuffer(data, f"<u{itemsize}", count)
+    largest = max(int(np.frombuffer(data, f"<i{itemsize}", count).max()), int(bits.max()) - sign)
+    if largest < threshold:
+        return
+    smallest_nan = threshold if dtype == "F8_E4M3" else threshold + 1
+    magnitude = bits & bits.dtype.type(sign - 1)
+    masks = {}
+    if largest >= smallest_nan and (tensor, "nan") not in findings:
+        masks["nan"] = magnitude >= bits.dtype.type(smallest_nan)
+    if threshold < smallest_nan and (tensor, "inf") not in findings:
+        masks["inf"] = magnitude == bits.dtype.type(threshold)
+    for kind, mask in masks.items():
+        if mask[index := int(mask.argmax())]:
+            findings[tensor, kind] = Region(tensor, dtype, offset + index * itemsize, itemsize)

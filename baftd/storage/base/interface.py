@@ -32,6 +32,7 @@ __all__ = [
     "IncrementalOptions",
     "Limiter",
     "OpenShard",
+    "ReadObserver",
     "ShardRecord",
     "ShardWrite",
     "Sink",
@@ -48,6 +49,9 @@ ChunkSelector = Callable[[ChunkTable], Container[int]]
 
 Limiter = Callable[[int], float]
 """Called with the number of bytes about to be written; returns the seconds to wait before writing them."""
+
+ReadObserver = Callable[[int, memoryview], None]
+"""Called, possibly from several threads, with an offset in a shard and the bytes there. It must not keep them."""
 
 
 class Cancel(Protocol):
@@ -101,6 +105,8 @@ class ShardWrite:
     """The checkpoint that this epoch resumed from."""
     incremental: IncrementalOptions | None = None
     """If None, or if the tier has no hard links, the shard is stored as one safetensors file."""
+    on_read: ReadObserver | None = None
+    """Sees the bytes that the write reads from `fd` to verify them, which need not be all."""
 
 
 @dataclass(frozen=True)

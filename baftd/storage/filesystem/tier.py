@@ -200,6 +200,7 @@ class DirectoryTier:
                 label,
                 self._block,
                 self._threads,
+                shard.on_read,
             )
             fd = writer.write(temporary)
             try:

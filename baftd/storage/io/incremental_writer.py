@@ -226,6 +226,8 @@ class IncrementalWriter:
             done += got
         if xxhash.xxh3_128_digest(data[:length]) != digest:
             raise VerificationFailed(describe_changed_slot(self._label, shard.chunks, number))
+        if shard.on_read is not None:
+            shard.on_read(offset, data[:length])
         data[length:] = bytes(len(data) - length)
         return data
 

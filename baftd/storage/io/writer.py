@@ -26,7 +26,7 @@ from dataclasses import dataclass, field
 import xxhash
 
 from baftd.errors import BaftError, Degraded, VerificationFailed
-from baftd.storage.base.interface import Cancel, ChunkTable, Limiter
+from baftd.storage.base.interface import Cancel, ChunkTable, Limiter, ReadObserver
 from baftd.storage.io.file_ops import DIRECT, FileOps
 
 __all__ = ["BLOCK", "PAGE", "BulkWriter", "TransferControl", "describe_changed_slot", "run_niced"]
@@ -90,6 +90,7 @@ class BulkWriter:
     label: str
     block: int = BLOCK
     threads: int = THREADS
+    on_read: ReadObserver | None = None
     _lock: threading.Lock = field(default_factory=threading.Lock)
     _next: int = 0
     _written: int = 0
@@ -238,6 +239,8 @@ class BulkWriter:
             part = piece[: min(len(piece), size - at)]
             self._read(part, offset + at)
             found.update(part)
+            if self.on_read is not None:
+                self.on_read(offset + at, part)
         if found.digest() != self.digests[16 * number : 16 * number + 16]:
             raise VerificationFailed(describe_changed_slot(self.label, self.table, number))
 

@@ -176,6 +176,7 @@ class ObjectTier:
             label,
             lambda: fence.check(writer),
             self._stall_timeout,
+            shard.on_read,
         )
         e_tag = upload.run(name)
         encoded = manifest.encode()

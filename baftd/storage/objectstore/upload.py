@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 import xxhash
 
 from baftd.errors import BaftError, Degraded, VerificationFailed
-from baftd.storage.base.interface import ChunkTable
+from baftd.storage.base.interface import ChunkTable, ReadObserver
 from baftd.storage.io.writer import TransferControl
 from baftd.storage.objectstore.client import ObjectStoreClient, run_abortable
 from baftd.storage.objectstore.errors import translate_store_error
@@ -118,6 +118,7 @@ class Upload:
     label: str
     before_complete: Callable[[], object]
     stall_timeout: float = STALL_TIMEOUT
+    on_read: ReadObserver | None = None
     _offset: int = 0
     _chunk: int = 0
     _chunk_remaining: int = 0
@@ -174,6 +175,8 @@ class Upload:
         part = self._buffers.take(size)
         self._read(part)
         self._check(part)
+        if self.on_read is not None:
+            self.on_read(self._offset, part)
         self._offset += size
         self._report_progress(self._offset - MAX_CONCURRENT_PARTS * self._part)
         self._watchdog.record_progress()
