@@ -126,7 +126,7 @@ class StateTreeError(UsageError):
 
 
 class UnsupportedTensor(UsageError):
-    """A tensor cannot be copied byte by byte (sparse, quantized, meta, resizable storage). The message names it."""
+    """A tensor cannot be copied byte by byte (sparse, quantized, meta, freed storage). The message names it."""
 
     code = "unsupported_tensor"
 

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from typing import Any
 from weakref import WeakSet
 
-from torch import nn
+from torch import UntypedStorage, nn
 
 from baft_client.adapter._unsaved.search import SavedObjects, UnsavedStateSearch
 from baft_client.adapter.epoch_loop import EpochLoopChecks
@@ -17,7 +17,8 @@ from baft_client.source import DeferredAuxState, Resumed, Source
 from baft_torch._data.data import RUN_SPECIFIC, DataState
 from baft_torch._device.device_reads import DeviceReads, PinnedBuffers
 from baft_torch._device.devices import create_copier
-from baft_torch._device.tensors import has_nonzero_gradients
+from baft_torch._device.resizes import ResizeHook
+from baft_torch._device.tensors import FreedStorage, has_nonzero_gradients
 from baft_torch._dist.collective_counts import collective_counts
 from baft_torch._dist.collective_errors import CollectiveMonitor
 from baft_torch._dist.flag_reducer import FlagReducer
@@ -34,11 +35,14 @@ from baft_torch._state.schedulers import saved_schedulers
 from baft_torch._state.state import TrainingState
 from baft_torch._state.unsaved import TorchObjects
 from baft_torch._state.unwrap import OptimizerSet
-from baftd.errors import UsageError
+from baftd.errors import Degraded, UsageError
 from baftd.pipeline.events import EventKind
 from baftd.telemetry import get_logger
 
 __all__ = ["Checkpointer", "describe_rank"]
+
+MAX_OFFLOADED = 3
+"""Number of consecutive step boundaries with offloaded state after which the user is told that nothing is saved."""
 
 _RESUMED: WeakSet[Checkpointer] = WeakSet()
 """The checkpointers of this process that have resumed and are not closed."""
@@ -137,6 +141,8 @@ class Checkpointer(LoopCheckpointer):
             self._hooks.remove()
             raise
         self._data.watch(self.waits)
+        self._resizes = ResizeHook(self._before_resize)
+        self._offloaded = 0
         for name, nbytes in state.large_buffers():
             self._log.warning(
                 "large_buffer", name=name, bytes=nbytes,
@@ -330,6 +336,7 @@ class Checkpointer(LoopCheckpointer):
         if self._observer is not None:
             self._observer.detach()
         self._hooks.remove()
+        self._resizes.remove()
         self.waits.close()
         self._data.close()
 
@@ -349,6 +356,27 @@ class Checkpointer(LoopCheckpointer):
     def _before_update(self) -> None:
         self.waits.fence()
         super()._before_update()
+
+    def _before_resize(self, storage: UntypedStorage) -> None:
+        """Finish the copies that read a storage, before an offloader frees it."""
+        if self._state.release_storage(storage):
+            self._before_update()
+            self._session.wait_for_copies()
+
+    def _collect_state(self, *, scheduled: bool) -> tuple[Sequence[Source], object]:
+        try:
+            found = super()._collect_state(scheduled=scheduled)
+        except FreedStorage as error:
+            self._offloaded += 1
+            if self._offloaded == MAX_OFFLOADED:
+                self._warn_once(
+                    "always_offloaded",
+                    f"the state was offloaded at the last {MAX_OFFLOADED} attempts to save it. If it is offloaded at "
+                    "every ckpt.step(), this job will never be saved: call ckpt.step() before offloading",
+                )
+            raise Degraded(error.message, hint="Call ckpt.step() and ckpt.save() before offloading.") from error
+        self._offloaded = 0
+        return found
 
     def _collect(self) -> Sequence[Source]:
         sources = self._state.refresh()

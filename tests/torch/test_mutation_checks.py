@@ -227,11 +227,6 @@ def _averaged(bed: Bed) -> None:
         p.data.mul_(0.5)
 
 
-def _resize(bed: Bed) -> None:
-    with pytest.raises(RuntimeError, match="not resizable"):
-        bed.model[0].untyped_storage().resize_(0)
-
-
 WRITES: dict[str, tuple[Callable[[Bed], Any], bool]] = {
     # change -> (how, whether the three witnesses must see it)
     "p.add_ under no_grad": (_no_grad(lambda p: p.add_(1)), True),
@@ -250,7 +245,6 @@ WRITES: dict[str, tuple[Callable[[Bed], Any], bool]] = {
     "p.data = other": (_swap, True),
     "p.data = other, every parameter, memory used again": (_swap_and_free, True),
     "p.set_(other)": (_no_grad(lambda p: p.set_(torch.randn(ROWS, DIM))), True),
-    "storage.resize_(0)": (_resize, False),
     "a few rows under no_grad": (_no_grad(lambda p: p[UNSEEN].add_(7)), True),
     "a few rows of .data": (lambda bed: bed.model[0].data[UNSEEN].add_(7), False),
     "a few rows by numpy": (lambda bed: _row(bed).numpy().__iadd__(1), False),

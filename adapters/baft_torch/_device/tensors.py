@@ -20,11 +20,22 @@ from baft_torch._util.dtypes import tag_of
 from baftd.errors import UnsupportedTensor
 
 __all__ = [
-    "USE_DEEPSPEED_ATTACH", "MemoryLayout", "collapse_expanded", "freeze_storage", "has_nonzero_gradients", "is_dense",
-    "is_dtensor", "is_sparse", "local_tensor",
+    "USE_DEEPSPEED_ATTACH", "FreedStorage", "MemoryLayout", "check_storage", "collapse_expanded",
+    "has_nonzero_gradients", "is_dense", "is_dtensor", "is_freed", "is_sparse", "local_tensor",
 ]  # fmt: skip
 
 USE_DEEPSPEED_ATTACH = "Use baft_torch.integrations.deepspeed.attach(engine, job=...)."
+
+
+class FreedStorage(UnsupportedTensor):
+    """A tensor's storage is too small for it. An offloader does this temporarily."""
+
+    def __init__(self, name: str) -> None:
+        super().__init__(
+            f"tensor {name!r} is offloaded: its storage has been freed with resize_().",
+            hint="Call attach(), resume(), step() and save() while the model and the optimizer state are loaded. "
+            "FSDP1 also frees its parameters: use fully_shard (FSDP2).",
+        )
 
 
 def _dtensor() -> type[torch.Tensor] | None:
@@ -76,13 +87,22 @@ def local_tensor(tensor: torch.Tensor, name: str) -> torch.Tensor:
         raise _unsupported(name, f"it is a {type(tensor).__name__}, which wraps other tensors")
     if not _has_storage(tensor):
         raise _unsupported(name, f"it has no memory on its {tensor.device.type} device (a lazy or fake tensor)")
-    if tensor.numel() and tensor.untyped_storage().nbytes() == 0:
-        raise _unsupported(
-            name,
-            "its storage has been resized to 0 bytes, as FSDP1 does between uses",
-            "Use fully_shard (FSDP2).",
-        )
+    check_storage(tensor, name)
     return tensor.detach()
+
+
+def is_freed(tensor: torch.Tensor) -> bool:
+    """Return True if a strided tensor extends beyond its storage. Reading it would crash the process."""
+    if not tensor.numel():
+        return False
+    last = sum((size - 1) * stride for size, stride in zip(tensor.shape, tensor.stride(), strict=True))
+    return tensor.untyped_storage().nbytes() < (int(tensor.storage_offset()) + last + 1) * tensor.element_size()
+
+
+def check_storage(tensor: torch.Tensor, name: str) -> None:
+    """Raise FreedStorage if `is_freed(tensor)`."""
+    if is_freed(tensor):
+        raise FreedStorage(name)
 
 
 def _has_storage(tensor: torch.Tensor) -> bool:
@@ -156,16 +176,6 @@ class MemoryLayout:
         return cls(tag, shape, None if view.is_contiguous() else tuple(view.stride()), nbytes, staged=False)
 
 
-def freeze_storage(tensor: torch.Tensor) -> None:
-    """Make a CPU tensor's storage non-resizable, so that `resize_` raises RuntimeError.
-
-    Resizing a storage while the copy engine reads it by pointer would crash the trainer. torch sets this flag when
-    NumPy shares the memory, which is the only way to set it from Python.
-    """
-    if tensor.device.type == "cpu" and tensor.untyped_storage().resizable():
-        torch.empty(0, dtype=torch.uint8, device="cpu").set_(tensor.untyped_storage()).numpy()
-
-
 def has_nonzero_gradients(optimizer: Any, *, assume_on_device: bool = False) -> bool:
     """Return True if a parameter of `optimizer` has a nonzero gradient on this rank. Does not communicate.
 
@@ -177,4 +187,6 @@ def has_nonzero_gradients(optimizer: Any, *, assume_on_device: bool = False) -> 
 
 def _is_nonzero(grad: torch.Tensor, assume_on_device: bool) -> bool:
     local = grad._local_tensor if is_dtensor(grad) else grad
-    return local.layout is not torch.strided or (assume_on_device and not local.is_cpu) or bool(local.count_nonzero())
+    if local.layout is not torch.strided:
+        return True
+    return not is_freed(local) and ((assume_on_device and not local.is_cpu) or bool(local.count_nonzero()))

@@ -18,7 +18,7 @@ import torch
 
 from baft_client.source import Source
 from baft_torch._device.device_reads import DeviceReads
-from baft_torch._device.tensors import collapse_expanded, freeze_storage, is_dtensor, local_tensor
+from baft_torch._device.tensors import check_storage, collapse_expanded, is_dtensor, local_tensor
 from baft_torch._layout.layout import ShardSpec, base_name
 from baft_torch._state.aux_state import to_tree
 from baft_torch._state.items import TensorItem, items_of
@@ -178,12 +178,11 @@ class TrainingState:
 
     @staticmethod
     def _update_address(item: TensorItem) -> None:
+        check_storage(item.local, item.entry.name)
         source = item.source
         source.device = item.copy_source.device.type != "cpu"
         source.address = item.address() if item.entry.nbytes else 0
         source.keep = item.copy_source.untyped_storage()
-        if item.entry.kind == "stable":
-            freeze_storage(item.copy_source)
 
     def _index(self, stable: int) -> None:
         """Cache the accessors used at every step boundary: pointers, sizes, shapes, and versions of stable tensors."""
@@ -191,6 +190,7 @@ class TrainingState:
         self._sources = [item.source for item in self.items]
         self._stable_count = stable
         self._stable_locals = locals_[:stable]
+        self._index_storages()
         self._pointer_of = [t.data_ptr for t in locals_]
         # An inference tensor has no version counter, and cannot be written outside of inference mode.
         self._versioned = [_UNCHANGING if t.is_inference() else t for t in self._stable_locals]
@@ -218,6 +218,17 @@ class TrainingState:
         self._item_indices = {item.entry.name: indices[id(item)] for item in self.items}
         self._layout_metadata = self._build_layout_metadata()
 
+    def _index_storages(self) -> None:
+        self._storages = {id(source.keep) for source in self._sources[: self._stable_count]}
+
+    def release_storage(self, storage: torch.UntypedStorage) -> bool:
+        """Expect `storage` to be resized. Return True if snapshots read it after the step boundary."""
+        if id(storage) not in self._storages:
+            return False
+        if self._pointers[0] != -1:  # another storage may get the same address, so refresh() must check every tensor
+            self._pointers = [-1] * len(self._pointers)
+        return True
+
     def _find_freezable(self, stable: Sequence[TensorItem]) -> list[tuple[Source, torch.Tensor]]:
         """Return the device tensors that are frozen unless they require gradients: weights without optimizer state."""
         on_device = [item for item in stable if item.source.device and not item.live.is_inference()]
@@ -233,7 +244,7 @@ class TrainingState:
         """Return the current sources, stable ones first.
 
         The list and its sources are reused at the next step boundary. Volatile and staged contents are valid only until
-        training continues. Raises UnsupportedTensor if a new tensor cannot be saved.
+        training continues. Raises UnsupportedTensor if a new tensor cannot be saved, or FreedStorage.
         """
         self.track_changes()
         pointers = [read() for read in self._pointer_of]
@@ -244,6 +255,8 @@ class TrainingState:
                 return self.refresh()
             for item in moved:
                 self._update_address(item)
+            if moved[0].entry.kind == "stable":
+                self._index_storages()
             self._pointers = pointers
         for source, identity in zip(self._sources, self.identities(pointers), strict=False):
             source.identity = identity

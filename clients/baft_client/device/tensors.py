@@ -67,6 +67,7 @@ class DeviceTensors:
         ]
         self._sample_offsets = (np.concatenate([np.arange(0), *rows])[:, None] + np.arange(SAMPLE_WIDTH)).ravel()
         self.sample_bytes = self._sample_offsets.size
+        self._owners: list[int] = []
         self._staging_buffer: View | None = None
         self._staging_sizes: list[int] = []
         self._staging_views: list[View] = []
@@ -81,13 +82,15 @@ class DeviceTensors:
         """Update the views of tensors that have moved. Earlier snapshots keep their lists."""
         runtime, (stable, volatile) = self.streams.runtime, self.sources
         addresses = [sources[i].address for i in self._stable], [sources[i].address for i in self._volatile]
-        if addresses[0] != self._addresses[0]:
+        # A view refers to its owner, which may have been freed and replaced by another at the same address.
+        owners = [id(sources[i].keep) for i in self._stable]
+        if addresses[0] != self._addresses[0] or owners != self._owners:
             stable = [runtime.device_view(sources[i]) for i in self._stable]
             samples = [Sample(view, *shape) for view, shape in zip(stable, self._shapes, strict=True) if shape[1]]
             self.sample = runtime.sampler(samples) if samples else None
         if addresses[1] != self._addresses[1]:
             volatile = [runtime.device_view(sources[i]) for i in self._volatile]
-        self.sources, self._addresses = Views(stable, volatile), addresses
+        self.sources, self._addresses, self._owners = Views(stable, volatile), addresses, owners
 
     def targets(self, base: int) -> Views:
         """Return the tensors' places in the slot or bounce buffer at `base`."""

@@ -14,6 +14,7 @@ from tests.support.framework_jobs import Jobs, Run
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 PROGRAM = "tests.support.programs.torch_device_job"
+OFFLOAD_PROGRAM = "tests.support.programs.torch_offload_job"
 ASYNCHRONOUS = ("cuda", "npu")
 FLAVORS = (*ASYNCHRONOUS, "other")
 SLOW_LINK = {"to_host_rate": 2e6}
@@ -79,6 +80,26 @@ def test_a_step_is_not_saved_after_a_failed_collective(zygote: Zygote, node_zygo
     with Daemon(run_dirs, zygote=node_zygote):
         run = Jobs(zygote, PROGRAM, run_dirs).run(scenario="failed_group", flavor="cuda", world=2).check()
     assert run.output.count("standby_dropped") == 4
+
+
+@pytest.mark.parametrize("device", ["cpu", "cuda", pytest.param("npu", marks=pytest.mark.full)])
+def test_freed_storages_are_neither_read_nor_reallocated(
+    zygote: Zygote, node_zygote: Zygote, run_dirs: RunDirs, device: str
+) -> None:
+    scenarios = ["freed_after_the_boundary", "freed_at_the_boundary"]
+    scenarios += [] if device == "cpu" else ["replaced_at_the_same_address"]
+    with Daemon(run_dirs, zygote=node_zygote):
+        run = Jobs(zygote, OFFLOAD_PROGRAM, run_dirs).run(scenarios=scenarios, device=device).check()
+    assert run.output.count("this job will never be saved") == 1
+
+
+@pytest.mark.parametrize("device", ["cpu", "cuda"])
+def test_freeing_a_storage_withdraws_the_standby_snapshot(
+    zygote: Zygote, node_zygote: Zygote, run_dirs: RunDirs, device: str
+) -> None:
+    run_dirs.more["interval"] = "50 steps"
+    with Daemon(run_dirs, zygote=node_zygote):
+        Jobs(zygote, OFFLOAD_PROGRAM, run_dirs).run(scenarios=["freed_on_standby"], device=device).check()
 
 
 def test_default_settings_with_a_host_that_runs_ahead(zygote: Zygote, run_dirs: RunDirs) -> None:

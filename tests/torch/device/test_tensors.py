@@ -11,7 +11,7 @@ import pytest
 import torch
 from torch import nn
 
-from baft_torch._device.tensors import MemoryLayout, collapse_expanded, freeze_storage, is_dense, local_tensor
+from baft_torch._device.tensors import MemoryLayout, collapse_expanded, is_dense, local_tensor
 from baft_torch._layout.placements import chunks_of, runs_of
 from baft_torch._restore.restore import load
 from baft_torch._state.models import ModelTree
@@ -165,14 +165,6 @@ def test_tensors_made_in_inference_mode_have_no_version_and_are_saved() -> None:
     state = TrainingState(ModelTree(model), [])
     assert snapshot(state).data["model.weight"] == raw(model.weight)
     assert [identity[2] for identity in state.identities()] == [0, 0]
-
-
-def test_storages_that_are_read_by_pointer_cannot_be_resized_under_the_copy() -> None:
-    model = nn.Linear(4, 4)
-    TrainingState(ModelTree(model), [torch.optim.SGD(model.parameters(), lr=1.0)])
-    with pytest.raises(RuntimeError, match="not resizable"):
-        model.weight.untyped_storage().resize_(0)
-    freeze_storage(torch.randn(3, dtype=torch.bfloat16))
 
 
 def test_tied_tensors_are_saved_once_under_all_their_names() -> None:

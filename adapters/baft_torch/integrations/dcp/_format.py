@@ -29,6 +29,7 @@ from torch.distributed.checkpoint.metadata import (
 )
 from torch.distributed.checkpoint.planner import WriteItem, WriteItemType
 
+from baft_torch._device.tensors import check_storage
 from baft_torch._util.dtypes import dtype_of, tag_of
 from baftd.checkpoint.serialization import state_tree
 from baftd.checkpoint.serialization.shard import TensorEntry
@@ -79,6 +80,8 @@ def _entry_of(item: WriteItem, tensor: torch.Tensor, world: int) -> TensorEntry:
             f"tensor {name!r} ({tensor.dtype}, {tensor.layout}, on {tensor.device}) cannot be saved as raw bytes.",
             hint="Store sparse, nested and quantized tensors as their dense components, and materialize meta tensors.",
         )
+    if type(tensor) in (torch.Tensor, torch.nn.Parameter):
+        check_storage(tensor, name)
     shape = tuple(tensor.shape)
     if shape != tuple(data.chunk.sizes):
         raise UnsupportedTensor(f"tensor {name!r} has shape {shape}, but the save plan says {tuple(data.chunk.sizes)}.")
