@@ -18,7 +18,7 @@ from baftd.settings import Settings
 from baftd.wire.client import Connection
 from baftd.wire.messages import StatusRequest
 
-__all__ = ["PrivateDaemon"]
+__all__ = ["PrivateDaemon", "has_exited", "kill"]
 
 _PR_SET_PDEATHSIG = 1
 _POLL_SECONDS = 0.02
@@ -66,7 +66,7 @@ class PrivateDaemon:
 
     def start(self) -> None:
         """Start the daemon and wait until it responds."""
-        self._daemon = self._spawn("daemon", ["baftd.cli.main", "start", "--foreground"])
+        self._daemon = self.spawn("daemon", ["baftd.cli.main", "start", "--foreground"])
         if not self.wait(self._daemon_responds, _DAEMON_TIMEOUT):
             raise Unreachable(f"the temporary daemon did not start within {_DAEMON_TIMEOUT:g} s: {self.log('daemon')}")
 
@@ -78,14 +78,14 @@ class PrivateDaemon:
 
     def run_module(self, name: str, arguments: list[str], on_poll: Callable[[], None], timeout: float) -> int | None:
         """Run `python -m` with `arguments` in the daemon's environment. Return its exit status, or None on timeout."""
-        process = self._spawn(name, arguments)
+        process = self.spawn(name, arguments)
 
-        def has_exited() -> bool:
+        def is_done() -> bool:
             on_poll()
-            return _has_exited(process)
+            return has_exited(process)
 
-        exited = self.wait(has_exited, timeout)
-        _kill(process)
+        exited = self.wait(is_done, timeout)
+        kill(process)
         return process.returncode if exited else None
 
     def log(self, name: str) -> str:
@@ -93,7 +93,8 @@ class PrivateDaemon:
         lines = (self.directory / f"{name}.log").read_text(errors="replace").splitlines()
         return " | ".join([line.strip() for line in lines if line.strip(" ^~-")][-_LOG_LINES:]) or "(no output)"
 
-    def _spawn(self, name: str, arguments: list[str]) -> subprocess.Popen[bytes]:
+    def spawn(self, name: str, arguments: list[str]) -> subprocess.Popen[bytes]:
+        """Start `python -m` with `arguments` in the daemon's environment. The cleanup kills it."""
         prctl = ctypes.CDLL(None).prctl
         with (self.directory / f"{name}.log").open("wb") as log:
             process = subprocess.Popen(
@@ -106,7 +107,7 @@ class PrivateDaemon:
                 start_new_session=True,
                 preexec_fn=lambda: prctl(_PR_SET_PDEATHSIG, signal.SIGKILL),  # in case this process is killed
             )
-        self._cleanup.callback(_kill, process)
+        self._cleanup.callback(kill, process)
         return process
 
     def wait(self, is_done: Callable[[], bool], timeout: float) -> bool:
@@ -115,7 +116,7 @@ class PrivateDaemon:
         while True:
             if self.interrupted:
                 raise KeyboardInterrupt
-            if _has_exited(self._daemon):
+            if has_exited(self._daemon):
                 raise BaftError(f"the temporary daemon exited: {self.log('daemon')}", hint="Run `baftd doctor`.")
             if is_done():
                 return True
@@ -124,12 +125,12 @@ class PrivateDaemon:
             time.sleep(_POLL_SECONDS)
 
 
-def _has_exited(process: subprocess.Popen[bytes]) -> bool:
+def has_exited(process: subprocess.Popen[bytes]) -> bool:
     """Check for an exit without reaping the process, so that its process group's ID cannot be reused yet."""
     return os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is not None
 
 
-def _kill(process: subprocess.Popen[bytes]) -> None:
+def kill(process: subprocess.Popen[bytes]) -> None:
     """Kill a process and its descendants, such as a framework's kernel compilers, and reap it."""
     if process.returncode is not None:
         return
