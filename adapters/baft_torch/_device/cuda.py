@@ -1,25 +1,26 @@
 """Streams, events and copies on NVIDIA and AMD GPUs, through `torch.cuda`.
 
 Views are uint8 tensors, so one `_foreach_copy_` enqueues a whole batch of copies and one `cat` gathers all samples.
+
+Streams and pinned memory come from the runtime library instead. torch hands out 32 shared streams in rotation, also to
+NCCL, so a collective could queue behind a snapshot. It rounds pinned memory up to a power of two and never returns it.
 """
 
 from __future__ import annotations
 
 import ctypes
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import wraps
 from threading import get_ident
 from typing import Any, ParamSpec, TypeVar
 
 import torch
 
-from baft_client.device.cuda import CAPTURE_RELAXED, PORTABLE
-from baft_client.device.library import pci_numa_node
+from baft_client.device.cuda import CudaRuntime, HipRuntime
 from baft_client.device.runtime import SAMPLE_WIDTH, Direction, Sample
 from baft_client.source import Source
 from baftd.errors import Degraded
-from baftd.telemetry import get_logger
 
 __all__ = ["TorchCudaRuntime", "raises_degraded"]
 
@@ -74,11 +75,14 @@ class TorchCudaRuntime:
         self.name = str(device)
         self._device = device
         self._training_thread = get_ident()
-        self._exchange_capture_mode = _find_capture_mode_function()
+        self._library = library = _load_runtime(device.index)
+        self.numa_node = library.numa_node
+        self.register_host, self.unregister_host = library.register_host, library.unregister_host
+        self.allocate_host, self.free_host = library.allocate_host, library.free_host
         self._streams: list[Any] = []
+        self._idle_streams: list[Any] = []
         self._allocated: Any = None
         """Event after the work that may still use the memory that `allocate_device` returned last."""
-        self._host_buffers: dict[int, torch.Tensor] = {}
 
     def current(self) -> AbstractContextManager[None]:
         """See `DeviceRuntime`. This runs twice per window, so the training thread usually takes a shortcut."""
@@ -88,39 +92,30 @@ class TorchCudaRuntime:
 
     @contextmanager
     def _switch(self) -> Iterator[None]:
-        mode = ctypes.byref(ctypes.c_int(CAPTURE_RELAXED))
         try:
-            with _CUDA.device(self._device.index):
-                self._exchange_capture_mode(mode)
-                try:
-                    yield
-                finally:
-                    self._exchange_capture_mode(mode)
+            with _CUDA.device(self._device.index), self._library.relaxed_capture():
+                yield
         except RuntimeError as error:
             raise _to_degraded(f"a call on {self.name}", error) from error
-
-    @raises_degraded
-    def numa_node(self) -> int:
-        """See `DeviceRuntime`."""
-        found = _CUDA.get_device_properties(self._device)
-        if not hasattr(found, "pci_bus_id"):  # older releases of torch
-            return -1
-        return pci_numa_node(f"{found.pci_domain_id:04x}:{found.pci_bus_id:02x}:{found.pci_device_id:02x}.0")
 
     # ------------------------------------------------------------ streams and events
 
     @raises_degraded
     def create_stream(self) -> Any:
-        """See `DeviceRuntime`."""
-        stream = _CUDA.Stream(self._device)
+        """See `DeviceRuntime`. It has the default priority, which is the lowest."""
+        if self._idle_streams:
+            stream = self._idle_streams.pop()
+        else:
+            stream = _CUDA.ExternalStream(self._library.create_stream(), self._device)
         if self._allocated is not None:
             stream.wait_event(self._allocated)
         self._streams.append(stream)
         return stream
 
     def destroy_stream(self, stream: Any) -> None:
-        """See `DeviceRuntime`. The stream stays in torch's pool."""
+        """See `DeviceRuntime`. It is kept for reuse, because torch's allocators assume that streams live forever."""
         self._streams.remove(stream)
+        self._idle_streams.append(stream)
 
     @raises_degraded
     def create_event(self) -> Any:
@@ -194,38 +189,6 @@ class TorchCudaRuntime:
     # ------------------------------------------------------------ memory
 
     @_isolated
-    def register_host(self, address: int, nbytes: int) -> None:
-        """See `DeviceRuntime`."""
-        self._check("cudaHostRegister", _CUDA.cudart().cudaHostRegister(address, nbytes, PORTABLE))
-
-    @_isolated
-    def unregister_host(self, address: int) -> None:
-        """See `DeviceRuntime`."""
-        self._check("cudaHostUnregister", _CUDA.cudart().cudaHostUnregister(address))
-
-    def _check(self, function: str, status: Any) -> None:
-        """Raise Degraded if a function of `torch.cuda.cudart()` has failed."""
-        if int(status):
-            # The error would stay pending, and torch would raise it after the script's next kernel launch.
-            if (get_last_error := _find_runtime_function("GetLastError")) is not None:
-                get_last_error()
-            else:
-                with suppress(RuntimeError):
-                    torch.empty(1, device=self._device).fill_(1)
-            raise Degraded(f"The device failed in {function}: code {int(status)}.")
-
-    @_isolated
-    def allocate_host(self, nbytes: int) -> int:
-        """See `DeviceRuntime`."""
-        buffer = torch.empty(nbytes, dtype=torch.uint8, device="cpu", pin_memory=True)
-        self._host_buffers[buffer.data_ptr()] = buffer
-        return buffer.data_ptr()
-
-    def free_host(self, address: int) -> None:
-        """See `DeviceRuntime`. The memory returns to torch's cache."""
-        del self._host_buffers[address]
-
-    @_isolated
     def allocate_device(self, nbytes: int) -> torch.Tensor:
         """See `DeviceRuntime`."""
         buffer = torch.empty(nbytes, dtype=torch.uint8, device=self._device)
@@ -250,23 +213,15 @@ def _sample_blocks(sample: Sample) -> Iterator[torch.Tensor]:
         yield view.as_strided((count, SAMPLE_WIDTH), strides, view.storage_offset() + first * pitch)
 
 
-def _find_runtime_function(name: str) -> Callable[..., object] | None:
-    """Return a function of the runtime library that torch uses, or None if torch links it statically."""
-    symbol = f"{'hip' if torch.version.hip else 'cuda'}{name}"
-    libraries = (torch._C.__file__, None)  # those that torch links to, then all global symbols
-    return next((found for each in libraries if (found := getattr(ctypes.CDLL(each), symbol, None))), None)
+def _load_runtime(index: int) -> CudaRuntime:
+    """Return the runtime library that torch uses, or another one if torch has linked it statically.
 
-
-def _find_capture_mode_function() -> Callable[..., object]:
-    """Return the function that swaps the calling thread's capture mode, which torch does not expose.
-
-    By default, an event query in any thread invalidates a graph capture in another.
+    Streams and pinned memory belong to the device's primary context, which all runtimes of a process share.
     """
-    if (function := _find_runtime_function("ThreadExchangeStreamCaptureMode")) is not None:
-        return function
-    get_logger("torch").warning(
-        "capture_not_protected",
-        note="this build of torch hides its runtime library, so a snapshot can invalidate a graph capture. Call "
-        "ckpt.fence() before each capture",
-    )
-    return lambda mode: None
+    runtime, stem, version = CudaRuntime, "libcudart.so", torch.version.cuda
+    if torch.version.hip:
+        runtime, stem, version = HipRuntime, "libamdhip64.so", torch.version.hip
+    try:  # a search in torch's extension covers the libraries that it links to
+        return runtime(index, libraries=[torch._C.__file__])
+    except Degraded:
+        return runtime(index, libraries=[f"{stem}.{version.partition('.')[0]}", stem] if version else [stem])

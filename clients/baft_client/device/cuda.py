@@ -1,4 +1,4 @@
-"""Streams, events and copies on NVIDIA GPUs, through libcudart.
+"""Streams, events and copies on NVIDIA GPUs through libcudart, and on AMD GPUs through libamdhip64.
 
 Signatures and constants follow NVIDIA's `cuda_runtime_api.h` and `driver_types.h`, and are the same in CUDA 11 to 13.
 Every nonzero code, including the status `cudaErrorNotReady`, may remain as the thread's last error. A framework would
@@ -14,7 +14,7 @@ from ctypes import CDLL, byref, c_float, c_int, c_size_t, c_uint, c_void_p, crea
 from baft_client.device.library import Library, pci_numa_node
 from baft_client.device.runtime import SAMPLE_WIDTH, Direction, Sample
 
-__all__ = ["CudaRuntime"]
+__all__ = ["CudaRuntime", "HipRuntime"]
 
 COPY_KINDS = {Direction.TO_DEVICE: 1, Direction.TO_HOST: 2, Direction.ON_DEVICE: 3}
 """cudaMemcpyKind."""
@@ -52,6 +52,8 @@ FUNCTIONS: dict[str, Sequence[type]] = {
     "cudaMalloc": [c_void_p, c_size_t],
     "cudaFree": [c_void_p],
 }
+HIP_NAMES = {"cudaHostAlloc": "hipHostMalloc", "cudaFreeHost": "hipHostFree"}
+"""The functions whose name in HIP differs by more than the prefix."""
 
 
 class CudaRuntime(Library):
@@ -74,10 +76,14 @@ class CudaRuntime(Library):
         super().__init__(libraries, FUNCTIONS, explain="cudaGetErrorString", text=[c_int])
         self._device = device
         self.name = f"cuda:{device}"
-        self._context_state: Callable[..., int] | None = getattr(self._library, CONTEXT_STATE, None)
-        if self._context_state is None:
+        self._context_state = self._find_context_state()
+
+    def _find_context_state(self) -> Callable[..., int] | None:
+        function: Callable[..., int] | None = getattr(self._library, CONTEXT_STATE, None)
+        if function is None:
             with suppress(OSError):  # without a driver, the first runtime call reports the problem
-                self._context_state = getattr(CDLL("libcuda.so.1"), CONTEXT_STATE, None)
+                function = getattr(CDLL("libcuda.so.1"), CONTEXT_STATE, None)
+        return function
 
     def error_message(self, code: int) -> str:
         """See `Library`."""
@@ -87,19 +93,26 @@ class CudaRuntime(Library):
     @contextmanager
     def current(self) -> Iterator[None]:
         """See `DeviceRuntime`."""
-        before, mode = c_int(), c_int(CAPTURE_RELAXED)
+        before = c_int()
         self.call("cudaGetDevice", byref(before))
+        try:
+            with self.relaxed_capture():
+                if before.value != self._device:
+                    self.call("cudaSetDevice", self._device)
+                yield
+        finally:
+            if before.value != self._device and self._has_context(before.value):
+                self.call("cudaSetDevice", before.value)
+
+    @contextmanager
+    def relaxed_capture(self) -> Iterator[None]:
+        """Keep this thread's calls, such as event queries, from invalidating a graph capture in another thread."""
+        mode = c_int(CAPTURE_RELAXED)
         self.call("cudaThreadExchangeStreamCaptureMode", byref(mode))
         try:
-            if before.value != self._device:
-                self.call("cudaSetDevice", self._device)
             yield
         finally:
-            try:
-                self.call("cudaThreadExchangeStreamCaptureMode", byref(mode))
-            finally:
-                if before.value != self._device and self._has_context(before.value):
-                    self.call("cudaSetDevice", before.value)
+            self.call("cudaThreadExchangeStreamCaptureMode", byref(mode))
 
     def _has_context(self, device: int) -> bool:
         """Return False if the process is known not to use the device.
@@ -207,3 +220,16 @@ class CudaRuntime(Library):
     def free_device(self, view: range) -> None:
         """See `DeviceRuntime`."""
         self.call("cudaFree", view.start)
+
+
+class HipRuntime(CudaRuntime):
+    """The same for ROCm. Apart from their names, the functions and constants in `hip_runtime_api.h` are CUDA's."""
+
+    hint = "Add the directory of the HIP runtime that the framework uses to LD_LIBRARY_PATH."
+
+    def symbol(self, name: str) -> str:
+        """See `Library`."""
+        return HIP_NAMES.get(name) or name.replace("cuda", "hip", 1)
+
+    def _find_context_state(self) -> None:
+        """Return None, since selecting a device allocates nothing on it."""

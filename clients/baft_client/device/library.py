@@ -63,15 +63,16 @@ class Library(ABC):
         self._name, self._library = self._load(names)
         self._functions: dict[str, Callable[..., int]] = {}
         for name, arguments in functions.items():
-            if (function := getattr(self._library, name, None)) is not None:
+            if (function := getattr(self._library, self.symbol(name), None)) is not None:
                 function.argtypes, function.restype = list(arguments), ctypes.c_int
                 self._functions[name] = function
-        self._text: Callable[..., bytes | None] | None = getattr(self._library, explain, None)
+        self._text: Callable[..., bytes | None] | None = getattr(self._library, self.symbol(explain), None)
         missing = [name for name in functions if name not in self._functions and name not in optional]
         if self._text is None or missing:
             missing += [explain] * (self._text is None)
             raise Degraded(
-                f"{self._name} has no {', '.join(missing)}, so device tensors cannot be copied.", hint=self.hint
+                f"{self._name} has no {', '.join(map(self.symbol, missing))}, so device tensors cannot be copied.",
+                hint=self.hint,
             )
         self._text.argtypes, self._text.restype = list(text), ctypes.c_char_p
 
@@ -85,6 +86,10 @@ class Library(ABC):
         raise Degraded(
             f"{names[0]} cannot be loaded, so device tensors cannot be copied: {reasons[0]}.", hint=self.hint
         )
+
+    def symbol(self, name: str) -> str:
+        """Return the name under which the library exports a function."""
+        return name
 
     @abstractmethod
     def error_message(self, code: int) -> str:
@@ -124,7 +129,8 @@ class Library(ABC):
     def make_error(self, name: str, code: int) -> Degraded:
         """Return the exception for an error code that the function `name` just returned."""
         detail = self.error_message(code)
-        return Degraded(f"{self.device} failed in {name}: code {code}{': ' if detail else ''}{detail.rstrip('.')}.")
+        cause = f"code {code}{': ' if detail else ''}{detail.rstrip('.')}"
+        return Degraded(f"{self.device} failed in {self.symbol(name)}: {cause}.")
 
     def device_view(self, source: Source) -> range:
         """See `DeviceRuntime`."""

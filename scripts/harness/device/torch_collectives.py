@@ -1,6 +1,8 @@
 """Process-group backends that serve only simulated device tensors: "nccl", "hccl" and "occl".
 
-An operation runs on its own stream, and `Work.wait` makes the current stream wait for it without blocking the host.
+An operation runs on its communicator's stream, which comes from torch's pool of 32, as in ProcessGroupNCCL. `Work.wait`
+makes the current stream wait for it without blocking the host.
+
 Gloo moves the data. If gloo fails, for example because a peer died, the stream stays blocked, as it does with NCCL.
 
 These aspects differ from hardware:
@@ -104,11 +106,7 @@ class _Collectives:
 
     def _stream(self, device: torch.device, key: object) -> torch.Stream:
         if key not in self._streams:
-            self._streams[key] = torch.Stream(
-                stream_id=self._simulator.create_stream(device.index),
-                device_index=device.index,
-                device_type=torch.accelerator.current_stream().device_type,
-            )
+            self._streams[key] = torch.Stream(device)
         return self._streams[key]
 
     def _finish(self, name: str, work: Any, results: list[tuple[torch.Tensor, torch.Tensor]], ticket: int) -> None:

@@ -9,6 +9,7 @@
 #include <c10/core/impl/DeviceGuardImplInterface.h>
 #include <unistd.h>
 
+#include <bit>
 #include <chrono>
 #include <cstring>
 #include <map>
@@ -79,7 +80,7 @@ int enqueue(Stream stream, void (*callback)(void*), void* argument) {
 }
 
 // Like PyTorch's allocators, this one reuses a freed device block at once, but only for the stream that allocated it.
-// It never returns memory to the simulator.
+// It never returns memory to the simulator. A pinned block's size is a power of two (ATen/core/CachingHostAllocator.h).
 template <bool kPinned>
 struct CachingAllocator final : c10::Allocator {
   using Key = std::tuple<DeviceIndex, c10::StreamId, size_t>;
@@ -94,7 +95,7 @@ struct CachingAllocator final : c10::Allocator {
     Stream stream = current_stream(the_type);
     Device device = kPinned ? Device(c10::kCPU) : stream.device();
     if (nbytes == 0) return {nullptr, device};
-    nbytes = (nbytes + 511) / 512 * 512;
+    nbytes = kPinned ? std::bit_ceil(nbytes) : (nbytes + 511) / 512 * 512;
     Block* block = reuse(key_of(stream, nbytes));
     if (!block) block = create(stream, nbytes);
     return {block->address, block, &release, device};
@@ -158,14 +159,15 @@ struct Guard final : c10::impl::DeviceGuardImplInterface {
 
   Stream getStream(Device device) const override { return current_stream(device); }
   Stream getDefaultStream(Device device) const override { return Stream(Stream::DEFAULT, resolve(device)); }
-  Stream getNewStream(Device device, int) const override { return getStreamFromGlobalPool(device, false); }
-  Stream getStreamFromGlobalPool(Device device, bool) const override {
+  // A "new" stream is the next of 32 shared ones of its priority (c10/cuda/CUDAStream.h).
+  Stream getNewStream(Device device, int priority) const override { return getStreamFromGlobalPool(device, priority < 0); }
+  Stream getStreamFromGlobalPool(Device device, bool high) const override {
     static std::mutex mutex;
-    static void* pool[kDevices][kStreamPoolSize];
-    static int next[kDevices];
+    static void* pool[kDevices][2][kStreamPoolSize];
+    static int next[kDevices][2];
     device = resolve(device);
     std::lock_guard<std::mutex> lock(mutex);
-    void*& handle = pool[device.index()][next[device.index()]++ % kStreamPoolSize];
+    void*& handle = pool[device.index()][high][next[device.index()][high]++ % kStreamPoolSize];
     if (!handle) handle = sim_create_stream(device.index());
     TORCH_CHECK(handle, the_type, " error: cannot create a stream");
     return Stream(Stream::UNSAFE, device, reinterpret_cast<c10::StreamId>(handle));

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import ctypes
 import os
+import sys
 import types
 from collections.abc import Callable
 from typing import Any
@@ -81,6 +82,18 @@ def _device_members(flavor: str) -> dict[str, Any]:
         def __exit__(self, *exception: object) -> None:
             _exchange_device(self.prev_idx)
 
+    # Like the originals, `synchronize` looks up the extension's function at each call.
+    binding = f"_{flavor}_synchronize"
+    extension = torch._C
+    if flavor == "npu":
+        extension = sys.modules.setdefault("torch_npu._C", types.ModuleType("torch_npu._C"))
+    synchronize_device = torch._C._accelerator_synchronizeDevice
+    setattr(extension, binding, lambda: synchronize_device(_index()))
+
+    def synchronize(target: Any = None) -> None:
+        with device(target):
+            getattr(extension, binding)()
+
     def get_device_properties(device: Any = None) -> types.SimpleNamespace:
         return types.SimpleNamespace(
             name=f"Simulated {flavor}",
@@ -100,7 +113,7 @@ def _device_members(flavor: str) -> dict[str, Any]:
         "is_available": lambda: True,
         "is_initialized": lambda: os.getpid() == owner,
         "device_count": lambda: DEVICES,
-        "synchronize": lambda device=None: torch.accelerator.synchronize(_index(device)),
+        "synchronize": synchronize,
         "get_device_name": lambda device=None: get_device_properties(device).name,
         "get_amp_supported_dtype": lambda: [torch.float16, torch.bfloat16],
         "is_bf16_supported": lambda including_emulation=True: True,
@@ -175,6 +188,9 @@ def _stream_members(flavor: str) -> dict[str, Any]:
         found = get_stream(_index(device))
         return Stream(stream_id=found.stream_id, device_index=found.device_index, device_type=found.device_type)
 
+    def ExternalStream(stream_ptr: int, device: Any = None) -> Any:
+        return Stream(stream_id=stream_ptr, device_index=_index(device), device_type=current_stream(device).device_type)
+
     def default_stream(device: Any = None) -> Any:
         return Stream(stream_id=0, device_index=_index(device), device_type=current_stream(device).device_type)
 
@@ -192,7 +208,7 @@ def _stream_members(flavor: str) -> dict[str, Any]:
             for each in self._previous:
                 set_stream(each)
 
-    return _by_name(Event, Stream, current_stream, default_stream, stream) | {
+    return _by_name(Event, Stream, ExternalStream, current_stream, default_stream, stream) | {
         "set_stream": set_stream,
         "is_current_stream_capturing": lambda: get_stream(_index()).is_capturing(),
     }

@@ -28,6 +28,7 @@ from baft_torch._state import rng as _rng
 from baft_torch._state.aux_state import from_tree, to_tree
 from baft_torch.integrations.dcp import CheckpointStore
 from baftd.pipeline.events import EventKind
+from scripts.harness.device.simulator import Kind
 from scripts.harness.device.torch_backend import install, installed
 from tests.support.framework_jobs import digest, kill_self, options, report
 
@@ -454,6 +455,58 @@ def wide_samples(flavor: str) -> None:
         runtime.sampler([Sample(values.to(flavor)[2:], 28, 5)])(found.data_ptr(), torch.cuda.current_stream())
     installed().simulator.drain()
     assert found.tolist() == [2 + 28 * row + byte for row in range(5) for byte in range(SAMPLE_WIDTH)]
+
+
+def private_streams(flavor: str) -> None:
+    """Seal a snapshot, and rescue another, while every stream of torch's pools is stuck."""
+    backend, training, module = installed(), Training(flavor), torch.get_device_module(flavor)
+    simulator = backend.simulator
+    pooled = {module.Stream(priority=priority).stream_id for priority in (0, -1) for _ in range(40)}
+    assert len(pooled) == 64
+    used = []
+    for job in ("first", "second"):
+        with baft_torch.attach(training.model, training.optimizer, job=job, extra={"s": training.scheduler}) as ckpt:
+            ckpt.resume()
+            run_steps(training, ckpt, 2)
+            training.update()
+            settle(ckpt)
+            simulator.clear_trace()
+            for stream in pooled:
+                simulator.hold(stream)
+            ckpt.step()
+            ckpt.fence(blocking=False)
+            assert ckpt._session.settle(10.0)
+            training.update()
+            ckpt._session.windows.register("loop")
+            ckpt.step()
+            backend.hold()
+            ckpt.fence(blocking=False)
+            assert ckpt._session._layout.writer.device.latest.rescue(10.0)
+            simulator.release()
+        used.append({each.stream for each in simulator.trace(Kind.TO_HOST)} - {backend.stream()})
+        assert not used[-1] & pooled
+    assert flavor != "cuda" or used[0] == used[1], "later sessions reuse the streams"
+
+
+def bounce_buffers(flavor: str) -> None:
+    """Pin no more than the memory check has counted, and return it."""
+    simulator = installed().simulator
+    simulator.configure(refuse_pinning=True)
+    model = nn.Linear(1024, 288, bias=False).to(flavor)  # 9/8 of a power of two
+    cached = torch.empty(model.weight.nbytes, dtype=torch.uint8, pin_memory=True).data_ptr()
+    assert simulator.is_pinned(cached, 2 << 20), "torch rounds the size up and keeps the block"
+    before = simulator.state().host_allocations
+    optimizer = torch.optim.SGD(model.parameters())
+    with baft_torch.attach(model, optimizer, job="bounce") as ckpt:
+        ckpt.resume()
+        optimizer.step()
+        ckpt.step()
+        ckpt.save(durable=False)
+        memory = ckpt._session._layout.device_copier.memory
+        (address,) = (base + memory._extent.start for base in memory._buffers)
+        assert simulator.is_pinned(address, model.weight.nbytes)
+        assert not simulator.is_pinned(address, len(memory._extent) + 4096)
+    assert simulator.state().host_allocations == before
 
 
 def main() -> None:

@@ -131,6 +131,8 @@ def test_only_waits_of_the_compute_stream_open_windows(jobs: Jobs) -> None:
         *((name, flavor) for name in ("moved_after_attach", "dcp_round_trip") for flavor in FLAVORS),
         *((name, "cuda") for name in ("modes", "unannounced_write", "released_format", "wide_samples")),
         ("private_format", "npu"),
+        *((name, "cuda") for name in ("private_streams", "bounce_buffers")),
+        *(pytest.param(name, "npu", marks=pytest.mark.full) for name in ("private_streams", "bounce_buffers")),
     ],
 )
 def test_scenario(jobs: Jobs, scenario: str, flavor: str) -> None:
