@@ -11,9 +11,10 @@ import numpy as np
 import numpy.typing as npt
 from hypothesis import strategies as st
 
-from baftd.checkpoint.planning.reshard import ReadPlan, ReadRequest, byte_runs
+from baftd.checkpoint.planning.reshard import ReadPlan, ReadRequest
 from baftd.checkpoint.serialization.shard import TensorEntry, check_entries
 from baftd.checkpoint.sharding.ranges import Box
+from tests.support.byte_runs import byte_runs
 
 ITEMSIZES = {"U8": 1, "BF16": 2, "X3": 3, "F32": 4, "F64": 8, "C128": 16}
 Bytes = npt.NDArray[np.uint8]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
 from baftd.checkpoint.commit import machine as commit
@@ -495,7 +495,7 @@ class SimNode:
         if life != self.life or self.core is None:
             return
         held = self.machine.slots[(order.rank, order.slot)]
-        shard = order.shard.with_digests(digest(held.content), b"", order.shard.replicas)
+        shard = replace(order.shard, root_digest=digest(held.content), digests=b"")
         self.execute(self.core.digested(order.rank, order.slot, order.generation, shard))
 
     def _persist(self, order: commands.StartPersist) -> None:

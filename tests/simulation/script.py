@@ -23,6 +23,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any
 
 from baftd.checkpoint.commit import events
@@ -511,7 +512,7 @@ class Script:
             del machine.slots[(order.rank, order.slot)]
         elif isinstance(order, commands.VerifySlot):
             content = machine.slots[(order.rank, order.slot)].content
-            shard = order.shard.with_digests(digest(content), b"", order.shard.replicas)
+            shard = replace(order.shard, root_digest=digest(content), digests=b"")
             self.said.append(f"{name}: rank {order.rank} step {shard.step} is taken from its header and digested")
             self._node(name, core.digested(order.rank, order.slot, order.generation, shard))
         elif isinstance(order, commands.StartPersist):

@@ -10,9 +10,10 @@ from typing import Any
 import torch
 from torch.testing._internal.distributed.fake_pg import FakeStore
 
-from baftd.checkpoint.planning.reshard import RangeRead, ReadPlan, ReadRequest, SavedTensor, byte_runs
+from baftd.checkpoint.planning.reshard import RangeRead, ReadPlan, ReadRequest, SavedTensor
 from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.checkpoint.sharding.ranges import Box, volume
+from tests.support.byte_runs import byte_runs
 from tests.support.torch_image import MemoryImage
 from tests.support.torch_versions import clear_sharding_cache
 

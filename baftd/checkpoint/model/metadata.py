@@ -143,12 +143,6 @@ class ShardMetadata:
         """The checkpoint that the shard belongs to."""
         return CheckpointId(self.token.epoch, self.step)
 
-    def with_digests(
-        self, root_digest: bytes, digests: bytes, replicas: tuple[tuple[bytes, bytes], ...]
-    ) -> ShardMetadata:
-        """Return a copy with the given digests."""
-        return replace(self, root_digest=root_digest, digests=digests, replicas=replicas)
-
     def to_record(self) -> Record:
         """Encode as a dict of MessagePack types."""
         record: Record = {

@@ -4,7 +4,7 @@
     plans = plan_reads(saved, [ReadRequest(...), ...], rank=me)  # covers each box exactly, or raises one error for all
     for plan in plans:
         for read in plan.reads:
-            for run in byte_runs(read, plan.request): ...        # contiguous bytes; `read_geometry` gives strided views
+            view = read_geometry(read, plan.request)             # where its bytes are, as strided views
 
 Tensors are matched by name, so optimizer moments follow their parameters. Only the requested ranges are read.
 """
@@ -13,7 +13,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import product
 from math import prod
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -47,7 +46,6 @@ if TYPE_CHECKING:
     from baftd.checkpoint.sharding.layout import Layout
 
 __all__ = [
-    "ByteRun",
     "GlobalTensor",
     "Problem",
     "RangeRead",
@@ -59,7 +57,6 @@ __all__ = [
     "SavedSet",
     "SavedTensor",
     "boxes_of",
-    "byte_runs",
     "find_reads",
     "plan_reads",
     "plan_reshard",
@@ -118,14 +115,6 @@ class ReadPlan:
 
     request: ReadRequest
     reads: tuple[RangeRead, ...]
-
-
-class ByteRun(NamedTuple):
-    """Contiguous bytes to copy. `source` is the offset in the saved entry, and `target` in the request's buffer."""
-
-    source: int
-    target: int
-    nbytes: int
 
 
 class ReadGeometry(NamedTuple):
@@ -340,35 +329,3 @@ def read_geometry(read: RangeRead, request: ReadRequest) -> ReadGeometry:
         target * size,
         tuple(step * size for step in target_strides),
     )
-
-
-def byte_runs(read: RangeRead, request: ReadRequest) -> Iterator[ByteRun]:
-    """Yield the maximal byte runs that are contiguous in both the saved entry and the buffer, in target order."""
-    view = read_geometry(read, request)
-    # Dimensions as (count, source stride, target stride), innermost last. Contiguous neighbors are merged.
-    merged: list[tuple[int, int, int]] = []
-    steps = zip(view.shape, view.source_strides, view.target_strides, strict=True)
-    for count, source, target in steps:
-        if count == 1:
-            continue
-        if merged and merged[-1][1] == count * source and merged[-1][2] == count * target:
-            count *= merged.pop()[0]
-        merged.append((count, source, target))
-    length = request.itemsize
-    if merged and merged[-1][1:] == (length, length):
-        length *= merged.pop()[0]
-    last: ByteRun | None = None
-    for index in product(*(range(count) for count, _, _ in merged)):
-        source_at, target_at = view.source_offset, view.target_offset
-        for i, (_, source, target) in zip(index, merged, strict=True):
-            source_at += i * source
-            target_at += i * target
-        # If the entry has another memory order, two runs may be adjacent where an outer dimension advances.
-        if last is not None and (last.source + last.nbytes, last.target + last.nbytes) == (source_at, target_at):
-            last = ByteRun(last.source, last.target, last.nbytes + length)
-            continue
-        if last is not None:
-            yield last
-        last = ByteRun(source_at, target_at, length)
-    if last is not None:
-        yield last

@@ -25,7 +25,6 @@ __all__ = [
     "assign_parity_groups",
     "interleave_domains",
     "parity_groups",
-    "place_replicas",
     "rank_holders",
 ]
 
@@ -53,14 +52,6 @@ def interleave_domains(candidates: Iterable[PlacementCandidate]) -> tuple[str, .
     return tuple(node for row in zip_longest(*columns) for node in row if node is not None)
 
 
-def place_replicas(nodes: Sequence[str], copies: int) -> dict[str, tuple[str, ...]]:
-    """Return `copies` replica holders for each node, or all other nodes if there are fewer."""
-    return {
-        node: tuple(nodes[holder] for holder in _holder_indices(index, len(nodes), copies))
-        for index, node in enumerate(nodes)
-    }
-
-
 def _holder_indices(index: int, count: int, copies: int) -> list[int]:
     size = copies + 1
     if count % size:
@@ -84,7 +75,7 @@ class HolderRing:
                 self._run_end[index] = self._run_end[index + 1]
 
     def holders(self, node: str, copies: int) -> Iterator[str]:
-        """Yield the other members, best first: by domain, then the choice of `place_replicas`, then ring order."""
+        """Yield the other members, best first: by domain, then the balanced default, then ring order."""
         own, count = self._index[node], len(self._order)
         domain = self._domains[own] or None
         chosen = dict.fromkeys(_holder_indices(own, count, copies))
@@ -103,7 +94,7 @@ class HolderRing:
 def rank_holders(own: PlacementCandidate, others: Iterable[PlacementCandidate], copies: int) -> tuple[str, ...]:
     """Rank all other nodes as holders of the replicas of `own`, best first. The first `copies` should be used.
 
-    Nodes with more overlap come first. Ties prefer another domain, then the choice of `place_replicas`, then ring
+    Nodes with more overlap come first. Ties prefer another domain, then the balanced default, then ring
     order.
     """
     candidates = {candidate.node: candidate for candidate in others if candidate.node != own.node}

@@ -271,17 +271,6 @@ class ShardingSpec:
             cells.append(Cell(box, merged_holders[parts]))
         return tuple(cells)
 
-    @cached_property
-    def rank_array(self) -> npt.NDArray[np.int64]:
-        """All ranks, concatenated in part order."""
-        return _concatenate(self.ranks)
-
-    @cached_property
-    def element_array(self) -> npt.NDArray[np.int64]:
-        """The number of elements that each rank in `rank_array` holds."""
-        counts = [len(ranks) for ranks in self.ranks]
-        return np.repeat(np.array(self.pattern.elements, dtype=np.int64), counts)
-
     def check(self, name: str, world: int) -> None:
         """Raise `LayoutError`, naming the tensor, rank and range, unless the spec is valid.
 

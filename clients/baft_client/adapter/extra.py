@@ -73,7 +73,7 @@ class ExtraState:
 
         Args:
             saved: The saved state, by name.
-            partly: Allow names to be missing from `saved`. Those objects keep their current state.
+            allow_missing: Allow names to be missing from `saved`. Those objects keep their current state.
 
         Raises:
             ModelMismatch: The attached names differ from the saved ones.

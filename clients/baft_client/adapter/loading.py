@@ -40,7 +40,7 @@ def load_own_shard(
         image: Reader for the shard.
         sources: Row-major destination tensors, by stored name.
         put: Transfers the bytes to each source.
-        partly: Allow the shard to contain tensors that are not in `sources`.
+        allow_unexpected: Allow the shard to contain tensors that are not in `sources`.
 
     Raises:
         ModelMismatch: Tensors are missing or unexpected, or differ in shape, dtype or range. The message lists all of

@@ -17,7 +17,6 @@ from baftd.checkpoint.planning.reshard import (
     ReadRequest,
     SavedSet,
     SavedTensor,
-    byte_runs,
     find_reads,
     plan_reads,
     read_geometry,
@@ -36,6 +35,7 @@ from tests.checkpoint.reshard_cases import (
     tensor_of,
     wanted_of,
 )
+from tests.support.byte_runs import byte_runs
 
 Side = dict[int, list[tuple[Tensor, Held]]]
 """What each rank holds."""

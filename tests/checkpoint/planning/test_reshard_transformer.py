@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from baftd.checkpoint.planning.assignment import Assignment, assign_deduplicated, assign_to_all_holders
-from baftd.checkpoint.planning.reshard import ReadPlan, byte_runs, plan_reshard
+from baftd.checkpoint.planning.reshard import ReadPlan, plan_reshard
 from baftd.checkpoint.sharding.layout import Layout, LayoutBuilder
 from baftd.checkpoint.sharding.mesh import ParallelDescription
 from baftd.checkpoint.sharding.ranges import full_box, volume
@@ -16,6 +16,7 @@ from baftd.errors import LayoutError
 from baftd.formats.megatron import megatron_layout
 from baftd.formats.transformer import TransformerShape
 from tests.checkpoint.reshard_cases import Tensor, tensor_of
+from tests.support.byte_runs import byte_runs
 
 DENSE = TransformerShape(layers=4, hidden=8, heads=4, vocab=32, sequence=6, ffn=12)
 EXPERTS = TransformerShape(layers=2, hidden=8, heads=4, vocab=32, sequence=6, ffn=8, experts=4, gated=True, tied=False)

@@ -28,9 +28,10 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 
 from baft_torch._state.models import ModelTree
 from baft_torch._state.state import TrainingState
-from baftd.checkpoint.planning.reshard import ReadRequest, byte_runs, plan_reads
+from baftd.checkpoint.planning.reshard import ReadRequest, plan_reads
 from baftd.checkpoint.planning.tensor_index import SavedSet
 from baftd.checkpoint.sharding.layout import Layout
+from tests.support.byte_runs import byte_runs
 from tests.support.fakes.torch_process_group import fill, holder, numbered, saved_of, state_of
 
 
