@@ -18,7 +18,7 @@ from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.serialization.header import ShardLayout, plan_shard
 from baftd.checkpoint.serialization.shard import CHUNK, DIGEST_BYTES, TensorEntry, digest
 from baftd.errors import BaftError
-from baftd.storage.base.interface import DurableCheckpoint, FileSink, ShardRecord, ShardWrite, Tier
+from baftd.storage.base.interface import CommitRequest, DurableCheckpoint, FileSink, ShardRecord, ShardWrite, Tier
 from baftd.storage.base.os_errors import translating_os_errors
 
 __all__ = ["ForeignShard", "ImportPlan", "import_checkpoint"]
@@ -106,7 +106,9 @@ def import_checkpoint(
             done += length
         plan = plan_digest([record.tree_digest for record in records])
         return tier.commit(
-            job, checkpoint, records, plan_digest=plan, token=token, updates=updates, world=world, parent=parent
+            CommitRequest(
+                job, checkpoint, records, plan_digest=plan, token=token, updates=updates, world=world, parent=parent
+            )
         )
     except BaseException as error:
         try:

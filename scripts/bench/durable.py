@@ -23,7 +23,7 @@ from _report import Report, interleave, make_parser, median, ratio
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.serialization.shard import CHUNK, root_digest
 from baftd.daemon.slots.nonfinite import Region, StreamScanner
-from baftd.storage.base.interface import FileSink, ReadObserver, ShardRecord, ShardWrite
+from baftd.storage.base.interface import CommitRequest, FileSink, ReadObserver, ShardRecord, ShardWrite
 from baftd.storage.filesystem.tier import DirectoryTier
 
 MIB = 1 << 20
@@ -100,7 +100,9 @@ class Bench:
             on_read=on_read,
         )
         record = self.tier.write_shard(shard)
-        self.tier.commit("bench", checkpoint, [record], plan_digest=bytes(16), token=TOKEN, updates=1, world=1)
+        self.tier.commit(
+            CommitRequest("bench", checkpoint, [record], plan_digest=bytes(16), token=TOKEN, updates=1, world=1)
+        )
         return record
 
     def plain(self) -> float:

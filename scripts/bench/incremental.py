@@ -19,7 +19,7 @@ from baft_client import attach_arrays
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.settings import load_settings
 from baftd.storage.base.forking import copy_shard
-from baftd.storage.base.interface import FileSink
+from baftd.storage.base.interface import CommitRequest, FileSink
 from baftd.storage.filesystem.tier import DirectoryTier
 from baftd.storage.io.incremental_writer import MAX_PATCHES
 
@@ -62,7 +62,11 @@ def restore_times(root: Path, checkpoint: CheckpointId, rounds: int) -> dict[str
     """Time verified reads of an incremental checkpoint and of its fork, which is one file."""
     tier, token = DirectoryTier(root, node="reader"), FencingToken(1, "0" * 32)
     record = copy_shard(tier, JOB, checkpoint, 0, new_job=FULL_JOB, token=token, scratch_dir=root)
-    tier.commit(FULL_JOB, checkpoint, [record], plan_digest=bytes(16), token=token, updates=checkpoint.step, world=1)
+    tier.commit(
+        CommitRequest(
+            FULL_JOB, checkpoint, [record], plan_digest=bytes(16), token=token, updates=checkpoint.step, world=1
+        )
+    )
     with tempfile.TemporaryFile(dir="/dev/shm") as slot:
         os.posix_fallocate(slot.fileno(), 0, record.nbytes + MIB)
         sink = FileSink(slot.fileno(), 0, record.nbytes + MIB)

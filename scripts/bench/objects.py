@@ -24,7 +24,7 @@ from _report import Report, interleave, make_parser, median, ratio, timed
 
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.serialization.shard import CHUNK
-from baftd.storage.base.interface import FileSink, ShardWrite
+from baftd.storage.base.interface import CommitRequest, FileSink, ShardWrite
 from baftd.storage.objectstore.tier import ObjectTier
 
 MIB = 1 << 20
@@ -64,7 +64,9 @@ class Bench:
             updates=1,
         )
         record = self.tier.write_shard(shard)
-        self.tier.commit("bench", checkpoint, [record], plan_digest=bytes(16), token=TOKEN, updates=1, world=1)
+        self.tier.commit(
+            CommitRequest("bench", checkpoint, [record], plan_digest=bytes(16), token=TOKEN, updates=1, world=1)
+        )
 
     def ours(self) -> float:
         """Time a checkpoint up to its commit, then delete it."""

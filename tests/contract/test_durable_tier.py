@@ -14,7 +14,7 @@ import pytest
 
 from baftd.checkpoint.model.ids import CheckpointId
 from baftd.errors import Degraded, Fenced, JobNameError, NoRoom, UsageError, VerificationFailed
-from baftd.storage.base.interface import BufferSink, FileSink, IncrementalOptions, ShardRecord, Tier
+from baftd.storage.base.interface import BufferSink, CommitRequest, FileSink, IncrementalOptions, ShardRecord, Tier
 from baftd.storage.filesystem.tier import DirectoryTier
 from baftd.storage.objectstore.tier import ObjectTier
 from tests.support.images import PLAN, Slot, make_slot, save, token
@@ -149,7 +149,7 @@ def commit(tier: Tier, slot: Slot, records: list[ShardRecord], **more: object) -
         "world": slot.world,
         **more,
     }
-    tier.commit("gpt", slot.checkpoint, records, **arguments)  # type: ignore[arg-type]
+    tier.commit(CommitRequest("gpt", slot.checkpoint, records, **arguments))  # type: ignore[arg-type]
 
 
 def test_a_commit_takes_only_the_shards_it_names(tier: Tier, shm: Path) -> None:

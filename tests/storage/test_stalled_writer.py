@@ -14,7 +14,7 @@ import pytest
 
 from baftd.checkpoint.model.ids import FencingToken
 from baftd.errors import Fenced
-from baftd.storage.base.interface import IncrementalOptions, Tier
+from baftd.storage.base.interface import CommitRequest, IncrementalOptions, Tier
 from baftd.storage.filesystem.tier import DirectoryTier
 from baftd.storage.io.file_ops import OsFiles
 from baftd.storage.objectstore.client import ObjectStoreClient
@@ -43,7 +43,9 @@ class Stall:
 def store(tier: Tier, slot: Slot, by: FencingToken, incremental: bool) -> None:
     record = slot.write(tier, "gpt", by=by, incremental=IncrementalOptions() if incremental else None)
     tier.commit(
-        "gpt", slot.checkpoint, [record], plan_digest=PLAN, token=slot.token, updates=slot.updates, world=1, by=by
+        CommitRequest(
+            "gpt", slot.checkpoint, [record], plan_digest=PLAN, token=slot.token, updates=slot.updates, world=1, by=by
+        )
     )
 
 

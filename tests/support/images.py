@@ -12,7 +12,7 @@ from typing import Any
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.serialization.header import plan_shard
 from baftd.checkpoint.serialization.shard import TensorEntry, digest_chunks
-from baftd.storage.base.interface import DurableCheckpoint, ShardRecord, ShardWrite, Tier
+from baftd.storage.base.interface import CommitRequest, DurableCheckpoint, ShardRecord, ShardWrite, Tier
 
 IMAGE_OFFSET = 4096
 PLAN = b"plan-digest-0123"
@@ -136,11 +136,13 @@ def save(tier: Tier, slots: Sequence[Slot], job: str = "gpt") -> DurableCheckpoi
     first = slots[0]
     records = [slot.write(tier, job) for slot in slots]
     return tier.commit(
-        job,
-        first.checkpoint,
-        records,
-        plan_digest=PLAN,
-        token=first.token,
-        updates=first.updates,
-        world=first.world,
+        CommitRequest(
+            job,
+            first.checkpoint,
+            records,
+            plan_digest=PLAN,
+            token=first.token,
+            updates=first.updates,
+            world=first.world,
+        )
     )

@@ -9,7 +9,7 @@ from typing import Any
 
 from baftd.checkpoint.model.ids import CheckpointId
 from baftd.checkpoint.serialization.shard import TensorEntry
-from baftd.storage.base.interface import BufferSink, IncrementalOptions, Tier
+from baftd.storage.base.interface import BufferSink, CommitRequest, IncrementalOptions, Tier
 from tests.support.images import PLAN, Slot, make_slot, token
 
 ROW = 256
@@ -81,7 +81,11 @@ class Model:
     ) -> int:
         """Write and commit `slot`, and return the bytes written."""
         record = slot.write(tier, "gpt", incremental=options, progress=progress)
-        tier.commit("gpt", slot.checkpoint, [record], plan_digest=PLAN, token=slot.token, updates=slot.updates, world=1)
+        tier.commit(
+            CommitRequest(
+                "gpt", slot.checkpoint, [record], plan_digest=PLAN, token=slot.token, updates=slot.updates, world=1
+            )
+        )
         self.saved[slot.checkpoint] = slot.image
         return record.nbytes if record.written is None else record.written
 

@@ -18,7 +18,7 @@ from baftd.checkpoint.model.ids import CheckpointId
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.wire_convert import read_token, wire_token
 from baftd.errors import BaftError, Unreachable
-from baftd.storage.base.interface import ShardRecord, Tier
+from baftd.storage.base.interface import CommitRequest, ShardRecord, Tier
 from baftd.storage.base.recovery import divergence_tag
 from baftd.wire.messages.nodes import FinalizeRequest
 from baftd.wire.records import read_parts
@@ -74,19 +74,18 @@ class CheckpointFinalizer:
         if mark := history.divergence(checkpoint):
             tag = divergence_tag(checkpoint, mark, time.time())
             await self._context.workers.durable_metadata(self._tier.put_tag, message.job, tag)
-        await self._context.workers.durable_metadata(
-            lambda: self._tier.commit(
-                message.job,
-                checkpoint,
-                records,
-                plan_digest=message.digest,
-                token=origin,
-                updates=message.updates,
-                world=message.world,
-                parent=CheckpointId(*message.parent) if message.parent else None,
-                by=token,
-            )
+        request = CommitRequest(
+            message.job,
+            checkpoint,
+            records,
+            plan_digest=message.digest,
+            token=origin,
+            updates=message.updates,
+            world=message.world,
+            parent=CheckpointId(*message.parent) if message.parent else None,
+            by=token,
         )
+        await self._context.workers.durable_metadata(self._tier.commit, request)
 
     async def _write_remote(self, nodes: list[str], message: FinalizeRequest, limit: asyncio.Semaphore) -> None:
         """Have one of `nodes`, which share a directory, write the manifest there."""

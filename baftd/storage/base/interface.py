@@ -14,7 +14,7 @@ import os
 import threading
 from collections.abc import Callable, Collection, Container, Mapping, Sequence
 from contextlib import AbstractContextManager
-from dataclasses import dataclass, field
+from dataclasses import KW_ONLY, dataclass, field
 from typing import Any, Literal, Protocol
 
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
@@ -26,6 +26,7 @@ __all__ = [
     "Cancel",
     "ChunkSelector",
     "ChunkTable",
+    "CommitRequest",
     "DurableCheckpoint",
     "FetchedShard",
     "FileSink",
@@ -204,6 +205,53 @@ class DurableCheckpoint:
 
 
 @dataclass(frozen=True)
+class CommitRequest:
+    """A request to finalize a checkpoint whose shards, described by `records`, have been written."""
+
+    job: str
+    checkpoint: CheckpointId
+    records: Sequence[ShardRecord]
+    _: KW_ONLY
+    plan_digest: bytes
+    token: FencingToken
+    """The attempt that took the snapshot."""
+    updates: int
+    world: int
+    parent: CheckpointId | None = None
+    by: FencingToken | None = None
+    """As in `Tier.write_shard`."""
+
+    @property
+    def ordered(self) -> list[ShardRecord]:
+        """The records in rank order."""
+        return sorted(self.records, key=lambda record: record.rank)
+
+    @property
+    def spans_stores(self) -> bool:
+        """Whether the shards were written to more than one store."""
+        return len({record.store for record in self.records}) > 1
+
+    def result(
+        self, path: str, stored: Sequence[ShardRecord], elsewhere: Sequence[ShardRecord] = ()
+    ) -> DurableCheckpoint:
+        """Describe the committed checkpoint, whose shards are `stored` at `path` or are `elsewhere`."""
+        return DurableCheckpoint(
+            job=self.job,
+            checkpoint=self.checkpoint,
+            state="complete",
+            path=path,
+            token=self.token,
+            parent=self.parent,
+            updates=self.updates,
+            world=self.world,
+            nbytes=sum(record.nbytes for record in self.records),
+            plan_digest=self.plan_digest,
+            parts=tuple(stored),
+            elsewhere=tuple((record.rank, record.node) for record in elsewhere),
+        )
+
+
+@dataclass(frozen=True)
 class VerifyResult:
     """One result of `Tier.verify`, for a shard or, if `rank` is None, for the checkpoint as a whole."""
 
@@ -373,23 +421,10 @@ class Tier(Protocol):
         """
         ...
 
-    def commit(
-        self,
-        job: str,
-        checkpoint: CheckpointId,
-        records: Sequence[ShardRecord],
-        *,
-        plan_digest: bytes,
-        token: FencingToken,
-        updates: int,
-        world: int,
-        parent: CheckpointId | None = None,
-        by: FencingToken | None = None,
-    ) -> DurableCheckpoint:
+    def commit(self, request: CommitRequest) -> DurableCheckpoint:
         """Finalize a checkpoint by writing its manifest. Idempotent.
 
-        `token` identifies the attempt that took the snapshot, and `by` is as in `write_shard`. If nodes have separate
-        directories, each directory gets a manifest of the entire checkpoint and only the local shards are checked.
+        If nodes have separate directories, each gets a manifest of the entire checkpoint and checks only its shards.
         Shards written by other nodes may become visible late, so the call waits for them.
 
         Raises `VerificationFailed` if a shard is missing or differs from its record, and `Fenced`, `NoRoom` or

@@ -20,7 +20,7 @@ from baftd.checkpoint.serialization.shard import CHUNK, root_digest
 from baftd.errors import FormatError, UsageError, VerificationFailed
 from baftd.limits import LARGEST
 from baftd.storage.base.chunk_map import ChunkMap
-from baftd.storage.base.interface import ChunkTable, ShardRecord, ShardWrite
+from baftd.storage.base.interface import ChunkTable, CommitRequest, ShardRecord, ShardWrite
 from baftd.storage.base.paths import shard_manifest_name, shard_name
 from baftd.storage.base.tags import Tag
 
@@ -251,40 +251,26 @@ class CheckpointManifest(Struct, frozen=True, kw_only=True):
     """One entry per rank, in rank order."""
 
     @classmethod
-    def from_records(
-        cls,
-        job: str,
-        checkpoint: CheckpointId,
-        records: Sequence[ShardRecord],
-        *,
-        plan_digest: bytes,
-        token: FencingToken,
-        updates: int,
-        world: int,
-        parent: CheckpointId | None,
-        node: str,
-        where: str,
-    ) -> CheckpointManifest:
+    def from_request(cls, request: CommitRequest, node: str, where: str) -> CheckpointManifest:
         """Build the manifest that `node` commits. Store IDs are recorded only if the shards span several stores.
 
         Raises `VerificationFailed`, naming `where`, unless there is exactly one record per rank.
         """
-        ordered = sorted(records, key=lambda record: record.rank)
+        ordered, world, parent, spans_stores = request.ordered, request.world, request.parent, request.spans_stores
         ranks = [record.rank for record in ordered]
         if ranks != list(range(world)):
             raise VerificationFailed(
                 f"{where} cannot be committed: expected one shard for each of {world} ranks, got ranks {ranks[:8]}."
             )
-        spans_stores = len({record.store for record in records}) > 1
         return cls(
-            job=job,
-            epoch=checkpoint.epoch,
-            incarnation=token.incarnation,
-            step=checkpoint.step,
-            updates=updates,
+            job=request.job,
+            epoch=request.checkpoint.epoch,
+            incarnation=request.token.incarnation,
+            step=request.checkpoint.step,
+            updates=request.updates,
             parent=(parent.epoch, parent.step) if parent else None,
             world=world,
-            plan_digest=plan_digest,
+            plan_digest=request.plan_digest,
             nbytes=sum(record.nbytes for record in ordered),
             committed_by=node,
             parts=[

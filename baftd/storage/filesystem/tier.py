@@ -22,6 +22,7 @@ from baftd.errors import JobNameError, NoRoom, UsageError
 from baftd.storage.base.interface import (
     Cancel,
     ChunkSelector,
+    CommitRequest,
     DurableCheckpoint,
     FetchedShard,
     Limiter,
@@ -213,61 +214,23 @@ class DirectoryTier:
                 self._ops.close(fd)
             writing.finalize(temporary, path)
 
-    def commit(
-        self,
-        job: str,
-        checkpoint: CheckpointId,
-        records: Sequence[ShardRecord],
-        *,
-        plan_digest: bytes,
-        token: FencingToken,
-        updates: int,
-        world: int,
-        parent: CheckpointId | None = None,
-        by: FencingToken | None = None,
-    ) -> DurableCheckpoint:
+    def commit(self, request: CommitRequest) -> DurableCheckpoint:
         """See `Tier.commit`."""
-        directory = self._checkpoint_dir(job, checkpoint)
-        manifest = CheckpointManifest.from_records(
-            job,
-            checkpoint,
-            records,
-            plan_digest=plan_digest,
-            token=token,
-            updates=updates,
-            world=world,
-            parent=parent,
-            node=self.node,
-            where=directory.path,
-        )
-        ordered = sorted(records, key=lambda record: record.rank)
-        store = self._check_store("write")
-        spans_stores = len({record.store for record in records}) > 1
-        with directory.writing(by or token, "committing", f"{directory.path}/{CHECKPOINT_MANIFEST}", 0) as writing:
-            directory.fence.check(by or token)
-            deadline = self._clock() + self._visibility_timeout
-            local = [record for record in ordered if not spans_stores or record.store == store]
-            may_appear = partial(self._may_appear, until=deadline)
-            stored = [writing.check_shard(record, token, world, may_appear) for record in local]
+        directory = self._checkpoint_dir(request.job, request.checkpoint)
+        manifest = CheckpointManifest.from_request(request, self.node, directory.path)
+        store, by, spans_stores = self._check_store("write"), request.by or request.token, request.spans_stores
+        local = [record for record in request.ordered if not spans_stores or record.store == store]
+        elsewhere = [record for record in request.ordered if spans_stores and record.store != store]
+        with directory.writing(by, "committing", f"{directory.path}/{CHECKPOINT_MANIFEST}", 0) as writing:
+            directory.fence.check(by)
+            may_appear = partial(self._may_appear, until=self._clock() + self._visibility_timeout)
+            stored = [writing.check_shard(record, request.token, request.world, may_appear) for record in local]
             committed = writing.is_committed(manifest)
             # The shards' writer may have died before it synced the directory.
             self._ops.fsync_directory(directory.path)
             if not committed:
                 writing.publish(CHECKPOINT_MANIFEST, manifest.encode())
-        return DurableCheckpoint(
-            job=job,
-            checkpoint=checkpoint,
-            state="complete",
-            path=directory.path,
-            token=token,
-            parent=parent,
-            updates=updates,
-            world=world,
-            nbytes=manifest.nbytes,
-            plan_digest=plan_digest,
-            parts=tuple(stored),
-            elsewhere=tuple((record.rank, record.node) for record in ordered if spans_stores and record.store != store),
-        )
+        return request.result(directory.path, stored, elsewhere)
 
     # ------------------------------------------------------------------------------------------ reading
 

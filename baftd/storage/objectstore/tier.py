@@ -29,6 +29,7 @@ from baftd.errors import BaftError, Degraded, Fenced, FormatError, JobNameError,
 from baftd.storage.base.interface import (
     Cancel,
     ChunkSelector,
+    CommitRequest,
     DurableCheckpoint,
     FetchedShard,
     Limiter,
@@ -227,76 +228,35 @@ class ObjectTier:
             inventory.store.remove([f"{prefix}/{name}"])
         return None
 
-    def commit(
-        self,
-        job: str,
-        checkpoint: CheckpointId,
-        records: Sequence[ShardRecord],
-        *,
-        plan_digest: bytes,
-        token: FencingToken,
-        updates: int,
-        world: int,
-        parent: CheckpointId | None = None,
-        by: FencingToken | None = None,
-    ) -> DurableCheckpoint:
+    def commit(self, request: CommitRequest) -> DurableCheckpoint:
         """See `Tier.commit`. All shards must be in this store."""
-        inventory = self._inventory(job, f"committing {checkpoint}")
-        prefix = inventory.prefix(checkpoint)
-        refusal = f"{self.url}/{prefix} cannot be committed"
-        manifest = CheckpointManifest.from_records(
-            job,
-            checkpoint,
-            records,
-            plan_digest=plan_digest,
-            token=token,
-            updates=updates,
-            world=world,
-            parent=parent,
-            node=self.node,
-            where=f"{self.url}/{prefix}",
-        )
-        ordered = sorted(records, key=lambda record: record.rank)
+        inventory = self._inventory(request.job, f"committing {request.checkpoint}")
+        prefix = inventory.prefix(request.checkpoint)
+        path = f"{self.url}/{prefix}"
+        refusal = f"{path} cannot be committed"
+        manifest = CheckpointManifest.from_request(request, self.node, path)
+        ordered, by = request.ordered, request.by or request.token
         foreign = next((record for record in ordered if record.store != ordered[0].store), None)
         if foreign is not None:
             raise UsageError(
                 f"{refusal}: node {foreign.node} wrote the shard of rank {foreign.rank} to a different store.",
                 hint="All nodes of a job need the same durable_url.",
             )
-        fence = ObjectFence(inventory.store, job)
-        fence.check(by or token)
-        stored = self._check_shards(inventory, checkpoint, ordered, token, world, refusal)
-        fence.check(by or token)
+        fence = ObjectFence(inventory.store, request.job)
+        fence.check(by)
+        stored = self._check_shards(inventory, request, refusal)
+        fence.check(by)
         name = f"{prefix}/{CHECKPOINT_MANIFEST}"
         if not inventory.store.create(name, manifest.encode()) and not self._is_committed(inventory, manifest):
             inventory.store.put(name, manifest.encode())  # replace a damaged manifest: all shards were just checked
-        return DurableCheckpoint(
-            job=job,
-            checkpoint=checkpoint,
-            state="complete",
-            path=f"{self.url}/{prefix}",
-            token=token,
-            parent=parent,
-            updates=updates,
-            world=world,
-            nbytes=manifest.nbytes,
-            plan_digest=plan_digest,
-            parts=tuple(stored),
-        )
+        return request.result(path, stored)
 
-    def _check_shards(
-        self,
-        inventory: ObjectInventory,
-        checkpoint: CheckpointId,
-        records: Sequence[ShardRecord],
-        token: FencingToken,
-        world: int,
-        refusal: str,
-    ) -> list[ShardRecord]:
-        """Return the stored shards for `records`. Raise `VerificationFailed` if one is missing or differs."""
+    def _check_shards(self, inventory: ObjectInventory, request: CommitRequest, refusal: str) -> list[ShardRecord]:
+        """Return the stored shards of `request`. Raise `VerificationFailed` if one is missing or differs."""
+        checkpoint, token, world = request.checkpoint, request.token, request.world
         found = inventory.shards(checkpoint, range(world), inventory.list_checkpoint(checkpoint))
         stored = []
-        for record in records:
+        for record in request.ordered:
             result = found[record.rank]
             if isinstance(result, FileNotFoundError):
                 raise VerificationFailed(

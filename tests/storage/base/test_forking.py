@@ -12,7 +12,7 @@ from baftd.checkpoint.serialization.header import parse_shard_header, plan_shard
 from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.errors import TryAgain
 from baftd.storage.base.forking import copy_shard
-from baftd.storage.base.interface import BufferSink, Tier
+from baftd.storage.base.interface import BufferSink, CommitRequest, Tier
 from baftd.storage.base.relocated import relocation_problem
 from tests.support.images import PLAN, make_slot, save, token
 
@@ -24,7 +24,7 @@ def fork(tier: Tier, job: str, new_job: str, scratch: Path, saved_as: str = "") 
     record = copy_shard(
         tier, job, CHECKPOINT, 0, new_job=new_job, token=token(1), scratch_dir=scratch, saved_as=saved_as
     )
-    tier.commit(new_job, CHECKPOINT, [record], plan_digest=PLAN, token=token(1), updates=8, world=1)
+    tier.commit(CommitRequest(new_job, CHECKPOINT, [record], plan_digest=PLAN, token=token(1), updates=8, world=1))
     image = bytearray(record.nbytes)
     tier.fetch(new_job, CHECKPOINT, 0, BufferSink(memoryview(image)))
     return bytes(image)

@@ -11,7 +11,7 @@ import pytest
 
 from baftd.checkpoint.model.ids import FencingToken
 from baftd.errors import Fenced
-from baftd.storage.base.interface import ShardRecord
+from baftd.storage.base.interface import CommitRequest, ShardRecord
 from baftd.storage.base.paths import (
     WriterIdentity,
     checkpoint_of,
@@ -138,7 +138,9 @@ def test_overtaken_in_the_middle(shm: Path, disk: Path) -> None:
     tier = DirectoryTier(disk, node="n0", file_ops=Overtaking("MANIFEST"))
     record = slot.write(tier, "gpt")
     with pytest.raises(Fenced):
-        tier.commit("gpt", slot.checkpoint, [record], plan_digest=PLAN, token=token(1), updates=8, world=1)
+        tier.commit(
+            CommitRequest("gpt", slot.checkpoint, [record], plan_digest=PLAN, token=token(1), updates=8, world=1)
+        )
     assert "MANIFEST" not in os.listdir(disk / "gpt" / "step-8.e1")
 
 
@@ -159,7 +161,9 @@ def test_every_node_writes_its_own_and_one_commits(shm: Path, disk: Path) -> Non
         thread.join(60)
     first = slots[0]
     saved = tiers[2].commit(
-        "gpt", first.checkpoint, list(records.values()), plan_digest=PLAN, token=first.token, updates=8, world=4
+        CommitRequest(
+            "gpt", first.checkpoint, list(records.values()), plan_digest=PLAN, token=first.token, updates=8, world=4
+        )
     )
     assert [part.node for part in saved.parts] == ["n0", "n1", "n2", "n3"]
     assert all(line.ok for line in tiers[3].verify("gpt", saved.checkpoint))

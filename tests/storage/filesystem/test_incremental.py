@@ -19,7 +19,7 @@ from baftd.convert.shard_download import local_shards
 from baftd.convert.shard_files import durable_shards
 from baftd.errors import Fenced, FormatError, VerificationFailed
 from baftd.storage.base.forking import copy_shard
-from baftd.storage.base.interface import BufferSink
+from baftd.storage.base.interface import BufferSink, CommitRequest
 from baftd.storage.base.manifests import ShardManifest
 from baftd.storage.filesystem.shard_data import stored_shards
 from baftd.storage.filesystem.tier import DirectoryTier
@@ -149,7 +149,9 @@ def test_random_histories_read_back_exactly(shm: Path, disk: Path, seed: int, mo
             source = rng.choice(sorted(model.saved))
             job, checkpoint = f"fork{number}", CheckpointId(1, source.step)
             record = copy_shard(tier, "gpt", source, 0, new_job=job, token=token(1), scratch_dir=shm)
-            tier.commit(job, checkpoint, [record], plan_digest=PLAN, token=token(1), updates=source.step, world=1)
+            tier.commit(
+                CommitRequest(job, checkpoint, [record], plan_digest=PLAN, token=token(1), updates=source.step, world=1)
+            )
             assert record.path.endswith(".safetensors")
             assert read_back(tier, checkpoint, job)[4096:] == model.saved[source][4096:]
         while len(model.saved) > rng.randrange(1, 5):

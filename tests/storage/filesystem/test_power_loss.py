@@ -13,7 +13,7 @@ import xxhash
 
 from baftd.checkpoint.model.ids import CheckpointId
 from baftd.errors import FormatError, UsageError
-from baftd.storage.base.interface import ShardRecord
+from baftd.storage.base.interface import CommitRequest, ShardRecord
 from baftd.storage.base.manifests import CheckpointManifest, FenceRecord, ShardManifest
 from baftd.storage.filesystem.tier import DirectoryTier
 from tests.support.fakes.memory_files import Killed, MemoryFiles, Op
@@ -194,13 +194,15 @@ def save_watched(cutter: Cutter, slots: list[Slot]) -> None:
 
 def commit_watched(cutter: Cutter, slot: Slot, records: Sequence[ShardRecord]) -> None:
     tier_on(cutter.files).commit(
-        "gpt",
-        slot.checkpoint,
-        records,
-        plan_digest=PLAN,
-        token=slot.token,
-        updates=slot.updates,
-        world=slot.world,
+        CommitRequest(
+            "gpt",
+            slot.checkpoint,
+            records,
+            plan_digest=PLAN,
+            token=slot.token,
+            updates=slot.updates,
+            world=slot.world,
+        )
     )
     cutter.must_have.add(slot.checkpoint)
     cutter.settle()

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from baftd.errors import Degraded, TryAgain, VerificationFailed
-from baftd.storage.base.interface import BufferSink, ShardRecord
+from baftd.storage.base.interface import BufferSink, CommitRequest, ShardRecord
 from baftd.storage.base.paths import trash_target
 from baftd.storage.filesystem.leases import LEASE_TIMEOUT, RENEW_INTERVAL
 from baftd.storage.filesystem.tier import DirectoryTier
@@ -33,7 +33,11 @@ def two_ranks(shm: Path, step: int, epoch: int = 1) -> list[Slot]:
 
 def commit(tier: DirectoryTier, slots: list[Slot], records: list[ShardRecord]) -> None:
     one = slots[0]
-    tier.commit("gpt", one.checkpoint, records, plan_digest=PLAN, token=one.token, updates=one.updates, world=one.world)
+    tier.commit(
+        CommitRequest(
+            "gpt", one.checkpoint, records, plan_digest=PLAN, token=one.token, updates=one.updates, world=one.world
+        )
+    )
 
 
 def fetch(tier: DirectoryTier, slot: Slot) -> bytes:

@@ -15,7 +15,7 @@ import pytest
 
 from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.errors import Degraded, Fenced, UsageError, VerificationFailed
-from baftd.storage.base.interface import BufferSink
+from baftd.storage.base.interface import BufferSink, CommitRequest
 from baftd.storage.objectstore import client, download, upload
 from baftd.storage.objectstore.errors import is_invalid_range
 from baftd.storage.objectstore.tier import ObjectTier
@@ -139,7 +139,9 @@ def test_several_nodes_commit_at_once(object_server: ObjectServer, shm: Path) ->
 
     def commit(tier: ObjectTier) -> str:
         found = tier.commit(
-            "gpt", slots[0].checkpoint, records, plan_digest=PLAN, token=slots[0].token, updates=8, world=4
+            CommitRequest(
+                "gpt", slots[0].checkpoint, records, plan_digest=PLAN, token=slots[0].token, updates=8, world=4
+            )
         )
         return found.state
 
