@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
 
-from baftd.checkpoint.model.metadata import Record
+from baftd.checkpoint.model.records import Record
 
 __all__ = ["OpenedLog", "RecordLog", "StateFiles"]
 

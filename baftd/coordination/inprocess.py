@@ -24,20 +24,14 @@ from baftd.checkpoint.commit.machine import (
     NodeNotJoined,
     WriteManifest,
 )
+from baftd.checkpoint.model.cadence import CadenceProposal
 from baftd.checkpoint.model.history import BadSource, History
-from baftd.checkpoint.model.ids import CheckpointId, FencingToken, check_job_name
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken, check_job_name, next_incarnation
 from baftd.checkpoint.model.membership import NodeInfo, NodeLease
-from baftd.checkpoint.model.metadata import (
-    CadenceProposal,
-    CoordinatorReply,
-    Effects,
-    JobView,
-    RankMessage,
-    Record,
-    ShardInventory,
-    needs_fsync,
-    next_incarnation,
-)
+from baftd.checkpoint.model.metadata import ShardInventory
+from baftd.checkpoint.model.records import Effects, Record, needs_fsync
+from baftd.checkpoint.model.reports import CoordinatorReply, RankMessage
+from baftd.checkpoint.model.view import JobView
 from baftd.checkpoint.recovery.planner import RestorePlan
 from baftd.coordination.files import RecordLog, StateFiles
 from baftd.coordination.interface import Health, Listener

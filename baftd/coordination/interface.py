@@ -17,10 +17,13 @@ from dataclasses import dataclass, field
 from typing import Literal, Protocol, TypeAlias
 
 from baftd.checkpoint.commit.machine import CoordinatorEvent, NodeJoined
+from baftd.checkpoint.model.cadence import CadenceProposal
 from baftd.checkpoint.model.history import BadSource, History
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.model.membership import NodeInfo, NodeLease
-from baftd.checkpoint.model.metadata import CadenceProposal, CoordinatorReply, JobView, RankMessage, ShardInventory
+from baftd.checkpoint.model.metadata import ShardInventory
+from baftd.checkpoint.model.reports import CoordinatorReply, RankMessage
+from baftd.checkpoint.model.view import JobView
 from baftd.checkpoint.recovery.planner import RestorePlan
 
 __all__ = ["OUTAGE_TIMEOUT", "Coordinator", "Health", "Listener", "OutageKind"]

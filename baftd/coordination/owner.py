@@ -9,7 +9,7 @@ import json
 import threading
 from pathlib import Path
 
-from baftd.checkpoint.model.metadata import next_incarnation
+from baftd.checkpoint.model.ids import next_incarnation
 from baftd.coordination.files import StateFiles
 from baftd.errors import UsageError
 from baftd.telemetry import get_logger

@@ -23,21 +23,14 @@ from baftd.checkpoint.commit.machine import (
     WriteManifest,
     plan_digest,
 )
+from baftd.checkpoint.model.cadence import CadenceProposal
 from baftd.checkpoint.model.history import BadSource, EpochConflict, History
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken, ReplicatedCheckpoint, is_job_name
 from baftd.checkpoint.model.membership import NodeInfo, NodeLease, describe_settings_mismatch
-from baftd.checkpoint.model.metadata import (
-    CadenceProposal,
-    CoordinatorReply,
-    JobView,
-    RankMessage,
-    Record,
-    RestoreReport,
-    ShardInventory,
-    ShardReport,
-    Verdict,
-    checkpoint_from_record,
-)
+from baftd.checkpoint.model.metadata import ShardInventory
+from baftd.checkpoint.model.records import Record, checkpoint_from_record
+from baftd.checkpoint.model.reports import CoordinatorReply, RankMessage, RestoreReport, ShardReport, Verdict
+from baftd.checkpoint.model.view import JobView
 from baftd.checkpoint.recovery.planner import RestorePlan, plan_restore
 from baftd.coordination import redis_wire as wire
 from baftd.coordination.cancellation import cancel_and_wait

@@ -13,7 +13,7 @@ from baftd.checkpoint.commit.machine import CommitPolicy
 from baftd.checkpoint.model.history import History
 from baftd.checkpoint.model.ids import check_job_name
 from baftd.checkpoint.model.membership import CLUSTER_PROTOCOL
-from baftd.checkpoint.model.metadata import JobView
+from baftd.checkpoint.model.view import JobView
 from baftd.coordination import redis_wire as wire
 from baftd.coordination.redis_link import RedisLink, Script, parsing_reply
 from baftd.coordination.redis_wire import CachedJob

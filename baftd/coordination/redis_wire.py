@@ -26,19 +26,13 @@ from baftd.checkpoint.commit.machine import (
     TierAborted,
 )
 from baftd.checkpoint.commit.peer import MIN_AUX_SECONDS, RESUME_RETRY_SECONDS
+from baftd.checkpoint.model.cadence import CadenceProposal, SnapshotCadence
 from baftd.checkpoint.model.history import History
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken, ReplicatedCheckpoint
-from baftd.checkpoint.model.metadata import (
-    CadenceProposal,
-    JobView,
-    RankMessage,
-    Record,
-    RestoreReport,
-    ShardMetadata,
-    ShardReport,
-    SnapshotCadence,
-    TierName,
-)
+from baftd.checkpoint.model.metadata import ShardMetadata, TierName
+from baftd.checkpoint.model.records import Record
+from baftd.checkpoint.model.reports import RankMessage, RestoreReport, ShardReport
+from baftd.checkpoint.model.view import JobView
 
 __all__ = [
     "CachedJob",

@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 
 from baftd.checkpoint.model.ids import check_job_name
 from baftd.checkpoint.model.membership import NodeInfo
-from baftd.checkpoint.model.metadata import Record
+from baftd.checkpoint.model.records import Record
 from baftd.coordination.inprocess import InProcessCoordinator
 from baftd.coordination.owner import FILE, Owner
 from baftd.coordination.redis_coordinator import RedisCoordinator

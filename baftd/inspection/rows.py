@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 from baftd.checkpoint.model.history import History
 from baftd.checkpoint.model.ids import CheckpointId
-from baftd.checkpoint.model.metadata import JobView
+from baftd.checkpoint.model.view import JobView
 from baftd.inspection.locations import CheckpointLocations
 from baftd.storage.base.tags import PIN, Tag
 from baftd.wire.messages import CheckpointRow

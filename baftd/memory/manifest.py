@@ -19,15 +19,9 @@ import math
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Protocol
 
-from baftd.checkpoint.model.ids import CheckpointId, check_incarnation
-from baftd.checkpoint.model.metadata import (
-    EpochMetadata,
-    Record,
-    checkpoint_from_record,
-    checkpoint_record,
-    is_newer_incarnation,
-    next_incarnation,
-)
+from baftd.checkpoint.model.ids import CheckpointId, check_incarnation, is_newer_incarnation, next_incarnation
+from baftd.checkpoint.model.metadata import EpochMetadata
+from baftd.checkpoint.model.records import Record, checkpoint_from_record, checkpoint_record
 from baftd.errors import BaftError, FormatError, UsageError
 from baftd.memory.arena import ArenaRoot
 

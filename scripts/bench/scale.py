@@ -19,15 +19,9 @@ sys.path.append(str(Path(__file__).resolve().parents[2]))
 
 from baftd.checkpoint.commit.machine import CommitPolicy
 from baftd.checkpoint.model.history import History
-from baftd.checkpoint.model.ids import CheckpointId, FencingToken
-from baftd.checkpoint.model.metadata import (
-    ShardAddress,
-    ShardInventory,
-    ShardMetadata,
-    ShardReport,
-    StoredShard,
-    next_incarnation,
-)
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken, next_incarnation
+from baftd.checkpoint.model.metadata import ShardAddress, ShardInventory, ShardMetadata, StoredShard
+from baftd.checkpoint.model.reports import ShardReport
 from baftd.checkpoint.recovery.planner import plan_restore
 from baftd.coordination import redis_wire as wire
 from baftd.coordination.redis_jobs import RedisJobs

@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-from baftd.checkpoint.model.metadata import (
-    CoordinatorReply,
-    Effects,
-    Verdict,
-    next_incarnation,
-)
+from baftd.checkpoint.model.ids import next_incarnation
+from baftd.checkpoint.model.records import Effects
+from baftd.checkpoint.model.reports import CoordinatorReply, Verdict
 
 NODE = next_incarnation(None, 7)
 STORE = next_incarnation(None, 1)

@@ -16,22 +16,10 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from baftd.checkpoint.commit import machine
 from baftd.checkpoint.commit.machine import CommitPolicy, JobCoordinator
 from baftd.checkpoint.model.history import BadSource, History
-from baftd.checkpoint.model.ids import FencingToken
-from baftd.checkpoint.model.metadata import (
-    CoordinatorReply,
-    Effects,
-    EpochMetadata,
-    Record,
-    ShardAddress,
-    ShardInventory,
-    ShardMetadata,
-    ShardReport,
-    SkipReport,
-    StoredShard,
-    WriterId,
-    is_manifest_record,
-    next_incarnation,
-)
+from baftd.checkpoint.model.ids import FencingToken, WriterId, next_incarnation
+from baftd.checkpoint.model.metadata import EpochMetadata, ShardAddress, ShardInventory, ShardMetadata, StoredShard
+from baftd.checkpoint.model.records import Effects, Record, is_manifest_record
+from baftd.checkpoint.model.reports import CoordinatorReply, ShardReport, SkipReport
 from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.node import commands
 from baftd.checkpoint.node.machine import NodeStateMachine

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from baftd.checkpoint.model.ids import FencingToken
-from baftd.checkpoint.model.metadata import ShardMetadata, WriterId
+from baftd.checkpoint.model.ids import FencingToken, WriterId
+from baftd.checkpoint.model.metadata import ShardMetadata
 from baftd.checkpoint.model.slot_state import SlotState
 
 __all__ = ["TREE", "Process", "Was", "shard"]

@@ -3,14 +3,9 @@
 from __future__ import annotations
 
 from baftd.checkpoint.commit.machine import CommitPolicy, JobCoordinator
-from baftd.checkpoint.model.ids import CheckpointId
-from baftd.checkpoint.model.metadata import (
-    CoordinatorReply,
-    ShardMetadata,
-    ShardReport,
-    WriterId,
-    next_incarnation,
-)
+from baftd.checkpoint.model.ids import CheckpointId, WriterId, next_incarnation
+from baftd.checkpoint.model.metadata import ShardMetadata
+from baftd.checkpoint.model.reports import CoordinatorReply, ShardReport
 from baftd.checkpoint.node.commands import (
     GrantSlot,
     NodeCommand,

@@ -13,17 +13,9 @@ from typing import Any, TypeVar
 from baftd.checkpoint.commit.machine import CommitPolicy, PublishView
 from baftd.checkpoint.model.ids import FencingToken
 from baftd.checkpoint.model.membership import NodeInfo
-from baftd.checkpoint.model.metadata import (
-    CoordinatorReply,
-    EpochMetadata,
-    JobView,
-    RankMessage,
-    ShardAddress,
-    ShardInventory,
-    ShardMetadata,
-    ShardReport,
-    StoredShard,
-)
+from baftd.checkpoint.model.metadata import EpochMetadata, ShardAddress, ShardInventory, ShardMetadata, StoredShard
+from baftd.checkpoint.model.reports import CoordinatorReply, RankMessage, ShardReport
+from baftd.checkpoint.model.view import JobView
 from baftd.coordination.inprocess import InProcessCoordinator
 from baftd.coordination.interface import Coordinator
 from baftd.coordination.redis_coordinator import RedisCoordinator

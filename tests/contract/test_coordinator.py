@@ -20,18 +20,11 @@ from baftd.checkpoint.commit.machine import (
     StepAborted,
     WriteManifest,
 )
+from baftd.checkpoint.model.cadence import CadenceProposal
 from baftd.checkpoint.model.history import BadSource, EpochConflict
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
-from baftd.checkpoint.model.metadata import (
-    CadenceProposal,
-    CoordinatorReply,
-    EpochMetadata,
-    RestoreReport,
-    ShardMetadata,
-    ShardReport,
-    SkipReport,
-    Verdict,
-)
+from baftd.checkpoint.model.metadata import EpochMetadata, ShardMetadata
+from baftd.checkpoint.model.reports import CoordinatorReply, RestoreReport, ShardReport, SkipReport, Verdict
 from baftd.errors import Fenced, NothingRestorable, TryAgain, UsageError
 from baftd.memory.journal import FileOps
 from tests.contract.stage import LIFE, NODE, Stage, begin, holding, in_process, report, run, say, shard

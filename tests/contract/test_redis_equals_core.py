@@ -32,23 +32,15 @@ from baftd.checkpoint.commit.machine import (
     WriteManifest,
 )
 from baftd.checkpoint.commit.machine import NodeJoined as HasJoined
+from baftd.checkpoint.model.cadence import CadenceProposal
 from baftd.checkpoint.model.dedup_groups import node_plan_id
 from baftd.checkpoint.model.history import BadSource
-from baftd.checkpoint.model.ids import CheckpointId, FencingToken, ReplicatedCheckpoint
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken, ReplicatedCheckpoint, next_incarnation
 from baftd.checkpoint.model.membership import NodeInfo
-from baftd.checkpoint.model.metadata import (
-    CadenceProposal,
-    CoordinatorReply,
-    Effects,
-    JobView,
-    RankMessage,
-    RestoreReport,
-    ShardInventory,
-    ShardMetadata,
-    ShardReport,
-    SkipReport,
-    next_incarnation,
-)
+from baftd.checkpoint.model.metadata import ShardInventory, ShardMetadata
+from baftd.checkpoint.model.records import Effects
+from baftd.checkpoint.model.reports import CoordinatorReply, RankMessage, RestoreReport, ShardReport, SkipReport
+from baftd.checkpoint.model.view import JobView
 from baftd.checkpoint.recovery.planner import RestorePlan
 from baftd.coordination import redis_wire as wire
 from baftd.coordination.redis_coordinator import RedisCoordinator

@@ -25,14 +25,10 @@ from baftd.checkpoint.commit.machine import (
 )
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.model.membership import NodeInfo
-from baftd.checkpoint.model.metadata import (
-    JobView,
-    ShardInventory,
-    ShardMetadata,
-    ShardReport,
-    Verdict,
-    checkpoint_record,
-)
+from baftd.checkpoint.model.metadata import ShardInventory, ShardMetadata
+from baftd.checkpoint.model.records import checkpoint_record
+from baftd.checkpoint.model.reports import ShardReport, Verdict
+from baftd.checkpoint.model.view import JobView
 from baftd.coordination.inprocess import InProcessCoordinator
 from baftd.coordination.owner import Owner
 from baftd.coordination.redis_coordinator import RedisCoordinator

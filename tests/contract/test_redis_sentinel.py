@@ -11,7 +11,8 @@ import pytest
 from baftd.checkpoint.commit.machine import PublishView
 from baftd.checkpoint.model.history import BadSource, EpochConflict, History
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
-from baftd.checkpoint.model.metadata import JobView, Verdict
+from baftd.checkpoint.model.reports import Verdict
+from baftd.checkpoint.model.view import JobView
 from baftd.coordination.redis_link import Address
 from baftd.errors import Fenced, Unreachable
 from scripts.harness.redis_sentinel import SERVICE, SentinelService

@@ -9,7 +9,9 @@ import pytest
 
 from baftd.checkpoint.commit.machine import CoordinatorEvent
 from baftd.checkpoint.model.ids import FencingToken
-from baftd.checkpoint.model.metadata import JobView, ShardMetadata, ShardReport
+from baftd.checkpoint.model.metadata import ShardMetadata
+from baftd.checkpoint.model.reports import ShardReport
+from baftd.checkpoint.model.view import JobView
 from baftd.daemon.interim import codec
 from baftd.errors import ProtocolError
 

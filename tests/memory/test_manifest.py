@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from baftd.checkpoint.model.ids import CheckpointId, FencingToken
-from baftd.checkpoint.model.metadata import EpochMetadata, is_newer_incarnation
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken, is_newer_incarnation
+from baftd.checkpoint.model.metadata import EpochMetadata
 from baftd.checkpoint.serialization.framing import encode_record
 from baftd.daemon.runtime.state_files import JournalFiles
 from baftd.errors import FormatError, UsageError

@@ -13,18 +13,11 @@ from baftd.checkpoint.commit.cadence import CADENCE_MARGIN, CadenceAgreement
 from baftd.checkpoint.commit.machine import JobCoordinator, ReportedShard
 from baftd.checkpoint.model.history import History
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
-from baftd.checkpoint.model.metadata import (
-    Effects,
-    JobView,
-    Record,
-    RestoreReport,
-    ShardInventory,
-    ShardMetadata,
-    ShardReport,
-    SkipReport,
-    StoredShard,
-)
+from baftd.checkpoint.model.metadata import ShardInventory, ShardMetadata, StoredShard
+from baftd.checkpoint.model.records import Effects, Record
+from baftd.checkpoint.model.reports import RestoreReport, ShardReport, SkipReport
 from baftd.checkpoint.model.slot_state import SlotState
+from baftd.checkpoint.model.view import JobView
 from baftd.checkpoint.node.machine import NodeStateMachine
 from baftd.checkpoint.node.slots import DispositionReason, Lineage, Slot, SlotTable
 from baftd.checkpoint.recovery.planner import RestorePlan, plan_restore

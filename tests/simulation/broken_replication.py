@@ -12,7 +12,10 @@ from typing import Any
 from baftd.checkpoint.commit.machine import JobCoordinator
 from baftd.checkpoint.model.history import History
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken, ReplicatedCheckpoint
-from baftd.checkpoint.model.metadata import Effects, JobView, Record, ShardInventory, ShardReport, Verdict
+from baftd.checkpoint.model.metadata import ShardInventory
+from baftd.checkpoint.model.records import Effects, Record
+from baftd.checkpoint.model.reports import ShardReport, Verdict
+from baftd.checkpoint.model.view import JobView
 from baftd.checkpoint.node.machine import NodeStateMachine
 from baftd.checkpoint.node.replication import NodeReplication
 from baftd.checkpoint.node.slots import DispositionReason, Lineage, Slot, SlotTable

@@ -9,24 +9,14 @@ from typing import TYPE_CHECKING, Any
 
 from baftd.checkpoint.commit import machine as commit
 from baftd.checkpoint.commit.machine import CommitPolicy, CoordinatorEvent, JobCoordinator
+from baftd.checkpoint.model.cadence import CadenceProposal, SnapshotCadence
 from baftd.checkpoint.model.history import History
-from baftd.checkpoint.model.ids import CheckpointId, FencingToken
-from baftd.checkpoint.model.metadata import (
-    CadenceProposal,
-    CoordinatorReply,
-    Effects,
-    EpochMetadata,
-    JobView,
-    Record,
-    ShardAddress,
-    ShardMetadata,
-    SnapshotCadence,
-    WriterId,
-    is_manifest_record,
-    next_incarnation,
-    replicated_from_record,
-)
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken, WriterId, next_incarnation
+from baftd.checkpoint.model.metadata import EpochMetadata, ShardAddress, ShardMetadata
+from baftd.checkpoint.model.records import Effects, Record, is_manifest_record, replicated_from_record
+from baftd.checkpoint.model.reports import CoordinatorReply
 from baftd.checkpoint.model.slot_state import SlotState
+from baftd.checkpoint.model.view import JobView
 from baftd.checkpoint.node import commands
 from baftd.checkpoint.node.commands import NodeCommand
 from baftd.checkpoint.node.machine import NodeStateMachine

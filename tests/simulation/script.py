@@ -29,19 +29,10 @@ from typing import Any
 from baftd.checkpoint.commit import events
 from baftd.checkpoint.commit.machine import CommitPolicy, JobCoordinator
 from baftd.checkpoint.model.history import History
-from baftd.checkpoint.model.ids import FencingToken
-from baftd.checkpoint.model.metadata import (
-    CoordinatorReply,
-    Effects,
-    Record,
-    ShardAddress,
-    ShardInventory,
-    ShardMetadata,
-    StoredShard,
-    WriterId,
-    is_manifest_record,
-    next_incarnation,
-)
+from baftd.checkpoint.model.ids import FencingToken, WriterId, next_incarnation
+from baftd.checkpoint.model.metadata import ShardAddress, ShardInventory, ShardMetadata, StoredShard
+from baftd.checkpoint.model.records import Effects, Record, is_manifest_record
+from baftd.checkpoint.model.reports import CoordinatorReply
 from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.node import commands
 from baftd.checkpoint.node.machine import NodeStateMachine

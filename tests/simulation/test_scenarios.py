@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from baftd.checkpoint.model.metadata import Effects
+from baftd.checkpoint.model.records import Effects
 from baftd.checkpoint.node.machine import NodeStateMachine
 from tests.simulation.broken import NoIncarnation
 from tests.simulation.script import run_script

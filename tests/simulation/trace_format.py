@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
-from baftd.checkpoint.model.metadata import JobView, ShardInventory, ShardMetadata
+from baftd.checkpoint.model.metadata import ShardInventory, ShardMetadata
+from baftd.checkpoint.model.view import JobView
 from tests.simulation.world import shorten
 
 __all__ = ["show"]

@@ -7,9 +7,10 @@ from collections.abc import Callable
 from typing import Any
 
 from baft_client.connection.boundaries import Boundaries
+from baftd.checkpoint.model.cadence import SnapshotCadence
 from baftd.checkpoint.model.history import BadSource, EpochConflict
-from baftd.checkpoint.model.ids import CheckpointId, FencingToken
-from baftd.checkpoint.model.metadata import ShardInventory, ShardMetadata, SnapshotCadence, StoredShard, WriterId
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken, WriterId
+from baftd.checkpoint.model.metadata import ShardInventory, ShardMetadata, StoredShard
 from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.node import commands
 from baftd.checkpoint.node.slots import SlotHeaderInfo

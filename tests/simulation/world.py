@@ -9,14 +9,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
-from baftd.checkpoint.model.metadata import (
-    EpochMetadata,
-    Record,
-    ShardAddress,
-    ShardInventory,
-    ShardMetadata,
-    StoredShard,
-)
+from baftd.checkpoint.model.metadata import EpochMetadata, ShardAddress, ShardInventory, ShardMetadata, StoredShard
+from baftd.checkpoint.model.records import Record
 from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.node.slots import SlotHeaderInfo
 from baftd.checkpoint.redundancy.parity import ParityBlock

@@ -8,8 +8,9 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 from baftd.checkpoint.commit.machine import CommitPolicy
+from baftd.checkpoint.model.ids import next_incarnation
 from baftd.checkpoint.model.membership import NodeInfo
-from baftd.checkpoint.model.metadata import StoredShard, next_incarnation
+from baftd.checkpoint.model.metadata import StoredShard
 from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.node.commands import ReceiveSlot
 from baftd.coordination.inprocess import InProcessCoordinator

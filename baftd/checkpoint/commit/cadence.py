@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from baftd.checkpoint.model.cadence import CadenceProposal, SnapshotCadence
-from baftd.checkpoint.model.metadata import Record
+from baftd.checkpoint.model.records import Record
 from baftd.errors import FormatError, UsageError
 
 __all__ = ["CADENCE_MARGIN", "CADENCE_MARGIN_SECONDS", "CadenceAgreement"]

@@ -14,7 +14,7 @@ from baftd.checkpoint.commit.events import CommitPolicy, ReportedShard, WriteMan
 from baftd.checkpoint.model.cadence import crosses
 from baftd.checkpoint.model.history import History
 from baftd.checkpoint.model.ids import CheckpointId
-from baftd.checkpoint.model.metadata import ShardReport
+from baftd.checkpoint.model.reports import ShardReport
 
 __all__ = ["DurableCommitTracker", "DurableWrite"]
 

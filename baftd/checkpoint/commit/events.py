@@ -8,7 +8,10 @@ from dataclasses import dataclass
 from typing import TypeAlias
 
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
-from baftd.checkpoint.model.metadata import CoordinatorReply, EpochMetadata, JobView, Record, ShardMetadata, TierName
+from baftd.checkpoint.model.metadata import EpochMetadata, ShardMetadata, TierName
+from baftd.checkpoint.model.records import Record
+from baftd.checkpoint.model.reports import CoordinatorReply
+from baftd.checkpoint.model.view import JobView
 
 __all__ = [
     "ApplyRetention",

@@ -39,24 +39,25 @@ from baftd.checkpoint.commit.peer import PeerCommitTracker
 from baftd.checkpoint.model.cadence import CadenceProposal
 from baftd.checkpoint.model.dedup_groups import job_plan
 from baftd.checkpoint.model.history import BadSource, History
-from baftd.checkpoint.model.ids import CheckpointId, FencingToken, ReplicatedCheckpoint
-from baftd.checkpoint.model.metadata import (
-    CoordinatorReply,
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken, ReplicatedCheckpoint, is_newer_incarnation
+from baftd.checkpoint.model.metadata import ShardInventory
+from baftd.checkpoint.model.records import (
     Effects,
-    JobView,
-    RankMessage,
     Record,
-    RestoreReport,
-    ShardInventory,
-    ShardReport,
-    SkipReport,
-    Verdict,
     checkpoint_from_record,
     checkpoint_record,
-    is_newer_incarnation,
     replicated_from_record,
     replicated_journal_entry,
 )
+from baftd.checkpoint.model.reports import (
+    CoordinatorReply,
+    RankMessage,
+    RestoreReport,
+    ShardReport,
+    SkipReport,
+    Verdict,
+)
+from baftd.checkpoint.model.view import JobView
 from baftd.checkpoint.recovery.planner import RestorePlan, plan_restore
 from baftd.errors import Fenced, UsageError
 

@@ -24,7 +24,7 @@ from collections.abc import Callable
 from baftd.checkpoint.commit.events import CommitPolicy
 from baftd.checkpoint.model.history import History
 from baftd.checkpoint.model.ids import CheckpointId, ReplicatedCheckpoint
-from baftd.checkpoint.model.metadata import ShardReport
+from baftd.checkpoint.model.reports import ShardReport
 
 __all__ = ["MIN_AUX_SECONDS", "RESUME_RETRY_SECONDS", "PeerCommitTracker"]
 

@@ -9,7 +9,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from baftd.checkpoint.model.ids import FencingToken, ReplicatedCheckpoint
-from baftd.checkpoint.model.metadata import JobView, TierName
+from baftd.checkpoint.model.metadata import TierName
+from baftd.checkpoint.model.view import JobView
 
 __all__ = ["NodeLoss", "ReplicationMonitor", "node_loss_cost"]
 

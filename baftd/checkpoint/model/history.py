@@ -16,12 +16,8 @@ from dataclasses import dataclass, replace
 
 from baftd.checkpoint.model.divergence import Divergence
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken, ReplicatedCheckpoint
-from baftd.checkpoint.model.metadata import (
-    EpochMetadata,
-    Record,
-    checkpoint_from_record,
-    checkpoint_record,
-)
+from baftd.checkpoint.model.metadata import EpochMetadata
+from baftd.checkpoint.model.records import Record, checkpoint_from_record, checkpoint_record
 from baftd.errors import FormatError, TryAgain, UsageError
 
 __all__ = ["BadSource", "EpochConflict", "History"]

@@ -1,4 +1,4 @@
-"""Identifiers that outlive a process: job names, fencing tokens and checkpoint IDs, and their validation."""
+"""Identifiers of jobs, attempts, checkpoints, processes and node instances, and their validation."""
 
 from __future__ import annotations
 
@@ -13,10 +13,13 @@ __all__ = [
     "CheckpointId",
     "FencingToken",
     "ReplicatedCheckpoint",
+    "WriterId",
     "check_incarnation",
     "check_job_name",
     "check_pin_label",
     "is_job_name",
+    "is_newer_incarnation",
+    "next_incarnation",
     "step_directory",
 ]
 
@@ -126,3 +129,29 @@ def parse_step_directory(name: str) -> CheckpointId | None:
     """Parse the directory name of a checkpoint. Return None for any other name."""
     match = _STEP_DIRECTORY.fullmatch(name)
     return CheckpointId(epoch=int(match[2]), step=int(match[1])) if match else None
+
+
+@dataclass(frozen=True, order=True)
+class WriterId:
+    """Identifies a process by its PID and its start time in clock ticks since boot, which detects PID reuse."""
+
+    pid: int
+    start: int
+
+    def __str__(self) -> str:
+        return f"pid {self.pid}"
+
+
+def next_incarnation(previous: str | None, random_bits: int) -> str:
+    """Return the instance ID for a node whose memory is new: 32 hexadecimal digits that sort after `previous`.
+
+    The first 16 digits are a counter. The last 16 are `random_bits`, so that a node that lost its state directory is
+    not mistaken for its earlier instance. A daemon that restarts with its slots intact keeps its ID.
+    """
+    count = int(previous[:16], 16) + 1 if previous else 1
+    return f"{count:016x}{random_bits & (1 << 64) - 1:016x}"
+
+
+def is_newer_incarnation(candidate: str, other: str) -> bool:
+    """Return True if the node instance `candidate` started after the instance `other`."""
+    return candidate[:16] > other[:16] or (candidate[:16] == other[:16] and candidate > other)

@@ -1,112 +1,25 @@
-"""The messages that nodes and the coordinator exchange about shards, and their journal encoding.
-
-The state machines of this package perform no I/O. They return `Effects`: records that the daemon must persist in order,
-and actions that it may execute only after that.
-
-Records are dicts of MessagePack types with a `k` (kind) key, so any journal can store them.
-"""
+"""What is known about stored shards and epochs, and where the shards are."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from enum import Enum
 from functools import cached_property
-from typing import Any, Generic, Literal, TypeAlias, TypeVar
+from typing import Literal, TypeAlias
 
-from baftd.checkpoint.model.cadence import CadenceProposal, SnapshotCadence, is_probe
 from baftd.checkpoint.model.divergence import Divergence, merge_divergences
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken, ReplicatedCheckpoint
+from baftd.checkpoint.model.records import (
+    Record,
+    checkpoint_from_record,
+    checkpoint_record,
+    token_from_record,
+    token_record,
+)
 from baftd.errors import FormatError
 
-__all__ = [
-    "CadenceProposal",
-    "CoordinatorReply",
-    "Effects",
-    "EpochMetadata",
-    "JobView",
-    "RankMessage",
-    "Record",
-    "RestoreReport",
-    "ShardAddress",
-    "ShardInventory",
-    "ShardMetadata",
-    "ShardReport",
-    "SkipReport",
-    "SnapshotCadence",
-    "StoredShard",
-    "TierName",
-    "Verdict",
-    "WriterId",
-    "checkpoint_from_record",
-    "checkpoint_record",
-    "is_manifest_record",
-    "is_newer_incarnation",
-    "is_probe",
-    "needs_fsync",
-    "next_incarnation",
-    "token_from_record",
-    "token_record",
-]
+__all__ = ["EpochMetadata", "ShardAddress", "ShardInventory", "ShardMetadata", "StoredShard", "TierName"]
 
 TierName: TypeAlias = Literal["memory", "peer", "durable"]
-Record: TypeAlias = dict[str, Any]
-"""A journal record: MessagePack types only."""
-
-ActionT = TypeVar("ActionT", covariant=True)
-
-
-@dataclass(frozen=True)
-class Effects(Generic[ActionT]):
-    """The result of one event. `records` must be persisted, in order, before any of `actions` is executed."""
-
-    records: tuple[Record, ...] = ()
-    actions: tuple[ActionT, ...] = ()
-
-
-_MANIFEST_KINDS = frozenset({"epoch", "quarantine", "bad_source", "highest"})
-_NO_FSYNC_KINDS = frozenset({"highest"})
-
-
-def needs_fsync(record: Record) -> bool:
-    """Return True if a history record must survive a power loss. The highest step seen is not worth an fsync."""
-    return record["k"] not in _NO_FSYNC_KINDS
-
-
-def is_manifest_record(record: Record) -> bool:
-    """Return True if a record belongs in the node manifest, which survives a reboot, and not in the slot journal."""
-    return record["k"] in _MANIFEST_KINDS
-
-
-# ---------------------------------------------------------------- identities of processes and nodes
-
-
-@dataclass(frozen=True, order=True)
-class WriterId:
-    """Identifies a process by its PID and its start time in clock ticks since boot, which detects PID reuse."""
-
-    pid: int
-    start: int
-
-    def __str__(self) -> str:
-        return f"pid {self.pid}"
-
-
-def next_incarnation(previous: str | None, random_bits: int) -> str:
-    """Return the instance ID for a node whose memory is new: 32 hexadecimal digits that sort after `previous`.
-
-    The first 16 digits are a counter. The last 16 are `random_bits`, so that a node that lost its state directory is
-    not mistaken for its earlier instance. A daemon that restarts with its slots intact keeps its ID.
-    """
-    count = int(previous[:16], 16) + 1 if previous else 1
-    return f"{count:016x}{random_bits & (1 << 64) - 1:016x}"
-
-
-def is_newer_incarnation(candidate: str, other: str) -> bool:
-    """Return True if the node instance `candidate` started after the instance `other`."""
-    return candidate[:16] > other[:16] or (candidate[:16] == other[:16] and candidate > other)
-
-
-# ---------------------------------------------------------------- shards
 
 
 @dataclass(frozen=True)
@@ -191,145 +104,6 @@ def _require_bytes(value: object) -> bytes:
     return value
 
 
-def token_record(token: FencingToken) -> list[Any]:
-    """Encode a token as `[epoch, attempt ID]`."""
-    return [token.epoch, token.incarnation]
-
-
-def token_from_record(value: Any) -> FencingToken:
-    """Decode the result of `token_record`. Raise `FormatError` if it is malformed."""
-    if not (isinstance(value, list | tuple) and len(value) == 2):
-        raise FormatError(f"malformed fencing token: {value!r}")
-    epoch, incarnation = value
-    if not (isinstance(epoch, int) and isinstance(incarnation, str)):
-        raise FormatError(f"malformed fencing token: {value!r}")
-    return FencingToken(epoch, incarnation)
-
-
-def checkpoint_record(checkpoint: CheckpointId | None) -> list[int] | None:
-    """Encode a checkpoint ID as `[epoch, step]`. None stays None."""
-    return None if checkpoint is None else [checkpoint.epoch, checkpoint.step]
-
-
-def checkpoint_from_record(value: Any) -> CheckpointId | None:
-    """Decode the result of `checkpoint_record`. Raise `FormatError` if it is malformed."""
-    if value is None:
-        return None
-    if not (isinstance(value, list | tuple) and len(value) == 2 and all(isinstance(x, int) for x in value)):
-        raise FormatError(f"malformed checkpoint ID: {value!r}")
-    return CheckpointId(value[0], value[1])
-
-
-def replicated_record(replicated: ReplicatedCheckpoint | None) -> tuple[int, int, int] | None:
-    """Encode a replicated checkpoint as `(epoch, step, attempt epoch)`. None stays None."""
-    return (
-        None
-        if replicated is None
-        else (replicated.checkpoint.epoch, replicated.checkpoint.step, replicated.attempt_epoch)
-    )
-
-
-def replicated_journal_entry(replicated: ReplicatedCheckpoint | None) -> Record:
-    """Return the journal record of the last replicated checkpoint."""
-    return {"k": "copied", "copied": replicated_record(replicated)}
-
-
-def replicated_from_record(value: Any) -> ReplicatedCheckpoint | None:
-    """Decode the result of `replicated_record`. Raise `FormatError` if it is malformed."""
-    if value is None:
-        return None
-    if not (isinstance(value, list | tuple) and len(value) == 3 and all(isinstance(x, int) for x in value)):
-        raise FormatError(f"malformed replicated checkpoint: {value!r}")
-    return ReplicatedCheckpoint(CheckpointId(value[0], value[1]), value[2])
-
-
-# ---------------------------------------------------------------- node -> coordinator
-
-
-@dataclass(frozen=True)
-class ShardReport:
-    """Reports that a shard is verified in a tier. It is idempotent, and is resent until it is acknowledged.
-
-    `passed` and `held` make a lost skip harmless. A step up to `passed` that is not in `held` can never reappear, so
-    the coordinator may abort it however late the message arrives.
-
-    Attributes:
-        store: The coordinator instance that the node has joined. Other instances ignore the report, because a late one
-            may describe shards that no longer exist.
-        incarnation: The node instance ID.
-        passed: The newest step that the rank had sealed or skipped when the report was sent.
-        held: The steps of this attempt that the rank held sealed in memory at that time.
-        place: The location of a durable or replicated shard, opaque to this module.
-    """
-
-    store: str
-    node: str
-    incarnation: str
-    shard: ShardMetadata
-    tier: TierName
-    passed: int
-    held: tuple[int, ...]
-    place: Record | None = None
-
-
-@dataclass(frozen=True)
-class SkipReport:
-    """Reports that the rank has no snapshot of `step` and never will. The other fields are as in `ShardReport`."""
-
-    store: str
-    node: str
-    incarnation: str
-    token: FencingToken
-    rank: int
-    step: int
-    reason: str
-    passed: int
-    held: tuple[int, ...]
-
-
-@dataclass(frozen=True)
-class RestoreReport:
-    """Reports that a rank has loaded `checkpoint`. It is resent until it is acknowledged.
-
-    `held` lists the saving ranks whose verified shards are on this node. They differ from the loading ranks if the
-    world size has changed.
-    """
-
-    store: str
-    node: str
-    incarnation: str
-    token: FencingToken
-    rank: int
-    checkpoint: CheckpointId
-    held: tuple[int, ...]
-
-
-RankMessage: TypeAlias = ShardReport | SkipReport | RestoreReport
-"""A message from a node to the coordinator about one rank. Each gets a `CoordinatorReply`."""
-
-
-class Verdict(Enum):
-    """The coordinator's decision on a report."""
-
-    PENDING = "pending"
-    """The report is recorded, but other ranks have not reported yet."""
-    COMMITTED = "committed"
-    DEAD = "dead"
-    """The step is aborted, for example because a rank has no shard of it. The slot can be freed."""
-    QUARANTINED = "quarantined"
-    FENCED = "fenced"
-    """The token is stale, so its processes must stop writing."""
-    STALE_NODE = "stale_node"
-    """A newer instance of this node has joined."""
-    REFUSED = "refused"
-    """The report contradicts known state, such as the world size or the digest of the same shard."""
-    UNKNOWN = "unknown"
-    """The coordinator does not know this node or this token. The node must rejoin with its inventory."""
-
-
-# ---------------------------------------------------------------- coordinator -> node
-
-
 @dataclass(frozen=True)
 class EpochMetadata:
     """One epoch of a job.
@@ -399,100 +173,6 @@ class EpochMetadata:
             )
         except (KeyError, TypeError, ValueError) as error:
             raise FormatError(f"malformed epoch record: {error!r}") from error
-
-
-@dataclass(frozen=True)
-class JobView:
-    """A full snapshot of the job state that nodes need.
-
-    Lost, duplicated or reordered views are harmless: a node ignores a view unless its (store, version) is newer.
-
-    Every rank keeps its own shard of both `replicated` and `replicating`, because a replica restores only its own rank.
-
-    Attributes:
-        store: The coordinator instance ID.
-        lineage: The head epoch and its ancestors, newest first.
-        committed: The newest checkpoint committed in memory: a step of the head epoch, or its resume checkpoint.
-        aborted: Aborted steps of the head epoch that some rank still holds.
-        persist: The steps to write to the durable tier.
-        replicated: The newest checkpoint in the lineage that is replicated to other nodes.
-        replicating: The checkpoint being replicated: a step of the head epoch, or its resume checkpoint.
-    """
-
-    store: str
-    version: int
-    lineage: tuple[EpochMetadata, ...]
-    committed: CheckpointId | None
-    durable: CheckpointId | None
-    aborted: tuple[int, ...]
-    persist: tuple[int, ...]
-    quarantined: tuple[CheckpointId, ...]
-    cadence: SnapshotCadence
-    finished: bool = False
-    replicated: ReplicatedCheckpoint | None = None
-    replicating: CheckpointId | None = None
-    cadence_by: CadenceProposal | None = None
-    """The proposal that determines the schedule, with the node and rank that need it. None if there is no proposal."""
-
-    @property
-    def token(self) -> FencingToken | None:
-        """The job's current token, or None before its first epoch."""
-        return self.lineage[0].token if self.lineage else None
-
-    @cached_property
-    def persisting(self) -> frozenset[CheckpointId]:
-        """The checkpoints that `persist` refers to. One of them may be the resume checkpoint."""
-        return frozenset(self.lineage[0].checkpoint_at(step) for step in self.persist) if self.lineage else frozenset()
-
-    @property
-    def peer(self) -> CheckpointId | None:
-        """The newest checkpoint in the lineage that is replicated to other nodes."""
-        return None if self.replicated is None else self.replicated.checkpoint
-
-    @property
-    def is_replicated_by_current_attempt(self) -> bool:
-        """True if the current attempt made the replicas. Those of an earlier attempt may have been on lost nodes."""
-        return (
-            self.replicated is not None and self.token is not None and self.replicated.attempt_epoch == self.token.epoch
-        )
-
-    @cached_property
-    def restored(self) -> CheckpointId | None:
-        """The resume checkpoint, which is pinned until the head epoch commits its own step. None if there is none."""
-        return None if not self.lineage or self.has_own_commit else self.lineage[0].parent
-
-    @cached_property
-    def last_finite(self) -> CheckpointId | None:
-        """The newest checkpoint in memory that the head epoch has not marked as diverged."""
-        if self.committed is None or not self.lineage:
-            return self.restored
-        mark = self.lineage[0].divergence(self.committed.step)
-        return self.committed if mark is None else mark.last_finite
-
-    @cached_property
-    def has_own_commit(self) -> bool:
-        """True if the head epoch has committed its own step in any tier."""
-        head = self.lineage[0].token.epoch if self.lineage else 0
-        return any(c is not None and c.epoch == head for c in (self.committed, self.durable))
-
-
-@dataclass(frozen=True)
-class CoordinatorReply:
-    """The coordinator's reply to one `RankMessage`, with the view after that message was processed."""
-
-    node: str
-    incarnation: str
-    rank: int
-    token: FencingToken
-    step: int
-    tier: TierName | None
-    """None in the reply to a `SkipReport` or `RestoreReport`."""
-    verdict: Verdict
-    view: JobView
-    detail: str = ""
-
-
-# ---------------------------------------------------------------- inventories
 
 
 @dataclass(frozen=True)

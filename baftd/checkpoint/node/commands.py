@@ -8,19 +8,11 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TypeAlias
 
-from baftd.checkpoint.model.ids import CheckpointId, FencingToken, ReplicatedCheckpoint
-from baftd.checkpoint.model.metadata import (
-    Effects,
-    Record,
-    RestoreReport,
-    ShardInventory,
-    ShardMetadata,
-    ShardReport,
-    SkipReport,
-    SnapshotCadence,
-    TierName,
-    WriterId,
-)
+from baftd.checkpoint.model.cadence import SnapshotCadence
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken, ReplicatedCheckpoint, WriterId
+from baftd.checkpoint.model.metadata import ShardInventory, ShardMetadata, TierName
+from baftd.checkpoint.model.records import Effects, Record
+from baftd.checkpoint.model.reports import RestoreReport, ShardReport, SkipReport
 
 __all__ = [
     "BackSlot",

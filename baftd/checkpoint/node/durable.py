@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
-from baftd.checkpoint.model.metadata import JobView, ShardMetadata, ShardReport
+from baftd.checkpoint.model.metadata import ShardMetadata
+from baftd.checkpoint.model.reports import ShardReport
+from baftd.checkpoint.model.view import JobView
 from baftd.checkpoint.node.commands import (
     CancelPersist,
     EffectsBuilder,

@@ -24,30 +24,20 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from baftd.checkpoint.model.history import History
-from baftd.checkpoint.model.ids import CheckpointId, FencingToken, ReplicatedCheckpoint
-from baftd.checkpoint.model.metadata import (
-    CoordinatorReply,
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken, ReplicatedCheckpoint, WriterId, is_newer_incarnation
+from baftd.checkpoint.model.metadata import ShardAddress, ShardInventory, ShardMetadata, StoredShard, TierName
+from baftd.checkpoint.model.records import (
     Effects,
-    JobView,
     Record,
-    RestoreReport,
-    ShardAddress,
-    ShardInventory,
-    ShardMetadata,
-    ShardReport,
-    SkipReport,
-    StoredShard,
-    TierName,
-    Verdict,
-    WriterId,
     checkpoint_from_record,
     checkpoint_record,
-    is_newer_incarnation,
     replicated_from_record,
     token_from_record,
     token_record,
 )
+from baftd.checkpoint.model.reports import CoordinatorReply, RestoreReport, ShardReport, SkipReport, Verdict
 from baftd.checkpoint.model.slot_state import SlotState
+from baftd.checkpoint.model.view import JobView
 from baftd.checkpoint.node.commands import (
     BackSlot,
     DropShard,

@@ -12,8 +12,9 @@ costs about a CPU second per gigabyte. Time is counted in calls of `SlotPool.tic
 from __future__ import annotations
 
 from baftd.checkpoint.model.history import History
-from baftd.checkpoint.model.metadata import JobView, WriterId
+from baftd.checkpoint.model.ids import WriterId
 from baftd.checkpoint.model.slot_state import SlotState
+from baftd.checkpoint.model.view import JobView
 from baftd.checkpoint.node.commands import BackSlot, EffectsBuilder, FreeSlot, ReleaseSlot
 from baftd.checkpoint.node.slots import Backing, Disposition, DispositionReason, Slot, SlotTable, slot_record
 

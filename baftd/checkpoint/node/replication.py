@@ -16,7 +16,10 @@ from dataclasses import replace
 from baftd.checkpoint.model.cadence import crosses
 from baftd.checkpoint.model.history import History
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken, ReplicatedCheckpoint
-from baftd.checkpoint.model.metadata import JobView, Record, ShardMetadata, ShardReport, replicated_journal_entry
+from baftd.checkpoint.model.metadata import ShardMetadata
+from baftd.checkpoint.model.records import Record, replicated_journal_entry
+from baftd.checkpoint.model.reports import ShardReport
+from baftd.checkpoint.model.view import JobView
 from baftd.checkpoint.node.commands import (
     EffectsBuilder,
     SendReplicationFailed,

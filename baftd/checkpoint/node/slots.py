@@ -23,9 +23,11 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import Protocol
 
-from baftd.checkpoint.model.ids import FencingToken
-from baftd.checkpoint.model.metadata import JobView, Record, ShardMetadata, WriterId, token_from_record, token_record
+from baftd.checkpoint.model.ids import FencingToken, WriterId
+from baftd.checkpoint.model.metadata import ShardMetadata
+from baftd.checkpoint.model.records import Record, token_from_record, token_record
 from baftd.checkpoint.model.slot_state import SlotState
+from baftd.checkpoint.model.view import JobView
 from baftd.errors import FormatError
 
 __all__ = [

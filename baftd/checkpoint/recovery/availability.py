@@ -6,7 +6,8 @@ from collections.abc import Sequence
 
 from baftd.checkpoint.model.history import History
 from baftd.checkpoint.model.ids import CheckpointId
-from baftd.checkpoint.model.metadata import JobView, ShardInventory
+from baftd.checkpoint.model.metadata import ShardInventory
+from baftd.checkpoint.model.view import JobView
 from baftd.errors import TryAgain
 
 __all__ = ["RestoreRefused", "find_unavailable_step", "restore_command"]

@@ -3,13 +3,9 @@
 from __future__ import annotations
 
 from baftd.checkpoint.model.ids import CheckpointId
-from baftd.checkpoint.model.metadata import (
-    EpochMetadata,
+from baftd.checkpoint.model.metadata import EpochMetadata, ShardAddress, ShardInventory, ShardMetadata, StoredShard
+from baftd.checkpoint.model.records import (
     Record,
-    ShardAddress,
-    ShardInventory,
-    ShardMetadata,
-    StoredShard,
     checkpoint_from_record,
     checkpoint_record,
     replicated_from_record,

@@ -12,7 +12,8 @@ from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
-from baftd.checkpoint.model.metadata import Record, ShardAddress, ShardInventory, ShardMetadata, StoredShard
+from baftd.checkpoint.model.metadata import ShardAddress, ShardInventory, ShardMetadata, StoredShard
+from baftd.checkpoint.model.records import Record
 
 __all__ = ["ParityRebuild", "resolve_parity"]
 

@@ -16,7 +16,8 @@ from dataclasses import dataclass
 from baftd.checkpoint.model.dedup_groups import find_plan_conflict
 from baftd.checkpoint.model.history import History
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
-from baftd.checkpoint.model.metadata import EpochMetadata, JobView, ShardInventory, ShardMetadata, StoredShard, TierName
+from baftd.checkpoint.model.metadata import EpochMetadata, ShardInventory, ShardMetadata, StoredShard, TierName
+from baftd.checkpoint.model.view import JobView
 from baftd.checkpoint.recovery.parity_sources import ParityRebuild, resolve_parity
 from baftd.errors import NothingRestorable, UsageError
 

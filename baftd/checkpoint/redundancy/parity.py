@@ -23,7 +23,8 @@ from itertools import accumulate
 from typing import NamedTuple
 
 from baftd.checkpoint.model.ids import CheckpointId, ReplicatedCheckpoint
-from baftd.checkpoint.model.metadata import Record, ShardMetadata
+from baftd.checkpoint.model.metadata import ShardMetadata
+from baftd.checkpoint.model.records import Record
 from baftd.checkpoint.serialization.shard import DIGEST_BYTES
 from baftd.errors import FormatError, UsageError
 

@@ -8,7 +8,7 @@ import contextlib
 from msgspec import structs
 
 from baftd.checkpoint.model.ids import CheckpointId
-from baftd.checkpoint.model.metadata import JobView
+from baftd.checkpoint.model.view import JobView
 from baftd.daemon.durable.drain import RECHECK_INTERVAL, REQUEST_TIMEOUT, can_become_durable, newest_persistable
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.runtime.context import DaemonContext

@@ -21,7 +21,7 @@ from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
 from baftd.checkpoint.model.ids import FencingToken
-from baftd.checkpoint.model.metadata import Record, token_from_record
+from baftd.checkpoint.model.records import Record, token_from_record
 from baftd.checkpoint.planning.dedup_policy import is_interval_long, is_worth_switching, node_sizes
 from baftd.checkpoint.planning.node_dedup import DedupPlan, can_deduplicate, plan_node_dedup
 from baftd.checkpoint.recovery.planner import format_ranks

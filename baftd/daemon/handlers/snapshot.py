@@ -9,7 +9,7 @@ from types import MappingProxyType
 import msgspec
 
 from baftd.checkpoint.model.ids import FencingToken
-from baftd.checkpoint.model.metadata import Record, token_from_record, token_record
+from baftd.checkpoint.model.records import Record, token_from_record, token_record
 from baftd.checkpoint.serialization.header import ShardLayout, plan_shard
 from baftd.checkpoint.serialization.shard import TensorEntry, aux_capacity_for
 from baftd.checkpoint.sharding.slicing import slice_entry

@@ -11,18 +11,12 @@ from typing import Any, TypeAlias
 import msgspec
 
 from baftd.checkpoint.commit import events
+from baftd.checkpoint.model.cadence import CadenceProposal
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.model.membership import NodeInfo
-from baftd.checkpoint.model.metadata import (
-    CadenceProposal,
-    CoordinatorReply,
-    JobView,
-    RankMessage,
-    RestoreReport,
-    ShardInventory,
-    ShardReport,
-    SkipReport,
-)
+from baftd.checkpoint.model.metadata import ShardInventory
+from baftd.checkpoint.model.reports import CoordinatorReply, RankMessage, RestoreReport, ShardReport, SkipReport
+from baftd.checkpoint.model.view import JobView
 from baftd.checkpoint.node.commands import SendPersistFailed, SendReplicationFailed
 from baftd.errors import ProtocolError
 

@@ -12,10 +12,13 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, cast
 
 from baftd.checkpoint.commit.machine import CoordinatorEvent, NodeJoined, PublishView
+from baftd.checkpoint.model.cadence import CadenceProposal
 from baftd.checkpoint.model.history import History
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.model.membership import NodeInfo, NodeLease
-from baftd.checkpoint.model.metadata import CadenceProposal, CoordinatorReply, JobView, RankMessage, ShardInventory
+from baftd.checkpoint.model.metadata import ShardInventory
+from baftd.checkpoint.model.reports import CoordinatorReply, RankMessage
+from baftd.checkpoint.model.view import JobView
 from baftd.checkpoint.node.commands import SendPersistFailed, SendReplicationFailed
 from baftd.coordination.interface import OUTAGE_TIMEOUT, Health, Listener
 from baftd.daemon.interim.codec import Call, Finish, Join, ManifestWritten, Propose, WantDurable

@@ -21,8 +21,11 @@ from baftd.checkpoint.commit.machine import (
     WriteManifest,
 )
 from baftd.checkpoint.model.history import History
+from baftd.checkpoint.model.ids import next_incarnation
 from baftd.checkpoint.model.membership import NodeInfo
-from baftd.checkpoint.model.metadata import CoordinatorReply, Effects, JobView, checkpoint_record, next_incarnation
+from baftd.checkpoint.model.records import Effects, checkpoint_record
+from baftd.checkpoint.model.reports import CoordinatorReply
+from baftd.checkpoint.model.view import JobView
 from baftd.checkpoint.node.commands import SendPersistFailed, SendReplicationFailed
 from baftd.daemon.interim.codec import Call, Finish, Join, ManifestWritten, Propose, WantDurable, decode, encode
 from baftd.daemon.runtime.context import DaemonContext

@@ -14,9 +14,9 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from baftd.checkpoint.commit.machine import PublishView
-from baftd.checkpoint.model.ids import FencingToken
+from baftd.checkpoint.model.ids import FencingToken, is_newer_incarnation
 from baftd.checkpoint.model.membership import NodeInfo
-from baftd.checkpoint.model.metadata import JobView, is_newer_incarnation
+from baftd.checkpoint.model.view import JobView
 from baftd.coordination.interface import Listener
 from baftd.daemon.interim.codec import decode, encode
 from baftd.daemon.interim.election import find_host, find_members, local_ranks

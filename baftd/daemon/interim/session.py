@@ -6,7 +6,8 @@ from collections.abc import Callable
 from typing import Any
 
 from baftd.checkpoint.commit.machine import CoordinatorEvent, NodeJoined, PublishView
-from baftd.checkpoint.model.metadata import CoordinatorReply, JobView
+from baftd.checkpoint.model.reports import CoordinatorReply
+from baftd.checkpoint.model.view import JobView
 from baftd.daemon.interim.codec import Call, decode, encode
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.wire_convert import read_token

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from baftd.checkpoint.model.ids import FencingToken
-from baftd.checkpoint.model.metadata import token_from_record
+from baftd.checkpoint.model.records import token_from_record
 from baftd.daemon.job.local_job import LocalJob
 
 __all__ = ["recorded_adaptation", "recorded_text"]

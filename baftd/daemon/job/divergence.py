@@ -15,7 +15,8 @@ from dataclasses import dataclass, field, replace
 
 from baftd.checkpoint.model.divergence import Divergence
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
-from baftd.checkpoint.model.metadata import Effects, EpochMetadata, ShardMetadata
+from baftd.checkpoint.model.metadata import EpochMetadata, ShardMetadata
+from baftd.checkpoint.model.records import Effects
 from baftd.checkpoint.node.commands import NodeCommand
 from baftd.checkpoint.node.machine import NodeStateMachine
 from baftd.daemon.runtime.context import DaemonContext

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from baftd.checkpoint.model.metadata import EpochMetadata, Record, checkpoint_from_record, is_manifest_record
+from baftd.checkpoint.model.metadata import EpochMetadata
+from baftd.checkpoint.model.records import Record, checkpoint_from_record, is_manifest_record
 from baftd.checkpoint.node.machine import NodeStateMachine
 from baftd.checkpoint.node.slots import table_records
 from baftd.daemon.runtime.context import DaemonContext

@@ -15,17 +15,11 @@ from typing import Protocol
 
 from baftd.checkpoint.health.node_loss import ReplicationMonitor
 from baftd.checkpoint.health.stalls import CommitStallTracker
-from baftd.checkpoint.model.ids import FencingToken
-from baftd.checkpoint.model.metadata import (
-    Effects,
-    EpochMetadata,
-    JobView,
-    Record,
-    ShardInventory,
-    WriterId,
-    token_from_record,
-)
+from baftd.checkpoint.model.ids import FencingToken, WriterId
+from baftd.checkpoint.model.metadata import EpochMetadata, ShardInventory
+from baftd.checkpoint.model.records import Effects, Record, token_from_record
 from baftd.checkpoint.model.slot_state import SlotState
+from baftd.checkpoint.model.view import JobView
 from baftd.checkpoint.node.commands import (
     BackSlot,
     CancelPersist,

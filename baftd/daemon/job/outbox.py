@@ -7,7 +7,8 @@ from collections import deque
 from collections.abc import Callable
 from typing import TypeAlias
 
-from baftd.checkpoint.model.metadata import Effects, RankMessage
+from baftd.checkpoint.model.records import Effects
+from baftd.checkpoint.model.reports import RankMessage
 from baftd.checkpoint.node.commands import (
     NodeCommand,
     SendJoin,

@@ -17,7 +17,9 @@ from typing import Protocol
 
 import msgpack
 
-from baftd.checkpoint.model.metadata import Effects, ShardMetadata, StoredShard, WriterId
+from baftd.checkpoint.model.ids import WriterId
+from baftd.checkpoint.model.metadata import ShardMetadata, StoredShard
+from baftd.checkpoint.model.records import Effects
 from baftd.checkpoint.node.commands import NodeCommand, ReceiveSlot, SalvageSlot
 from baftd.checkpoint.node.machine import NodeStateMachine
 from baftd.checkpoint.node.slots import DAEMON, Slot

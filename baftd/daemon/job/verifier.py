@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 
-from baftd.checkpoint.model.metadata import Effects, ShardMetadata
+from baftd.checkpoint.model.metadata import ShardMetadata
+from baftd.checkpoint.model.records import Effects
 from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.node.commands import NodeCommand, VerifySlot
 from baftd.checkpoint.node.machine import NodeStateMachine

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.model.membership import FIRST_RELEASE, running_nodes
-from baftd.checkpoint.model.metadata import JobView
+from baftd.checkpoint.model.view import JobView
 from baftd.checkpoint.recovery.planner import format_ranks
 from baftd.daemon.durable.persist import required_view
 from baftd.daemon.job.snapshot_requests import SnapshotRequester

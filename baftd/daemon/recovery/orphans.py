@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 from collections.abc import Callable
 
-from baftd.checkpoint.model.metadata import WriterId
+from baftd.checkpoint.model.ids import WriterId
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.recovery.rank_failures import RankFailureNotifier
 from baftd.daemon.runtime.clients import POLL_INTERVAL

@@ -15,7 +15,9 @@ from collections.abc import Iterable
 import msgspec
 
 from baftd.checkpoint.model.history import History
-from baftd.checkpoint.model.metadata import EpochMetadata, Record, WriterId, checkpoint_from_record
+from baftd.checkpoint.model.ids import WriterId
+from baftd.checkpoint.model.metadata import EpochMetadata
+from baftd.checkpoint.model.records import Record, checkpoint_from_record
 from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.node.machine import NodeStateMachine
 from baftd.checkpoint.node.slots import SlotHeaderInfo, rebuild_table

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import msgpack
 
-from baftd.checkpoint.model.metadata import replicated_record
+from baftd.checkpoint.model.records import replicated_record
 from baftd.checkpoint.node.commands import StartReplication
 from baftd.checkpoint.redundancy.placement import PlacementCandidate, assign_parity_groups
 from baftd.daemon.replication.replicator import MEMBERSHIP_TTL, Replicator, poll_until_done

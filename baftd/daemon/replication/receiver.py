@@ -11,7 +11,8 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 
 from baftd.checkpoint.model.ids import CheckpointId
-from baftd.checkpoint.model.metadata import ShardMetadata, replicated_from_record
+from baftd.checkpoint.model.metadata import ShardMetadata
+from baftd.checkpoint.model.records import replicated_from_record
 from baftd.checkpoint.serialization.shard import DIGEST_BYTES
 from baftd.daemon.durable.allocation import allocate
 from baftd.daemon.job.local_job import LocalJob

@@ -11,7 +11,7 @@ import msgpack
 from msgspec.structs import replace as replace_fields
 
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
-from baftd.checkpoint.model.metadata import replicated_record
+from baftd.checkpoint.model.records import replicated_record
 from baftd.checkpoint.node.commands import StartReplication
 from baftd.checkpoint.redundancy.placement import PlacementCandidate, rank_holders
 from baftd.daemon.job.local_job import LocalJob

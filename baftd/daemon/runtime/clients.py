@@ -12,8 +12,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 
 from baftd.checkpoint.model.cadence import SnapshotCadence
-from baftd.checkpoint.model.ids import FencingToken
-from baftd.checkpoint.model.metadata import WriterId
+from baftd.checkpoint.model.ids import FencingToken, WriterId
 from baftd.errors import RankError
 from baftd.memory.processes import Liveness, watch
 from baftd.wire.messages.training import Stall

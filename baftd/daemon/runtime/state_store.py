@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from baftd.checkpoint.model.metadata import Record
+from baftd.checkpoint.model.records import Record
 from baftd.checkpoint.serialization.framing import encode_record
 from baftd.coordination.files import OpenedLog
 from baftd.daemon.runtime.state_files import JournalFiles

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from baftd.checkpoint.model import metadata
+from baftd.checkpoint.model.cadence import SnapshotCadence
 from baftd.checkpoint.model.ids import FencingToken
 from baftd.wire.messages import Cadence, WireToken
 
@@ -19,7 +19,7 @@ def read_token(token: WireToken) -> FencingToken:
     return FencingToken(token.epoch, token.incarnation)
 
 
-def wire_cadence(cadence: metadata.SnapshotCadence, token: WireToken) -> Cadence:
+def wire_cadence(cadence: SnapshotCadence, token: WireToken) -> Cadence:
     """Convert a snapshot schedule to the message that announces it."""
     return Cadence(
         token=token,

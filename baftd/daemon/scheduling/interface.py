@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Protocol
 
-from baftd.checkpoint.model.metadata import JobView
+from baftd.checkpoint.model.view import JobView
 from baftd.checkpoint.node.machine import NodeStateMachine
 from baftd.daemon.runtime.clients import ClientTable
 from baftd.daemon.runtime.context import DaemonContext

@@ -10,7 +10,7 @@ from __future__ import annotations
 import statistics
 from collections import deque
 
-from baftd.checkpoint.model.metadata import JobView
+from baftd.checkpoint.model.view import JobView
 from baftd.daemon.scheduling.interface import ScheduledJob
 from baftd.pipeline.interval import daly
 

@@ -19,9 +19,9 @@ from dataclasses import dataclass, field, replace
 from statistics import median_low
 from typing import NamedTuple
 
-from baftd.checkpoint.model.cadence import crosses
+from baftd.checkpoint.model.cadence import CadenceProposal, crosses
 from baftd.checkpoint.model.ids import FencingToken
-from baftd.checkpoint.model.metadata import CadenceProposal, JobView
+from baftd.checkpoint.model.view import JobView
 from baftd.daemon.runtime.clients import Client
 from baftd.daemon.scheduling.interface import ScheduledJob
 from baftd.daemon.scheduling.mtbf import FailureStats

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from baftd.checkpoint.model.metadata import Record
+from baftd.checkpoint.model.records import Record
 from baftd.errors import BaftError, FormatError, UsageError
 from baftd.pipeline.events import unpack_order
 from baftd.pipeline.operations import Schedule

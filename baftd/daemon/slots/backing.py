@@ -7,7 +7,7 @@ import threading
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
 
-from baftd.checkpoint.model.metadata import Effects
+from baftd.checkpoint.model.records import Effects
 from baftd.checkpoint.node.commands import BackSlot, NodeCommand, ReleaseSlot
 from baftd.checkpoint.node.machine import NodeStateMachine
 from baftd.checkpoint.node.pool import TICK_SECONDS

@@ -6,7 +6,8 @@ import os
 import threading
 from collections.abc import Callable, Collection
 
-from baftd.checkpoint.model.metadata import ShardMetadata, WriterId
+from baftd.checkpoint.model.ids import WriterId
+from baftd.checkpoint.model.metadata import ShardMetadata
 from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.node.slots import SlotHeaderInfo
 from baftd.checkpoint.serialization.shard import DIGEST_BYTES, ShardMap, root_digest

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from typing import Protocol
 
 from baftd.checkpoint.model.ids import FencingToken
-from baftd.checkpoint.model.metadata import Record
+from baftd.checkpoint.model.records import Record
 from baftd.checkpoint.node.machine import NodeStateMachine
 from baftd.daemon.runtime.clients import ClientTable
 from baftd.daemon.runtime.context import DaemonContext

@@ -9,7 +9,7 @@ from __future__ import annotations
 import statistics
 from collections.abc import Mapping, Sequence
 
-from baftd.checkpoint.model.metadata import SnapshotCadence
+from baftd.checkpoint.model.cadence import SnapshotCadence
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.scheduling.planner import AttemptTimings
 from baftd.errors import BaftError

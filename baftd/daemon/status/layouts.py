@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from baftd.checkpoint.model.metadata import Record, token_from_record
+from baftd.checkpoint.model.records import Record, token_from_record
 from baftd.checkpoint.recovery.planner import format_ranks
 from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.daemon.job.local_job import LocalJob

@@ -6,7 +6,8 @@ from collections.abc import Mapping, Sequence
 
 from baftd.checkpoint.model.history import History
 from baftd.checkpoint.model.ids import CheckpointId
-from baftd.checkpoint.model.metadata import JobView, ShardInventory
+from baftd.checkpoint.model.metadata import ShardInventory
+from baftd.checkpoint.model.view import JobView
 from baftd.checkpoint.recovery.parity_sources import resolve_parity
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.recovery.restore import Restorer

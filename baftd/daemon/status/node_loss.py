@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 from baftd.checkpoint.health.node_loss import node_loss_cost
 from baftd.checkpoint.model.membership import NodeInfo, NodeLease
-from baftd.checkpoint.model.metadata import JobView
+from baftd.checkpoint.model.view import JobView
 from baftd.checkpoint.recovery.planner import recovery_points
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.recovery.restore import Restorer

@@ -14,8 +14,11 @@ from hypothesis import strategies as st
 from baftd.checkpoint.commit.cadence import CADENCE_MARGIN, CADENCE_MARGIN_SECONDS, CadenceAgreement
 from baftd.checkpoint.commit.machine import CommitPolicy, JobCoordinator, NodeNotJoined, PublishView
 from baftd.checkpoint.model.cadence import CadenceProposal, SnapshotCadence, is_probe
-from baftd.checkpoint.model.ids import CheckpointId, FencingToken
-from baftd.checkpoint.model.metadata import Effects, JobView, Record, ShardMetadata, ShardReport, next_incarnation
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken, next_incarnation
+from baftd.checkpoint.model.metadata import ShardMetadata
+from baftd.checkpoint.model.records import Effects, Record
+from baftd.checkpoint.model.reports import ShardReport
+from baftd.checkpoint.model.view import JobView
 from baftd.checkpoint.recovery.planner import RestorePlan, plan_restore
 from baftd.errors import Fenced, FormatError, UsageError
 

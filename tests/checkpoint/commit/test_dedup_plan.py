@@ -12,16 +12,9 @@ from hypothesis import strategies as st
 from baftd.checkpoint.commit.machine import CommitPolicy, JobCoordinator, StepAborted
 from baftd.checkpoint.model.dedup_groups import find_plan_conflict, node_plan_id, shards_to_load
 from baftd.checkpoint.model.history import History
-from baftd.checkpoint.model.ids import CheckpointId, FencingToken
-from baftd.checkpoint.model.metadata import (
-    ShardAddress,
-    ShardInventory,
-    ShardMetadata,
-    ShardReport,
-    StoredShard,
-    Verdict,
-    next_incarnation,
-)
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken, next_incarnation
+from baftd.checkpoint.model.metadata import ShardAddress, ShardInventory, ShardMetadata, StoredShard
+from baftd.checkpoint.model.reports import ShardReport, Verdict
 from baftd.checkpoint.recovery.planner import plan_restore
 from baftd.checkpoint.serialization.header import ShardLayout, parse_shard_header, plan_shard
 from baftd.checkpoint.serialization.shard import TensorEntry

@@ -8,18 +8,15 @@ from hypothesis import strategies as st
 
 from baftd.checkpoint.commit.machine import CheckpointCommitted, CommitPolicy, JobCoordinator
 from baftd.checkpoint.model.history import BadSource, EpochConflict, History
-from baftd.checkpoint.model.ids import PROVISIONAL_SUFFIX, CheckpointId, FencingToken
-from baftd.checkpoint.model.metadata import (
-    EpochMetadata,
-    ShardAddress,
-    ShardInventory,
-    ShardMetadata,
-    ShardReport,
-    StoredShard,
-    Verdict,
+from baftd.checkpoint.model.ids import (
+    PROVISIONAL_SUFFIX,
+    CheckpointId,
+    FencingToken,
     is_newer_incarnation,
     next_incarnation,
 )
+from baftd.checkpoint.model.metadata import EpochMetadata, ShardAddress, ShardInventory, ShardMetadata, StoredShard
+from baftd.checkpoint.model.reports import ShardReport, Verdict
 from baftd.checkpoint.recovery.planner import plan_restore
 from baftd.errors import NothingRestorable, UsageError
 from tests.checkpoint.coordinator_helpers import NODE, STORE, verdict

@@ -17,7 +17,8 @@ from baftd.checkpoint.health.node_loss import (
 )
 from baftd.checkpoint.model.cadence import SnapshotCadence
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken, ReplicatedCheckpoint
-from baftd.checkpoint.model.metadata import EpochMetadata, JobView
+from baftd.checkpoint.model.metadata import EpochMetadata
+from baftd.checkpoint.model.view import JobView
 
 
 def view(committed: int | None, peer: int | None = None, durable: int | None = None, *, epoch: int = 1) -> JobView:

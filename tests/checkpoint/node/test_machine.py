@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 from hypothesis import HealthCheck, Phase, settings
 
-from baftd.checkpoint.model.metadata import WriterId
+from baftd.checkpoint.model.ids import WriterId
 from baftd.checkpoint.model.slot_state import SlotState
 from baftd.errors import RankError
 from tests.checkpoint.node_machine import NODE, NodeMachine

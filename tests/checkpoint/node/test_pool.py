@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from baftd.checkpoint.model.metadata import Effects
+from baftd.checkpoint.model.records import Effects
 from baftd.checkpoint.node import commands
 from baftd.checkpoint.node.pool import IDLE_LINGER_TICKS, LINGER_TICKS, MIN_SLOTS, RETRY_TICKS
 from tests.checkpoint.node_machine import FREE, NodeMachine

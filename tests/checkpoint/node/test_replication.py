@@ -10,14 +10,10 @@ import pytest
 from baftd.checkpoint.commit.machine import CommitPolicy, CommitWithdrawn, JobCoordinator
 from baftd.checkpoint.commit.peer import RESUME_RETRY_SECONDS
 from baftd.checkpoint.model.history import History
-from baftd.checkpoint.model.ids import CheckpointId, FencingToken, ReplicatedCheckpoint
-from baftd.checkpoint.model.metadata import (
-    Effects,
-    EpochMetadata,
-    RestoreReport,
-    Verdict,
-    next_incarnation,
-)
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken, ReplicatedCheckpoint, next_incarnation
+from baftd.checkpoint.model.metadata import EpochMetadata
+from baftd.checkpoint.model.records import Effects
+from baftd.checkpoint.model.reports import RestoreReport, Verdict
 from baftd.checkpoint.node.commands import (
     SendReplicationFailed,
     SendRestored,

@@ -8,10 +8,13 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from baftd.checkpoint.model.cadence import SnapshotCadence
 from baftd.checkpoint.model.history import History
-from baftd.checkpoint.model.ids import CheckpointId, FencingToken
-from baftd.checkpoint.model.metadata import JobView, Record, ShardMetadata, SnapshotCadence, WriterId
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken, WriterId
+from baftd.checkpoint.model.metadata import ShardMetadata
+from baftd.checkpoint.model.records import Record
 from baftd.checkpoint.model.slot_state import SlotState
+from baftd.checkpoint.model.view import JobView
 from baftd.checkpoint.node.slots import (
     DAEMON,
     Disposition,

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from baftd.checkpoint.commit.machine import CommitPolicy, JobCoordinator
-from baftd.checkpoint.model.ids import FencingToken
-from baftd.checkpoint.model.metadata import ShardMetadata, WriterId, next_incarnation
+from baftd.checkpoint.model.ids import FencingToken, WriterId, next_incarnation
+from baftd.checkpoint.model.metadata import ShardMetadata
 from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.node.commands import GrantSlot, SalvageSlot
 from baftd.checkpoint.node.machine import NodeStateMachine

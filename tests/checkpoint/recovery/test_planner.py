@@ -13,8 +13,8 @@ from baftd.checkpoint.commit.events import CommitPolicy
 from baftd.checkpoint.commit.machine import JobCoordinator
 from baftd.checkpoint.model.divergence import Divergence
 from baftd.checkpoint.model.history import BadSource, History
-from baftd.checkpoint.model.ids import CheckpointId, FencingToken
-from baftd.checkpoint.model.metadata import ShardAddress, ShardInventory, ShardMetadata, StoredShard, next_incarnation
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken, next_incarnation
+from baftd.checkpoint.model.metadata import ShardAddress, ShardInventory, ShardMetadata, StoredShard
 from baftd.checkpoint.recovery.planner import format_ranks, has_newest_commit, plan_restore, recovery_points
 from baftd.errors import NothingRestorable, UsageError
 

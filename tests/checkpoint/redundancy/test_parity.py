@@ -10,8 +10,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from baftd.checkpoint.model.history import History
-from baftd.checkpoint.model.ids import CheckpointId, FencingToken, ReplicatedCheckpoint
-from baftd.checkpoint.model.metadata import ShardAddress, ShardInventory, ShardMetadata, StoredShard, next_incarnation
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken, ReplicatedCheckpoint, next_incarnation
+from baftd.checkpoint.model.metadata import ShardAddress, ShardInventory, ShardMetadata, StoredShard
 from baftd.checkpoint.recovery.parity_sources import ParityRebuild, resolve_parity
 from baftd.checkpoint.recovery.planner import plan_restore, recovery_points
 from baftd.checkpoint.redundancy.parity import ChunkedShard, ChunkRun, ParityBlock, relevant_parity, split_into_pieces

@@ -9,7 +9,7 @@ import pytest
 
 from baftd.checkpoint.commit.machine import CommitPolicy, JobCoordinator, PublishView
 from baftd.checkpoint.model.ids import CheckpointId, ReplicatedCheckpoint
-from baftd.checkpoint.model.metadata import RestoreReport
+from baftd.checkpoint.model.reports import RestoreReport
 from baftd.checkpoint.recovery.planner import RestorePlan
 from baftd.daemon.handlers.coordinator import CoordinatorHandler
 

@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 
 from baftd.checkpoint.commit.machine import CommitPolicy, JobCoordinator, NodeJoined
-from baftd.checkpoint.model.metadata import ShardInventory, next_incarnation
+from baftd.checkpoint.model.ids import next_incarnation
+from baftd.checkpoint.model.metadata import ShardInventory
 from baftd.checkpoint.recovery.planner import RestorePlan
 from tests.support.bulk_nodes import JOB, two_nodes
 from tests.support.images import make_slot

@@ -12,7 +12,8 @@ import msgpack
 import pytest
 
 from baftd.checkpoint.model.ids import CheckpointId, ReplicatedCheckpoint
-from baftd.checkpoint.model.metadata import JobView, ShardMetadata, StoredShard
+from baftd.checkpoint.model.metadata import ShardMetadata, StoredShard
+from baftd.checkpoint.model.view import JobView
 from baftd.daemon.replication import patches
 from baftd.daemon.replication.receiver import ReplicaReceiver
 from baftd.daemon.replication.shard_server import offer_shard

@@ -11,7 +11,7 @@ import pytest
 
 from baftd.checkpoint.model.ids import CheckpointId
 from baftd.checkpoint.model.membership import NodeInfo
-from baftd.checkpoint.model.metadata import Effects
+from baftd.checkpoint.model.records import Effects
 from baftd.checkpoint.node.commands import StartReplication
 from baftd.checkpoint.node.slots import Slot
 from baftd.daemon.replication.replicator import MEMBERSHIP_TTL, REQUEST_TIMEOUT, UNRESPONSIVE_NODE_TIMEOUT, Replicator

@@ -7,8 +7,8 @@ from typing import Any, cast
 
 import pytest
 
+from baftd.checkpoint.model.cadence import SnapshotCadence
 from baftd.checkpoint.model.ids import FencingToken
-from baftd.checkpoint.model.metadata import SnapshotCadence
 from baftd.daemon.handlers.snapshot import SCHEDULE_RESEND_DELAY, SnapshotHandler
 from baftd.telemetry import get_logger
 from baftd.telemetry.counters import JOB_COUNTERS, Counters

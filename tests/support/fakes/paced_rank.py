@@ -94,7 +94,7 @@ class PacedRank(WireRank):
 
     def due(self, step: int) -> bool:
         """Whether the cadence takes a step."""
-        from baftd.checkpoint.model.metadata import SnapshotCadence as Known
+        from baftd.checkpoint.model.cadence import SnapshotCadence as Known
 
         newest = self.cadences[-1]
         earlier = tuple(Known(*one) for one in newest.earlier)
