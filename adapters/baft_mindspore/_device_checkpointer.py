@@ -7,11 +7,11 @@ from collections.abc import Callable, Collection, Sequence
 from time import monotonic_ns
 from typing import Any
 
+from baft_client.device import script_errors
 from baft_client.device.runtime import ComputeStream
 from baft_client.source import Outcome, Source
 from baft_mindspore._checkpointer import Checkpointer
 from baft_mindspore._device.placement import DeviceParameters
-from baft_mindspore._device.transport import raise_deferred_error
 from baft_mindspore._device.updates import DeviceUpdates
 from baft_mindspore._launch.gate import in_launch_callback
 from baft_mindspore._util.framework import wait_for_device
@@ -76,7 +76,6 @@ class DeviceCheckpointer(Checkpointer):
 
     def _wait_for_step(self) -> None:
         """Wait until the step's operations are launched, and raise if one has failed. The device may still be busy."""
-        raise_deferred_error()
         for one in self._parameters.named[:1]:
             one.parameter._data_ptr()
 
@@ -139,7 +138,7 @@ class DeviceCheckpointer(Checkpointer):
     def _force_snapshot(self, timeout: float | None) -> None:
         if self._is_forked:
             return
-        raise_deferred_error()
+        script_errors.raise_deferred()
         if not self._since_resume:
             self._hooks.read()  # finish() reports updates that no step() followed
         super()._force_snapshot(timeout)

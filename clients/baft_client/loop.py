@@ -2,7 +2,8 @@
 
 An adapter subclasses `LoopCheckpointer`. It collects the state (`_collect`, `_small`), loads it (`_load`), and
 reports optimizer updates through an `Updates` object and by calling `_before_update` from its hooks. Snapshot errors
-never reach the training loop, except in strict mode, where the next call raises them.
+never reach the training loop, except in strict mode, where the next call raises them. Two kinds of error always do:
+state that can never be saved (`_refuse`), and a failed operation of the script (`baft_client.device.script_errors`).
 """
 
 from __future__ import annotations
@@ -16,12 +17,13 @@ from types import TracebackType
 from typing import Protocol, TypeVar
 
 from baft_client.adapter.accumulation import AccumulationTracker
+from baft_client.device import script_errors
 from baft_client.process.exit_reason import describe_error
 from baft_client.session import Session, check_pin
 from baft_client.snapshot.controller import ScheduleInfo
 from baft_client.snapshot.standby_budget import Stopwatch
 from baft_client.source import Counters, DeferredAuxState, DeviceCounters, Outcome, OutcomeKind, Resumed, Source
-from baftd.errors import BaftError, Degraded, UsageError
+from baftd.errors import BaftError, Degraded, StateTreeError, UnsupportedTensor, UsageError
 from baftd.pipeline.events import EventKind
 from baftd.pipeline.schedules import build
 from baftd.telemetry import get_logger
@@ -92,6 +94,7 @@ class LoopCheckpointer(ABC):
         self._fenced_manually = False
         self._versions_at_fence: list[tuple[int, ...]] | None = None
         self._pending: BaftError | None = None
+        self._state_was_read = False
         self._warned: set[str] = set()
         self._log = get_logger(framework).bind(job=session.job, rank=session.rank)
         self._closed = False
@@ -139,6 +142,9 @@ class LoopCheckpointer(ABC):
     def _unready(self) -> str:
         """Return an adapter-specific reason why the state cannot be saved now, or an empty string."""
         return ""
+
+    def _check_device(self, error: Exception | None) -> None:  # noqa: B027  optional hook
+        """Raise Degraded if the device has stopped computing. Called after reading the state, with its `error`."""
 
     def _passing(self) -> None:  # noqa: B027  optional hook
         """Run adapter-specific work at every step boundary."""
@@ -199,7 +205,8 @@ class LoopCheckpointer(ABC):
         Call this when the state of step k is complete and before any part of step k + 1 has begun.
 
         Raises:
-            UsageError: Called before `resume()`.
+            UsageError: Called before `resume()`, or the state can never be saved.
+            RuntimeError: One of the script's operations has failed on the device.
             BaftError: In strict mode, a snapshot failed.
         """
         self._raise_pending()
@@ -316,6 +323,7 @@ class LoopCheckpointer(ABC):
         self._closed = True
         self._detach()
         self._session.close()
+        script_errors.raise_deferred()
 
     def __enter__(self: Self) -> Self:
         return self
@@ -486,6 +494,8 @@ class LoopCheckpointer(ABC):
             sources, small = self._collect_state(scheduled=due)
         except Exception as error:  # noqa: BLE001  raised by a user's state_dict()
             problem = error if isinstance(error, BaftError) else UsageError(_describe_failure(error))
+            if isinstance(problem, UnsupportedTensor | StateTreeError) and not self._state_was_read:
+                self._refuse(problem)
             if on_standby:
                 session.pass_by(self._step, error=str(problem))
             else:
@@ -501,10 +511,17 @@ class LoopCheckpointer(ABC):
         """Return the tensors and the auxiliary state, and tell the session if reading them ran a collective."""
         collectives = self._count_collectives()
         try:
-            return self._collect(), self._small() if scheduled else self._small_unscheduled()
+            state = self._collect(), self._small() if scheduled else self._small_unscheduled()
+        except Exception as error:
+            self._check_device(error)
+            raise
         finally:
             if self._count_collectives() != collectives:
                 self._session.record_collective()
+        self._check_device(None)
+        script_errors.check_none_deferred()
+        self._state_was_read = True
+        return state
 
     def _before_update(self) -> None:
         """Run the staging barrier before an update. Called from hooks in the user's loop, so it never raises."""
@@ -540,6 +557,7 @@ class LoopCheckpointer(ABC):
 
     def _force_snapshot(self, timeout: float | None) -> None:
         """Seal a snapshot of the last step, even if none was scheduled, provided that the state is unchanged."""
+        script_errors.raise_deferred()
         session, step = self._session, self.steps
         if self._since_resume and not session.taken(step) and not session.gone(step):
             session.reach(timeout)
@@ -572,6 +590,10 @@ class LoopCheckpointer(ABC):
         if self._session.strict:
             self._pending = problem
 
+    def _refuse(self, problem: BaftError) -> None:
+        """Make the current or next `step()` raise `problem` even without strict mode, because it is permanent."""
+        self._pending = problem
+
     def _warn_once(self, event: str, reason: str) -> None:
         """Log one warning per distinct reason, ignoring any digits in it."""
         kind = "".join(c for c in f"{event} {reason}" if not c.isdigit())
@@ -581,6 +603,7 @@ class LoopCheckpointer(ABC):
 
     def _raise_pending(self) -> None:
         problem, self._pending = self._pending, None
+        script_errors.raise_deferred()
         if problem is not None:
             raise problem
 

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
+from baft_client.device import script_errors
 from baft_client.device.ascend import AscendRuntime
 from baft_client.device.cuda import CudaRuntime
 from baft_client.device.runtime import Device
-from baftd.errors import Degraded, UsageError
+from baftd.errors import UsageError
 
-__all__ = ["MindSporeComputeStream", "open_device", "raise_deferred_error"]
-
-_deferred_errors: list[RuntimeError] = []
-"""Errors that MindSpore raised while the copier was using its stream."""
+__all__ = ["MindSporeComputeStream", "open_device"]
 
 
 class MindSporeComputeStream:
@@ -31,7 +29,7 @@ class MindSporeComputeStream:
             current.query()  # waits until pending operations are launched, not until they finish
             return (int(current.stream_ptr()) or None) if hasattr(current, "stream_ptr") else None
         except RuntimeError as error:
-            raise _device_error(error) from error
+            raise script_errors.defer(error) from error
 
     def synchronize(self) -> None:
         """See `ComputeStream`."""
@@ -40,28 +38,11 @@ class MindSporeComputeStream:
         try:
             runtime.synchronize()
         except RuntimeError as error:
-            raise _device_error(error) from error
+            raise script_errors.defer(error) from error
 
     def is_capturing(self) -> bool:
         """See `ComputeStream`. MindSpore captures only inside the launch of a compiled graph."""
         return False
-
-
-def raise_deferred_error() -> None:
-    """Raise the error of an earlier operation that MindSpore reported to the copier instead of the training loop.
-
-    MindSpore launches operations asynchronously, and raises a failure once, in the next call that waits for them.
-    """
-    if _deferred_errors:
-        error = _deferred_errors[0]
-        _deferred_errors.clear()
-        raise error
-
-
-def _device_error(error: RuntimeError) -> Degraded:
-    _deferred_errors.append(error)
-    first = str(error).strip().partition("\n")[0].rstrip(".")
-    return Degraded(f"MindSpore cannot query or synchronize its compute stream: {first}.")
 
 
 def open_device(target: str, *, graph: bool, index: int = 0) -> Device | None:
