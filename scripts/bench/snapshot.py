@@ -6,6 +6,7 @@ from pathlib import Path
 
 from _baseline import compare_stall
 from _copy_engine import bench_copy_engine
+from _host_time import bench_host_time
 from _report import Report, make_parser
 from _training import bench_training
 
@@ -16,7 +17,7 @@ def main() -> None:
     """Run the benchmark and print the report. A missed goal does not change the exit code."""
     parser = make_parser(__doc__ or "")
     parser.add_argument("--disk", type=Path, default=Path("/var/tmp"), help="directory on the disk to measure")
-    parser.add_argument("--only", choices=["copying", "training"], help="run only this part")
+    parser.add_argument("--only", choices=["copying", "training", "host"], help="run only this part")
     parser.add_argument("--baseline", type=Path, help="only compare the stall with this other, built checkout")
     options = parser.parse_args()
     quick: bool = options.quick
@@ -26,9 +27,10 @@ def main() -> None:
         if not (options.baseline / "clients" / "baft_client").is_dir():
             parser.error(f"--baseline: {options.baseline} is not a checkout of baftd")
         compare_stall(report, options.baseline, nbytes=nbytes, rounds=3 if quick else 100, work=work, disk=options.disk)
-    elif options.only != "training":
+    parts = [] if options.baseline else [options.only] if options.only else ["copying", "training", "host"]
+    if "copying" in parts:
         bench_copy_engine(report, nbytes=(32 if quick else 1024) * MIB, rounds=3 if quick else 15)
-    if options.baseline is None and options.only != "copying":
+    if "training" in parts:
         bench_training(
             report,
             nbytes=nbytes,
@@ -38,6 +40,8 @@ def main() -> None:
             idle=0.4 if quick else 10.0,
             disk=options.disk,
         )
+    if "host" in parts:
+        bench_host_time(report, rounds=2 if quick else 30, quick=quick, disk=options.disk)
     if quick:
         report.note("--quick is a smoke test; these results are not meaningful")
     report.print(as_json=options.json)

@@ -13,7 +13,7 @@ pytestmark = pytest.mark.slow
 
 FIGURES = {
     "copy_ratio", "digest_gbps", "held_ms_per_gb", "durable_ratio", "restore_ratio", "daemon_rss_mb",
-    "daemon_idle_cpu_percent",
+    "daemon_idle_cpu_percent", "state_dict_ratio", "standby_state_dict_ratio", "standby_ms",
 }  # fmt: skip
 
 
@@ -23,6 +23,7 @@ def test_stall_is_compared_with_a_baseline(tmp_path):
     assert values["stall_ratio"] == pytest.approx(values["current_median"] / values["baseline_median"])
 
 
+@pytest.mark.full
 @pytest.mark.timeout(180)
 def test_quick_measures_everything(tmp_path: Path) -> None:
     said = quick("snapshot", "--disk", str(tmp_path), timeout=170)

@@ -1,0 +1,37 @@
+"""Measure the Python time that a model with many tensors costs the training thread, as it would on any device."""
+
+from __future__ import annotations
+
+import contextlib
+from pathlib import Path
+
+from _report import Report, median, ratio
+from _service import Service
+from _training import Trainer
+
+__all__ = ["bench_host_time"]
+
+STEP_SECONDS = 0.47
+STANDBY_MS = 1e3 * STEP_SECONDS * 0.005
+"""Standby snapshots stay on while they take at most half of the default overhead budget."""
+
+
+def bench_host_time(report: Report, *, rounds: int, quick: bool, disk: Path) -> None:
+    """Report the time of a snapshot and of a standby snapshot, relative to `state_dict()` on model and optimizer."""
+
+    def measure(settings: dict[str, str]) -> dict[str, list[float]]:
+        with Service(durable=disk, settings=settings) as service:
+            work = 0.01 if quick else STEP_SECONDS
+            with contextlib.closing(Trainer(service, script="ranks/many_tensors.py", rounds=rounds, work=work)) as job:
+                (seconds,) = job.lines()
+                return seconds
+
+    seconds = measure({"interval": "1 step"})
+    report.add("state_dict_ratio", ratio(seconds["baftd"], seconds["state_dict"]), unit="", goal=0.7, better="lower",
+               how="step() and fence() of a 24-layer GPT-2 with tiny tensors, relative to state_dict()")  # fmt: skip
+    # The large budget keeps standby snapshots on, whatever they cost.
+    seconds = measure({"interval": "1000000 steps", "overhead_budget": "50%"})
+    report.add("standby_state_dict_ratio", ratio(seconds["baftd"], seconds["state_dict"]), unit="", goal=0.5,
+               better="lower", how="the same for a step that only stages a standby snapshot")  # fmt: skip
+    report.add("standby_ms", median([1e3 * one for one in seconds["baftd"]]), unit="ms", goal=STANDBY_MS,
+               better="lower", how=f"that time; the goal keeps standby on with {STEP_SECONDS} s steps")  # fmt: skip
