@@ -7,6 +7,8 @@ median of the control steps (no checkpoint in the step or the one before) at mos
 baftd's overhead is the excess of a snapshot step plus that of the next step, in which the daemon verifies and commits,
 divided by the interval. At an interval of 1, a snapshot step that follows another one carries both costs and measures
 the sum directly. That estimate gets twice the weight, since a sum of two excesses has twice the variance of one.
+
+That comparison cannot see the stall that every step has. `total_overhead` can, because its controls run without baftd.
 """
 
 from __future__ import annotations
@@ -20,10 +22,12 @@ from typing import Any
 
 from baftd.pipeline.events import Event, EventKind
 
-__all__ = ["Overhead", "Series", "gap_errors", "inside_share", "measured_gaps"]
+__all__ = ["BLOCK", "Overhead", "Series", "gap_errors", "inside_share", "measured_gaps", "total_overhead"]
 
 MAX_FOREIGN_CORES = 0.2
 WINDOW = 8
+BLOCK, BLOCK_WARMUP = 8, 2
+"""Steps per block with or without baftd, and how many are ignored because they follow a block of the other kind."""
 _MULTIPROCESS_METHODS = frozenset({"torch_save", "dcp_default", "dcp_thread", "dcp_process", "dlrover"})
 """Methods that also use helper processes or the kernel, whose CPU time would otherwise count as foreign load."""
 _COPIES = frozenset({EventKind.COPY_INSIDE, EventKind.COPY_OUTSIDE, EventKind.COPY_FENCE})
@@ -94,6 +98,26 @@ class Series:
         if interval == 1 and len(both) >= 4:
             return _overhead([both, first, after], _at_every_step, 1)
         return _overhead([first, after], lambda parts: sum(statistics.median(part) for part in parts), interval)
+
+
+def total_overhead(attached: Series, unattached: Series, skip: int) -> Overhead | None:
+    """Return how much longer a block of steps takes than the block without baftd before it, or None with too few.
+
+    `attached` has `skip` initial steps that belong to no block. Means within a block count costs that only some of
+    its steps have, and trimming a tenth of the blocks at each end removes disturbances.
+    """
+
+    def block(series: Series, start: int) -> list[float]:
+        steps = range(start + BLOCK_WARMUP, start + BLOCK)
+        return [series.seconds[number] for number in steps if series.clean[number]]
+
+    excesses = []
+    for start in range(0, len(attached.seconds) - skip - BLOCK + 1, BLOCK):
+        ours, controls = block(attached, skip + start), block(unattached, start)
+        if min(len(ours), len(controls)) >= BLOCK // 2:
+            excesses.append(statistics.fmean(ours) / statistics.fmean(controls) - 1)
+    trimmed = len(excesses) // 10
+    return _overhead([excesses], lambda parts: statistics.fmean(sorted(parts[0])[trimmed : -trimmed or None]), 1)
 
 
 def _at_every_step(parts: Sequence[list[float]]) -> float:

@@ -2,6 +2,8 @@
 
 Each step uses one checkpoint method. The daemon decides which steps get a baftd snapshot, through its schedule and the
 probe steps that it leaves free. Each remaining step draws one of the spec's methods, identically on all ranks.
+
+With `unattached` in the spec, blocks of steps alternate with those of a second, equal pipeline without baftd.
 """
 
 from __future__ import annotations
@@ -20,6 +22,7 @@ import torch
 import torch.distributed as dist
 from _cpu import machine_cpu_seconds, process_cpu_seconds
 from _methods import Method, common_to_all_ranks, make_methods
+from _overhead_analysis import BLOCK
 from _workloads import OperationLog, StateUpdatingSGD, all_reduced_norm, make_schedule, state_of
 
 import baft_torch
@@ -45,6 +48,7 @@ class Rank:
         self.ckpt: Any = None
         self.skipped: dict[str, int] = {}
         self.steps: list[dict[str, Any]] = []
+        self.unattached = Rank({**spec, "unattached": False}) if spec.get("unattached") else None
         self.deadline = time.monotonic() + spec["seconds"]
 
     def train(self) -> None:
@@ -74,6 +78,10 @@ class Rank:
         choices = [name for name in spec["methods"] if name in self.methods] + ["none"] * spec["none_weight"]
         number = 0
         while self._should_continue(number):
+            if self.unattached is not None and number >= spec["settle"] and (number - spec["settle"]) % BLOCK == 0:
+                with self.ckpt.paused():  # The daemon must not take these steps for one slow step.
+                    for _ in range(BLOCK):
+                        self.unattached._step(number, ["none"])
             self._step(number, choices if number >= spec["settle"] else ["none"])
             number += 1
         for method in self.methods.values():
@@ -145,6 +153,8 @@ class Rank:
             "operations": self.operations.entries,
             "state": sum(tensor.nbytes for tensor in state_of(self.modules).values()),
         }
+        if self.unattached is not None:
+            record["unattached"] = self.unattached.steps
         if self.ckpt is not None:
             counters = self.ckpt.counters
             record["counters"] = {"began": counters.began, "sealed": counters.sealed, "torn": counters.torn,

@@ -1,8 +1,8 @@
 """Benchmark step-time overhead: baftd with its daemon, against no checkpointing and against other methods.
 
-Each job randomly interleaves steps with and without a checkpoint and compares each step with its neighbors, as
-described in _overhead_analysis.py. The daemon chooses baftd's steps, leaving one in two free as a probe. Other methods
-run in a separate job, because their background CPU and disk load would otherwise be charged to baftd.
+baftd's jobs have default settings, and alternate blocks of steps with those of an equal pipeline that baftd is not
+attached to. Other methods run in a separate job, because their background CPU and disk load would otherwise be charged
+to baftd. There, steps with and without a checkpoint are randomly interleaved. _overhead_analysis.py compares them.
 """
 
 from __future__ import annotations
@@ -15,10 +15,9 @@ from pathlib import Path
 from typing import Any
 
 from _budget import parse_minutes, split_minutes
-from _overhead_analysis import Overhead, Series, gap_errors, inside_share, measured_gaps
+from _overhead_analysis import Overhead, Series, gap_errors, inside_share, measured_gaps, total_overhead
 from _overhead_run import Job, Record, run_job
 from _report import Report, make_parser, median
-from _service import daemon_overhead
 
 from baftd.pipeline.events import EventKind
 from baftd.pipeline.operations import StageTimes, Times
@@ -44,7 +43,8 @@ MATMUL: dict[str, Any] = {
 LONG = {**MATMUL, "batch": 512}
 """Steps longer than a second; a 1 GB copy on the training thread takes a sixth of one."""
 SPIN = {**SLEEP, "kind": "spin", "micro": 4, "forward": 0.03, "backward": 0.06}
-AUTO = {"interval": "auto", "overhead_probe": "2 steps"}
+INTERVAL_GOALS = {"sleep_200mb": 1.0, "sleep_500mb": 1.0, "matmul_1gb": 3.0, "zero_bubble": None}
+"""The jobs whose interval is reported."""
 
 
 @dataclass(frozen=True)
@@ -107,7 +107,8 @@ class Bench:
 
     def case(self, case: Case, seconds: float) -> None:
         """Run a case with baftd and report its results."""
-        record = self._run(case, seconds, settle=self.settle, settings={**AUTO, **dict(case.settings)})
+        twice = replace(case, spec={**case.spec, "unattached": True})
+        record = self._run(twice, seconds, settle=self.settle, settings={"interval": "auto", **dict(case.settings)})
         series = Series.from_ranks(record.ranks, self.settle)
         interval = record.pacing[-1].interval if record.pacing else 1
         strategy = record.pacing[-1].rung if record.pacing else "unknown"
@@ -128,28 +129,29 @@ class Bench:
         return run_job(job, self.disk)
 
     def _report_baftd(self, case: Case, series: Series, record: Record, interval: int, strategy: str) -> None:
-        step, scatter = series.baseline()
-        overhead = series.baftd_overhead(interval)
+        unattached = Series.from_ranks([{"steps": rank["unattached"]} for rank in record.ranks], 0)
+        step, scatter = unattached.baseline()
+        overhead = total_overhead(series, unattached, self.settle)
         counts = {mode: series.modes.count(mode) for mode in sorted(set(series.modes))}
         why = record.pacing[-1].why if record.pacing else "no planner status"
         self.report.note(
             f"{case.figure}: step {step * 1e3:.0f} ms, control steps vary by {scatter:.1%}, steps {counts}, "
             f"{series.dropped} dropped; strategy {strategy}, interval {interval}: {why}"
         )
+        if case.label in INTERVAL_GOALS:
+            self.report.add(f"interval_{case.label}_steps", (float(interval), 0.0), unit="steps",
+                            goal=INTERVAL_GOALS[case.label], better="lower",
+                            how=f"chosen by the daemon (strategy {strategy})")  # fmt: skip
         if overhead is None:
             self.report.note(f"{case.figure}: too few clean steps; run longer or on a quieter machine")
             return
         schedule = f"interval {interval}, strategy {strategy}"
-        how = f"{case.how}; {case.state // MB} MB per rank, {schedule}, n={overhead.samples}"
+        how = f"{case.how}; {case.state // MB} MB per rank, {schedule}, {overhead.samples} blocks"
         self._add(case.figure, overhead, case.goal, how)
         if record.pacing:
-            self.report.add(f"daemon_{case.figure}", daemon_overhead(record.pacing[-1]), unit="%", goal=None,
+            estimate = 100 * record.pacing[-1].expected, 100 * record.pacing[-1].expected_error
+            self.report.add(f"daemon_{case.figure}", estimate, unit="%", goal=None,
                             better="lower", how="the daemon's own estimate of the figure above")  # fmt: skip
-        name = {"overhead_matmul_1gb_percent": ("interval_matmul_1gb_steps", 3.0),
-                "overhead_zero_bubble_percent": ("interval_zero_bubble_steps", None)}.get(case.figure)  # fmt: skip
-        if name is not None:
-            self.report.add(name[0], (float(interval), 0.0), unit="steps", goal=name[1], better="lower",
-                            how=f"chosen by the daemon (strategy {strategy})")  # fmt: skip
 
     def _add(self, name: str, overhead: Overhead, goal: float | None, how: str) -> None:
         self.report.add(name, (overhead.value, overhead.error), unit="%", goal=goal, better="lower", how=how)

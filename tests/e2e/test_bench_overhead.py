@@ -62,6 +62,14 @@ def test_an_interval_divides_the_cost_of_a_snapshot_and_of_the_step_after_it() -
     assert abs(found.value - 2.0) < 3 * found.error < 1.0
 
 
+def test_total_overhead_includes_what_every_step_costs():
+    attached = series({"none": 0.01, "ours": 0.03}, after=0.0, seed=4)
+    unattached = series({"none": 0.0}, after=0.0)
+    found = analysis.total_overhead(attached, unattached, 0)
+    assert abs(found.value - 2.0) < 3 * found.error < 0.3
+    assert attached.baftd_overhead(2).value < 1.5
+
+
 def test_nothing_is_said_of_too_few_steps() -> None:
     assert series({"none": 0.0, "ours": 0.03}, after=0.0, steps=14).baftd_overhead(1) is None
 
@@ -89,7 +97,12 @@ def test_quick_measures_everything(
     runpy.run_path(str(ROOT / "scripts/bench/overhead.py"), run_name="__main__")
     said = checked("overhead", capsys.readouterr().out)
     by_name = {figure["name"]: figure for figure in said["figures"]}
-    assert set(by_name) >= {"held_ms", "inside_window_percent", "gap_error_sleep_percent"}, said["notes"]
+    assert set(by_name) >= {
+        "held_ms",
+        "interval_sleep_200mb_steps",
+        "inside_window_percent",
+        "gap_error_sleep_percent",
+    }, said["notes"]
     notes = "\n".join(said["notes"])
     assert "overhead_sleep_200mb_percent: step " in notes
     assert "strategy" in notes
