@@ -77,7 +77,8 @@ class NodeMachine(RuleBasedStateMachine):
         """One event: what it takes away is looked at, its records are kept, its orders carried out."""
         table = self.core.tables.get(0)
         before = {s.index: Was(s.state, s.generation, s.writer, s.shard) for s in table or ()}
-        ready: Effects[Any] = getattr(self.core, method)(*args, **kwargs)
+        owner = self.core if hasattr(self.core, method) else self.core.allocator
+        ready: Effects[Any] = getattr(owner, method)(*args, **kwargs)
         if method != "damaged":  # what is wrong is dropped, pinned or not
             self.look(before, ready, actor)
         if self.crash_after is not None:

@@ -18,8 +18,10 @@ from baftd.checkpoint.model.records import Effects, Record
 from baftd.checkpoint.model.reports import RestoreReport, ShardReport, SkipReport
 from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.model.view import JobView
+from baftd.checkpoint.node.allocator import SlotAllocator
 from baftd.checkpoint.node.machine import NodeStateMachine
 from baftd.checkpoint.node.slots import DispositionReason, Lineage, Slot, SlotTable
+from baftd.checkpoint.node.state import NodeState
 from baftd.checkpoint.recovery.planner import RestorePlan, plan_restore
 from tests.simulation import broken_parity as parity
 from tests.simulation import broken_replication as copies
@@ -28,8 +30,8 @@ from tests.simulation.cluster import Rules
 __all__ = ["BROKEN", "Broken", "NoStore"]
 
 
-def _node(table: type[SlotTable]) -> type[NodeStateMachine]:
-    return type("Node", (NodeStateMachine,), {"table_class": table})
+def _node(**components: type) -> type[NodeStateMachine]:
+    return type("Node", (NodeStateMachine,), components)
 
 
 def _coordinator(agreement: type[CadenceAgreement]) -> type[JobCoordinator]:
@@ -80,14 +82,14 @@ class NewestCommittedIsFree(SlotTable):
         return DispositionReason.UNREPORTED if found is DispositionReason.COMMITTED else found
 
 
-class OwnRanksOnly(NodeStateMachine):
+class OwnRanksOnly(SlotAllocator):
     """Keeps of what a start began from only the shards of the ranks that it has."""
 
     def _can_free(self, table: SlotTable, slot: Slot, view: JobView) -> bool:
         return super()._can_free(table, slot, view) or self._is_outside_world(table.rank)
 
 
-class NothingIsRemoved(NodeStateMachine):
+class NothingIsRemoved(SlotAllocator):
     """Slots of ranks that a start does not have stay."""
 
     def _is_outside_world(self, rank: int) -> bool:
@@ -96,7 +98,7 @@ class NothingIsRemoved(NodeStateMachine):
     _has_moved = _is_outside_world
 
 
-class MovedStay(NodeStateMachine):
+class MovedStay(SlotAllocator):
     """Slots of ranks that have moved to another node stay."""
 
     def _has_moved(self, rank: int) -> bool:
@@ -111,10 +113,10 @@ class ReclaimFromStale(NodeStateMachine):
         for rank, table in self.tables.items():
             for slot in table:
                 if slot.state is SlotState.FILLING:
-                    self._clear(rank, slot, out)
+                    self._state.clear(rank, slot, out)
 
 
-class AnyLifeOfTheStep(NodeStateMachine):
+class AnyLifeOfTheStep(NodeState):
     """Looks for a step's shard by the step number alone."""
 
     def find_slot(self, rank: int, checkpoint: CheckpointId) -> Slot | None:
@@ -380,17 +382,21 @@ class Broken:
 _STUCK = "does not (commit|make durable) anything"
 
 BROKEN: Mapping[str, Broken] = {
-    "free by count instead of by commit": Broken(Rules(node=_node(FreeByCount)), "invariant 5: .* has lost"),
-    "reported steps of unknown fate rotate": Broken(Rules(node=_node(RotateReported)), "invariant [35]"),
+    "free by count instead of by commit": Broken(
+        Rules(node=_node(table_class=FreeByCount)), "invariant 5: .* has lost"
+    ),
+    "reported steps of unknown fate rotate": Broken(Rules(node=_node(table_class=RotateReported)), "invariant [35]"),
     "the newest committed step may be overwritten": Broken(
-        Rules(node=_node(NewestCommittedIsFree)), "invariant 5: .* has lost"
+        Rules(node=_node(table_class=NewestCommittedIsFree)), "invariant 5: .* has lost"
     ),
-    "no restore pin": Broken(Rules(node=_node(NoRestorePin)), "invariant 5: .* has lost"),
+    "no restore pin": Broken(Rules(node=_node(table_class=NoRestorePin)), "invariant 5: .* has lost"),
     "only shards of a start's own ranks are pinned": Broken(
-        Rules(node=OwnRanksOnly), "invariant 5: .* has lost", ("reshard", "_all")
+        Rules(node=_node(allocator_class=OwnRanksOnly)), "invariant 5: .* has lost", ("reshard", "_all")
     ),
-    "slots of ranks that are no more stay": Broken(Rules(node=NothingIsRemoved), "leak: .*", ("reshard", "_all")),
-    "slots of ranks that have moved stay": Broken(Rules(node=MovedStay), "leak: .*"),
+    "slots of ranks that are no more stay": Broken(
+        Rules(node=_node(allocator_class=NothingIsRemoved)), "leak: .*", ("reshard", "_all")
+    ),
+    "slots of ranks that have moved stay": Broken(Rules(node=_node(allocator_class=MovedStay)), "leak: .*"),
     "a checkpoint counts by the ranks that loaded it": Broken(
         Rules(coordinator=CountedByLoaders), "invariant 3: .* shards", ("reshard", "_all")
     ),
@@ -398,7 +404,7 @@ BROKEN: Mapping[str, Broken] = {
     "another world is passed over": Broken(
         Rules(coordinator=OlderOfTheWorld), "are let in for|nothing was offered", ("reshard", "_all")
     ),
-    "no persist pin": Broken(Rules(node=_node(NoPersistPin)), "invariant 1: .* pinned and being read"),
+    "no persist pin": Broken(Rules(node=_node(table_class=NoPersistPin)), "invariant 1: .* pinned and being read"),
     "slots of stale processes are given to others": Broken(
         Rules(node=ReclaimFromStale), "invariant 1: .* granted", ("_all", "_rank")
     ),
@@ -409,7 +415,9 @@ BROKEN: Mapping[str, Broken] = {
         Rules(keep_records=_no_epochs), "invariant 15|the history ends at epoch", ("_wipe", "_daemon", "_machine")
     ),
     "identity by step number alone": Broken(
-        Rules(node=AnyLifeOfTheStep, coordinator=ByStepNumber), "loaded bytes that are not state", ("_all",)
+        Rules(node=_node(state_class=AnyLifeOfTheStep), coordinator=ByStepNumber),
+        "loaded bytes that are not state",
+        ("_all",),
     ),
     "nothing is abandoned": Broken(Rules(history=NoLineage), "was abandoned and is offered again", ("_all",)),
     "no incarnation in memory commits": Broken(
@@ -443,12 +451,14 @@ BROKEN: Mapping[str, Broken] = {
     "a wiped coordinator learns nothing": Broken(
         Rules(node=NoRejoin), "invariant 15|the history ends|" + _STUCK, ("_wipe",)
     ),
-    "the newest copied step is free": Broken(Rules(node=_node(copies.CopiedIsFree)), "lost its own", ("copies",)),
+    "the newest copied step is free": Broken(
+        Rules(node=_node(table_class=copies.CopiedIsFree)), "lost its own", ("copies",)
+    ),
     "the step that is being copied is free": Broken(
-        Rules(node=_node(copies.CopyingIsFree)), "lost its own|not copy", ("copies",)
+        Rules(node=_node(table_class=copies.CopyingIsFree)), "lost its own|not copy", ("copies",)
     ),
     "a copied step is free when the coordinator comes back": Broken(
-        Rules(node=_node(copies.DeadIsFree)), "lost its own", ("copies", "_coordinator", "_wipe")
+        Rules(node=_node(table_class=copies.DeadIsFree)), "lost its own", ("copies", "_coordinator", "_wipe")
     ),
     "who keeps copies is not told which count": Broken(
         Rules(node=copies.KeepersUntold), "lost rank", ("copies", "late"), first=480

@@ -322,7 +322,9 @@ class SimNode:
         core = self.core
         if core is None or core.token is None:
             return
-        newest = max((step for (token, _), step in core._last_steps.items() if token == core.token), default=0)
+        newest = max(
+            (step for (token, _), step in core._reporter._last_steps.items() if token == core.token), default=0
+        )
         strides = self.cluster.strides
         every *= strides.unit
         proposal = CadenceProposal(self.name, every, probe, step=newest, why=f"{every} steps", stride=strides.typical)

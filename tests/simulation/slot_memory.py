@@ -37,8 +37,8 @@ class SlotMemory:
         if core is None or life != node.life:
             return
         running = {process.rank for process in node.cluster.processes.values() if process.node is node}
-        idle = [rank for rank in core.unregistered_ranks() if rank not in running]
-        node.execute(core.release_unused(idle) if self.rng.random() < 0.05 else core.tick(idle))
+        idle = [rank for rank in core.allocator.unregistered_ranks() if rank not in running]
+        node.execute(core.allocator.release_unused(idle) if self.rng.random() < 0.05 else core.allocator.tick(idle))
         node.cluster.sched.at(TICK_SECONDS, self.tick, node, life)
 
     def back(self, node: SimNode, command: BackSlot) -> None:
@@ -68,9 +68,11 @@ class SlotMemory:
         self.backed += fits
         self.denied += not fits
         key = (command.rank, command.slot, command.generation)
-        node.execute(node.core.backed(*key) if fits else node.core.backing_failed(*key, "no memory"))
+        node.execute(
+            node.core.allocator.backed(*key) if fits else node.core.allocator.backing_failed(*key, "no memory")
+        )
 
     def _finish_release(self, node: SimNode, life: int, command: ReleaseSlot, file: Bytes) -> None:
         if node.core is not None and life == node.life:
             file.backed = False
-            node.execute(node.core.released(command.rank, command.slot, command.generation))
+            node.execute(node.core.allocator.released(command.rank, command.slot, command.generation))

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator
 
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.model.metadata import ShardMetadata
+from baftd.checkpoint.model.records import Record
 from baftd.checkpoint.model.reports import ShardReport
 from baftd.checkpoint.model.view import JobView
 from baftd.checkpoint.node.commands import (
@@ -14,16 +15,18 @@ from baftd.checkpoint.node.commands import (
     SendPersistFailed,
     StartPersist,
 )
-from baftd.checkpoint.node.slots import SlotTable
+from baftd.checkpoint.node.reporter import NodeReporter
+from baftd.checkpoint.node.state import NodeState
 
 __all__ = ["NodeDurableWrites"]
 
 
 class NodeDurableWrites:
-    """Durable writes of one job on one node, by (rank, step). Shares the slot tables of the state machine."""
+    """Durable writes of one job on one node, by (rank, step)."""
 
-    def __init__(self, tables: Mapping[int, SlotTable]) -> None:
-        self._tables = tables
+    def __init__(self, state: NodeState, reporter: NodeReporter) -> None:
+        self._state = state
+        self._reporter = reporter
         self._reports: dict[tuple[int, int], ShardReport] = {}
         self._acked: set[tuple[int, int]] = set()
         self._failures: dict[tuple[int, int], str] = {}
@@ -34,46 +37,65 @@ class NodeDurableWrites:
         self._acked.clear()
         self._failures.clear()
 
-    def apply_view(
-        self, view: JobView, is_responsible: Callable[[int, CheckpointId], bool], out: EffectsBuilder
-    ) -> None:
-        """Start the writes that the view requests, cancel the others and discard their results."""
+    def apply_view(self, view: JobView, out: EffectsBuilder) -> None:
+        """Start the writes that the view requests, cancel the others, and report the shards that are missing."""
         wanted = set(view.persist)
         for key in [key for key in self._reports if key[1] not in wanted]:
             del self._reports[key]
             self._acked.discard(key)
         self._failures = {key: reason for key, reason in self._failures.items() if key[1] in wanted}
-        for rank, table in self._tables.items():
+        for rank, table in self._state.tables.items():
             for slot in table.verified_slots():
                 assert slot.shard is not None
                 shard = slot.shard
-                requested = shard.checkpoint in view.persisting and is_responsible(rank, shard.checkpoint)
+                requested = shard.checkpoint in view.persisting and self._reporter.is_responsible_for(
+                    rank, shard.checkpoint
+                )
                 if slot.persisting and not requested:
                     out.actions.append(CancelPersist(rank, shard.checkpoint))
-                elif requested and not slot.persisting and not self.has_result(rank, shard.step):
+                elif requested and not slot.persisting and not self._has_result(rank, shard.step):
                     assert view.token is not None
                     slot.persisting = True
                     out.actions.append(StartPersist(rank, slot.index, slot.generation, shard, view.token))
+        for rank, trainer in self._state.trainers.items():
+            for step in wanted:
+                if trainer.token != view.token or self._has_result(rank, step):
+                    continue
+                # `SlotTable.live_steps` would miss a step that is superseded in memory but still held by its write.
+                checkpoint = view.lineage[0].checkpoint_at(step)
+                if not any(s.shard is not None and s.shard.checkpoint == checkpoint for s in self._state.table(rank)):
+                    self._fail(rank, step, f"node {self._state.node} has no verified shard of this step", out)
 
-    def end_write(self, rank: int, checkpoint: CheckpointId) -> ShardMetadata | None:
+    def on_written(self, rank: int, checkpoint: CheckpointId, location: Record, out: EffectsBuilder) -> None:
+        """Report a complete write, and keep the report until the coordinator no longer requests the step."""
+        shard = self._end_write(rank, checkpoint)
+        if shard is not None and self._is_requested(checkpoint) and self._state.token is not None:
+            report = self._reports[shard.rank, shard.step] = self._reporter.stored_report(shard, "durable", location)
+            self._reporter.send([report], out)
+
+    def on_failed(self, rank: int, checkpoint: CheckpointId, reason: str, out: EffectsBuilder) -> None:
+        """Report a write that failed, unless it was cancelled."""
+        if self._end_write(rank, checkpoint) is not None and self._is_requested(checkpoint):
+            self._fail(rank, checkpoint.step, reason, out)
+
+    def _end_write(self, rank: int, checkpoint: CheckpointId) -> ShardMetadata | None:
         """Release the slot that a write was reading and return its shard, or None if there is no such write."""
-        for slot in self._tables.get(rank) or ():
+        for slot in self._state.tables.get(rank) or ():
             if slot.persisting and slot.shard is not None and slot.shard.checkpoint == checkpoint:
                 slot.persisting = False
                 return slot.shard
         return None
 
-    def has_result(self, rank: int, step: int) -> bool:
-        """Return True if the rank's write of `step` has succeeded or failed."""
+    def _is_requested(self, checkpoint: CheckpointId) -> bool:
+        return self._state.view is not None and checkpoint in self._state.view.persisting
+
+    def _has_result(self, rank: int, step: int) -> bool:
         return (rank, step) in self._reports or (rank, step) in self._failures
 
-    def add_report(self, report: ShardReport) -> None:
-        """Keep a success report until the coordinator no longer requests the step."""
-        self._reports[(report.shard.rank, report.shard.step)] = report
-
-    def add_failure(self, rank: int, step: int, reason: str) -> None:
-        """Keep a failure until the coordinator no longer requests the step."""
-        self._failures[(rank, step)] = reason
+    def _fail(self, rank: int, step: int, reason: str, out: EffectsBuilder) -> None:
+        self._failures[rank, step] = reason
+        if self._state.token is not None:
+            self._reporter.send([SendPersistFailed(self._state.token, step, rank, reason)], out)
 
     def acknowledge(self, rank: int, step: int) -> None:
         """Stop resending the rank's report for `step`."""

@@ -10,13 +10,10 @@ same steps, and a restore determines which step is complete.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 
 from baftd.checkpoint.model.cadence import crosses
-from baftd.checkpoint.model.history import History
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken, ReplicatedCheckpoint
-from baftd.checkpoint.model.metadata import ShardMetadata
 from baftd.checkpoint.model.records import Record, replicated_journal_entry
 from baftd.checkpoint.model.reports import ShardReport
 from baftd.checkpoint.model.view import JobView
@@ -25,23 +22,21 @@ from baftd.checkpoint.node.commands import (
     SendReplicationFailed,
     StartReplication,
 )
-from baftd.checkpoint.node.slots import SlotTable
+from baftd.checkpoint.node.reporter import NodeReporter
+from baftd.checkpoint.node.state import NodeState
 
 __all__ = ["NodeReplication"]
 
-_ShardLookup = Callable[[CheckpointId], tuple[ShardMetadata, ...]]
-"""Returns the verified shards of a checkpoint that this node is responsible for."""
-
 
 class NodeReplication:
-    """Replication state of one job on one node. Owned by the node state machine, whose history and tables it shares."""
+    """Replication state of one job on one node."""
 
-    def __init__(self, history: History, tables: Mapping[int, SlotTable]) -> None:
-        self._history = history
-        self._tables = tables
+    def __init__(self, state: NodeState, reporter: NodeReporter) -> None:
+        self._state = state
+        self._reporter = reporter
         self.in_progress: CheckpointId | None = None
         """The checkpoint that is being replicated."""
-        self.failure: tuple[int, str, float] | None = None
+        self._failure: tuple[int, str, float] | None = None
         """(rank, reason, seconds to back off) if `in_progress` could not be replicated."""
         self.latest: ReplicatedCheckpoint | None = None
         """The last checkpoint known to be replicated. It may have been abandoned since."""
@@ -66,7 +61,7 @@ class NodeReplication:
 
     def merge_into(self, view: JobView) -> JobView:
         """Put `latest` into a view, so that a wiped coordinator that knows less does not cause it to be freed."""
-        replicated = self._history.valid_replicated(self.latest)
+        replicated = self._state.history.valid_replicated(self.latest)
         return view if view.replicated == replicated else replace(view, replicated=replicated)
 
     def mark_in_doubt(self, previous: JobView | None, view: JobView) -> None:
@@ -76,27 +71,44 @@ class NodeReplication:
         freed the previous one. The mark is cleared at the next commit, when all nodes have reported what they know.
         """
         replaced = previous is not None and view.store != previous.store
-        for table in self._tables.values() if replaced or view.committed is not None else ():
+        for table in self._state.tables.values() if replaced or view.committed is not None else ():
             for slot in table.verified_slots():
                 in_progress = replaced and slot.shard is not None and slot.shard.checkpoint == self.in_progress
                 slot.in_doubt = view.committed is None and (slot.in_doubt or in_progress)
 
-    def apply_view(self, view: JobView, local_shards: _ShardLookup, out: EffectsBuilder) -> None:
-        """Start or stop replication as the coordinator's view requests."""
+    def apply_view(self, view: JobView, out: EffectsBuilder) -> None:
+        """Start or stop replication as the view requests, and report a failure if a local shard is missing."""
         wanted = view.replicating
         if wanted != self.in_progress and view.token is not None:
-            self.in_progress, self.failure = wanted, None
+            self.in_progress, self._failure = wanted, None
             self._reports.clear()
             self._acked.clear()
-            shards = local_shards(wanted) if wanted is not None else ()
+            shards = self._reporter.local_shards(wanted) if wanted is not None else ()
             out.actions.append(StartReplication(view.token, wanted if shards else None, shards, self.latest))
+        if wanted is None or self._failure is not None:
+            return
+        # Check on every view, because a trainer may have reconnected to a restarted daemon in the meantime.
+        for rank, trainer in self._state.trainers.items():
+            if trainer.token == view.token and self._state.find_slot(rank, wanted) is None:
+                self._failure = (rank, f"node {self._state.node} has no verified shard of this step", 0.0)
+                self.send_unacked(out)
+                return
 
     # ------------------------------------------------------------ reports
 
-    def add_report(self, report: ShardReport) -> None:
-        """Keep a rank's success report until the coordinator acknowledges it."""
-        self._reports[report.shard.rank] = report
-        self._acked.discard(report.shard.rank)
+    def on_copied(self, rank: int, checkpoint: CheckpointId, location: Record, out: EffectsBuilder) -> None:
+        """Report that the rank's replicas are verified, and keep the report until the coordinator acknowledges it."""
+        slot = self._state.find_slot(rank, checkpoint)
+        if checkpoint == self.in_progress and slot is not None and slot.shard is not None:
+            self._reports[rank] = self._reporter.stored_report(slot.shard, "peer", location)
+            self._acked.discard(rank)
+            self.send_unacked(out)
+
+    def on_failed(self, rank: int, checkpoint: CheckpointId, reason: str, pause: float, out: EffectsBuilder) -> None:
+        """Report that the rank's shard could not be replicated."""
+        if checkpoint == self.in_progress:
+            self._failure = (rank, reason, pause)
+            self.send_unacked(out)
 
     def acknowledge(self, rank: int, step: int) -> None:
         """Stop resending the rank's report for `step`."""
@@ -107,24 +119,25 @@ class NodeReplication:
         """Mark all reports for resending."""
         self._acked.clear()
 
-    def unacked(self, token: FencingToken) -> Iterator[ShardReport | SendReplicationFailed]:
-        """Yield the reports and the failure that the coordinator has not acknowledged."""
-        if self.in_progress is None:
+    def send_unacked(self, out: EffectsBuilder) -> None:
+        """Send the reports and the failure that the coordinator has not acknowledged."""
+        token = self._state.token
+        if self.in_progress is None or token is None:
             return
-        yield from (report for rank, report in self._reports.items() if rank not in self._acked)
-        if self.failure is not None:
-            yield SendReplicationFailed(token, self.in_progress.step, *self.failure)
+        self._reporter.send((report for rank, report in self._reports.items() if rank not in self._acked), out)
+        if self._failure is not None:
+            self._reporter.send([SendReplicationFailed(token, self.in_progress.step, *self._failure)], out)
 
     # ------------------------------------------------------------ auxiliary state
 
     def set_aux_interval(self, every: int) -> None:
         """Replicate the auxiliary state of one in `every` snapshots of the current attempt, or of none if 0."""
-        self._aux_interval = {self._history.token: every}
+        self._aux_interval = {self._state.history.token: every}
         if not every:
             self._aux_steps = ()
             self._mark_aux_slots()
 
-    def replicate_aux_state(self, view: JobView, local_shards: _ShardLookup, out: EffectsBuilder) -> None:
+    def replicate_aux_state(self, view: JobView, out: EffectsBuilder) -> None:
         """Start replicating the auxiliary state of the newest committed step if it is due."""
         newest, token = view.committed, view.token
         if self._aux_interval is None or newest is None or token is None or (token, newest) in self._aux_steps:
@@ -136,11 +149,11 @@ class NodeReplication:
             return
         self._aux_steps = ((token, newest), *self._aux_steps[:1])
         self._mark_aux_slots()
-        if shards := local_shards(newest):
+        if shards := self._reporter.local_shards(newest):
             out.actions.append(StartReplication(token, newest, shards, aux_only=True))
 
     def _mark_aux_slots(self) -> None:
         wanted = {checkpoint for _, checkpoint in self._aux_steps}
-        for table in self._tables.values():
+        for table in self._state.tables.values():
             for slot in table.verified_slots():
                 slot.backs_aux_replicas = slot.shard is not None and slot.shard.checkpoint in wanted

@@ -191,7 +191,7 @@ class Slot:
 
 @dataclass
 class SlotTable:
-    """The slots of one rank on one node. Bookkeeping only: `NodeStateMachine` issues the commands."""
+    """The slots of one rank on one node. Bookkeeping only: `SlotAllocator` issues the commands."""
 
     rank: int
     slots: dict[int, Slot] = field(default_factory=dict)

@@ -46,11 +46,11 @@ async def allocate(
 
 def _drop_undo(job: LocalJob, missing: int) -> bool:
     """Free the job's undo slots and return True, provided that they can cover the shortage."""
-    size = sum(ref.bytes for ref in job.arena.slots() if ref.index in job.machine.undo_slots(ref.rank))
+    size = sum(ref.bytes for ref in job.arena.slots() if ref.index in job.machine.allocator.undo_slots(ref.rank))
     if size < max(1, missing) or job.machine.is_planning_restore:
         return False
     job.log.warning("abandoned_checkpoint_dropped", bytes=size, why="the new branch needs the memory")
-    job.apply(job.machine.drop_undo())
+    job.apply(job.machine.allocator.drop_undo())
     return True
 
 

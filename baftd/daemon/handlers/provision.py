@@ -86,7 +86,10 @@ class SlotProvisioner:
             return await self._provision_once(shrink=False)
         except NoRoom:
             # The trainer seals its last snapshot just before it registers. That commit frees the slot before it.
-            while self._job.machine.is_settling(self._rank) and self._context.loop.time() < self._settle_deadline:
+            while (
+                self._job.machine.allocator.is_settling(self._rank)
+                and self._context.loop.time() < self._settle_deadline
+            ):
                 await self._waiters.wait_for_event(self._job, RECHECK_INTERVAL)
             return await self._provision_once(shrink=True)
 
@@ -100,7 +103,9 @@ class SlotProvisioner:
             if shrink:
                 await self._shrink(self._reusable(taken))
             try:
-                slots = await self._create(self._reusable(taken | job.machine.undo_slots(rank)), exact=not shrink)
+                slots = await self._create(
+                    self._reusable(taken | job.machine.allocator.undo_slots(rank)), exact=not shrink
+                )
             except NoRoom:
                 if not shrink:
                     raise
@@ -120,7 +125,7 @@ class SlotProvisioner:
             mapped = job.files.find(rank) if job.is_registered(rank) and not job.may_pin_slots(rank) else {}
             files = {slot: stack.enter_context(SlotFile.open_rw(job.arena.slot_path(rank, slot))) for slot in mapped}
             for other in [other for other in job.machine.tables if other == rank or not job.is_registered(other)]:
-                job.apply(job.machine.shrink_slots(other, writer, keep if other == rank else []))
+                job.apply(job.machine.allocator.shrink_slots(other, writer, keep if other == rank else []))
             for slot in files.keys() - job.files.find(rank).keys():
                 await self._context.workers.urgent(files[slot].release)
 

@@ -339,7 +339,7 @@ class ClusterCoordinator:
     async def _move_if_due(self, job: LocalJob) -> None:
         away = self._redis.health().away
         is_writing = job.view is not None and bool(job.view.persist)
-        is_active = job.machine.registered_ranks() or is_writing or self._waiters.has_waiters(job)
+        is_active = job.machine.allocator.registered_ranks() or is_writing or self._waiters.has_waiters(job)
         if away < TAKEOVER_DELAY or not is_active:
             return
         try:

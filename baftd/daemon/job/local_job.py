@@ -258,7 +258,7 @@ class LocalJob:
             self._outbox.put(command)
         elif isinstance(command, ClientCommand):
             self._notifier.notify(command)
-            if isinstance(command, RefuseGrant) and self.machine.lacks_slot(command.rank):
+            if isinstance(command, RefuseGrant) and self.machine.allocator.lacks_slot(command.rank):
                 self.backer.expedite(command.rank)
         elif isinstance(command, FreeSlot):
             try:

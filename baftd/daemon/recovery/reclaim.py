@@ -134,7 +134,7 @@ class MemoryReclaimer:
         if job is None:
             return 0
         before = job.files.usage()
-        job.apply(job.machine.remove_free_slots())
+        job.apply(job.machine.allocator.remove_free_slots())
         freed = before - job.files.usage()
         if freed:
             job.log.info("spare_slots_freed", bytes=freed)

@@ -106,7 +106,9 @@ def _recycle_slot(job: LocalJob, rank: int, index: int, held: StoredShard) -> bo
             if is_unused and held.shard.image_length <= capacities.get(slot.index, 0) <= largest:
                 job.files.forget(owner, slot.index)
                 os.rename(job.arena.slot_path(owner, slot.index), job.arena.slot_path(rank, index))
-                job.apply(job.machine.shrink_slots(owner, DAEMON, [one.index for one in active if one is not slot]))
+                job.apply(
+                    job.machine.allocator.shrink_slots(owner, DAEMON, [one.index for one in active if one is not slot])
+                )
                 job.files.free(rank, index, 0)
                 return True
     return False
@@ -248,7 +250,7 @@ class ShardLoader:
                 check()
                 return
             except NoRoom:  # first free the slots of ranks that have moved to other nodes
-                job.apply(job.machine.evict_other_ranks(plan.sources))
+                job.apply(job.machine.allocator.evict_other_ranks(plan.sources))
             check()
 
     def _usable_slots(self, job: LocalJob, rank: int, capacity: int) -> list[int]:
@@ -256,7 +258,7 @@ class ShardLoader:
         job.release_reservations()
         capacities, table = job.files.find(rank), job.machine.tables.get(rank)
         usable = {slot.index for slot in table or () if slot.is_backed and not slot.retired and not slot.reserved_for}
-        usable -= job.machine.undo_slots(rank)
+        usable -= job.machine.allocator.undo_slots(rank)
         return [slot for slot in sorted(usable) if capacities.get(slot, 0) >= capacity]
 
     async def _load_shard(

@@ -53,7 +53,7 @@ class SlotBacker:
             margin: Returns the bytes that an additional slot of a rank, with the given size, must leave available.
         """
         self._context = context
-        self._machine = machine
+        self._job_name, self._allocator = machine.job, machine.allocator
         self._apply = apply
         self._files = files
         self._has_process = has_process
@@ -67,7 +67,7 @@ class SlotBacker:
 
     def back(self, command: BackSlot, *, numa_node: int = -1) -> None:
         """Start backing a slot. The work is throttled until the rank runs out of slots."""
-        self._context.tasks.start(self._back(command, numa_node), f"back a slot of {self._machine.job}")
+        self._context.tasks.start(self._back(command, numa_node), f"back a slot of {self._job_name}")
 
     def expedite(self, rank: int) -> None:
         """Stop throttling the work for a rank that has no slot."""
@@ -85,7 +85,7 @@ class SlotBacker:
 
     def release(self, command: ReleaseSlot) -> None:
         """Start releasing a slot's memory."""
-        task = self._context.tasks.start(self._release(command), f"release a slot of {self._machine.job}")
+        task = self._context.tasks.start(self._release(command), f"release a slot of {self._job_name}")
         self._releasing.add(task)
         task.add_done_callback(self._releasing.discard)
 
@@ -95,7 +95,7 @@ class SlotBacker:
         Also wait for the memory of removed slots that were still being backed, which the result does not include.
         """
         async with self._context.allocation_lock:
-            effects = self._machine.release_unused(self._idle_ranks())
+            effects = self._allocator.release_unused(self._idle_ranks())
             released = {(one.rank, one.slot) for one in effects.actions if isinstance(one, ReleaseSlot)}
             nbytes = sum(ref.bytes for ref in self._files.arena.slots() if (ref.rank, ref.index) in released)
             nbytes += self._drop_reservations()
@@ -111,48 +111,48 @@ class SlotBacker:
         self._timer.cancel()
         for rank, slot in list(self._backing):
             self.cancel(rank, slot)
-        self._context.memory.cancel_ranks(self._machine.job)
+        self._context.memory.cancel_ranks(self._job_name)
 
     def _tick(self) -> None:
         self._timer = self._context.loop.call_later(TICK_SECONDS, self._tick)
         if not self._context.allocation_lock.locked():  # a registration in progress counts on the slots that it reuses
             self._drop_reservations()
-            self._apply(self._machine.tick(self._idle_ranks()))
+            self._apply(self._allocator.tick(self._idle_ranks()))
 
     def _drop_reservations(self) -> int:
         """Drop the reservations of trainers that are gone, and return their size. No registration may be running."""
-        return self._context.memory.cancel_ranks(self._machine.job, keep=self._machine.registered_ranks())
+        return self._context.memory.cancel_ranks(self._job_name, keep=self._allocator.registered_ranks())
 
     def _idle_ranks(self) -> Collection[int]:
         """Return the ranks that have slots but no process."""
-        return [rank for rank in self._machine.unregistered_ranks() if not self._has_process(rank)]
+        return [rank for rank in self._allocator.unregistered_ranks() if not self._has_process(rank)]
 
     async def _back(self, command: BackSlot, numa_node: int) -> None:
         rank, slot, context = command.rank, command.slot, self._context
-        if not self._machine.is_pending(command):
+        if not self._allocator.is_pending(command):
             return
         try:
             # A descriptor of its own stays valid if the slot is removed meanwhile.
             with SlotFile.open_rw(self._files.arena.slot_path(rank, slot)) as file:
                 await self._fill(command, file, numa_node)
         except (BaftError, OSError) as error:
-            if not self._machine.is_pending(command):
+            if not self._allocator.is_pending(command):
                 return
-            repeated = bool(self._machine.denial(rank))
-            self._apply(self._machine.backing_failed(rank, slot, command.generation, str(error)))
+            repeated = bool(self._allocator.denial(rank))
+            self._apply(self._allocator.backing_failed(rank, slot, command.generation, str(error)))
             if not repeated:
                 self._log.warning("slot_denied", rank=rank, slot=slot, why=str(error))
                 if isinstance(error, NoRoom) and context.reclaim is not None:
-                    freed, _ = await context.reclaim(self._machine.job, max(1, error.missing))
+                    freed, _ = await context.reclaim(self._job_name, max(1, error.missing))
                     if freed and not self._timer.cancelled():
-                        self._apply(self._machine.retry_backing(rank))
+                        self._apply(self._allocator.retry_backing(rank))
         else:
             self._log.debug("slot_backed", rank=rank, slot=slot, bytes=file.size)
-            self._apply(self._machine.backed(rank, slot, command.generation))
+            self._apply(self._allocator.backed(rank, slot, command.generation))
 
     async def _fill(self, command: BackSlot, file: SlotFile, numa_node: int) -> None:
         """Reserve memory for the slot and allocate it. Raises `NoRoom`, `Degraded` if cancelled, or `OSError`."""
-        rank, workers, memory, job = command.rank, self._context.workers, self._context.memory, self._machine.job
+        rank, workers, memory, job = command.rank, self._context.workers, self._context.memory, self._job_name
         cancelled, margin = threading.Event(), self._margin(rank, file.size)
         task = asyncio.current_task()
         assert task is not None
@@ -163,7 +163,7 @@ class SlotBacker:
 
         with workers.create_work("touch", file.size, within=file.size / MIN_BACKING_RATE) as work:
             self._backing[rank, command.slot] = entry = _Backing(work, cancelled, task)
-            if self._machine.lacks_slot(rank):
+            if self._allocator.lacks_slot(rank):
                 work.expedite()
             try:
                 await workers.prefault(run, throttle=work)
@@ -173,7 +173,7 @@ class SlotBacker:
 
     async def _release(self, command: ReleaseSlot) -> None:
         rank, slot = command.rank, command.slot
-        if not self._machine.is_pending(command):
+        if not self._allocator.is_pending(command):
             return
         try:
             with SlotFile.open_rw(self._files.arena.slot_path(rank, slot)) as file:
@@ -181,4 +181,4 @@ class SlotBacker:
             self._log.debug("slot_released", rank=rank, slot=slot, bytes=file.size)
         except (BaftError, OSError) as error:  # backing the slot again is harmless if it has kept its memory
             self._log.warning("slot_not_released", rank=rank, slot=slot, why=str(error))
-        self._apply(self._machine.released(rank, slot, command.generation))
+        self._apply(self._allocator.released(rank, slot, command.generation))

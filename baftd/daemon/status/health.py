@@ -54,12 +54,12 @@ def _commit_problems(job: LocalJob) -> Iterator[Problem]:
 
 def _memory_problems(job: LocalJob) -> Iterator[Problem]:
     """Yield a problem if ranks have skipped snapshots because another slot does not fit into memory."""
-    ranks = job.machine.ranks_short_of_memory()
+    ranks = job.machine.allocator.ranks_short_of_memory()
     if ranks:
         message = (
             f"snapshots of {format_ranks(ranks)} are skipped while all slots are held, because another does not fit"
         )
-        yield Problem("memory", f"{message}: {job.machine.denial(ranks[0])}", fatal=False)
+        yield Problem("memory", f"{message}: {job.machine.allocator.denial(ranks[0])}", fatal=False)
 
 
 def _durable_problems(job: LocalJob, durable: DurableWriter | None) -> Iterator[Problem]:

@@ -157,7 +157,7 @@ def test_denied_slot_is_retried_without_a_pause_when_memory_was_freed() -> None:
     rank.core.send(0, committed.shard.checkpoint)
     rank.train(1)
     rank.wait(2)
-    assert rank.core.denial(0) == "memory_limit"
+    assert rank.core.allocator.denial(0) == "memory_limit"
     rank.affordable = 3
     rank.do("retry_backing", 0)
     rank.wait(1)
@@ -167,14 +167,14 @@ def test_denied_slot_is_retried_without_a_pause_when_memory_was_freed() -> None:
 def test_denied_slot_is_reported_and_retried() -> None:
     rank = started(affordable=2)
     rank.miss()
-    assert (rank.core.denial(0), rank.core.ranks_short_of_memory()) == ("memory_limit", [])
+    assert (rank.core.allocator.denial(0), rank.core.allocator.ranks_short_of_memory()) == ("memory_limit", [])
     rank.miss()
-    assert rank.core.ranks_short_of_memory() == [0]
+    assert rank.core.allocator.ranks_short_of_memory() == [0]
     rank.train(3)
     rank.affordable = 3
     rank.wait(RETRY_TICKS)
     rank.miss()
-    assert (len(rank.memory), rank.core.denial(0), rank.core.ranks_short_of_memory()) == (3, "", [])
+    assert (len(rank.memory), rank.core.allocator.denial(0), rank.core.allocator.ranks_short_of_memory()) == (3, "", [])
 
 
 def test_rank_without_a_process_keeps_only_its_contents() -> None:

@@ -1,0 +1,415 @@
+"""Decide which of a node's slots are granted, freed, backed and removed.
+
+Every event of the state machine that may change the need for slots ends with `SlotAllocator.reconcile`. The daemon
+sends the events that concern only slot memory to the allocator directly.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+
+from baftd.checkpoint.model.ids import FencingToken, WriterId
+from baftd.checkpoint.model.records import (
+    Effects,
+)
+from baftd.checkpoint.model.slot_state import SlotState
+from baftd.checkpoint.model.view import JobView
+from baftd.checkpoint.node.commands import (
+    BackSlot,
+    EffectsBuilder,
+    GrantSlot,
+    NodeCommand,
+    ReceiveSlot,
+    RefuseGrant,
+    ReleaseSlot,
+    RemoveRank,
+    RemoveSlot,
+)
+from baftd.checkpoint.node.pool import SlotPool, is_settling, slots_needed
+from baftd.checkpoint.node.reporter import NodeReporter
+from baftd.checkpoint.node.slots import (
+    DAEMON,
+    Backing,
+    Disposition,
+    DispositionReason,
+    Slot,
+    SlotTable,
+    slot_record,
+)
+from baftd.checkpoint.node.state import NodeState, RegisteredTrainer
+
+__all__ = ["SlotAllocator"]
+
+
+class SlotAllocator:
+    """Allocates the slots of one job on one node, with one `SlotPool` per rank."""
+
+    def __init__(self, state: NodeState, reporter: NodeReporter) -> None:
+        self._state = state
+        self._reporter = reporter
+        self._pools: dict[int, SlotPool] = {}
+        self.restore_holds = 0
+        """The number of restores being planned. Meanwhile no slot is freed or overwritten."""
+
+    # ------------------------------------------------------------ queries
+
+    def registered_ranks(self) -> list[int]:
+        """Return the ranks that have a registered trainer."""
+        return list(self._state.trainers)
+
+    def unregistered_ranks(self) -> list[int]:
+        """Return the ranks that have slots but no registered trainer."""
+        return [rank for rank, table in self._state.tables.items() if table.slots and rank not in self._state.trainers]
+
+    def lacks_slot(self, rank: int) -> bool:
+        """Return True if the rank's trainer takes snapshots but has no slot to fill."""
+        trainer = self._state.trainers.get(rank)
+        return (
+            trainer is not None
+            and self._wants_slots(trainer)
+            and self._state.table(rank).filling(trainer.writer) is None
+        )
+
+    def is_settling(self, rank: int) -> bool:
+        """Return True if one of the rank's slots is about to be freed."""
+        return rank in self._state.tables and is_settling(
+            self._state.tables[rank], self._state.history, self._state.view
+        )
+
+    def is_pending(self, command: BackSlot | ReleaseSlot) -> bool:
+        """Return True unless the command's slot has been removed since."""
+        return self._state.generation(command.rank, command.slot) == command.generation
+
+    def denial(self, rank: int) -> str:
+        """Return why the rank cannot get a slot that it needs, or an empty string."""
+        return self._pools[rank].denial if rank in self._state.trainers else ""
+
+    def ranks_short_of_memory(self) -> list[int]:
+        """Return the ranks that have lacked a slot since they were denied one."""
+        return [rank for rank in sorted(self._state.trainers) if self._pools[rank].is_short]
+
+    def undo_slots(self, rank: int) -> set[int]:
+        """Return the rank's slots that are kept only so that a rollback can be undone."""
+        table = self._state.tables.get(rank)
+        if table is None:
+            return set()
+        return {slot.index for slot in table if self._reason(table, slot) is DispositionReason.UNDO}
+
+    # ------------------------------------------------------------ memory events
+
+    def backed(self, rank: int, slot: int, generation: int) -> Effects[NodeCommand]:
+        """Record that a slot has its memory and can be granted."""
+        if self._pool(rank).finish(slot, generation, Backing.BACKING) and rank in self._state.trainers:
+            self._state.trainers[rank].new_slot = True
+        return self.reconcile(EffectsBuilder())
+
+    def backing_failed(self, rank: int, slot: int, generation: int, reason: str) -> Effects[NodeCommand]:
+        """Record that a slot did not get its memory. The rank continues without it until a later `tick` retries."""
+        self._pool(rank).finish(slot, generation, Backing.BACKING, error=reason)
+        return self.reconcile(EffectsBuilder())
+
+    def retry_backing(self, rank: int) -> Effects[NodeCommand]:
+        """Back a denied slot now instead of after a pause, because memory was freed for it."""
+        if rank in self._pools:
+            self._pools[rank].retry()
+        return self.reconcile(EffectsBuilder())
+
+    def released(self, rank: int, slot: int, generation: int) -> Effects[NodeCommand]:
+        """Record that a slot's memory is free."""
+        self._pool(rank).finish(slot, generation, Backing.RELEASING)
+        return self.reconcile(EffectsBuilder())
+
+    def tick(self, idle: Collection[int] = ()) -> Effects[NodeCommand]:
+        """Release the slots that are no longer needed, and add one for a starved rank. Call every `TICK_SECONDS`.
+
+        Args:
+            idle: The ranks in `unregistered_ranks` that have no process, which could have their slots pinned.
+        """
+        out = EffectsBuilder()
+        for rank, trainer in self._state.trainers.items():
+            starved = self.lacks_slot(rank) and not self.restore_holds and not self._pool(rank).is_growing
+            trainer.starved_ticks = trainer.starved_ticks + 1 if starved else 0
+            if trainer.starved_ticks > 1:  # A caller of `save` waits for a slot without reporting a skip.
+                trainer.missed_slot = True
+                self._evict_last_finite(rank, out)
+        for pool in self._shrinkable_pools(idle):
+            pool.tick(out)
+        return self.reconcile(out)
+
+    def release_unused(self, idle: Collection[int] = ()) -> Effects[NodeCommand]:
+        """Release every slot that is not needed right now. See `tick` for `idle`."""
+        out = EffectsBuilder()
+        for pool in self._shrinkable_pools(idle):
+            pool.shrink(out)
+        return out.build()
+
+    def shrink_slots(self, rank: int, writer: WriterId, keep: Collection[int]) -> Effects[NodeCommand]:
+        """Free space for a layout that does not fit: retire all of the rank's slots except `keep`.
+
+        Retired slots are removed once their contents are not needed. The trainer must register before it fills another
+        slot.
+        """
+        out = EffectsBuilder()
+        table = self._state.table(rank)
+        table.set_active(keep)
+        self._drop_unused(rank, table, writer, out)
+        return self.reconcile(out)
+
+    def evict_other_ranks(self, ranks: Collection[int]) -> Effects[NodeCommand]:
+        """Free space to fetch the shards of `ranks`: retire the slots of all other ranks that have no trainer here."""
+        for rank, table in self._state.tables.items():
+            if rank not in ranks and rank not in self._state.trainers:
+                table.set_active(())
+        return self.reconcile(EffectsBuilder())
+
+    def remove_free_slots(self) -> Effects[NodeCommand]:
+        """Remove all empty slots. The caller guarantees that no trainer of the job is running on this node."""
+        for table in self._state.tables.values():
+            table.set_active(slot.index for slot in table if slot.state is not SlotState.FREE and not slot.retired)
+        return self.reconcile(EffectsBuilder())
+
+    def drop_undo(self) -> Effects[NodeCommand]:
+        """Free the undo slots of all ranks because the new branch needs their memory."""
+        out = EffectsBuilder()
+        for rank, table in self._state.tables.items():
+            for index in sorted(self.undo_slots(rank)) if not self.restore_holds else ():
+                table.slots[index].retired |= rank not in self._state.trainers
+                self._state.clear(rank, table.slots[index], out)
+        return self.reconcile(out)
+
+    # ------------------------------------------------------------ calls from the state machine
+
+    def add_trainer(
+        self,
+        rank: int,
+        trainer: RegisteredTrainer,
+        slots: Sequence[int],
+        out: EffectsBuilder,
+        *,
+        unbacked: Collection[int],
+        minimum: int | None,
+        pinned: bool,
+    ) -> None:
+        """Make `slots` the trainer's active slots and repeat its unused grants. See `NodeStateMachine.register`."""
+        self._state.trainers[rank] = trainer
+        writer, token = trainer.writer, trainer.token
+        table = self._state.table(rank)
+        table.set_active(slots)
+        for index in unbacked:
+            table.slots[index].backing = Backing.UNBACKED
+        self._pools[rank] = SlotPool(table, len(slots) if minimum is None else minimum, pinned=pinned)
+        self._drop_unused(rank, table, writer, out)
+        for slot in table:
+            if slot.writer != writer or slot.state is not SlotState.FILLING:
+                continue
+            if trainer.device and slot.reserved_for is None:  # It was granted before the tensors moved to the device.
+                slot.reserved_for = writer
+                out.records.append(slot_record("grant", rank, slot))
+            if slot.step is None:
+                out.actions.append(GrantSlot(rank, writer, token, slot.index, slot.generation))
+
+    def remove_trainer(self, rank: int) -> RegisteredTrainer:
+        """Stop granting slots to the rank's trainer, and return it."""
+        del self._pools[rank]
+        return self._state.trainers.pop(rank)
+
+    def on_missed_slot(self, rank: int, writer: WriterId) -> None:
+        """Record that a trainer skipped a step for lack of a slot."""
+        trainer = self._state.trainers.get(rank)
+        if trainer is not None and trainer.writer == writer:
+            # A reader, such as the divergence scan after a resume, frees its slot sooner than another can be backed.
+            being_read = any(held.sending for held in self._state.table(rank))
+            trainer.missed_slot = not (trainer.new_slot or being_read or self._pool(rank).is_growing)
+
+    def grant_to_daemon(
+        self, rank: int, fitting: Collection[int] | None, created: Collection[int]
+    ) -> Effects[NodeCommand]:
+        """Grant a slot for a shard to be fetched. See `NodeStateMachine.receive`."""
+        out = EffectsBuilder()
+        table = self._state.table(rank)
+        if created:
+            table.set_active({*created, *(slot.index for slot in table if not slot.retired)})
+        slot = self._choose(table, DAEMON, fitting)
+        if self._state.token is None:
+            return out.build()
+        if slot is None:
+            out.actions.append(RefuseGrant(rank, DAEMON, self._state.token, self._explain_no_slot(rank)))
+            return out.build()
+        self._grant(rank, slot, DAEMON, self._state.token, out)
+        out.actions.append(ReceiveSlot(rank, slot.index, slot.generation))
+        return out.build()
+
+    def reconcile(self, out: EffectsBuilder) -> Effects[NodeCommand]:
+        """Free the slots that are no longer needed and grant the next ones."""
+        history, view, verified, empty = self._state.history, self._state.view, SlotState.VERIFIED, SlotState.FREE
+        for rank, table in self._state.tables.items():
+            rank_is_gone = self._is_outside_world(rank) or self._has_moved(rank)
+            for slot in list(table.slots.values()):
+                slot.retired = slot.retired or rank_is_gone
+                if slot.state is verified and slot.shard is not None and view is not None:
+                    if (
+                        not slot.obsolete
+                        and table.reason_from_view(slot.shard, slot, history, view).fate is Disposition.FREE
+                    ):
+                        slot.obsolete = True
+                    if not self.restore_holds and self._can_free(table, slot, view):
+                        self._state.clear(rank, slot, out)
+                if slot.retired and slot.state is empty:
+                    table.remove(slot.index)
+                    out.actions.append(RemoveSlot(rank, slot.index))
+                    if rank in self._pools:
+                        self._pools[rank].retry()
+            if rank_is_gone and not table.slots and not table.rank_removed:
+                table.rank_removed = True
+                out.actions.append(RemoveRank(rank))
+        for rank, trainer in self._state.trainers.items():
+            self._update_pool(rank, trainer, out)
+            self._grant_next(rank, trainer, out)
+        return out.build()
+
+    # ------------------------------------------------------------ freeing
+
+    def _is_outside_world(self, rank: int) -> bool:
+        """Return True if the rank no longer exists because the world size shrank.
+
+        Its slots are no longer granted, and are removed once their contents are not needed.
+        """
+        head, view = self._state.history.head, self._state.view
+        return (
+            head is not None
+            and view is not None
+            and view.token == head.token
+            and rank >= head.world
+            and rank not in self._state.trainers
+        )
+
+    def _has_moved(self, rank: int) -> bool:
+        """Return True if the rank now runs on another node: this attempt has committed a step, but has no slot here.
+
+        A local trainer that has not yet reconnected to a restarted daemon does have such a slot.
+        """
+        view, token = self._state.view, self._state.token
+        if view is None or view.token != token or view.committed is None or rank in self._state.trainers:
+            return False
+        return view.committed.epoch == self._state.history.epoch and not any(
+            (slot.token if slot.shard is None else slot.shard.token) == token for slot in self._state.tables[rank]
+        )
+
+    def _can_free(self, table: SlotTable, slot: Slot, view: JobView) -> bool:
+        """Return True if a verified slot can be freed.
+
+        Abandoned contents are normally kept until the slot is needed, but not in a retired slot: the new layout needs
+        its memory.
+        """
+        reason = table.reason(slot, self._state.history, view)
+        return (slot.obsolete and reason.fate is Disposition.FREE) or (
+            slot.retired and reason is DispositionReason.LEFT
+        )
+
+    def _evict_last_finite(self, rank: int, out: EffectsBuilder) -> None:
+        """Free the last finite checkpoint if it is durable and its slot is the only one that the rank can ever get."""
+        table, view = self._state.table(rank), self._state.view
+        reasons = {self._reason(table, s): s for s in table if s.is_backed and not s.retired}
+        slot = reasons.get(DispositionReason.LAST_FINITE)
+        stuck = set(reasons) == {DispositionReason.LAST_FINITE, DispositionReason.COMMITTED}
+        can_grow = not self.denial(rank) and any(not s.is_backed and not s.retired for s in table)
+        if not stuck or can_grow or slot is None or slot.shard is None or view is None or slot.sending:
+            return
+        if slot.shard.checkpoint == view.durable != view.peer and view.replicating is None and not slot.in_doubt:
+            self._state.clear(rank, slot, out)
+
+    def _drop_unused(self, rank: int, table: SlotTable, writer: WriterId, out: EffectsBuilder) -> None:
+        """Free the writer's grants in retired slots. A trainer that changes its layout is not filling any slot."""
+        for slot in table:
+            if slot.writer == writer and slot.state is SlotState.FILLING and slot.retired:
+                self._state.clear(rank, slot, out)
+
+    def _reason(self, table: SlotTable, slot: Slot) -> DispositionReason:
+        return table.reason(slot, self._state.history, self._state.view)
+
+    # ------------------------------------------------------------ granting
+
+    def _pool(self, rank: int) -> SlotPool:
+        if rank not in self._pools:
+            self._pools[rank] = SlotPool(self._state.table(rank))
+        return self._pools[rank]
+
+    def _shrinkable_pools(self, idle: Collection[int]) -> list[SlotPool]:
+        return [self._pool(rank) for rank in self._state.tables if rank in self._state.trainers or rank in idle]
+
+    def _update_pool(self, rank: int, trainer: RegisteredTrainer, out: EffectsBuilder) -> None:
+        table, pool, needed = self._state.table(rank), self._pool(rank), 0
+        if pool.minimum < len(table.slots) and self._wants_slots(trainer):
+            needed = slots_needed(
+                table, self._state.history, self._state.view, trainer.writer, missed=trainer.missed_slot
+            )
+        pool.require(needed, out, missed=trainer.missed_slot)
+        trainer.missed_slot = False
+
+    def _wants_slots(self, trainer: RegisteredTrainer) -> bool:
+        finished = trainer.finished or (self._state.view is not None and self._state.view.finished)
+        return not finished and trainer.token == self._state.token
+
+    def _grant_next(self, rank: int, trainer: RegisteredTrainer, out: EffectsBuilder) -> None:
+        """Grant the trainer its next slot.
+
+        While another slot is being filled, grant only one that is free or kept only for auxiliary-state replicas,
+        because overwriting any other slot would cost a snapshot.
+        """
+        if not self._wants_slots(trainer):
+            return
+        table, pool = self._state.table(rank), self._pool(rank)
+        granted = [s for s in table if s.state is SlotState.FILLING and s.writer == trainer.writer]
+        if any(slot.step is None for slot in granted):
+            return
+        if granted and pool.is_shrinking:  # A slot must stay free long enough for a `tick` to release it.
+            return
+        slot = self._choose(table, trainer.writer)
+        spare = (DispositionReason.EMPTY, DispositionReason.LIGHT)
+        if slot is not None and granted and self._reason(table, slot) not in spare:
+            slot = None
+        if slot is not None:
+            self._grant(rank, slot, trainer.writer, trainer.token, out, reserve=trainer.device)
+            out.actions.append(GrantSlot(rank, trainer.writer, trainer.token, slot.index, slot.generation))
+            trainer.refusal_reason, trainer.starved_ticks = "", 0
+        elif not granted or pool.is_growing:
+            reason = f"a slot of rank {rank} is being allocated" if pool.is_growing else self._explain_no_slot(rank)
+            if reason != trainer.refusal_reason:
+                trainer.refusal_reason = reason
+                out.actions.append(RefuseGrant(rank, trainer.writer, trainer.token, reason, pool.is_growing))
+
+    def _choose(self, table: SlotTable, writer: WriterId, fitting: Collection[int] | None = None) -> Slot | None:
+        usable = {slot.index for slot in table if slot.accepts(writer) and (fitting is None or slot.index in fitting)}
+        slot = table.choose(self._state.history, self._state.view, usable)
+        return None if slot is not None and self.restore_holds and slot.state is not SlotState.FREE else slot
+
+    def _explain_no_slot(self, rank: int) -> str:
+        table = self._state.table(rank)
+        denial = f"; no memory for another slot: {self.denial(rank)}" if self.denial(rank) else ""
+        usable = [slot for slot in table if slot.is_backed and not slot.retired]
+        if not usable:
+            return f"rank {rank} has no slots on node {self._state.node}{denial}"
+        reasons = [
+            f"slot {slot.index}: {table.describe_slot(slot, self._state.history, self._state.view)}" for slot in usable
+        ]
+        prefix = "the coordinator is unreachable; " if not self._reporter.is_online else ""
+        prefix += "a restore is being planned; " if self.restore_holds else ""
+        return f"{prefix}no slot of rank {rank} is free: {'; '.join(reasons)}{denial}"
+
+    def _grant(
+        self,
+        rank: int,
+        slot: Slot,
+        writer: WriterId,
+        token: FencingToken,
+        out: EffectsBuilder,
+        *,
+        reserve: bool = False,
+    ) -> None:
+        if slot.state is not SlotState.FREE:
+            self._state.clear(rank, slot, out)
+        if reserve:  # Not only at a busy seal: the copy can also stall before a skip, or the seal can be lost.
+            slot.reserved_for = writer
+        slot.generation += 1
+        slot.state, slot.writer, slot.token = SlotState.FILLING, writer, token
+        out.records.append(slot_record("grant", rank, slot))
