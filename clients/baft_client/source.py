@@ -119,10 +119,10 @@ class DeviceCounters:
     bytes_overlapped: int = 0
     """Bytes copied while the device was computing."""
     bytes_at_barrier: int = 0
-    """Bytes copied while the update was waiting for them."""
+    """Bytes copied while the update, or a device-wide synchronization, was waiting for them."""
     copy_seconds: float = 0.0
     stall_seconds: float = 0.0
-    """Time that the compute stream lost at step boundaries and staging barriers."""
+    """Time that the compute stream lost at step boundaries, staging barriers and device-wide synchronizations."""
 
 
 @dataclass

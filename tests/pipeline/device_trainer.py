@@ -33,6 +33,8 @@ class DeviceJob:
     windows: Sequence[tuple[float, float]] = ()
     barrier: float = 0.9
     """Position of the staging barrier, as a fraction of the step."""
+    synchronization: float | None = None
+    """Position of a device-wide synchronization, which waits for all copies. Not with windows or staging."""
     rate: float = 25e9
     staging_bytes: int = 0
     staging_rate: float = 600e9
@@ -172,6 +174,10 @@ class DeviceRun:
             left -= enqueue(EventKind.COPY_INSIDE, ordinal, begin, min(left, budget))
         enqueue(EventKind.COPY_FENCE, -1, barrier, left)
         wait = max(0.0, free - barrier)
+        resumed = barrier + wait
+        if job.synchronization is not None and not job.blocking:
+            wait = max(0.0, free - job.synchronization * length)
+            barrier = resumed = barrier + wait
         enqueue(EventKind.COPY_OUTSIDE, -1, 0.0 if job.host_ahead else barrier, plan.staged)
         self._stream_free = self._clock + free
 
@@ -180,7 +186,7 @@ class DeviceRun:
                 kind, stage, ordinal, int((self._clock + begin) * 1e9), int((self._clock + end) * 1e9), int(amount)
             )
 
-        events = [event(EventKind.FENCE, -1, -1, barrier, barrier + wait)]
+        events = [event(EventKind.FENCE, -1, -1, barrier, resumed)]
         events += [event(EventKind.WINDOW, EventKind.WAIT_RECV, n, *span) for n, span in enumerate(windows)]
         for kind, ordinal, begin, end in copies:
             if begin < (end := min(end, length + wait)):

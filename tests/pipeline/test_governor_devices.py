@@ -64,6 +64,16 @@ def test_windows_that_stall_the_update_give_way_to_overlap() -> None:
     assert run.intervals == [1]
 
 
+@pytest.mark.parametrize(("gigabytes", "position"), [(2, 0.0), (12, 0.0), (12, 0.1)])
+def test_a_device_wide_synchronization_lengthens_the_interval(gigabytes: int, position: float) -> None:
+    job = DeviceJob(gigabytes * GB, 2.0, synchronization=position, ranks=1)
+    run = DeviceRun(job).steps(1000)
+    stall = gigabytes * GB / job.rate - position * job.step
+    assert run.governor.summary(0).held_seconds == pytest.approx(stall, rel=0.05)
+    assert 0.5 * BUDGET < stall / (run.decision.interval * job.step) <= BUDGET
+    assert run.overhead(900) < 1.1 * BUDGET
+
+
 def test_a_state_that_takes_three_steps_needs_a_long_interval_without_staging() -> None:
     run = DeviceRun(DeviceJob(150 * GB, 2.0, ranks=1)).steps(500)
     assert 200 < run.decision.interval < 300

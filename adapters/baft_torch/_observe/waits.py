@@ -20,7 +20,7 @@ the step, so the indices must not depend on timing.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from threading import get_ident
 from time import monotonic_ns
 from typing import TYPE_CHECKING, Any
@@ -30,6 +30,7 @@ from torch import nn
 
 from baft_client.windows.tracker import is_native_thread
 from baft_torch._device.devices import open_device
+from baft_torch._observe.synchronize import wrap_synchronize
 from baft_torch._observe.tail import BackwardEndHook, ForwardBeginHook
 from baft_torch._util.patching import patch_attribute
 from baftd.pipeline.events import EventKind
@@ -84,6 +85,7 @@ class WaitTracker:
         """ID of the training thread."""
         self._windows = windows
         self._recorder = recorder
+        self._unwrap_synchronize: ExitStack | None = None
         self._follow(device)
         self._past_barrier = self._closed = False
         self._tail_start = 0
@@ -96,6 +98,14 @@ class WaitTracker:
         """Take the calling thread's current stream on `device` as the compute stream."""
         self._device = device
         self._compute_stream = None if device is None or open_device(device) is None else _current_stream(device)
+        if self._unwrap_synchronize is None and self._compute_stream is not None:
+            self._unwrap_synchronize = wrap_synchronize(self._synchronizing)
+
+    def _synchronizing(self, device: str, describe: Callable[[], str]) -> AbstractContextManager[None]:
+        measure = self._windows.synchronizing
+        if measure is None or self._closed or not self.is_training_thread():
+            return nullcontext()
+        return measure(device, describe)
 
     # ------------------------------------------------------------ waits
 
@@ -197,6 +207,8 @@ class WaitTracker:
         """Remove all wrappers and hooks. This is idempotent."""
         self._closed = True
         _detach(self)
+        if self._unwrap_synchronize is not None:
+            self._unwrap_synchronize.close()
         self._forward.remove()
         self._backward.remove()
         if self._tail_start:

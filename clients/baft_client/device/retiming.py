@@ -35,6 +35,8 @@ class DeviceStep:
     """The ns of the host's time at the step boundary during which the device was still computing."""
     barrier_host_wait: int = 0
     """The ns for which the copy blocked the host at the staging barrier. `barrier` shows what the device lost."""
+    synchronizations: Sequence[Span] = ()
+    """The times at which a device-wide synchronization waited only for the copy. They count as part of the barrier."""
 
 
 def retime(message: Timings, step: DeviceStep) -> Timings:
@@ -51,6 +53,7 @@ def retime(message: Timings, step: DeviceStep) -> Timings:
         )
     if step.barrier is not None:
         message.fence_ns = max(message.fence_ns - step.barrier_host_wait, step.barrier[1] - step.barrier[0])
+    message.fence_ns += sum(end - begin for begin, end, _ in step.synchronizations)
     message.held_ns = message.fence_ns + (host_stall if step.boundary_stall is None else step.boundary_stall)
     return message
 
@@ -81,10 +84,10 @@ def _map_events(events: Sequence[Event], host: Timings, step: DeviceStep) -> Ite
 
 
 def _classify(step: DeviceStep) -> Iterator[Event]:
-    """Split each copy into the parts that ran in a window, during computation, and while the update waited."""
+    """Split each copy into the parts that ran in a window, during computation, and while training waited for it."""
     phases = [(begin, end, EventKind.COPY_INSIDE, number) for begin, end, number in step.windows]
-    if step.barrier is not None:
-        phases.append((step.barrier[0], step.barrier[1], EventKind.COPY_FENCE, -1))
+    phases += [(*wait[:2], EventKind.COPY_FENCE, -1) for wait in (*step.synchronizations, step.barrier) if wait]
+    phases.sort()
     first = 0
     for begin, end, nbytes in step.copies:
         end = max(end, begin + 1)

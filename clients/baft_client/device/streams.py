@@ -30,13 +30,13 @@ def poll_until(condition: Callable[[], bool], timeout: float) -> bool:
 
 
 class DeviceWarnings:
-    """Logs device errors that have a fallback, once per kind."""
+    """Logs device problems that training survives, once per kind."""
 
     def __init__(self, log: Logger) -> None:
         self._log = log
         self._seen: set[str] = set()
 
-    def warn(self, event: str, error: Degraded, note: str) -> None:
+    def warn(self, event: str, error: Degraded | str, note: str) -> None:
         """Log `error` and its consequence `note`, unless `event` was logged before."""
         if event not in self._seen:
             self._seen.add(event)

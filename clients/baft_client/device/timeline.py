@@ -1,12 +1,18 @@
-"""Measurement of each period on the device. Its report is held back until the device has finished the period."""
+"""Measurement of each period on the device. Its report is held back until the device has finished the period.
+
+A device-wide synchronization, such as `torch.cuda.synchronize()`, also waits for the copy stream. The compute stream
+then idles although it waits for no event, so the adapter announces each one and it is timed separately.
+"""
 
 from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Callable
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
 from functools import partial
+from typing import NamedTuple
 
 from baft_client.device.copy import StreamCopy
 from baft_client.device.retiming import DeviceStep, Span, retime
@@ -19,8 +25,22 @@ from baftd.wire.messages import Timings
 __all__ = ["DeviceTimeline"]
 
 MAX_UNFINISHED_PERIODS = 64
+NOTABLE_STALL = 0.01
+"""Fraction of a period from which the wait of its synchronizations counts towards a warning."""
+STALLS_BEFORE_WARNING = 3
+"""Consecutive snapshots with such a wait. A single one may be due to a compilation or a missing copy plan."""
 
 Report = Callable[[], Timings]
+
+
+class _Synchronization(NamedTuple):
+    """A device-wide synchronization that began while a copy was in flight."""
+
+    entered: Marker
+    """When it would have returned without that copy."""
+    copied: Marker
+    returned: Marker
+    cause: str
 
 
 @dataclass
@@ -34,6 +54,10 @@ class _Period:
     end: Marker | None = None
     host_end: int = 0
     report: Report | None = None
+    caused: list[_Synchronization] = field(default_factory=list)
+    """The synchronizations that waited for this period's copy. Staged bytes can also delay those of later periods."""
+    inherited: list[_Synchronization] = field(default_factory=list)
+    """The synchronizations in this period that waited for the copy of an earlier one."""
 
 
 class DeviceTimeline:
@@ -51,6 +75,43 @@ class DeviceTimeline:
         self._current: _Period | None = None
         self._unfinished: deque[_Period] = deque(maxlen=MAX_UNFINISHED_PERIODS)
         self._last_end = 0
+        self._stalled_snapshots = 0
+
+    @contextmanager
+    def synchronizing(self, device: str, describe: Callable[[], str]) -> Iterator[None]:
+        """Time a block that may wait for all streams of `device`. `describe` returns its cause for the warning."""
+        current, streams = self._current, self._streams
+        snapshots = [(each, each.copy.transfers[0]) for each in (*self._unfinished, current) if each and each.copy]
+        if current is None or not snapshots or device != streams.runtime.name:
+            yield
+            return
+        (owner, transfer), entered, copied = snapshots[-1], None, None
+        stream = transfer.compute_stream
+        with self._reporting_errors(), streams.runtime.current():
+            if stream is not None and not streams.compute.is_capturing():
+                last = next((each.last_copy for _, each in reversed(snapshots) if each.last_copy), None)
+                copied = None if last is None or streams.is_done(last) else last
+                if copied is not None or transfer.in_window:
+                    streams.compute.stream()  # launches the operations that the framework has queued
+                    entered = streams.mark(stream)
+                    transfer.end_window_at(entered)
+        yield
+        if entered is not None and copied is not None:
+            with self._reporting_errors(), streams.runtime.current():
+                owner.caused.append(_Synchronization(entered, copied, streams.mark(stream), describe()))
+                if owner is not current:
+                    current.inherited.append(owner.caused[-1])
+
+    @contextmanager
+    def _reporting_errors(self) -> Iterator[None]:
+        try:
+            yield
+        except Degraded as error:
+            self._on_error(error)
+
+    def _on_error(self, error: Degraded) -> None:
+        self._unfinished.clear()
+        self._warnings.warn("gaps_unknown", error, "the planner does not see the timings of this step")
 
     def advance(self, report: Report | None) -> None:
         """End the current period, whose host-timed report is given, and send those that the device has finished."""
@@ -71,8 +132,7 @@ class DeviceTimeline:
                 while len(self._unfinished) > running and self._is_finished(self._unfinished[0]):
                     self._report(self._unfinished.popleft())
         except Degraded as error:
-            self._unfinished.clear()
-            self._warnings.warn("gaps_unknown", error, "the planner does not see the timings of this step")
+            self._on_error(error)
 
     def _open_period(self, copy: StreamCopy | None) -> _Period:
         boundary = None if copy is None else copy.transfers[0].boundary
@@ -85,7 +145,7 @@ class DeviceTimeline:
         return _Period(start, time.monotonic_ns(), copy, starved=start is None or self._streams.is_done(start))
 
     def _is_finished(self, period: _Period) -> bool:
-        markers = [period.start, period.end]
+        markers = [period.start, period.end, *(each.returned for each in period.caused + period.inherited)]
         if period.copy is not None and not period.copy.abandoned:
             transfer = period.copy.transfers[0]
             markers += (last.end for last in (*transfer.windows[-1:], *transfer.copies[-1:], transfer.barrier) if last)
@@ -101,6 +161,11 @@ class DeviceTimeline:
         start, elapsed = period.start, self._streams.elapsed_ns
         timed = start is not None and period.end is not None
         length = max(1, elapsed(start, period.end) if start and period.end else period.host_end - period.host_start)
+        stalls = [] if start is None else [(*self._stall(start, each), each.cause) for each in period.caused]
+        # A stall belongs to the period of its snapshot, also if it happened in a later one.
+        length += sum(end - begin for begin, end, _ in stalls if begin >= length)
+        for each in period.inherited:
+            length = max(1, length - self._stall(each.entered, each)[1])
         # The device is never ahead of the host's launches, and has finished by now.
         begun = min(max(period.host_start, self._last_end if timed else 0), time.monotonic_ns() - length)
         self._last_end = begun + length
@@ -113,6 +178,8 @@ class DeviceTimeline:
         transfer = period.copy.transfers[0]
         assert transfer.boundary is not None
         boundary_ns = elapsed(transfer.boundary.start, start)
+        if not period.copy.options.audited:
+            self._warn_of_stalls(stalls, length)
         return DeviceStep(
             begun,
             length,
@@ -123,7 +190,24 @@ class DeviceTimeline:
             boundary_stall=None if period.starved else boundary_ns,
             boundary_overlap=max(0, transfer.boundary_host_ns - boundary_ns),
             barrier_host_wait=period.copy.host_wait_ns,
+            synchronizations=[(begin, end, 0) for begin, end, _ in stalls if begin < end],
         )
+
+    def _stall(self, origin: Marker, each: _Synchronization) -> tuple[int, int]:
+        """Return the begin and end, in ns after `origin`, of the time for which only the copy was awaited."""
+        begin, copied, returned = (self._streams.elapsed_ns(origin, marker) for marker in each[:3])
+        return begin, max(begin, min(copied, returned))
+
+    def _warn_of_stalls(self, stalls: list[tuple[int, int, str]], length: int) -> None:
+        total = sum(end - begin for begin, end, _ in stalls)
+        self._stalled_snapshots = self._stalled_snapshots + 1 if total > NOTABLE_STALL * length else 0
+        if self._stalled_snapshots == STALLS_BEFORE_WARNING:
+            self._warnings.warn(
+                "device_synchronized",
+                max(stalls, key=lambda stall: stall[1] - stall[0])[2],
+                f"training waited {total * 1e-6:.1f} ms for a snapshot's copy. This counts as stall, so an "
+                "automatic interval grows to stay within overhead_budget",
+            )
 
     def _build_report(self, report: Report, step: DeviceStep, *, audited: bool) -> Timings:
         """Return the device-timed report, and count it. Runs in the I/O thread."""

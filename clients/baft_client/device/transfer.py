@@ -46,6 +46,8 @@ class Transfer:
         """The wait at the staging barrier, of the compute stream or else of the host."""
         self.windows: list[Interval] = []
         self.copies: list[Interval] = []
+        self.compute_stream: Stream | None = None
+        """The compute stream at the step boundary, if the framework has exposed it."""
         self.host_waited = False
         """Whether the host had to wait at the step boundary."""
         self.boundary_host_ns = 0
@@ -56,6 +58,7 @@ class Transfer:
         self._staging = tensors.staging(self.selection, options.staged)
         self._position = 0
         self._open_window: tuple[Marker, Stream] | None = None
+        self._window_end: Marker | None = None
         self._released: Marker | None = None
         """Follows the last read of the state. Once it is set, the update may be waiting for it."""
         self._complete: Marker | None = None
@@ -72,6 +75,16 @@ class Transfer:
         """Number of bytes that the update must wait for and that are not enqueued yet."""
         return self._staging.start - self._position
 
+    @property
+    def last_copy(self) -> Marker | None:
+        """The marker after this snapshot's work on the copy stream so far, or None if there is none."""
+        return self._tails["copy"][1] if "copy" in self._tails else None
+
+    @property
+    def in_window(self) -> bool:
+        """Whether a window is open and its end has not been marked."""
+        return self._open_window is not None and self._window_end is None
+
     def start(self) -> None:
         """Enqueue the volatile tensors and the samples before any later computation, and order the copy stream."""
         streams, runtime = self.streams, self._runtime
@@ -79,7 +92,7 @@ class Transfer:
             if streams.compute.is_capturing():
                 raise Degraded("the step ended during a graph capture.", hint="Call ckpt.step() outside the capture.")
             copy_stream, stream = streams.stream("copy"), streams.compute.stream()
-            began = time.monotonic_ns()
+            began, self.compute_stream = time.monotonic_ns(), stream
             if stream is None:
                 streams.compute.synchronize()
                 stream, self.host_waited = copy_stream, True
@@ -149,7 +162,7 @@ class Transfer:
 
     def open_window(self, budget: int) -> int:
         """Enqueue up to `budget` bytes for the gap that follows the last launched kernel, and return how many."""
-        self._open_window = None
+        self._open_window = self._window_end = None
         with self._runtime.current():
             if self.streams.compute.is_capturing():
                 return 0
@@ -159,10 +172,17 @@ class Transfer:
                 self._open_window = began, stream
             return self._enqueue(budget, began)
 
+    def end_window_at(self, marker: Marker) -> None:
+        """End an open window early, because what follows waits for its copy and would grow with it."""
+        if self.in_window:
+            self._window_end = marker
+
     def close_window(self, ordinal: int) -> None:
         """Record the end of the gap, after the awaited operation has been launched."""
         opened, self._open_window = self._open_window, None
-        if opened is not None:
+        if opened is not None and self._window_end is not None:
+            self.windows.append(Interval(opened[0], self._window_end, ordinal))
+        elif opened is not None:
             with self._runtime.current():
                 if not self.streams.compute.is_capturing():
                     self.streams.compute.stream()  # launches the operations that the framework has queued

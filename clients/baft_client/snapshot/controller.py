@@ -389,13 +389,14 @@ class SnapshotController:
     def _start_timeline(self) -> None:
         """Time the periods on the device if the registered layout has tensors there."""
         copier, counters = self._layout.device_copier, self.device_counters
-        self._timeline = self._timings.relay = None
+        self._timeline = self._timings.relay = self._windows.synchronizing = None
         if isinstance(copier, StreamLayoutCopier):
             counters.host_memory = copier.memory.kind
             if copier.tensors:
                 streams, send = copier.tensors[0].streams, self._link.send_best_effort
                 self._timeline = DeviceTimeline(streams, counters, copier.warnings, send)
                 self._timings.relay = self._timeline.advance
+                self._windows.synchronizing = self._timeline.synchronizing
 
     # ------------------------------------------------------------ seal
 

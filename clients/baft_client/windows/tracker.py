@@ -24,7 +24,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from threading import get_ident
 
 from baft_client.engine.base import NO_LIMIT, DeviceGate, EngineGate
@@ -42,7 +42,7 @@ _python_threads: Mapping[int, threading.Thread] = threading._active  # type: ign
 class Windows:
     """The copy windows of one rank. The methods after `waiting` are reserved for the session."""
 
-    __slots__ = ("_add", "_state", "enter", "leave", "sources", "timed_from", "waited")
+    __slots__ = ("_add", "_state", "enter", "leave", "sources", "synchronizing", "timed_from", "waited")
 
     def __init__(self, recorder: Recorder) -> None:
         """Initialize the windows. Each one is recorded in `recorder` as a WINDOW event."""
@@ -50,6 +50,8 @@ class Windows:
         """Names of the registered window sources."""
         self.timed_from = -1
         """Number of the first timed window in this step, or -1."""
+        self.synchronizing: Callable[[str, Callable[[], str]], AbstractContextManager[None]] | None = None
+        """`DeviceTimeline.synchronizing`, if the rank has tensors on a device."""
         self._add = recorder.add
         self._state = state = recorder.windows(is_native_thread)
         # These run at every wait, so bind them directly to avoid a Python wrapper.
@@ -135,7 +137,7 @@ class Windows:
     def forget(self) -> None:
         """Detach from the parent's engine in a forked child, without writing to its control page. Takes no lock."""
         state = self._state
-        state.gate = state.device = None
+        state.gate = state.device = self.synchronizing = None
         state.owner = state.most = 0
 
 

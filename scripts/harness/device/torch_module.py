@@ -31,6 +31,10 @@ def register_module(flavor: str, simulator: Simulator) -> None:
     if flavor == "cuda":
         runtime = _Cudart(simulator.path)
         vars(torch.cuda).update(members, _initialized=True, _cudart=runtime, cudart=lambda: runtime)
+        vars(torch._C).update(
+            _cuda_getDevice=_index, _cuda_memoryStats=lambda device: {}, _cuda_resetPeakMemoryStats=lambda device: None
+        )
+        torch.cuda.nvtx._nvtx = types.SimpleNamespace(rangePushA=lambda message: 0, rangePop=lambda: 0)
         _patch_storage()
     else:
         module = types.ModuleType(f"torch.{flavor}")
@@ -82,17 +86,20 @@ def _device_members(flavor: str) -> dict[str, Any]:
         def __exit__(self, *exception: object) -> None:
             _exchange_device(self.prev_idx)
 
-    # Like the originals, `synchronize` looks up the extension's function at each call.
-    binding = f"_{flavor}_synchronize"
+    # Like the originals, these look up the extension's function at each call. Emptying the cache calls cudaFree.
     extension = torch._C
     if flavor == "npu":
         extension = sys.modules.setdefault("torch_npu._C", types.ModuleType("torch_npu._C"))
     synchronize_device = torch._C._accelerator_synchronizeDevice
-    setattr(extension, binding, lambda: synchronize_device(_index()))
+    for name in ("synchronize", "emptyCache"):
+        setattr(extension, f"_{flavor}_{name}", lambda: synchronize_device(_index()))
 
     def synchronize(target: Any = None) -> None:
         with device(target):
-            getattr(extension, binding)()
+            getattr(extension, f"_{flavor}_synchronize")()
+
+    def empty_cache() -> None:
+        getattr(extension, f"_{flavor}_emptyCache")()
 
     def get_device_properties(device: Any = None) -> types.SimpleNamespace:
         return types.SimpleNamespace(
@@ -117,7 +124,7 @@ def _device_members(flavor: str) -> dict[str, Any]:
         "get_device_name": lambda device=None: get_device_properties(device).name,
         "get_amp_supported_dtype": lambda: [torch.float16, torch.bfloat16],
         "is_bf16_supported": lambda including_emulation=True: True,
-        "empty_cache": lambda: None,
+        "empty_cache": empty_cache,
     }
 
 

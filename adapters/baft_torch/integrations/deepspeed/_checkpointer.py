@@ -22,7 +22,13 @@ from baft_torch._state.state import TrainingState
 from baft_torch._state.unwrap import unwrap_optimizers
 from baft_torch._util.patching import MethodHooks
 from baft_torch.integrations.deepspeed._client_state import unsaved_keys
-from baft_torch.integrations.deepspeed._engine import engine_state, is_instance, load_engine_state, unwrap_engine
+from baft_torch.integrations.deepspeed._engine import (
+    engine_state,
+    is_instance,
+    load_engine_state,
+    stream_timer,
+    unwrap_engine,
+)
 from baft_torch.integrations.deepspeed._partitions import Partitions, release_gathered
 from baftd.errors import ModelMismatch, UsageError
 
@@ -112,6 +118,8 @@ class DeepSpeedCheckpointer(Checkpointer):
         self._patches.wrap(engine, "offload_states", self._offload_states)
         if hasattr(engine, "_zero3_consolidated_16bit_state_dict"):
             self._patches.wrap(engine, "_zero3_consolidated_16bit_state_dict", self._gather_weights)
+        if state.accelerator is not None:
+            self._patches.enter_context(stream_timer(engine))
 
     def resume(
         self,

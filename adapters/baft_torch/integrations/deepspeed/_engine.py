@@ -1,13 +1,22 @@
-"""Validate a DeepSpeed engine, and save its counters and loss scale."""
+"""Validate a DeepSpeed engine, save its counters and loss scale, and adapt its throughput timer."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any
 
 from baftd.errors import UsageError
 
-__all__ = ["check_supported", "engine_state", "is_instance", "load_engine_state", "require", "unwrap_engine"]
+__all__ = [
+    "check_supported",
+    "engine_state",
+    "is_instance",
+    "load_engine_state",
+    "require",
+    "stream_timer",
+    "unwrap_engine",
+]
 
 _COUNTERS = ("global_steps", "global_samples", "micro_steps", "skipped_steps")
 _SCALE_FIELDS = ("cur_scale", "cur_iter", "last_overflow_iter", "cur_hysteresis")
@@ -16,6 +25,29 @@ _SCALE_FIELDS = ("cur_scale", "cur_iter", "last_overflow_iter", "cur_hysteresis"
 def is_instance(value: object, name: str) -> bool:
     """Return True if `value` is an instance of the DeepSpeed class called `name`."""
     return any(kind.__name__ == name and kind.__module__.startswith("deepspeed.") for kind in type(value).__mro__)
+
+
+@contextmanager
+def stream_timer(engine: Any) -> Iterator[None]:
+    """Keep the throughput timer from synchronizing the whole device, which would wait for a snapshot's copy.
+
+    It does so around every micro-batch by default, and only to take the time. Recent releases can wait for the current
+    stream instead, which keeps the figure accurate. Older ones can only switch the synchronization off.
+    """
+    timer = engine.tput_timer
+    if hasattr(timer, "sync_current_stream"):
+        owner, name, value = timer, "sync_current_stream", True
+    elif hasattr(getattr(timer, "config", None), "synchronized"):
+        owner, name, value = timer.config, "synchronized", False
+    else:
+        yield
+        return
+    before = getattr(owner, name)
+    setattr(owner, name, value)
+    try:
+        yield
+    finally:
+        setattr(owner, name, before)
 
 
 def require(owner: object, *names: str) -> None:

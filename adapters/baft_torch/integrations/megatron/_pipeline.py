@@ -24,7 +24,8 @@ class ScheduleObserver:
     """Wraps the functions that all of Megatron's schedules call, from construction until `detach()`.
 
     Every transfer goes through the private `P2PCommunicator._communicate`. Wrapping it, and not only `Work.wait`, also
-    covers the device synchronization in which an NCCL rank spends the bubble.
+    covers the device synchronization (`batch_p2p_sync`) in which an NCCL rank spends the bubble. That synchronization
+    guards against races, so it stays on. The time for which it waits only for a copy is stall, and not window.
     """
 
     def __init__(self, session: Session, waits: WaitTracker, stages: Sequence[int]) -> None:
