@@ -75,7 +75,7 @@ class Timings(Message, tag="timings"):
     outside: Count = 0
     at_fence: Count = 0
     fence_ns: Count = 0
-    """Time that the staging barrier waited for uncopied bytes."""
+    """Time that the staging barrier and device-wide synchronizations waited for uncopied bytes."""
     held_ns: Count = 0
     """Total stall time of the training thread at the step boundary and the staging barrier."""
     overruns: Count = 0
