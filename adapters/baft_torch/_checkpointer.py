@@ -380,14 +380,22 @@ class Checkpointer(LoopCheckpointer):
 
     def _collect(self) -> Sequence[Source]:
         sources = self._state.refresh()
-        layout = (self._state.registrations, [len(tree.params) for tree in self._state.optimizers])
         # Custom and extra state can also appear while the tensor set stays the same, so check at growing intervals.
-        if layout != self._checked_layout or self._since_resume >= self._next_check:
+        if (
+            self._custom.needs_check()
+            or self._structure != self._checked_layout
+            or self._since_resume >= self._next_check
+        ):
             with _rng.preserved(self._generators):
                 self._custom.check()
+            sources = self._state.refresh()  # the check may have registered tensors
             self._report(self._checks.structure())
-            self._checked_layout, self._next_check, self._check_extras = layout, 16 * self._since_resume, True
+            self._checked_layout, self._next_check, self._check_extras = self._structure, 16 * self._since_resume, True
         return sources
+
+    @property
+    def _structure(self) -> object:
+        return self._state.registrations, [len(tree.params) for tree in self._state.optimizers]
 
     def _count_collectives(self) -> int:
         return count_collectives() if self.world > 1 else 0

@@ -2,23 +2,29 @@
 
 The adapter reads parameters, buffers and `optimizer.state` directly, because calling `state_dict()` at every step is
 slow. That misses entries added by an overridden `state_dict()` or a hook, and the state of optimizer wrappers. Such
-entries are saved as auxiliary state. Objects without them cost nothing per step.
+entries are saved as auxiliary state, except for the tensors that `ModelEntries` registers. Objects without them cost
+nothing per step.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterator, Mapping
-from contextlib import ExitStack
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
+from contextlib import ExitStack, nullcontext
+from functools import partial
 from typing import Any
 
 import torch
 
 from baft_torch._device.device_reads import DeviceReads, state_dict_of
 from baft_torch._device.tensors import USE_DEEPSPEED_ATTACH, is_dtensor, is_sparse
+from baft_torch._restore.model_entries import ModelEntries, differing_keys
 from baft_torch._restore.restore import preserve_containers, undo_casts
+from baft_torch._state.attributes import TensorTrace
 from baft_torch._state.aux_state import from_tree, to_tree, walk_values
 from baft_torch._state.state import LARGE_BUFFER, TrainingState
 from baft_torch._state.unwrap import OptimizerSet, is_zero
+from baft_torch._util.dtypes import dtype_of
+from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.checkpoint.serialization.state_tree import encode
 from baftd.errors import StateTreeError, UnsupportedTensor, UsageError
 
@@ -45,6 +51,7 @@ class CustomState:
         # ZeroRedundancyOptimizer.state_dict() needs a collective; its local optimizer's does not.
         local = {name: t.optimizer.optim if is_zero(t.optimizer) else t.optimizer for name, t in self._trees.items()}
         self._optimizers: dict[str, Any] = {**local, **self._wrappers}
+        self._entries: dict[str, ModelEntries] = {}
         self._index_objects()
         self._initial = {name: dict(vars(each)) for name, each in self._wrappers.items()}
         self._skipped_keys: dict[str, set[Any]] = {}
@@ -56,13 +63,27 @@ class CustomState:
     def _index_objects(self) -> None:
         self._models = self._state.models.roots  # integrations can add modules
         self._objects: dict[str, Any] = {**self._models, **self._optimizers}
+        known, self._entries = self._entries, {}
+        for name, model in self._models.items():
+            self._entries[name] = known[name] if name in known and known[name].model is model else ModelEntries(model)
 
-    def check(self) -> None:
-        """Find the `state_dict()` entries that the registered tensors omit. Call after every registration."""
-        self._index_objects()
-        self._registered = {_storage(item.local) for item in self._state.items}
+    def _index_storages(self) -> None:
+        attributes = self._state.models.attribute_names
+        self._registered = {_storage(item.local) for item in self._state.items if item.entry.name not in attributes}
         for tree in self._state.optimizers:
             self._registered.update(_storage(t) for t in _tensors(tree.state) if tree.is_opaque or is_sparse(t))
+
+    def needs_check(self) -> bool:
+        """Return True if the attribute tensors that `check()` registered are out of date."""
+        return any([each.needs_scan() for each in self._entries.values()])  # noqa: C419  each one records changes
+
+    def check(self) -> None:
+        """Find the `state_dict()` entries that the registered tensors omit. Call after every registration.
+
+        It may register further tensors, so refresh the training state afterwards.
+        """
+        self._index_objects()
+        self._index_storages()
         if any(_is_deepspeed(model) and hasattr(model, "global_steps") for model in self._models.values()):
             self._warn(
                 "state_not_saved",
@@ -71,16 +92,45 @@ class CustomState:
             )
         self._skipped_keys, self._owners = {}, {}
         for name in self._objects:
-            entries = self._try_state_dict(name)
             if name in self._models:
-                omitted = [key for key in entries if not self._state.models.is_saved(name, str(key))]
-                omitted = [key for key in omitted if not self._is_registered(entries[key])]
-            else:
-                omitted = [key for key in entries if not self._is_optimizer_state(key, entries[key])]
+                self._check_model(name)
+                continue
+            entries = self._try_state_dict(name)
+            omitted = [key for key in entries if not self._is_optimizer_state(key, entries[key])]
             omitted = self._savable(name, {key: entries[key] for key in omitted}) if omitted else []
             if omitted or (name in self._trees and entries and set(entries) != _STANDARD_KEYS):
                 self._skipped_keys[name] = set(entries) - set(omitted)
                 self._owners[name] = any(_tensors(entries[key]) for key in omitted)
+
+    def _check_model(self, name: str) -> None:
+        model = self._entries[name]
+        entries, trace = self._scan_model(name)
+        omitted = {key: value for key, value in entries.items() if not self._is_model_tensor(name, key, value)}
+        keys = self._savable(name, omitted) if omitted else []
+        if keys or model.tensors:
+            self._skipped_keys[name] = set(entries) - set(keys)
+            assert self._owners is not None
+            self._owners[name] = True
+            model.allow_caching({key: entries[key] for key in keys}, trace)
+        volatile = [each for each in model.tensors if not each.is_frozen]
+        if sum(each.tensor.nbytes for each in volatile) > LARGE_BUFFER:
+            self._warn_large(name, [each.path for each in volatile])
+
+    def _scan_model(self, name: str, saved: Container[str] | None = None) -> tuple[dict[Any, Any], TensorTrace]:
+        """Register a model's attribute tensors, and return its `state_dict()` and the trace of that call."""
+        model, models, trace = self._entries[name], self._state.models, TensorTrace()
+        with trace if any(map(_overrides_state_dict, model.model.modules())) else nullcontext():
+            entries = self._try_state_dict(name)
+        omitted = {k: v for k, v in entries.items() if not (models.is_saved(name, str(k)) or self._is_registered(v))}
+        model.scan(omitted, trace, self._is_registered, saved)
+        models.set_attribute_tensors(name, model.tensors)
+        self._registered.update(_storage(each.tensor) for each in model.tensors)
+        return entries, trace
+
+    def _is_model_tensor(self, name: str, key: object, value: object) -> bool:
+        """Return True if an entry of a model's `state_dict()` is saved as a tensor or as extra state."""
+        is_attribute = key in self._entries[name].keys
+        return is_attribute or self._state.models.is_saved(name, str(key)) or self._is_registered(value)
 
     def self_saving(self) -> list[Any]:
         """Return the objects whose attributes are saved, as far as that is known."""
@@ -138,11 +188,7 @@ class CustomState:
             live = {_storage(tensor) for tensor in _tensors(again)}
             keys = [key for key, value in omitted.items() if all(_storage(t) in live for t in _tensors(value))]
             if any(_tensors(omitted[key]) for key in keys):
-                self._warn(
-                    "large_custom_state",
-                    f"{owner}.state_dict() has large tensors that are not parameters, buffers or optimizer state "
-                    f"({keys[:5]}); training waits while they are copied",
-                )
+                self._warn_large(name, keys)
         else:
             keys = list(omitted)
         keys = [key for key in keys if _is_data(omitted[key])]
@@ -155,16 +201,30 @@ class CustomState:
             )
         return keys
 
+    def _warn_large(self, name: str, keys: list[Any]) -> None:
+        self._warn(
+            "large_custom_state",
+            f"{type(self._objects[name]).__name__}.state_dict() has large tensors that are not parameters, buffers or "
+            f"optimizer state ({keys[:5]}); training waits while they are copied",
+        )
+
     def state(self, reads: DeviceReads | None = None) -> dict[str, Any]:
         """Return the custom state by object. It is empty for ordinary models and optimizers."""
         found: dict[str, Any] = {}
-        for name, skipped in self._skipped_keys.items():
-            entries = {key: value for key, value in self._state_dict(name).items() if key not in skipped}
-            found[name] = {"entries": to_tree(entries, name, reads)}
+        for name in self._skipped_keys:
+            model = self._entries.get(name)
+            cached = None if model is None else model.cached(partial(self._read_entries, name, None))
+            found[name] = {"entries": self._read_entries(name, reads) if cached is None else cached}
+            if model is not None and model.record:
+                found[name]["tensors"] = model.record
         for name in self._wrappers:
             if attributes := dict(self._attributes(name, reads)):
                 found.setdefault(name, {})["attributes"] = attributes
         return found
+
+    def _read_entries(self, name: str, reads: DeviceReads | None) -> object:
+        skipped = self._skipped_keys[name]
+        return to_tree({key: value for key, value in self._state_dict(name).items() if key not in skipped}, name, reads)
 
     def _attributes(self, name: str, reads: DeviceReads | None) -> Iterator[tuple[str, object]]:
         """Yield a wrapper's GradScaler and, unless its `state_dict()` has entries of its own, its data attributes."""
@@ -188,8 +248,22 @@ class CustomState:
     def _params(self) -> dict[str, torch.Tensor]:
         return {tree.prefix + name: param for tree in self._state.optimizers for name, param in tree.params}
 
-    def prepare_load(self, saved: Container[str]) -> None:
-        """Mark the optimizers whose `load_state_dict()` needs custom entries. Call before loading tensors."""
+    def prepare_load(self, saved: Mapping[str, Any], tensors: Iterable[TensorEntry]) -> None:
+        """Prepare for a checkpoint with this result of `state()` and these tensors. Call before loading tensors.
+
+        It registers the attribute tensors that were saved, and marks the optimizers whose `load_state_dict()` needs
+        custom entries.
+        """
+        self._index_objects()
+        if names := [name for name in self._models if name in saved]:
+            self._index_storages()
+            tags = {entry.name: entry.dtype for entry in tensors}
+            parameters = self._state.models.parameters()
+            dtypes = {id(each.tensor): dtype_of(tags[each.name]) for each in parameters if each.name in tags}
+            for name in names:
+                self._scan_model(name, self._entries[name].create_saved_tensors(saved[name]))
+                self._entries[name].before_load(lambda param: dtypes.get(id(param)))
+            self._state.track_changes()
         for name, tree in self._trees.items():
             tree.custom_format = name in saved and not is_zero(tree.optimizer)
 
@@ -204,11 +278,13 @@ class CustomState:
                 self._load_entries(name, parts["entries"])
             for key, value in from_tree(parts.get("attributes", {})).items():
                 self._load_attribute(self._objects[name], key, value)
+        for model in self._entries.values():
+            model.start()
 
     def _load_entries(self, name: str, saved: Mapping[Any, Any]) -> None:
         entries = self._state_dict(name)
-        changed = [key for key in saved if key not in entries or encode(to_tree(entries[key])) != encode(saved[key])]
-        if not changed and name not in self._trees:
+        changed, model = differing_keys(entries, saved), self._entries.get(name)
+        if not (changed or name in self._trees or (model is not None and model.needs_load_state_dict())):
             return
         for key in changed:
             entries[key] = _copy_into(entries.get(key), from_tree(saved[key]))
@@ -217,7 +293,10 @@ class CustomState:
         with ExitStack() as stack:
             for tree in trees:
                 stack.enter_context(preserve_containers(tree.optimizer))
-            self._objects[name].load_state_dict(entries.get(None, entries))
+            if model is None:
+                self._objects[name].load_state_dict(entries.get(None, entries))
+            else:
+                model.load_state_dict(entries.get(None, entries), saved, partial(self._is_model_tensor, name))
         for tree, values in zip(trees, exact, strict=True):
             undo_casts(tree.state, values)
 

@@ -146,7 +146,7 @@ class CheckpointLoader:
             raise ModelMismatch(
                 f"data loader mismatch: the checkpoint was saved with {had} data loader attached, but this run differs."
             )
-        self._custom.prepare_load(aux_state.get("custom", {}))
+        self._custom.prepare_load(aux_state.get("custom", {}), image.entries.values())
         load(image, self._state, aux_state)
         for tree in self._state.optimizers[len(aux_state["optimizers"]) :]:
             if not tree.state:
@@ -161,6 +161,11 @@ class CheckpointLoader:
         """Load from the shards of all saved ranks, resharding them unless every rank's layout is unchanged."""
         aux_states = {rank: _check_format(shards.small(rank)) for rank in range(shards.world)}
         own_state = aux_states.get(self._rank)
+        ranks = sorted(aux_states, key=lambda rank: rank == self._rank)  # this rank's own values take precedence
+        self._custom.prepare_load(
+            {name: parts for rank in ranks for name, parts in aux_states[rank].get("custom", {}).items()},
+            (entry for rank in ranks for entry in shards.entries(rank).values()),
+        )
         same = (
             shards.world == self._world
             and own_state is not None
@@ -179,7 +184,6 @@ class CheckpointLoader:
             loader=self._data.attached is not None,
             reducer=self._reducer,
         )
-        self._custom.prepare_load({name for aux_state in aux_states.values() for name in aux_state.get("custom", {})})
         plan.apply(self._state)
         self._custom.load(plan.common.custom)
         nearest = aux_states[self._rank % shards.world]

@@ -35,6 +35,8 @@ class RestartChecks:
 
     def _read_structure(self) -> dict[str, str]:
         found = {name: f"{i.entry.dtype}{list(i.extent.shape)}" for name, i in model_items(self._state).items()}
+        # A resume finds or creates the attribute tensors that were saved.
+        found = {name: value for name, value in found.items() if name not in self._state.models.attribute_names}
         for tree in self._state.optimizers:
             for g, names in enumerate(tree.group_param_names):
                 found[f"{tree.prefix}param_groups[{g}]"] = f"{len(names)} parameters"
@@ -44,10 +46,11 @@ class RestartChecks:
         """Yield (event, message) if tensors or parameter groups were added, removed or resized since `resume()`."""
         before, now = self._structure, self._read_structure()
         added = tuple(f"extra.{name}." for name in self._state.models.extra_modules if name not in self._modules)
+        converted = self._state.models.converted_names()
         changes = [
             f"{name}: {before.get(name, 'absent')} -> {now.get(name, 'absent')}"
             for name in {**before, **now}
-            if before.get(name) != now.get(name) and not name.startswith(added)
+            if before.get(name) != now.get(name) and not name.startswith(added) and name not in converted
         ]
         if changes:
             yield (

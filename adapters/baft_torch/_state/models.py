@@ -14,6 +14,7 @@ from torch import nn
 from baft_torch._device.tensors import is_dtensor
 from baft_torch._layout.layout import JobLayout, TensorOrigin
 from baft_torch._layout.pipeline import Pipeline
+from baft_torch._state.attributes import AttributeTensor, converted_parameters
 from baft_torch._state.pretrained import describe_model, find_pretrained
 from baftd.errors import UsageError
 from baftd.formats.pretrained import AUX_KEY, PretrainedModel, encode_models
@@ -59,7 +60,7 @@ class _Root:
 
 
 class ModelTree:
-    """All parameters, persistent buffers and extra states of the attached modules.
+    """All parameters, persistent buffers, registered attribute tensors and extra states of the attached modules.
 
     It keeps the parameter objects seen outside the forward pass, because FSDP2 swaps in unsharded ones during it.
     """
@@ -93,6 +94,11 @@ class ModelTree:
         self._slots: list[tuple[dict[str, Any], str, object]] = []
         self._extra: list[tuple[str, nn.Module]] = []
         self._buffers: list[tuple[str, dict[str, Any], str, TensorOrigin]] = []
+        self._attributes: dict[str, Sequence[AttributeTensor]] = {}
+        self._attributes_changed = False
+        self._constants: list[NamedTensor] = []
+        self.attribute_names: set[str] = set()
+        """The saved names of the registered attribute tensors."""
         self.broadcast_buffers: list[str] = []
         """Buffers that DistributedDataParallel broadcasts from its first rank before each forward pass."""
         self._holder_columns: list[list[Any]] = []
@@ -115,6 +121,15 @@ class ModelTree:
         self._roots = [*self._model_roots, *roots]
         _reshard_fsdp(roots)
 
+    def set_attribute_tensors(self, root: str, tensors: Sequence[AttributeTensor]) -> None:
+        """Save these tensors of `roots[root]` from the next `walk()` on, like parameters if they are frozen."""
+        old, new = (
+            [(each.path, id(each.tensor), id(each.slots[-1][0]), each.is_frozen) for each in some]
+            for some in (self._attributes.get(root, ()), tensors)
+        )
+        self._attributes_changed |= old != new
+        self._attributes[root] = tensors
+
     def reshard_fsdp(self) -> None:
         """Free the unsharded parameters that an earlier forward pass, such as an evaluation, left in FSDP2 modules.
 
@@ -133,9 +148,23 @@ class ModelTree:
             for path, module in root.module.named_modules(remove_duplicate=False):
                 self._visit(root, path, module, before)
         self._local_paths = {*self._paths.values(), *(f"{name}._extra_state" for name, _ in self._extra)}
+        self._constants, self.attribute_names, self._attributes_changed = [], set(), False
+        for root in self._roots:
+            self._add_attribute_tensors(root)
         # `changed()` runs at every snapshot; columns let it compare without a Python loop.
         self._holder_columns = [[each[i] for each in self._holders] for i in range(2)]
         self._slot_columns = [[each[i] for each in self._slots] for i in range(3)]
+
+    def _add_attribute_tensors(self, root: _Root) -> None:
+        origin = root.unreplicated_origin
+        for each in self._attributes.get(root.prefix.rstrip("."), ()):
+            path = ".".join(part for part in each.path.split(".") if part not in _WRAPPERS)
+            name = self._name(root, path, each.tensor if each.weight is None else each.weight)
+            self.attribute_names.add(name)
+            if not each.is_frozen:
+                self._buffers.append((name, *each.slots[-1], origin))
+            else:
+                self._constants.append(NamedTensor(name, each.tensor, origin))
 
     def _visit(self, root: _Root, path: str, module: nn.Module, before: dict[str, NamedTensor]) -> None:
         inner = ".".join(part for part in path.split(".") if part and part not in _WRAPPERS)
@@ -193,7 +222,7 @@ class ModelTree:
     def changed(self) -> bool:
         """Return True if a parameter or buffer was added, removed or replaced since `walk()`."""
         containers, counts = self._holder_columns
-        if list(map(len, containers)) != counts:
+        if self._attributes_changed or list(map(len, containers)) != counts:
             return True
         holders, keys, values = self._slot_columns
         try:
@@ -217,14 +246,20 @@ class ModelTree:
         return path in self._local_paths
 
     def parameters(self) -> list[NamedTensor]:
-        """Return every parameter once per name. Tied parameters have several names."""
-        return list(self._parameters.values())
+        """Return every parameter and frozen attribute tensor once per name. Tied parameters have several names."""
+        return [*self._parameters.values(), *self._constants]
+
+    def converted_names(self) -> set[str]:
+        """Return the names of the parameters that quantized layers convert. A resume adopts their saved type."""
+        modules = {each.module for tensors in self._attributes.values() for each in tensors if each.is_scale}
+        converted = {id(param) for module in modules for param in converted_parameters(module)}
+        return {name for name, each in self._parameters.items() if id(each.tensor) in converted}
 
     def buffers(self) -> Iterator[NamedTensor]:
         """Yield the current persistent buffers. The forward pass may replace them."""
         for name, holder, key, origin in self._buffers:
             tensor = holder.get(key)
-            if tensor is not None:
+            if isinstance(tensor, torch.Tensor):
                 yield NamedTensor(name, tensor, origin)
 
     def untie(self, names: Collection[str], other: torch.Tensor) -> None:
