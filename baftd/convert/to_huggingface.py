@@ -63,11 +63,14 @@ def export_huggingface(
 
     Raises:
         LayoutError: A weight cannot be reconstructed from the ranks' shards.
-        UsageError: `module` is invalid, or is needed to choose a model. See `open_export` for other errors.
+        UsageError: `module` is invalid, or is needed to choose a model, or the weights are quantized. See
+            `open_export` for other errors.
     """
     with open_export(images, out_dir, progress=progress) as export:
         state = TorchState(export, "--format huggingface", model_key)
         directories, notes = _plan(state, module)
+        if directories[0].adapter is None:
+            _refuse_quantized(state, directories[0])
         planned = [(directory, _full_tensors(state, directory)) for directory in directories]
         nbytes = sum(tensor.nbytes for _, tensors in planned for tensor in tensors)
         export.count.total += nbytes
@@ -82,7 +85,19 @@ def export_huggingface(
             write_files(export, configs)
             names += [file.name for file in configs]
     paths = tuple(Path(os.path.abspath(out_dir), name) for name in names)
-    return ExportResult(paths, sum(len(tensors) for _, tensors in planned), nbytes, (*notes, *state.notes()))
+    notes += state.notes(adapters_only=directories[0].adapter is not None)
+    return ExportResult(paths, sum(len(tensors) for _, tensors in planned), nbytes, tuple(notes))
+
+
+def _refuse_quantized(state: TorchState, directory: _Directory) -> None:
+    """Raise UsageError for quantized weights whose parameters, such as block sizes, would be missing from the files."""
+    if keys := state.quantization_keys([name for _, name in directory.tensors]):
+        raise UsageError(
+            f"--format huggingface cannot export quantized weights: their state_dict() entries, such as {keys[0]}, are "
+            "not stored as tensors.",
+            hint="Export the PEFT adapter by omitting --module, load it onto the base model and call "
+            "merge_and_unload(). Without an adapter, resume the job and call save_pretrained().",
+        )
 
 
 def _full_tensors(state: TorchState, directory: _Directory) -> list[ConsolidatedTensor]:

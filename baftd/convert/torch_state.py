@@ -134,13 +134,34 @@ class TorchState:
             )
         return [replace(tensor, name=key) for key, tensor in found.items()]
 
-    def notes(self) -> list[str]:
+    @property
+    def has_custom_entries(self) -> bool:
+        """True if the model's `state_dict()` has entries that are saved as auxiliary state, and so are not exported."""
+        return any(parts.get("entries") and name.startswith("model") for name, parts in self._custom_states())
+
+    def quantization_keys(self, names: Iterable[str]) -> list[str]:
+        """Return the custom entries of the modules that have a packed weight among the given saved names.
+
+        Such a weight has one-byte elements, or is a single column of a wider storage type.
+        """
+        saved = self._consolidator.saved
+        modules = {
+            self.key_of(name).rpartition(".")[0] + "."
+            for name in names
+            for _, placement in saved.get(name, [])[:1]
+            if name.endswith(".weight") and (element_size([placement.entry]) == 1 or placement.entry.shape[1:] == (1,))
+        }
+        keys = (key for _, parts in self._custom_states() for key in parts.get("entries", ()))
+        prefixes = tuple(modules)
+        return [key for key in keys if isinstance(key, str) and key.startswith(prefixes)]
+
+    def notes(self, *, adapters_only: bool = False) -> list[str]:
         """Return remarks for the user about the tensors that were assembled."""
         notes = []
         if self._differing_buffers:
             names = join_limited(sorted(self._differing_buffers), 3)
             notes.append(f"These tensors differ between replicas, so the first rank's were exported: {names}.")
-        if any("entries" in parts and name.startswith("model") for name, parts in self._custom_states()):
+        if self.has_custom_entries and not adapters_only:
             notes.append("Entries that an overridden state_dict() or a hook adds to the model are not exported.")
         return notes
 
