@@ -29,10 +29,9 @@ from baftd.daemon.durable.crash_flush import CrashFlusher
 from baftd.daemon.durable.writer import DurableWriter
 from baftd.daemon.gc import GarbageCollector
 from baftd.daemon.handlers.coordinator import CoordinatorHandler
-from baftd.daemon.handlers.join import JoinHandler
 from baftd.daemon.handlers.peer import PeerHandler
-from baftd.daemon.handlers.snapshot import SnapshotHandler
-from baftd.daemon.handlers.termination import NOTICE_GRACE, TerminationHandler
+from baftd.daemon.handlers.termination import NOTICE_GRACE
+from baftd.daemon.handlers.trainer import TrainerHandler
 from baftd.daemon.host.arena import ArenaRescue, check_still_mounted, record_mount
 from baftd.daemon.host.checks import HostChecks
 from baftd.daemon.host.durable import load_guard
@@ -49,7 +48,6 @@ from baftd.daemon.recovery.rank_failures import RankFailureNotifier
 from baftd.daemon.recovery.reopen import open_job
 from baftd.daemon.recovery.replica_flush import ReplicaFlusher
 from baftd.daemon.recovery.restore import Restorer
-from baftd.daemon.recovery.shard_loader import ShardLoader
 from baftd.daemon.replication.aux_replicator import AuxStateReplicator
 from baftd.daemon.replication.parity_group import ParityReplicator
 from baftd.daemon.replication.replicator import Replicator
@@ -62,6 +60,7 @@ from baftd.daemon.runtime.peer_links import open_links
 from baftd.daemon.runtime.priority import use_batch_scheduling
 from baftd.daemon.runtime.state_store import IDENTITY_FILE, StateStore
 from baftd.daemon.runtime.systemd import SystemdNotifier
+from baftd.daemon.runtime.ticker import CoordinatorTicker
 from baftd.daemon.runtime.versions import check_cluster
 from baftd.daemon.runtime.workers import STORAGE_TIMEOUT, WorkerPools
 from baftd.daemon.status.queries import QueryHandler
@@ -85,10 +84,7 @@ from baftd.wire.messages import (
     Ack,
     Begin,
     BubblesRequest,
-    Declare,
     ErrorReply,
-    FetchChunks,
-    Finish,
     GcRequest,
     HangReport,
     Hello,
@@ -97,17 +93,14 @@ from baftd.wire.messages import (
     ListRequest,
     ManagementRequest,
     Request,
-    Restored,
     RestoreRequest,
     Resume,
-    Save,
     SaveSignalNotice,
     Seal,
     Skip,
     StatusRequest,
     StopRequest,
     TerminationNotice,
-    TerminationRequest,
     Timings,
     TraceRequest,
     VerifyRequest,
@@ -175,7 +168,6 @@ class Service:
         """Set once the jobs found at startup have been reopened."""
         self._listening = False
         """True while waiting for the next message."""
-        self._tick: asyncio.TimerHandle | None = None
         self._termination: asyncio.Task[None] | None = None
         """The task that waits for trainers that are terminated together with the daemon."""
         self._sigterm_at = 0.0
@@ -256,25 +248,21 @@ class Service:
         )
         self.clients = ClientTable(self._on_client_death, clock=hooks.clock, is_connected=server.is_connected)
         self.host = HostChecks(context, self.jobs, self._request_restart)
+        self._ticker = CoordinatorTicker(context)
         self._is_open = True
         self.waiters = SaveWaiters(server)
         if settings.redis:
             coordinator = context.coordinator = ClusterCoordinator(context, self.jobs, self.waiters)
         self.durable = DurableWriter(context, tier, self.waiters) if tier is not None else None
         self.restorer = Restorer(context)
-        self.snapshots = SnapshotHandler(context, self.waiters)
-        self.rank_failures = RankFailureNotifier(context)
-        self.snapshot_requests = SnapshotRequester(context, self.jobs)
-        self.terminations = TerminationHandler(
-            context, self.waiters, self.snapshots, self.rank_failures, self.snapshot_requests
-        )
-        self.joins = JoinHandler(context, self.clients, ShardLoader(context), self.snapshots)
+        rank_failures, requester = RankFailureNotifier(context), SnapshotRequester(context, self.jobs)
         self.leader = RendezvousLeader(context, self.restorer, self.job)
         local = LocalOperations(context, self.clients, self.jobs, self.release, self._forget)
-        self.manager = CheckpointManager(context, self.restorer, local, self.job, self.snapshot_requests)
+        self.manager = CheckpointManager(context, self.restorer, local, self.job, requester)
+        self.trainers = TrainerHandler(context, self.waiters, rank_failures, requester, self.manager)
         context.handle_peer_request = PeerHandler(
-            context, self.clients, self.joins, self.leader, self.rank_failures, self.job, lambda job: job in self.jobs,
-            self.durable, self.manager,
+            context, self.clients, self.trainers.shards, self.leader, rank_failures, self.job,
+            lambda job: job in self.jobs, self.durable, self.manager,
         ).handle  # fmt: skip
         self.garbage_collector = GarbageCollector(context, self.clients, self.jobs, self.release)
         http_url = self.http.url if self.http is not None else ""
@@ -296,7 +284,7 @@ class Service:
             metadata = await self._open_peer_channels(metadata)
         await coordinator.start(
             metadata,
-            CoordinatorHandler(context, self.jobs, self.waiters, self.durable, self.release, self._tick_within),
+            CoordinatorHandler(context, self.jobs, self.waiters, self.durable, self.release, self._ticker.tick_within),
         )
         await check_cluster(context)
         if tier is not None and settings.durable_url:
@@ -326,7 +314,7 @@ class Service:
             loop.add_signal_handler(signal.SIGTERM, self._on_sigterm)
             # a second Ctrl-C forces
             loop.add_signal_handler(signal.SIGINT, lambda: self.stop(force=self._stop.is_set()))
-        self._schedule_tick()
+        self._ticker.start()
         self.garbage_collector.start()
         if self.durable is not None:
             self.crash_flusher = CrashFlusher(
@@ -365,7 +353,7 @@ class Service:
 
     def _is_training(self) -> bool:
         """Return whether a rank trains on this node. Thread-safe."""
-        return any(client.state == "training" and client.alive for client in self.clients)
+        return any(client.is_training for client in self.clients)
 
     def _request_restart(self) -> None:
         if not self._is_stopping():
@@ -409,7 +397,7 @@ class Service:
         if isinstance(message, CapacityRequest) and message.lease_expired:
             return self.host.redis.on_lease_expired(node)
         if isinstance(message, CapacityRequest) and message.status:
-            return self.queries.node_report()
+            return self.queries.reporter.node_report()
         return await self.context.handle_peer_request(node, message)
 
     def _on_unhandled_exception(self, loop: asyncio.AbstractEventLoop, details: dict[str, Any]) -> None:
@@ -460,8 +448,7 @@ class Service:
             return
         self._is_open = False
         context = self.context
-        if self._tick is not None:
-            self._tick.cancel()
+        self._ticker.cancel()
         context.workers.stop()
         await context.tasks.close()
         self.garbage_collector.close()  # after its tasks, which schedule the next sweep when they end
@@ -517,7 +504,7 @@ class Service:
 
     async def _terminate(self) -> None:
         self._systemd.stopping("Waiting for trainers to save their last step")
-        await self.terminations.wait_for_trainers(self.clients)
+        await self.trainers.terminations.wait_for_trainers(self.clients)
         try:
             await self.crash_flusher.flush_now(self.jobs.values())
         finally:
@@ -626,13 +613,7 @@ class Service:
 
     async def _hello(self, peer: Peer, message: Hello) -> None:
         await self.host.require_arena()
-        job = await self.job(message.job)
-        await self.joins.hello(job, peer, message)
-        client = self.clients.of_peer(peer)
-        if client is not None:
-            client.accepts_snapshot_requests = message.accepts_snapshot_requests
-            self.rank_failures.on_reconnect(job, client)
-            self.snapshot_requests.on_reconnect(job, client)
+        await self.trainers.hello(await self.job(message.job), peer, message)
 
     async def _handle_trainer_message(self, peer: Peer, message: Request) -> None:
         client = self.clients.of_peer(peer)
@@ -644,43 +625,7 @@ class Service:
         if not client.alive:
             return  # queued before the trainer died; its sealed snapshots were read from the slots
         job = self.jobs.get(client.job) or await self.job(client.job)
-        if isinstance(message, Resume):
-            if message.job != client.job or message.rank != client.rank:
-                raise UsageError(f"{client} of job {client.job} asked to resume rank {message.rank} of {message.job}.")
-            self.joins.resume(job, client, message)
-        elif isinstance(message, FetchChunks):
-            await self.joins.fetch_chunks(job, client, message)
-        elif isinstance(message, Restored):
-            await self.joins.restored(job, client, message)
-        elif isinstance(message, Declare):
-            self.joins.stop_reading(job, client)
-            await self.snapshots.register(job, client, message)
-            self.joins.mark_loaded(job, client)
-        elif isinstance(message, Begin):
-            self.snapshots.begin(job, client, message)
-            self.snapshot_requests.on_begin(job, client)
-        elif isinstance(message, Seal):
-            self.snapshots.seal(job, client, message)
-        elif isinstance(message, Skip):
-            self.snapshots.skip(job, client, message)
-        elif isinstance(message, Timings):
-            self.snapshots.timings(job, client, message)
-        elif isinstance(message, Save):
-            await self.snapshots.save(job, client, message)
-        elif isinstance(message, Finish):
-            await self.snapshots.finish(job, client, message)
-        elif isinstance(message, TerminationNotice):
-            self.terminations.on_notice(client)
-            self.terminations.request_snapshot(job, client)
-        elif isinstance(message, SaveSignalNotice):
-            token = self.snapshots.authorize(job, client, message.token, message.rank)
-            self.manager.saver.on_signal(job.name, token, message.step)
-        elif isinstance(message, TerminationRequest):
-            await self.terminations.on_ending(job, client, message)
-        elif isinstance(message, Leave):
-            self.joins.stop_reading(job, client)
-            self.snapshots.leave(job, client, message)
-            self.rank_failures.on_leave(job, client)
+        await self.trainers.handle(job, client, message)
 
     async def _handle_hang_report(self, peer: Peer, message: HangReport) -> None:
         if (job := self.jobs.get(message.job)) is not None:
@@ -742,48 +687,15 @@ class Service:
             if replicator is not None:
                 replicator.close()
         job.close()
-        self.joins.close(job)
+        self.trainers.close(job)
         self.leader.close(job)
 
     def _on_client_death(self, client: Client) -> None:
         job = self.jobs.get(client.job)
         if job is None:
             self.clients.remove(client)
-            return
-        if job.record_exit(client):
-            job.log.info("rank_terminated", rank=client.rank, pid=client.pid, step=client.step)
         else:
-            job.counters.add("lost_ranks")
-            job.log.warning("rank_died", rank=client.rank, pid=client.pid, step=client.step)
-        job.planner.on_rank_death(client)
-        self.rank_failures.on_local_death(job, client)
-        try:
-            job.on_client_death(client)
-        finally:
-            self.joins.on_rank_death(job, client)
-
-    # ------------------------------------------------------------------ coordinator ticks
-
-    def _schedule_tick(self) -> None:
-        self.context.tasks.start(self._tick_now(), "tick")
-
-    async def _tick_now(self) -> None:
-        wait: float | None = 1.0
-        try:
-            wait = await self.context.coordinator.tick()
-        except BaftError as error:  # retried at the next tick
-            self._log.warning("coordinator_unclear", why=str(error))
-        if self._tick is not None:
-            self._tick.cancel()
-        delay = min(max(wait, 0.05), 60.0) if wait is not None else 60.0
-        self._tick = asyncio.get_running_loop().call_later(delay, self._schedule_tick)
-
-    def _tick_within(self, seconds: float) -> None:
-        """Move the next tick forward so that it happens within `seconds`."""
-        loop = asyncio.get_running_loop()
-        if self._tick is not None and self._tick.when() > loop.time() + seconds:
-            self._tick.cancel()
-            self._tick = loop.call_later(seconds, self._schedule_tick)
+            self.trainers.on_death(job, client)
 
 
 @contextlib.contextmanager

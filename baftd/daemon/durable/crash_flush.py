@@ -97,7 +97,7 @@ class CrashFlusher:
             token is not None
             and view is not None
             and not (view.finished or job.orphans or job.rendezvous.active_attempts)
-            and not any(client.alive and client.state != "left" for client in self._clients.of_job(job.name))
+            and not any(client.is_present for client in self._clients.of_job(job.name))
             and job.machine.participates_in(token)
         )
 

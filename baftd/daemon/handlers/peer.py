@@ -11,7 +11,7 @@ from baftd.checkpoint.model.ids import check_job_name
 from baftd.checkpoint.recovery.codec import inventory_record
 from baftd.daemon.durable.inventory import read_durable
 from baftd.daemon.durable.writer import DurableWriter
-from baftd.daemon.handlers.join import JoinHandler
+from baftd.daemon.handlers.resume_shards import ResumeShards
 from baftd.daemon.interim.coordinator import ClusterCoordinator
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.management.manager import CheckpointManager
@@ -21,7 +21,7 @@ from baftd.daemon.replication.parity_decoder import ParityDecoder
 from baftd.daemon.replication.parity_encoder import ParityEncoder
 from baftd.daemon.replication.receiver import ReplicaReceiver
 from baftd.daemon.replication.shard_server import offer_shard
-from baftd.daemon.runtime.clients import ClientTable
+from baftd.daemon.runtime.clients import ClientState, ClientTable
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.wire_convert import read_token
 from baftd.daemon.status.node_loss import available_memory
@@ -65,7 +65,7 @@ class PeerHandler:
         self,
         context: DaemonContext,
         clients: ClientTable,
-        joins: JoinHandler,
+        shards: ResumeShards,
         leader: RendezvousLeader,
         rank_failures: RankFailureNotifier,
         open_job: Callable[[str], Awaitable[LocalJob]],
@@ -76,7 +76,7 @@ class PeerHandler:
         """Create the handler. `is_open` returns whether this node has a job in memory."""
         self._context = context
         self._clients = clients
-        self._joins = joins
+        self._shards = shards
         self._leader = leader
         self._rank_failures = rank_failures
         self._open_job = open_job
@@ -115,7 +115,7 @@ class PeerHandler:
         if isinstance(message, LoadShardsRequest):
             job = await self._job_for_restore(message)
             try:
-                return await self._joins.load_shards(job, message)
+                return await self._shards.load_shards(job, message)
             finally:
                 self._release_hold(job)
         if isinstance(message, FetchRequest):
@@ -191,11 +191,13 @@ class PeerHandler:
             found.insert(0, msgpack.packb(inventory_record(job.inventory())))
         token = job.token
         known = [one for one in self._clients.of_job(job.name) if token and one.attempt_id == token.incarnation]
-        training = [client for client in known if client.state in ("training", "restoring")]
+        training = [client for client in known if client.state in (ClientState.TRAINING, ClientState.RESTORING)]
         return InventoryReply(
             inventories=found,
             living=[LiveTrainer(rank=one.rank, pid=one.pid) for one in training if self._clients.check_alive(one)],
-            broken=any(client.state != "training" or not self._clients.check_alive(client) for client in known),
+            broken=any(
+                client.state is not ClientState.TRAINING or not self._clients.check_alive(client) for client in known
+            ),
             advances=job.progress.is_advancing(self._context.clock()),
             reached=job.highest_step,
             durable_problem=problem,

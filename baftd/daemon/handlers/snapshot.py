@@ -19,7 +19,7 @@ from baftd.daemon.handlers.provision import RankSlots, SlotProvisioner
 from baftd.daemon.handlers.step_validation import check_step, is_plausible_step
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.job.waiters import SaveWaiters
-from baftd.daemon.runtime.clients import Client
+from baftd.daemon.runtime.clients import Client, ClientState
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.wire_convert import read_token, wire_cadence, wire_token
 from baftd.daemon.scheduling.schedules import schedule_from_record, schedule_to_record
@@ -200,7 +200,7 @@ class SnapshotHandler:
             ),
             keep_grants=grants,
         )
-        client.state = "training"
+        client.state = ClientState.TRAINING
         self._register_with_planner(job, client.rank, record)
         size = file_size(layout.capacity)
         capacity = size - IMAGE_OFFSET
@@ -224,7 +224,7 @@ class SnapshotHandler:
 
     def _check_active(self, job: LocalJob, client: Client, message: Declare) -> None:
         """Raise if the process has exited or was fenced: a slot granted after its exit would never be released."""
-        if not client.alive or client.state in ("finished", "left"):
+        if not client.alive or client.has_ended:
             raise Degraded(f"{client} of job {job.name} exited while its slots were being allocated.")
         self.authorize(job, client, message.token, message.rank)
 
@@ -394,7 +394,7 @@ class SnapshotHandler:
 
     def _record_step(self, job: LocalJob, client: Client, step: int) -> None:
         client.step = max(client.step, step)
-        client.state = "training"
+        client.state = ClientState.TRAINING
         job.recorder.on_step(client, step)
         if client.token is not None and client.token == job.token:
             job.progress.record_boundary(step, self._context.clock())
@@ -423,15 +423,15 @@ class SnapshotHandler:
         """Record that the rank has finished training."""
         await job.flush()
         token = self.authorize(job, client, message.token, message.rank)
-        client.state = "finished"
+        client.state = ClientState.FINISHED
         job.apply(job.machine.finish(client.rank, job.writer_of(client)))
         await self._waiters.request(job, client, message.id, token, message.step, finish=True)
 
     def leave(self, job: LocalJob, client: Client, message: Leave) -> None:
         """Record that the rank exits without finishing. Its slots are kept."""
-        if client.state not in ("left", "finished"):
+        if not client.has_ended:
             job.record_exit(client, orderly=message.orderly, error=message.reason[:1000])
-        client.state = "left"
+        client.state = ClientState.LEFT
         job.on_client_death(client)  # release the slots that it was filling, as for a dead trainer
         job.log.info("left", rank=client.rank, pid=client.pid, why=message.reason)
         self._context.server.send(client.peer, Ack(id=message.id))

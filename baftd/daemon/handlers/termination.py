@@ -20,7 +20,7 @@ from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.job.snapshot_requests import SnapshotRequester, committed_step, finished_step
 from baftd.daemon.job.waiters import SaveWaiters
 from baftd.daemon.recovery.rank_failures import RankFailureNotifier
-from baftd.daemon.runtime.clients import Client, ClientTable
+from baftd.daemon.runtime.clients import Client, ClientState, ClientTable
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.wire.messages import Ack, TerminationRequest
 from baftd.wire.messages.nodes import InventoryReply, InventoryRequest
@@ -79,7 +79,7 @@ class TerminationHandler:
         """
         clock, started = self._context.clock, self._context.clock()
         while True:
-            training = [client for client in clients if client.alive and client.state == "training"]
+            training = [client for client in clients if client.is_training]
             timeout = (
                 self._context.settings.exit_wait if any(client.terminating for client in training) else NOTICE_GRACE
             )
@@ -160,7 +160,7 @@ class TerminationHandler:
 
     async def _has_dead_rank(self, job: LocalJob, client: Client) -> bool:
         """Return True if a rank of the same attempt has died, on any node."""
-        if any(one.state == "dead" and one.attempt_id == client.attempt_id for one in job.clients.of_job(job.name)):
+        if any(one.state is ClientState.DEAD for one in job.clients.of_attempt(job.name, client.attempt_id)):
             return True
         if client.token is not None and job.rank_lost_in == client.token:
             return True

@@ -12,6 +12,7 @@ from baftd.checkpoint.model.membership import NodeInfo, running_nodes
 from baftd.daemon.durable.persist import persist_newest
 from baftd.daemon.host.watcher import BlockingProbe, registry_interval
 from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.runtime.clients import ClientState
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.state_store import StateStore
 from baftd.deadline import probe_write
@@ -84,7 +85,7 @@ class DirectoryCheck:
             self._recreated = guard.recreated
             context.log.warning("durable_dir_recreated", path=guard.root, why="it was removed with its checkpoints")
             for job in self._jobs.values():
-                if any(client.state == "training" for client in job.clients.of_job(job.name)):
+                if any(client.state is ClientState.TRAINING for client in job.clients.of_job(job.name)):
                     context.tasks.start(self._persist(job), f"durable write of {job.name}")
         if context.coordinator.is_multi_node and guard.store != self._registered:
             context.log.warning("durable_dir_changed", path=guard.root, store=guard.store)

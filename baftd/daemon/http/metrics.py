@@ -23,7 +23,7 @@ from baftd.daemon.http.readiness import ReadinessProbe
 from baftd.daemon.http.status import StatusSource
 from baftd.daemon.runtime.activity import JOB_STATES, SKIP_REASONS, STALL_BUCKETS, TIERS, JobActivity
 from baftd.daemon.runtime.faults import DEPENDENCIES, FAULT_KINDS
-from baftd.daemon.status.queries import private_rss_bytes
+from baftd.daemon.status.summary import private_rss_bytes
 from baftd.daemon.status.tracker import PROBLEM_KINDS, ActivityTracker
 
 __all__ = ["METRICS", "MetricSpec", "MetricsExporter"]

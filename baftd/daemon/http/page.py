@@ -127,11 +127,11 @@ class PageApi:
     async def _build_overview(self) -> Json:
         queries, context = self._source.queries, self._context
         refreshes = (
-            queries.peers.refresh(wait=PEER_WAIT, max_age=PEER_MAX_AGE),
+            self._activity.peers.refresh(wait=PEER_WAIT, max_age=PEER_MAX_AGE),
             self._activity.memory.refresh(PEER_WAIT),
         )
         await asyncio.gather(*refreshes)
-        status, records = queries.local_status(), self._activity.refresh()
+        status, records = queries.reporter.local_status(), self._activity.refresh()
         self._remote_jobs = [name for name in status.progress if name not in context.activity.records]
         self._track([record.name for record in records])
         daemon = daemon_view(status, self._redact, stopping=self._source.is_stopping())

@@ -47,7 +47,7 @@ from baftd.daemon.job.recorder import ActivityRecorder
 from baftd.daemon.job.rendezvous import Rendezvous
 from baftd.daemon.job.salvage import SnapshotSalvager
 from baftd.daemon.job.verifier import SlotVerifier
-from baftd.daemon.runtime.clients import Client, ClientTable
+from baftd.daemon.runtime.clients import Client, ClientState, ClientTable
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.scheduling.planner import SnapshotPlanner
 from baftd.daemon.scheduling.progress import StepProgress
@@ -462,7 +462,7 @@ class LocalJob:
         # the other slots that a device rank has begun.
         trust_progress = client.mutation_check_passed and not self.has_device(client.rank)
         headers = self.files.headers(self.machine.granted_to(writer), mutation_checked=trust_progress)
-        self.apply(self.machine.writer_dead(writer, headers, exited=client.state != "left"))
+        self.apply(self.machine.writer_dead(writer, headers, exited=client.state is not ClientState.LEFT))
         self.remove_stale_ranks()
 
     def remove_stale_ranks(self) -> None:
@@ -475,7 +475,7 @@ class LocalJob:
             return
         known = {client.rank for client in self.clients.of_job(self.name)}
         kept = {rank for rank, table in self.machine.tables.items() if table.slots}
-        kept |= {c.rank for c in self.clients.of_job(self.name) if c.alive and c.state not in ("finished", "left")}
+        kept |= {c.rank for c in self.clients.of_job(self.name) if c.alive and not c.has_ended}
         for rank in self.arena.ranks():
             if rank < head.world or rank in kept:
                 continue

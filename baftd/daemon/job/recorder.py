@@ -23,7 +23,7 @@ from baftd.daemon.runtime.activity import (
     ResumeEvent,
     SavedCheckpoint,
 )
-from baftd.daemon.runtime.clients import Client, ClientTable
+from baftd.daemon.runtime.clients import Client, ClientState, ClientTable
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.slots.files import SlotFiles
 from baftd.errors import FormatError
@@ -93,7 +93,7 @@ class ActivityRecorder:
         clients = [
             client
             for client in self._clients.of_job(self._machine.job)
-            if client.alive and client.state not in ("finished", "left")
+            if client.alive and not client.has_ended
             if record.state == "starting" or (client.token is not None and client.token == self._machine.token)
         ]
         ranks = [
@@ -223,9 +223,9 @@ class ActivityRecorder:
             error: The reason that it gave, which is usually an exception.
         """
         if client.token is None:
-            if any(one.alive and one.state == "training" for one in self._clients.of_job(client.job)):
+            if any(one.is_training for one in self._clients.of_job(client.job)):
                 return  # a second start of a running job, which was refused
-            if orderly and not client.resume_requested_at:
+            if orderly and not client.resume.requested_at:
                 return  # it only attached
             record = self.record
             record.enter_epoch(self._machine.history.epoch)
@@ -235,7 +235,7 @@ class ActivityRecorder:
             return
         record.paused_ranks.discard(client.rank)
         if not orderly:
-            self._counts.rank_deaths += client.state == "dead"
+            self._counts.rank_deaths += client.state is ClientState.DEAD
             death = RankDeath(time.time(), client.rank, client.step, error)
             if record.failure is None or self._failed_attempt not in ("", client.attempt_id):
                 record.failure = death

@@ -221,7 +221,7 @@ class _SalvageTask:
             bool(job.orphans)  # trainers that have not reconnected to a restarted daemon yet
             or job.salvager.may_yield_replica(self.rank)
             or job.verifier.is_busy
-            or any(client.alive and client.state == "training" and client.attempt_id == attempt_id for client in others)
+            or any(client.is_training and client.attempt_id == attempt_id for client in others)
         )
 
     # ------------------------------------------------------------------ replicas on this node

@@ -176,7 +176,7 @@ def _trainers(job: LocalJob) -> list[Client]:
         client
         for client in job.clients.of_job(job.name)
         if client.alive and client.token is not None and client.token == job.token
-        if client.state not in ("finished", "left")
+        if not client.has_ended
     ]
 
 

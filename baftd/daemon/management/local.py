@@ -117,7 +117,7 @@ class LocalOperations:
         job, clients = self._jobs.get(name), self._clients.of_job(name)
         if job is not None and (job.orphans or job.rendezvous.active_attempts):
             return True
-        if any(one.state not in ("finished", "left") and self._clients.check_alive(one) for one in clients):
+        if any(not one.has_ended and self._clients.check_alive(one) for one in clients):
             return True
         # A process that has outlived the previous daemon holds its lock, but may not have reconnected yet.
         return bool(set(self._context.root.job(name).lock_holders()) - {one.rank for one in clients})

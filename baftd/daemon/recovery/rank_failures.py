@@ -9,7 +9,7 @@ import asyncio
 
 from baftd.checkpoint.model.ids import FencingToken
 from baftd.daemon.job.local_job import LocalJob
-from baftd.daemon.runtime.clients import Client
+from baftd.daemon.runtime.clients import Client, ClientState
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.wire_convert import read_token, wire_token
 from baftd.errors import BaftError, Fenced
@@ -50,7 +50,7 @@ class RankFailureNotifier:
         if token is None or token != job.token:
             return
         self._notify_trainers(job, token, client.rank)
-        left = [other for other in job.clients.of_job(job.name) if other.state == "left" and other.token == token]
+        left = [one for one in job.clients.of_job(job.name) if one.state is ClientState.LEFT and one.token == token]
         if left == [client] and job.rank_lost_in != token:
             self._start_broadcast(job, token, client.rank)
 
@@ -82,7 +82,7 @@ class RankFailureNotifier:
     def _notify_trainers(self, job: LocalJob, token: FencingToken, rank: int | None = None) -> None:
         """Tell the attempt's trainers to finish their snapshots now, since they may be terminated at any moment."""
         for client in job.clients.of_job(job.name):
-            if client.alive and client.token == token and client.state != "left":
+            if client.is_present and client.token == token:
                 self._context.server.send(client.peer, RankLost(token=wire_token(token), rank=rank))
 
     def _start_broadcast(self, job: LocalJob, token: FencingToken, rank: int) -> None:

@@ -44,7 +44,7 @@ class MemoryReclaimer:
         job = self._jobs.get(name)
         if job is not None and (job.orphans or job.rendezvous.active_attempts or job.manual_restore_active):
             return True
-        if any(client.alive and client.state not in ("finished", "left") for client in self._clients.of_job(name)):
+        if any(client.alive and not client.has_ended for client in self._clients.of_job(name)):
             return True
         return bool(self._context.root.job(name).lock_holders())
 

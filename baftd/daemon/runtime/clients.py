@@ -8,6 +8,7 @@ it holds or, until that is seen, its connection.
 from __future__ import annotations
 
 import asyncio
+import enum
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 
@@ -18,7 +19,7 @@ from baftd.memory.processes import Liveness, watch
 from baftd.wire.messages.training import Stall
 from baftd.wire.server import Peer
 
-__all__ = ["DISCONNECT_TIMEOUT", "POLL_INTERVAL", "Client", "ClientTable"]
+__all__ = ["DISCONNECT_TIMEOUT", "POLL_INTERVAL", "Client", "ClientState", "ClientTable"]
 
 POLL_INTERVAL = 0.1
 """Seconds between liveness checks of processes that have no pidfd."""
@@ -27,6 +28,37 @@ DISCONNECT_TIMEOUT = 4.0
 """Seconds without a connection after which a trainer that never took its lock is considered dead. A live trainer
 reconnects within 2.5 s.
 """
+
+
+class ClientState(enum.Enum):
+    """Where a trainer is in its session. `baftd status` shows the values."""
+
+    JOINING = "joining"
+    RESTORING = "restoring"
+    TRAINING = "training"
+    FINISHED = "finished"
+    LEFT = "left"
+    DEAD = "dead"
+
+
+@dataclass
+class ResumeState:
+    """A trainer's progress from its `Resume` request to the start of training."""
+
+    requested_at: float = 0.0
+    options: tuple[bool, bool, bool] = (False, False, False)
+    """The request's fresh, takeover and reshard."""
+    accepts_partial_shards: bool = False
+    """Whether the trainer can request the chunks that it reads."""
+    resume_id: int | None = None
+    """The ID of its `Resume` request, until that is answered."""
+    restored_id: int | None = None
+    """The same for its `Restored` request."""
+    has_plan: bool = False
+    """Whether the trainer was told which checkpoint to load."""
+    loaded: bool = False
+    failed: bool = False
+    progress_sent_at: float = float("-inf")
 
 
 @dataclass(eq=False)
@@ -45,8 +77,8 @@ class Client:
     framework: str = ""
     strict: bool = False
     token: FencingToken | None = None
-    state: str = "joining"
-    """One of joining, restoring, training, finished, left, dead."""
+    state: ClientState = ClientState.JOINING
+    resume: ResumeState = field(default_factory=ResumeState)
     step: int = 0
     mutation_check_passed: bool = False
     """Whether the last snapshot that the trainer attempted was sealed, which means that it passed the mutation
@@ -62,20 +94,6 @@ class Client:
     version: str = ""
     """The trainer's baftd release."""
     process: Liveness | None = field(default=None, repr=False)
-    pending_requests: dict[str, int] = field(default_factory=dict)
-    """Message type -> ID of a request whose reply is deferred."""
-    resume_options: tuple[bool, bool, bool] = (False, False, False)
-    """The resume options: fresh, takeover, reshard."""
-    accepts_partial_shards: bool = False
-    """Whether the trainer can request the chunks that it reads."""
-    resume_requested_at: float = 0.0
-    """Time of the resume request."""
-    has_restore_plan: bool = False
-    """Whether the trainer was told which checkpoint to load."""
-    loaded: bool = False
-    """Whether the trainer has loaded that checkpoint."""
-    progress_sent_at: float = float("-inf")
-    """Time of the last progress message for a pending request."""
     max_stride: int = 1
     """The most steps by which one of the trainer's step boundaries has advanced."""
     unconfirmed_step: int = -1
@@ -88,8 +106,6 @@ class Client:
     """If the trainer follows an outdated snapshot schedule: the current one, and when this was noticed or the trainer
     was last notified. None if it is up to date.
     """
-    resume_failed: bool = False
-    """Whether the last resume request failed."""
     stall: Stall | None = None
     """From its latest heartbeat."""
     waiting: bool = False
@@ -109,6 +125,21 @@ class Client:
     def alive(self) -> bool:
         """Return True if the process was alive at the last check."""
         return self.process is not None
+
+    @property
+    def has_ended(self) -> bool:
+        """Return True if the trainer has finished or left. Its process may still be running."""
+        return self.state in (ClientState.FINISHED, ClientState.LEFT)
+
+    @property
+    def is_present(self) -> bool:
+        """Return True if the process is alive and has not left the job."""
+        return self.alive and self.state is not ClientState.LEFT
+
+    @property
+    def is_training(self) -> bool:
+        """Return True if the process is alive and training."""
+        return self.alive and self.state is ClientState.TRAINING
 
     def __str__(self) -> str:
         return f"rank {self.rank} (pid {self.pid or 'unknown'})"
@@ -144,6 +175,10 @@ class ClientTable:
     def of_job(self, job: str) -> list[Client]:
         """Return the trainers of a job, sorted by rank."""
         return sorted((c for c in self._by_key.values() if c.job == job), key=lambda c: c.rank)
+
+    def of_attempt(self, job: str, attempt_id: str) -> list[Client]:
+        """Return the trainers of an attempt, sorted by rank."""
+        return [client for client in self.of_job(job) if client.attempt_id == attempt_id]
 
     def find(self, job: str, incarnation: str, rank: int) -> Client | None:
         """Return the trainer of a rank in an attempt."""
@@ -193,8 +228,8 @@ class ClientTable:
         if not client.alive:
             return
         self._unwatch(client)
-        if client.state not in ("finished", "left"):
-            client.state = "dead"
+        if not client.has_ended:
+            client.state = ClientState.DEAD
             self._on_death(client)
 
     def close(self) -> None:

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from baftd.checkpoint.recovery.planner import format_ranks
 from baftd.daemon.durable.writer import DurableWriter
 from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.runtime.clients import ClientState
 from baftd.daemon.runtime.faults import FaultTable
 from baftd.wire.messages.training import Problem
 
@@ -74,7 +75,7 @@ def _durable_problems(job: LocalJob, durable: DurableWriter | None) -> Iterator[
     ]
     if failures:
         last = failures[-1]
-        finished = any(client.state == "finished" for client in job.clients.of_job(job.name))
+        finished = any(client.state is ClientState.FINISHED for client in job.clients.of_job(job.name))
         if last.fenced:
             hint = "If that is a different experiment, give each its own job name."
             yield Problem("durable", f"durable writes are fenced by another run of this job: {last.reason} {hint}")

@@ -77,7 +77,7 @@ async def recoverable_state(
 def _lacks_ranks(job: LocalJob) -> bool:
     """Return True if the newest attempt is known to have lost ranks, or has none on this node."""
     local = [client for client in job.clients.of_job(job.name) if client.token == job.token]
-    all_training = bool(local) and all(client.alive and client.state == "training" for client in local)
+    all_training = bool(local) and all(client.is_training for client in local)
     return not all_training or job.token in (job.rank_lost_in, job.withdrawn_in)
 
 

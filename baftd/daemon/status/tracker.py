@@ -17,6 +17,7 @@ from baftd.checkpoint.model.metadata import TierName
 from baftd.daemon.durable.writer import DurableWriter
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.runtime.activity import JobActivity, JobState, SavedCheckpoint
+from baftd.daemon.runtime.clients import ClientState
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.status.bubbles import pacing_status
 from baftd.daemon.status.health import job_problems
@@ -223,15 +224,19 @@ class ActivityTracker:
 
 def _state_of(job: LocalJob, record: JobActivity, awaits_ranks: bool) -> JobState:
     """Derive the state of an open job from its trainers and from how its last attempt on this node ended."""
-    live = [client for client in job.clients.of_job(job.name) if client.alive and client.state != "left"]
-    training = [one for one in live if one.state in ("training", "finished") and one.token == job.token]
+    live = [client for client in job.clients.of_job(job.name) if client.is_present]
+    training = [
+        one for one in live if one.state in (ClientState.TRAINING, ClientState.FINISHED) and one.token == job.token
+    ]
     if training:
         record.enter_epoch(job.machine.history.epoch)
     is_current = record.epoch == job.machine.history.epoch
     running: JobState = "paused" if record.paused_ranks else "training"
     if training and record.outcome in (None, "stopped"):
         return running
-    if any(client.state in ("joining", "restoring") and client.resume_requested_at for client in live):
+    if any(
+        client.state in (ClientState.JOINING, ClientState.RESTORING) and client.resume.requested_at for client in live
+    ):
         return "starting"
     if not is_current:
         return "inactive"

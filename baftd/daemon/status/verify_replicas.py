@@ -94,7 +94,7 @@ async def _refetch(
 ) -> str:
     """Fetch a dropped replica again, and describe the outcome."""
     shard, view = replica.shard, job.view
-    is_training = any(client.alive and client.state == "training" for client in job.clients.of_job(job.name))
+    is_training = any(client.is_training for client in job.clients.of_job(job.name))
     if is_training and view is not None and view.replicating is not None:
         return f"dropped; the replica of step {view.replicating.step} is being transferred and will replace it"
     sources = {**locations.replicas.get(shard.rank, {}), **locations.memory.get(shard.rank, {})}

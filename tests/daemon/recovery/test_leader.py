@@ -181,7 +181,7 @@ def test_a_new_leader_finds_less_than_the_one_before(run_dirs: RunDirs, first: L
                 assert 0 < head.parent.step < chosen.step
                 late = msgpack.packb(plan_record(chosen))  # the leader before was only frozen
                 with pytest.raises(TryAgain, match="no longer leads this run's rendezvous"):
-                    await service.joins.load_shards(
+                    await service.trainers.shards.load_shards(
                         job, LoadShardsRequest(node="b", job=job.name, token=wire_token(token), plan=late)
                     )
             else:

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from baftd.daemon.runtime.clients import Client, ClientTable
+from baftd.daemon.runtime.clients import Client, ClientState, ClientTable
 from baftd.errors import RankError
 from baftd.system.procfs import start_time
 from baftd.wire.server import Peer
@@ -74,7 +74,7 @@ def test_a_death_is_seen_at_once_and_told_once() -> None:
         await asyncio.wait_for(deaths.event.wait(), 5)
         process.communicate()
         assert deaths.seen == [known]
-        assert known.state == "dead"
+        assert known.state is ClientState.DEAD
         assert not known.alive
         clients.mark_dead(known)
         assert len(deaths.seen) == 1
@@ -89,7 +89,7 @@ def test_one_that_has_finished_may_end() -> None:
         clients = table(deaths)
         process = sleeper()
         known = clients.add(client(process))
-        known.state = "finished"
+        known.state = ClientState.FINISHED
         process.kill()
         process.communicate()
         for _ in range(100):
@@ -97,7 +97,7 @@ def test_one_that_has_finished_may_end() -> None:
                 break
             await asyncio.sleep(0.01)
         assert not known.alive
-        assert known.state == "finished"
+        assert known.state is ClientState.FINISHED
         assert deaths.seen == []
         clients.close()
 

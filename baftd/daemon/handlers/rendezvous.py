@@ -1,0 +1,329 @@
+"""This node's part in the rendezvous of an attempt, from the ranks' `Resume` to the reply that lets them train.
+
+The daemon represents the ranks of its node. It reports their state to the rendezvous leader
+(`baftd.daemon.recovery.leader`) and relays the leader's replies.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass
+from typing import Literal
+
+from baftd.checkpoint.model.ids import FencingToken
+from baftd.checkpoint.recovery.planner import format_ranks
+from baftd.daemon.handlers.resume_shards import ResumeShards
+from baftd.daemon.handlers.snapshot import SnapshotHandler
+from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.runtime.clients import Client, ClientState
+from baftd.daemon.runtime.context import DaemonContext, start_optional_task
+from baftd.daemon.runtime.wire_convert import wire_token
+from baftd.errors import BaftError, Fenced, ProtocolError, TryAgain, Unreachable, UsageError
+from baftd.wire.codec import error_reply, reply_error
+from baftd.wire.messages import (
+    Ack,
+    ErrorReply,
+    Restored,
+    Resume,
+    ResumeProgress,
+)
+from baftd.wire.messages.nodes import (
+    RankPresence,
+    RendezvousReply,
+    RendezvousRequest,
+)
+
+__all__ = ["RendezvousClient"]
+
+LEADER_TIMEOUT = 15.0
+"""Seconds to wait for the leader, which delays its replies by a few seconds."""
+
+
+@dataclass
+class _LocalAttempt:
+    """This node's state in the rendezvous of one attempt."""
+
+    attempt_id: str
+    changed: asyncio.Event
+    last_phase: Literal["", "waiting", "ready", "trains", "failed"] = ""
+    """The phase that the leader last reported."""
+    replaced_leader: bool = False
+    """Whether this node has asked to replace an unreachable leader."""
+    lost: bool = False
+    all_arrived: bool = False
+    """Whether a leader has reported that all ranks have arrived."""
+    error: BaftError | None = None
+    """The error that stops this node's ranks, if any."""
+
+
+class RendezvousClient:
+    """Handles `Resume` and `Restored` for all jobs."""
+
+    def __init__(self, context: DaemonContext, snapshots: SnapshotHandler, shards: ResumeShards) -> None:
+        self._context = context
+        self._snapshots = snapshots
+        self._shards = shards
+        self._attempts: dict[tuple[str, str], _LocalAttempt] = {}
+        """Keyed by (job, attempt ID)."""
+
+    def resume(self, job: LocalJob, client: Client, message: Resume) -> None:
+        """Handle a rank's request for the checkpoint to resume from."""
+        job.clients.check_alive(client)  # it holds its lock by now, so even an immediate exit is then noticed
+        client.resume.resume_id = message.id
+        loaded = self._shards.result(job)
+        client.resume.accepts_partial_shards = message.partial_shards
+        if (
+            client.resume.has_plan
+            and loaded is not None
+            and loaded.token.incarnation == client.attempt_id
+            and self._shards.can_read(job, client, loaded)
+        ):
+            self._shards.send_plan(job, client, loaded)  # the request was repeated after a reconnect
+            return
+        if client.token is not None:
+            raise UsageError(f"{client} of job {job.name} is already training and cannot resume.")
+        client.state, client.resume.requested_at, client.resume.failed = (
+            ClientState.JOINING,
+            self._context.clock(),
+            False,
+        )
+        client.resume.options = (message.fresh, message.takeover, message.reshard)
+        self.update(job, client.attempt_id)
+
+    def update(self, job: LocalJob, attempt_id: str) -> None:
+        """Join the rendezvous of an attempt, or trigger a new report of this node's ranks."""
+        attempt = self._attempts.get((job.name, attempt_id))
+        if attempt is None:
+            attempt = self._attempts[job.name, attempt_id] = _LocalAttempt(attempt_id, asyncio.Event())
+            self._context.tasks.start(self._run_rendezvous(job, attempt), f"rendezvous of {job.name} on this node")
+        attempt.changed.set()
+
+    async def _run_rendezvous(self, job: LocalJob, attempt: _LocalAttempt) -> None:
+        """Report to the leader and relay its replies to the ranks, until the attempt trains or fails."""
+        unreachable_since: float | None = None
+        try:
+            while not job.closed:
+                attempt.changed.clear()
+                members = job.clients.of_attempt(job.name, attempt.attempt_id)
+                if attempt.error is None and not any(client.alive for client in members):
+                    return  # all ranks exited before asking to resume
+                try:
+                    phase = await self._report_to_leader(job, attempt, members)
+                except (Unreachable, TryAgain) as error:
+                    now = self._context.clock()
+                    if unreachable_since is None:
+                        unreachable_since = now
+                        job.log.warning("leader_not_reached", why=str(error), note="this node's ranks keep waiting")
+                    waited, limit = now - unreachable_since, self._context.settings.rendezvous_timeout
+                    if waited > limit:
+                        self._fail(job, attempt, error)
+                        return
+                    self._send_waiting(
+                        job, attempt, RendezvousReply(phase="waiting", text=str(error), waited=waited, deadline=limit)
+                    )
+                    await asyncio.sleep(1.0)
+                    continue
+                except BaftError as error:
+                    self._fail(job, attempt, error)
+                    return
+                unreachable_since = None
+                if phase is not None and self._handle_phase(job, attempt, phase):
+                    return
+        finally:
+            self._attempts.pop((job.name, attempt.attempt_id), None)
+
+    async def _report_to_leader(
+        self, job: LocalJob, attempt: _LocalAttempt, members: list[Client]
+    ) -> RendezvousReply | None:
+        """Send one report and return the leader's reply, or None if the report must be repeated."""
+        context = self._context
+        leader = await context.coordinator.lead(job.name)
+        report = RendezvousRequest(
+            node=context.node,
+            job=job.name,
+            incarnation=attempt.attempt_id,
+            world=members[0].world if members else 1,
+            ranks=[_rank_state(client) for client in members if client.alive],
+            failed=error_reply(attempt.error) if attempt.error is not None else None,
+            lost=attempt.lost,
+            known=attempt.last_phase,
+            complete=attempt.all_arrived,
+        )
+        request = start_optional_task(context.ask(leader, report, timeout=LEADER_TIMEOUT))
+        changed = asyncio.ensure_future(attempt.changed.wait())
+        try:
+            await asyncio.wait({request, changed}, return_when=asyncio.FIRST_COMPLETED)
+            if not request.done():
+                return None
+            reply = request.result()
+        except Unreachable:
+            # The leader of an earlier attempt may be gone. Replace it at most once, and only before it has any state to
+            # lose, so that two nodes that cannot reach each other do not take turns.
+            if attempt.last_phase or attempt.replaced_leader or any(client.resume.has_plan for client in members):
+                raise
+            attempt.replaced_leader = True
+            await context.coordinator.lead(job.name, unreachable=leader)
+            return None
+        finally:
+            changed.cancel()
+            request.cancel()
+        if not isinstance(reply, RendezvousReply):
+            raise ProtocolError(f"unexpected rendezvous reply from node {leader}: {type(reply).__name__}.")
+        return reply
+
+    def _handle_phase(self, job: LocalJob, attempt: _LocalAttempt, phase: RendezvousReply) -> bool:
+        """Act on the leader's reply. Return True if the rendezvous is over."""
+        attempt.last_phase = phase.phase
+        attempt.all_arrived = attempt.all_arrived or not phase.missing
+        if phase.phase == "failed":
+            # Older daemons may send no error.
+            unknown = ErrorReply(code="error", message=f"job {job.name} failed to start.")
+            self._fail(job, attempt, reply_error(phase.error or unknown))
+            return True
+        if phase.phase == "trains":
+            self._release_ranks(job, attempt)
+            return True
+        if phase.phase == "waiting":
+            self._send_waiting(job, attempt, phase)
+            return False
+        loaded = self._shards.result(job)
+        waiting = [
+            client
+            for client in job.clients.of_attempt(job.name, attempt.attempt_id)
+            if client.resume.resume_id is not None
+        ]
+        attempt.lost = bool(waiting) and (
+            loaded is None
+            or loaded.token.incarnation != attempt.attempt_id
+            or not all(self._shards.can_read(job, client, loaded) for client in waiting)
+        )
+        if loaded is not None and not attempt.lost:
+            for client in waiting:
+                self._shards.send_plan(job, client, loaded)
+        return False
+
+    def _send_waiting(self, job: LocalJob, attempt: _LocalAttempt, phase: RendezvousReply) -> None:
+        """Send the rendezvous progress to the waiting ranks."""
+        for client in job.clients.of_attempt(job.name, attempt.attempt_id):
+            if client.resume.resume_id is not None and client.alive:
+                progress = ResumeProgress(
+                    id=client.resume.resume_id,
+                    phase=phase.text,
+                    missing=phase.missing,
+                    waited=phase.waited,
+                    deadline=phase.deadline,
+                )
+                self._context.server.send(client.peer, progress)
+
+    def _fail(self, job: LocalJob, attempt: _LocalAttempt, error: BaftError) -> None:
+        """Report the failure of an attempt to all its ranks on this node."""
+        job.log.warning("start_failed", why=str(error), code=error.code)
+        job.stats.failed_attempt = (job.token, error)
+        if job.token is not None and job.token.incarnation == attempt.attempt_id:
+            self._shards.close_partial_shards(job)
+        for client in job.clients.of_attempt(job.name, attempt.attempt_id):
+            client.resume.failed = client.state in (ClientState.JOINING, ClientState.RESTORING, ClientState.LEFT)
+            pending = (client.resume.resume_id, client.resume.restored_id)
+            client.resume.resume_id = client.resume.restored_id = None
+            for request_id in pending:
+                if request_id is not None and client.alive:
+                    self._context.server.send(client.peer, error_reply(error, id=request_id))
+
+    async def restored(self, job: LocalJob, client: Client, message: Restored) -> None:
+        """Handle a rank's report that it loaded its checkpoint or failed to."""
+        token = self._snapshots.authorize(job, client, message.token, message.rank)
+        client.resume.restored_id = message.id
+        if not message.keep_open:
+            self._shards.stop_reading(job, client)
+        if message.ok:
+            job.apply(job.machine.restored(client.rank, token))
+            client.resume.loaded = True
+            self.update(job, client.attempt_id)
+        else:
+            await self._on_load_failure(job, client, token, message.reason)
+
+    def mark_loaded(self, job: LocalJob, client: Client) -> None:
+        """Mark a rank as loaded because it has registered or trained, even if its `Restored` message was lost."""
+        if not client.resume.loaded:
+            client.resume.loaded = True
+            if (job.name, client.attempt_id) in self._attempts:
+                self.update(job, client.attempt_id)
+
+    def _release_ranks(self, job: LocalJob, attempt: _LocalAttempt) -> None:
+        token = job.token
+        if token is None or token.incarnation != attempt.attempt_id:
+            self._fail(job, attempt, Fenced(f"job {job.name}: another run has taken over."))
+            return
+        job.progress.touch(self._context.clock())
+        job.rank_lost_in = None  # any rank that died while loading has been replaced
+        for client in job.clients.of_attempt(job.name, attempt.attempt_id):
+            client.token, client.state, client.resume.loaded = token, ClientState.TRAINING, True
+            request_id, client.resume.restored_id = client.resume.restored_id, None
+            if request_id is not None:
+                # Send the schedule before the first step boundary, so that all ranks agree on whether to snapshot it.
+                self._context.server.send(client.peer, self._snapshots.cadence(job, wire_token(token)))
+                self._context.server.send(client.peer, Ack(id=request_id))
+        job.remove_stale_ranks()  # an earlier attempt with more ranks may have left locks and control pages
+        loaded = self._shards.result(job)
+        job.log.info("restored", epoch=token.epoch, step=loaded.plan.step if loaded else None)
+        members = [
+            client for client in job.clients.of_attempt(job.name, attempt.attempt_id) if client.resume.requested_at
+        ]
+        if loaded is not None and members:  # otherwise the attempt resumed under the previous daemon
+            seconds = self._context.clock() - min(client.resume.requested_at for client in members)
+            job.recorder.on_resume(loaded.plan.step, [loaded.tier(client.rank) for client in members], seconds)
+
+    async def _on_load_failure(self, job: LocalJob, client: Client, token: FencingToken, reason: str) -> None:
+        """Abort the attempt because one rank failed to load. Reverify its shards, and quarantine only corrupt ones."""
+        error = BaftError(
+            f"job {job.name}: rank {client.rank} (pid {client.pid} on node {self._context.node}) could not load its "
+            f"checkpoint: {reason}",
+        )
+        damaged = await self._shards.quarantine_damaged(job, client.rank, token)
+        if damaged:
+            error.hint = (
+                f"The data of {format_ranks(damaged)} was corrupt; the next run uses another copy or an older step."
+            )
+        job.log.error("load_failed", rank=client.rank, damaged=damaged, why=reason)
+        self._abort(job, client.attempt_id, error)
+
+    def _abort(self, job: LocalJob, attempt_id: str, error: BaftError) -> None:
+        """Fail the attempt on all nodes because this node's ranks cannot continue."""
+        self.update(job, attempt_id)
+        attempt = self._attempts[job.name, attempt_id]
+        attempt.error = attempt.error or error
+
+    def on_rank_death(self, job: LocalJob, client: Client) -> None:
+        """Handle a trainer's death during a rendezvous, aborting the attempt if other ranks wait for it."""
+        self._shards.stop_reading(job, client)
+        attempt = self._attempts.get((job.name, client.attempt_id))
+        if attempt is None:
+            return
+        if client.resume.resume_id is not None or client.resume.has_plan:
+            what = "the ranks were loading" if client.resume.has_plan else "the ranks were gathering to resume"
+            who = f"rank {client.rank} (pid {client.pid} on node {self._context.node})"
+            error = TryAgain(
+                f"job {job.name}: {who} died while {what}.",
+                hint="Restart the job. That rank's output shows why it died.",
+            )
+            self._abort(job, client.attempt_id, error)
+        else:
+            attempt.changed.set()
+
+    def close(self, job: LocalJob) -> None:
+        """Wake the job's rendezvous tasks, so that they end."""
+        for (name, _), attempt in self._attempts.items():
+            if name == job.name:
+                attempt.changed.set()
+
+
+def _rank_state(client: Client) -> RankPresence:
+    state: Literal["here", "resumes", "loads", "loaded"] = "here"
+    if client.resume.resume_id is not None:
+        state = "resumes"
+    elif client.resume.loaded:
+        state = "loaded"
+    elif client.resume.has_plan or client.token is not None:
+        state = "loads"
+    fresh, takeover, reshard = client.resume.options
+    return RankPresence(rank=client.rank, pid=client.pid, state=state, fresh=fresh, takeover=takeover, reshard=reshard)

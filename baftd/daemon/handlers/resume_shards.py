@@ -1,0 +1,224 @@
+"""The shards that this node's ranks resume from: loading them when the leader asks, and offering them to the ranks."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+
+from baftd.checkpoint.model.ids import FencingToken
+from baftd.checkpoint.model.metadata import StoredShard
+from baftd.checkpoint.recovery.planner import RestorePlan
+from baftd.daemon.handlers.snapshot import SnapshotHandler
+from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.recovery.partial_shards import PartialShards
+from baftd.daemon.recovery.shard_loader import LoadResult, ShardLoader
+from baftd.daemon.runtime.clients import Client, ClientState
+from baftd.daemon.runtime.context import DaemonContext
+from baftd.daemon.runtime.wire_convert import read_token, wire_token
+from baftd.errors import Fenced, TryAgain, Unreachable
+from baftd.wire.messages import (
+    Ack,
+    FetchChunks,
+    ResumePlan,
+    ResumeProgress,
+)
+from baftd.wire.messages.nodes import (
+    LoadShardsReply,
+    LoadShardsRequest,
+)
+from baftd.wire.records import read_inventory, read_plan
+
+__all__ = ["ResumeShards"]
+
+
+class ResumeShards:
+    """Handles `LoadShardsRequest` and `FetchChunks` for all jobs."""
+
+    def __init__(self, context: DaemonContext, snapshots: SnapshotHandler) -> None:
+        self._context = context
+        self._snapshots = snapshots
+        self._loader = ShardLoader(context)
+        self._loaded: dict[str, LoadResult] = {}
+        self._partial: dict[str, PartialShards] = {}
+        """Job -> the partial shards among the loaded ones, while ranks read them."""
+
+    async def load_shards(self, job: LocalJob, message: LoadShardsRequest) -> LoadShardsReply:
+        """Load the shards that this node's ranks resume from into slots."""
+        started = self._context.clock()
+        token = read_token(message.token)
+        plan = read_plan(message.plan)
+
+        def knows_epoch(job: LocalJob) -> bool:
+            head = job.machine.history.head
+            return head is not None and head.token == token and head.parent == plan.checkpoint
+
+        while not knows_epoch(job):  # the view with the new epoch may not have arrived yet
+            try:
+                job.apply(job.machine.apply_view(await self._context.coordinator.view(job.name)))
+                break
+            except Unreachable:  # retry: the leader would conclude that this node is unreachable
+                if self._context.clock() - started > self._context.settings.rendezvous_timeout:
+                    raise
+                await asyncio.sleep(1.0)
+        if job.token != token:
+            raise Fenced(f"job {job.name}: epoch {token.epoch} is not the newest on node {self._context.node}.")
+        if not knows_epoch(job):
+            raise TryAgain(f"job {job.name}: node {message.node} no longer leads this run's rendezvous.")
+        for client in job.clients.of_job(job.name):
+            if client.attempt_id != token.incarnation and not client.alive:
+                job.clients.remove(client)
+
+        def on_progress(what: str, done: int, total: int) -> None:
+            self._context.call_in_loop(self._send_load_progress, job, token.incarnation, what, done, total, started)
+
+        loaded = self._loaded.get(job.name)
+        if loaded is None or (loaded.token, loaded.plan.checkpoint) != (token, plan.checkpoint):
+            self.close_partial_shards(job)
+            self._loaded.pop(job.name, None)
+            loaded = LoadResult(token, plan)
+        remote = self._remote_sources(job, token, plan, message.chunk_sources)
+        # Do not verify again what the leader's previous request has just loaded.
+        verified = {rank: image for rank, image in loaded.images.items() if message.chunk_sources and not image.partial}
+        whole = {rank: held for rank, held in plan.sources.items() if rank not in remote and rank not in verified}
+        images, bad = await self._loader.load(job, replace(plan, sources=whole), on_progress)
+        images.update(verified)
+        for source in bad:
+            if not source.absent and source.tier == "memory" and source.node == self._context.node:
+                assert plan.checkpoint is not None
+                job.apply(job.machine.damaged(source.rank, plan.checkpoint, source.reason))
+        if job.token != token or job.closed:
+            raise Fenced(f"job {job.name}: another run took over while step {plan.step} was being loaded.")
+        if remote and not bad:
+            partial = self._partial.setdefault(job.name, PartialShards(self._context, job, token))
+            opened, bad = await partial.open(remote)
+            images.update(opened)
+        if not bad:
+            self._loaded[job.name] = LoadResult(token, plan, images, message.reshard)
+        return LoadShardsReply(bad=bad)
+
+    def _remote_sources(
+        self, job: LocalJob, token: FencingToken, plan: RestorePlan, record: bytes
+    ) -> dict[int, list[StoredShard]]:
+        """Return the chunk sources of each shard to open as a partial shard. Trainers of 0.1.0 need full shards."""
+        waiting = [
+            client
+            for client in job.clients.of_attempt(job.name, token.incarnation)
+            if client.resume.resume_id is not None
+        ]
+        if not record or not all(client.resume.accepts_partial_shards for client in waiting):
+            return {}
+        sources: dict[int, list[StoredShard]] = {}
+        for stored in read_inventory(record).shards:
+            rank, planned = stored.shard.rank, plan.sources.get(stored.shard.rank)
+            if planned is not None and job.machine.find_slot(rank, planned.shard.checkpoint) is None:
+                sources.setdefault(rank, []).append(stored)
+        return sources
+
+    def _send_load_progress(
+        self, job: LocalJob, attempt_id: str, what: str, done: int, total: int, started: float
+    ) -> None:
+        now = self._context.clock()
+        for client in job.clients.of_attempt(job.name, attempt_id):
+            if client.resume.resume_id is not None and now - client.resume.progress_sent_at >= 1.0:
+                client.resume.progress_sent_at = now
+                phase = f"restoring {what}: {done / 1e6:.0f} of {total / 1e6:.0f} MB"
+                progress = ResumeProgress(id=client.resume.resume_id, phase=phase, waited=now - started)
+                self._context.server.send(client.peer, progress)
+
+    def result(self, job: LocalJob) -> LoadResult | None:
+        """Return the shards that the job's newest attempt resumes from on this node, once they are loaded."""
+        return self._loaded.get(job.name)
+
+    def can_read(self, job: LocalJob, client: Client, loaded: LoadResult) -> bool:
+        """Return True if `loaded` has all shards that the rank needs, and the rank can fetch any missing chunks."""
+        if loaded.needs_all_shards and loaded.plan.checkpoint is not None and len(loaded.images) < loaded.plan.world:
+            return False
+        has_partial = any(image.partial for image in loaded.images.values())
+        return not has_partial or (client.resume.accepts_partial_shards and job.name in self._partial)
+
+    def send_plan(self, job: LocalJob, client: Client, loaded: LoadResult) -> None:
+        """Answer the rank's pending `Resume` request."""
+        request_id, client.resume.resume_id = client.resume.resume_id, None
+        if request_id is None:
+            return
+        plan = loaded.plan
+        client.state, client.resume.has_plan = ClientState.RESTORING, True
+        if job.name in self._partial:
+            self._partial[job.name].readers.add(client.rank)
+        reply = ResumePlan(
+            id=request_id,
+            token=wire_token(loaded.token),
+            step=plan.step,
+            updates=plan.updates,
+            epoch=plan.checkpoint.epoch if plan.checkpoint else 0,
+            source=loaded.images.get(client.rank) if plan.world == client.world else None,
+            tier=loaded.tier(client.rank),
+            passed_over=[text[:4000] for text in plan.passed_over],
+            durable=self._context.tier is not None,
+            seconds=self._context.clock() - client.resume.requested_at,
+            world=plan.world if plan.checkpoint else 0,
+            shards=loaded.shards(),
+            divided=plan.is_deduplicated and not loaded.reshard,
+        )
+        self._context.server.send(client.peer, reply)
+
+    async def fetch_chunks(self, job: LocalJob, client: Client, message: FetchChunks) -> None:
+        """Fetch the chunks of partial shards that a rank is about to read."""
+        token = self._snapshots.authorize(job, client, message.token, message.rank)
+        try:
+            await self._fetch_chunks(job, client, message)
+        except TryAgain as error:
+            failed = job.stats.failed_attempt
+            if failed is None or failed[0] != token:
+                raise
+            raise TryAgain(failed[1].message, hint=failed[1].hint or error.hint) from error  # name the original cause
+        self._context.server.send(client.peer, Ack(id=message.id))
+
+    async def _fetch_chunks(self, job: LocalJob, client: Client, message: FetchChunks) -> None:
+        context, partial, started = self._context, self._partial.get(job.name), self._context.clock()
+        if partial is None or client.rank not in partial.readers:
+            raise TryAgain(
+                f"job {job.name}: node {context.node} no longer has the shards that {client} is reading, because "
+                "another rank failed or the daemon restarted.",
+                hint="Restart the job; the checkpoint is unchanged.",
+            )
+
+        def send_progress() -> None:
+            now = context.clock()
+            if now - max(started, client.resume.progress_sent_at) >= 1.0:
+                client.resume.progress_sent_at = now
+                progress = ResumeProgress(id=message.id, phase="fetching tensor ranges", waited=now - started)
+                context.server.send(client.peer, progress)
+
+        await partial.fetch(message.chunks, lambda: context.call_in_loop(send_progress))
+
+    def stop_reading(self, job: LocalJob, client: Client) -> None:
+        """Record that a rank has closed its checkpoint, and remove the partial shards after the last one."""
+        partial = self._partial.get(job.name)
+        if partial is not None and job.token is not None and job.token.incarnation == client.attempt_id:
+            partial.readers.discard(client.rank)
+            members = job.clients.of_attempt(job.name, client.attempt_id)
+            if not partial.readers and not any(one.resume.resume_id is not None and one.alive for one in members):
+                self.close_partial_shards(job)
+
+    def close_partial_shards(self, job: LocalJob) -> None:
+        """Remove the job's partial shards, if any."""
+        partial = self._partial.pop(job.name, None)
+        if partial is not None:
+            partial.close()
+
+    async def quarantine_damaged(self, job: LocalJob, rank: int, token: FencingToken) -> list[int]:
+        """Reverify the shards that `rank` failed to load. Quarantine the corrupt ones, and return their ranks."""
+        loaded = self._loaded.get(job.name)
+        damaged: list[int] = []
+        for bad in await self._loader.reverify(job, loaded, rank) if loaded is not None else ():
+            job.counters.add("quarantined")
+            await self._context.coordinator.source_failed(job.name, token, bad)
+            job.apply(job.machine.damaged(bad.rank, bad.checkpoint, bad.reason))
+            damaged.append(bad.rank)
+        return damaged
+
+    def close(self, job: LocalJob) -> None:
+        """Drop the job's load result."""
+        self._loaded.pop(job.name, None)
+        self.close_partial_shards(job)

@@ -1,0 +1,321 @@
+"""The answer to `baftd status`, which the web page and other nodes also show."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import statistics
+from collections.abc import Coroutine, Mapping, Sequence
+from typing import Any, TypeVar
+
+from baftd import __version__
+from baftd.checkpoint.model.membership import NodeLease, describe_settings_mismatch
+from baftd.daemon.durable.writer import DurableWriter
+from baftd.daemon.job.adaptation import recorded_adaptation
+from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.recovery.restore import Restorer
+from baftd.daemon.replication.replicator import Replicator
+from baftd.daemon.runtime.clients import Client
+from baftd.daemon.runtime.context import DaemonContext, start_optional_task
+from baftd.daemon.runtime.versions import list_mismatches
+from baftd.daemon.status.bubbles import pacing_status
+from baftd.daemon.status.health import job_problems
+from baftd.daemon.status.node_loss import incomplete_status, node_loss_status, probe_nodes, recoverable_state
+from baftd.daemon.status.peers import REPORT_TIMEOUT
+from baftd.daemon.status.progress import summarize_job
+from baftd.daemon.status.ranks import rank_progress
+from baftd.daemon.status.tracker import MAX_JOBS, ActivityTracker
+from baftd.errors import BaftError, Unreachable
+from baftd.inspection.health import RUNNING_STATES
+from baftd.settings import SETTINGS
+from baftd.wire.messages import (
+    ClientStatus,
+    JobStatus,
+    NodeLossStatus,
+    NodeStatus,
+    StatusReply,
+    StatusRequest,
+)
+from baftd.wire.messages.nodes import CapacityReply
+from baftd.wire.messages.progress import JobProgress, JobReport
+
+__all__ = ["StatusReporter", "private_rss_bytes"]
+
+STATUS_TIMEOUT = 4.0
+"""Seconds for which a status query waits for anything outside the daemon."""
+T = TypeVar("T")
+
+
+async def _until(deadline: float, work: Coroutine[Any, Any, T] | None) -> T | None:
+    """Return the result of `work`, or None if there is no work or it is unfinished at the loop time `deadline`."""
+    if work is None:
+        return None
+    task = start_optional_task(work)
+    try:
+        await asyncio.wait({task}, timeout=max(0.0, deadline - asyncio.get_running_loop().time()))
+        return task.result() if task.done() else None
+    finally:
+        task.cancel()
+
+
+def private_rss_bytes() -> int:
+    """Return the resident bytes of this process, excluding the slots' shared pages."""
+    sizes: dict[str, int] = {}
+    with open("/proc/self/status", encoding="ascii") as file:
+        for line in file:
+            name, _, value = line.partition(":")
+            if name in ("VmRSS", "RssShmem"):
+                sizes[name] = int(value.split()[0]) * 1024
+    return sizes.get("VmRSS", 0) - sizes.get("RssShmem", 0)
+
+
+def _current_clients(job: LocalJob) -> dict[int, Client]:
+    """Return the trainer that represents each rank. A waiting or failed attempt never hides one that is training."""
+
+    def priority(client: Client) -> tuple[bool, bool]:
+        active = client.alive and not client.has_ended
+        return active, job.token is not None and client.attempt_id == job.token.incarnation
+
+    clients = [client for client in job.clients.of_job(job.name) if not client.resume.failed]
+    return {client.rank: client for client in sorted(clients, key=priority)}
+
+
+class StatusReporter:
+    """Builds the status of this node and its jobs."""
+
+    def __init__(
+        self,
+        context: DaemonContext,
+        jobs: Mapping[str, LocalJob],
+        replicators: Mapping[str, Replicator],
+        durable: DurableWriter | None,
+        restorer: Restorer,
+        activity: ActivityTracker,
+        started: float,
+        http_url: str,
+    ) -> None:
+        self._context = context
+        self._jobs = jobs
+        self._replicators = replicators
+        self._durable = durable
+        self._restorer = restorer
+        self._activity = activity
+        self._started = started
+        self._http_url = http_url
+
+    async def status(self, message: StatusRequest) -> StatusReply:
+        """Return the status, without what Redis, other nodes and the durable tier fail to supply in time."""
+        context, loop = self._context, self._context.loop
+        deadline = loop.time() + STATUS_TIMEOUT
+        nodes = await _until(deadline, self._cluster_nodes()) or ()
+        deadline = max(deadline, loop.time() + REPORT_TIMEOUT / 2)
+        self._activity.peers.set_nodes(nodes)
+        wants_survey = message.remains or message.look
+
+        def shown() -> list[LocalJob]:
+            return [job for name, job in sorted(self._jobs.items()) if message.job in (None, name)]
+
+        async def survey(job: LocalJob) -> tuple[str, NodeLossStatus | None]:
+            return job.name, await _until(deadline, recoverable_state(context, self._restorer, job, nodes))
+
+        probes, recoverable, elsewhere, *_ = await asyncio.gather(
+            probe_nodes(context, nodes if message.look else ()),
+            asyncio.gather(*(survey(job) for job in shown() if wants_survey)),
+            _until(deadline, self._remote_jobs(message.job) if nodes and message.remains else None),
+            _until(deadline, self._activity.peers.refresh(wait=STATUS_TIMEOUT) if wants_survey else None),
+            self._activity.memory.refresh(),
+        )
+        # built last: the queries above may be the first to find the coordinator unreachable
+        reply = self._build_status(shown(), nodes, probes, dict(recoverable))
+        reply.elsewhere = elsewhere or {}
+        reply.progress = self._progress(message.job)
+        reply.id = message.id
+        reply.finished = {
+            name: record.step
+            for name, record in context.activity.records.items()
+            if record.outcome == "finished" and name not in self._jobs and message.job in (None, name)
+        }
+        if message.ranks:
+            reply.ranks = await rank_progress(context, self._jobs, message.job)
+        if message.look:
+            reply.settings = {name: context.settings.shown(name)[:4000] for name in SETTINGS}
+        return reply
+
+    def local_status(self) -> StatusReply:
+        """Return the status from what is already known, without waiting for anything."""
+        reply = self._build_status([job for _, job in sorted(self._jobs.items())], self._activity.nodes, {}, {})
+        reply.progress = self._progress(None)
+        return reply
+
+    def node_report(self) -> CapacityReply:
+        """Return what other nodes show of this one."""
+        return CapacityReply(free=0, faults=self._context.faults.current(), jobs=self._activity.reports())
+
+    def _progress(self, only: str | None) -> dict[str, JobProgress]:
+        """Summarize this node's jobs, and up to `MAX_JOBS` that run or have failed on other nodes."""
+        here = self._context.node
+        by_node = {node: reply.jobs or [] for node, reply in self._activity.peers.reports().items()}
+        by_node[here] = self._activity.reports()
+        by_job: dict[str, dict[str, JobReport]] = {}
+        for node, reports in by_node.items():
+            for report in reports:
+                if only in (None, report.job):
+                    by_job.setdefault(report.job, {})[node] = report
+        is_complete = self._activity.peers.is_complete
+        found = {name: summarize_job(by_job[name], here, is_complete=is_complete) for name in sorted(by_job)}
+        remote = [name for name in found if here not in by_job[name] and found[name].state in RUNNING_STATES]
+        remote += [name for name in found if here not in by_job[name] and found[name].state == "failed"]
+        return {name: one for name, one in found.items() if here in by_job[name] or name in remote[:MAX_JOBS]}
+
+    def _build_status(
+        self,
+        shown: Sequence[LocalJob],
+        nodes: Sequence[NodeLease],
+        probes: Mapping[str, tuple[int | None, str]],
+        recoverable: Mapping[str, NodeLossStatus | None],
+    ) -> StatusReply:
+        context, settings = self._context, self._context.settings
+        counters = context.counters.as_dict()
+        counters["bad_messages"] = sum(context.server.counters.refused.values())
+        counters["foreign_peers"] = context.server.counters.refused.get("uid", 0)
+        health = context.coordinator.health()
+        written, to_write = context.workers.write_progress.totals()
+        return StatusReply(
+            node=context.node,
+            pid=os.getpid(),
+            version=__version__,
+            uptime=context.clock() - self._started,
+            coordinator=context.coordinator.name,
+            shm_dir=str(settings.shm_dir),
+            shm_dir_id=self._activity.memory.newest.directory_id,
+            durable_dir=settings.durable_place,
+            rss_bytes=private_rss_bytes(),
+            counters=counters,
+            jobs=[self._job_status(job, nodes, recoverable.get(job.name)) for job in shown],
+            nodes=[
+                NodeStatus(
+                    name=lease.info.name,
+                    alive=lease.alive and not lease.stopped,
+                    silent=lease.silent,
+                    stopped=lease.stopped,
+                    domain=lease.info.domain,
+                    version=lease.info.version,
+                    free=probes.get(lease.info.name, (None, ""))[0],
+                    problem=probes.get(lease.info.name, (None, ""))[1][:4000],
+                )
+                for lease in nodes
+            ],
+            coordinator_away=None if health.reachable else health.away,
+            coordinator_why=health.why[:4000],
+            waiting=health.waiting,
+            disagreement=describe_settings_mismatch(context.node, nodes)[:4000],
+            ending=self._durable.format_pending(self._jobs.values())[:4000] if self._durable is not None else "",
+            ending_done=written,
+            ending_total=to_write,
+            incompatible=[text[:4000] for text in list_mismatches(context, nodes)],
+            http_url=self._http_url,
+            faults=context.faults.current(),
+            peer_faults={
+                node: report.faults for node, report in self._activity.peers.reports().items() if report.faults
+            },
+            unresponsive=self._activity.peers.unresponsive(),
+        )
+
+    async def _remote_jobs(self, only: str | None) -> dict[str, list[str]]:
+        """Return the nodes of each job that trains on other nodes only."""
+
+        async def nodes_of(name: str) -> list[str]:
+            view = await self._context.coordinator.view(name)
+            if view.token is None or view.finished:
+                return []
+            found = await self._restorer.survey(name, shards=False, hold=False, quick=True)
+            return sorted(set(found.live_trainers.values()))
+
+        try:
+            names = [only] if only is not None else sorted(await self._context.coordinator.jobs())
+        except BaftError:  # the next status reports that the coordinator is unreachable
+            return {}
+        names = [name for name in names if name not in self._jobs]
+        answers = await asyncio.gather(*map(nodes_of, names), return_exceptions=True)
+        return {name: nodes for name, nodes in zip(names, answers, strict=True) if isinstance(nodes, list) and nodes}
+
+    async def _cluster_nodes(self) -> Sequence[NodeLease]:
+        """Return the cluster's nodes, or nothing on a single node or while the coordinator is unreachable."""
+        coordinator = self._context.coordinator
+        if not coordinator.is_multi_node or not coordinator.health().reachable:
+            return ()
+        try:
+            return await coordinator.nodes()
+        except Unreachable:  # it has just become unreachable, which the next status reports
+            return ()
+
+    def _job_status(self, job: LocalJob, nodes: Sequence[NodeLease], recoverable: NodeLossStatus | None) -> JobStatus:
+        """Build the status of one job. `recoverable` is the result of `recoverable_state`."""
+        view, memory = job.view, self._activity.memory.newest.job(job.name)
+        head = view.lineage[0] if view is not None and view.lineage else None
+        committed: dict[str, int] = {}
+        world, reached = head.world if head else 0, job.highest_step
+        restored = None
+        if view is not None and not job.stats.unrestorable(job.token):
+            in_memory, restored = view.committed, view.restored
+            saved_by = job.machine.history.find(restored.epoch) if restored is not None else None
+            failed = job.stats.failed_attempt
+            if failed and failed[0] == job.token and in_memory is None and restored and saved_by:
+                # The attempt opened an epoch and then failed to load, so the job is as the previous run left it.
+                world = saved_by.world
+                if (previous := job.planner.attempt_timings) is not None:
+                    reached = max(reached, previous.latest_step + 1)
+                if all(job.machine.find_slot(rank, restored) is not None for rank in range(world)):
+                    in_memory = restored
+            for tier, newest in (("memory", in_memory), ("peer", view.peer), ("durable", view.durable)):
+                if newest is not None and (recoverable is None or newest.step <= recoverable.goes_on):
+                    committed[tier] = newest.step
+        pacing = pacing_status(job)
+        # A seal reports the host's time, which does not show how long a device waited.
+        device_stall_ms = [rank.held_seconds * 1e3 for rank in pacing.ranks if rank.host_memory] if pacing else []
+        stall_ms = device_stall_ms or list(job.stats.stall_ms)
+        clients = _current_clients(job)
+        ranks = sorted({*clients, *(rank for rank, table in job.machine.tables.items() if table.slots)})
+        statuses: list[ClientStatus] = []
+        for rank in ranks:
+            client = clients.get(rank)
+            slots = job.machine.describe(rank)
+            if client is None:  # the slots predate this daemon; a live trainer reconnects within seconds
+                holder = memory.lock_holders.get(rank)
+                head = job.machine.history.head
+                removed = head is not None and rank >= head.world  # by resharding to fewer ranks
+                state = "joining" if holder is not None else "left" if removed else "dead"
+                statuses.append(ClientStatus(rank=rank, pid=holder or 0, state=state, slots=slots))
+            else:
+                statuses.append(ClientStatus(rank, client.pid, client.state.value, client.step, slots, client.version))
+        replicator = self._replicators.get(job.name)
+        lost = {lease.info.name for lease in nodes if not lease.alive}
+        holders = [node for node in replicator.holders if node not in lost] if replicator is not None else []
+        parity = self._context.settings.redundancy == "parity"
+        if parity and replicator is not None and len(holders) < len(replicator.holders):
+            holders = []  # the remaining parity cannot reconstruct anything
+        return JobStatus(
+            job=job.name,
+            epoch=job.machine.history.epoch,
+            world=world,
+            highest_step=reached,
+            committed=committed,
+            clients=statuses,
+            counters=job.counters.as_dict(),
+            last_skip=job.stats.last_skip,
+            durable_failure=self._durable.problem(job.name)[:4000] if self._durable is not None else "",
+            held_ms_median=statistics.median(stall_ms) if stall_ms else 0.0,
+            slot_bytes=memory.slot_bytes,
+            restored=restored.step if restored is not None else None,
+            pacing=pacing,
+            node_loss=recoverable or node_loss_status(self._context, job, nodes),
+            incomplete=incomplete_status(job),
+            copies_on=holders,
+            parity=parity,
+            copies_problem=replicator.problem[:4000] if replicator is not None else "",
+            copies_kept=sorted({copy.shard.rank for copy in job.replicas}),
+            copies_bytes=job.replicas.nbytes,
+            adaptation=recorded_adaptation(job),
+            problems=[problem.message for problem in job_problems(job, self._durable)],
+            outcome=job.recorder.outcome or "",
+        )
