@@ -13,7 +13,7 @@ from baft_client.adapter._unsaved.search import SavedObjects, UnsavedStateSearch
 from baft_client.adapter.epoch_loop import EpochLoopChecks
 from baft_client.loop import LoopCheckpointer
 from baft_client.session import Session
-from baft_client.source import DeferredAuxState, Resumed, Source
+from baft_client.source import DeferredAuxState, Outcome, OutcomeKind, Resumed, Source
 from baft_torch._data.data import RUN_SPECIFIC, DataState
 from baft_torch._device.device_reads import DeviceReads, PinnedBuffers
 from baft_torch._device.devices import create_copier
@@ -109,6 +109,7 @@ class Checkpointer(LoopCheckpointer):
         self._checked_layout: object = None
         self._next_check = 0
         self._check_extras = False
+        self._watches_attributes = False
         self._saved_hyperparameters: bytes | None = None
         self._resume_step = 0
         self._count = 1
@@ -196,6 +197,7 @@ class Checkpointer(LoopCheckpointer):
         step = super().resume(fresh=fresh, takeover=takeover, reshard=reshard, timeout=timeout)
         self._report(self._hyperparameters.reconcile(self._saved_hyperparameters))
         self._resume_step = self._data.resumed(step)
+        self._watch_attributes()
         return self._resume_step
 
     def step(self, count: int = 1) -> None:
@@ -349,6 +351,21 @@ class Checkpointer(LoopCheckpointer):
         if problem is not None and self._session.strict and self._hooks.updates:
             self._pending = problem
         super()._pass(step + self._count - 1)
+        if not self._hooks.updates or self._since_resume <= 2:
+            self._watch_attributes()
+
+    def _watch_attributes(self) -> None:
+        """Find out before the next update which tensors in the optimizers' attributes other code writes."""
+        for tree in self._state.optimizers:
+            tree.attributes.record_versions()
+        self._watches_attributes = True
+
+    def _end_copy(self) -> Outcome:
+        outcome = super()._end_copy()
+        if outcome.kind is OutcomeKind.TORN:  # the version counters miss a write through `.data`
+            for tree in self._state.optimizers:
+                tree.on_torn(outcome.name)
+        return outcome
 
     def _passing(self) -> None:
         self.waits.boundary(self._state.accelerator)
@@ -356,6 +373,10 @@ class Checkpointer(LoopCheckpointer):
     def _before_update(self) -> None:
         self.waits.fence()
         super()._before_update()
+        if self._watches_attributes:
+            self._watches_attributes = False
+            for tree in self._state.optimizers:
+                tree.attributes.check_versions()
 
     def _before_resize(self, storage: UntypedStorage) -> None:
         """Finish the copies that read a storage, before an offloader frees it."""

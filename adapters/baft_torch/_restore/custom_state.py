@@ -21,6 +21,8 @@ from baft_torch._restore.model_entries import ModelEntries, differing_keys
 from baft_torch._restore.restore import preserve_containers, undo_casts
 from baft_torch._state.attributes import TensorTrace
 from baft_torch._state.aux_state import from_tree, to_tree, walk_values
+from baft_torch._state.optimizer_attributes import fill_tensor
+from baft_torch._state.optimizers import OptimizerTree
 from baft_torch._state.state import LARGE_BUFFER, TrainingState
 from baft_torch._state.unwrap import OptimizerSet, is_zero
 from baft_torch._util.dtypes import dtype_of
@@ -56,6 +58,8 @@ class CustomState:
         self._initial = {name: dict(vars(each)) for name, each in self._wrappers.items()}
         self._skipped_keys: dict[str, set[Any]] = {}
         """For each object with custom entries, the `state_dict()` keys that are not saved here."""
+        self._converting: dict[str, dict[str, Any]] = {}
+        """What is saved for each optimizer whose `state_dict()` converts its state, instead of the converted copy."""
         self._registered: set[int] = set()
         self._owners: dict[str, bool] | None = None
         """For each object with custom entries, whether they include tensors. None before the first `check()`."""
@@ -97,10 +101,37 @@ class CustomState:
                 continue
             entries = self._try_state_dict(name)
             omitted = [key for key in entries if not self._is_optimizer_state(key, entries[key])]
+            if name in self._trees:
+                omitted = self._check_conversion(name, entries, omitted)
             omitted = self._savable(name, {key: entries[key] for key in omitted}) if omitted else []
             if omitted or (name in self._trees and entries and set(entries) != _STANDARD_KEYS):
                 self._skipped_keys[name] = set(entries) - set(omitted)
                 self._owners[name] = any(_tensors(entries[key]) for key in omitted)
+            if name in self._trees and not self._owners.get(name):
+                self._report_attributes(self._trees[name])
+
+    def _check_conversion(self, name: str, entries: Mapping[Any, Any], omitted: list[Any]) -> list[Any]:
+        """Record whether an optimizer's `state_dict()` converts its state, and return the keys that are left to save.
+
+        Its `load_state_dict()` then expects the converted values, and must not be given the saved ones. If the rest of
+        the state is saved from its attributes, the method is not needed at all. Otherwise it gets `state_dict()`.
+        """
+        tree = self._trees[name]
+        self._converting.pop(name, None)
+        if tree.attributes.found.extends_state and not is_zero(tree.optimizer) and ("state" in omitted or not entries):
+            self._converting[name] = {}
+            return [key for key in omitted if key != "state"]
+        if "state" in omitted and not is_zero(tree.optimizer):
+            self._converting[name] = {"entries": {}}
+        return omitted
+
+    def _report_attributes(self, tree: OptimizerTree) -> None:
+        for attribute, reason in tree.attributes.report_unsaved():
+            self._warn(
+                "state_not_saved",
+                f"the attribute `{attribute}` of {tree.kind} is not saved: {reason}. A resume is exact only if it is "
+                "scratch memory or a constant; otherwise keep its tensors in the optimizer's `state`",
+            )
 
     def _check_model(self, name: str) -> None:
         model = self._entries[name]
@@ -210,7 +241,7 @@ class CustomState:
 
     def state(self, reads: DeviceReads | None = None) -> dict[str, Any]:
         """Return the custom state by object. It is empty for ordinary models and optimizers."""
-        found: dict[str, Any] = {}
+        found: dict[str, Any] = dict(self._converting)
         for name in self._skipped_keys:
             model = self._entries.get(name)
             cached = None if model is None else model.cached(partial(self._read_entries, name, None))
@@ -282,6 +313,11 @@ class CustomState:
             model.start()
 
     def _load_entries(self, name: str, saved: Mapping[Any, Any]) -> None:
+        if name in self._trees and set(saved) == {"state"} and self._needs_saved_state(name):
+            optimizer = self._objects[name]
+            with preserve_containers(optimizer):
+                optimizer.load_state_dict({**torch.optim.Optimizer.state_dict(optimizer), **from_tree(saved)})
+            return
         entries = self._state_dict(name)
         changed, model = differing_keys(entries, saved), self._entries.get(name)
         if not (changed or name in self._trees or (model is not None and model.needs_load_state_dict())):
@@ -290,6 +326,9 @@ class CustomState:
             entries[key] = _copy_into(entries.get(key), from_tree(saved[key]))
         trees = self._state.optimizers
         exact = [{p: dict(tree.state[p]) for _, p in tree.params if p in tree.state} for tree in trees]
+        # The saved tensors are exact, whereas converting them to `state_dict()` and back may round them.
+        is_round_trip = name in self._trees and "state" not in saved
+        attributes = self._trees[name].attributes.registered_values() if is_round_trip else {}
         with ExitStack() as stack:
             for tree in trees:
                 stack.enter_context(preserve_containers(tree.optimizer))
@@ -299,6 +338,18 @@ class CustomState:
                 model.load_state_dict(entries.get(None, entries), saved, partial(self._is_model_tensor, name))
         for tree, values in zip(trees, exact, strict=True):
             undo_casts(tree.state, values)
+        if is_round_trip:
+            tree = self._trees[name]
+            _undo_rounding(tree.state, exact[tree.index])
+            tree.attributes.load(attributes)
+
+    def _needs_saved_state(self, name: str) -> bool:
+        """Return True if `state_dict()` looks up something that only `load_state_dict()` or an update creates."""
+        try:
+            self._state_dict(name)
+        except LookupError:
+            return True
+        return False
 
     def _load_attribute(self, wrapper: Any, key: str, saved: Mapping[str, Any]) -> None:
         live = getattr(wrapper, key, None)
@@ -310,6 +361,13 @@ class CustomState:
             setattr(wrapper, key, _copy_into(live, {params[name]: v for name, v in saved["by_param"].items()}))
         else:
             setattr(wrapper, key, _copy_into(live, saved["value"]))
+
+
+def _undo_rounding(state: Mapping[Any, Any], values: Mapping[torch.Tensor, Mapping[Any, Any]]) -> None:
+    for param, given in values.items():
+        for key, value in given.items():
+            if isinstance(value, torch.Tensor) and key in state.get(param, ()):
+                state[param][key] = fill_tensor(state[param][key], value)
 
 
 def _overrides_state_dict(value: Any) -> bool:

@@ -15,6 +15,7 @@ from baft_torch._data.data import DataState
 from baft_torch._data.loader import is_data_source
 from baft_torch._dist.flag_reducer import FlagReducer
 from baft_torch._restore.custom_state import CustomState
+from baft_torch._restore.optimizer_attributes import load_attributes
 from baft_torch._restore.reshard import plan_reshard
 from baft_torch._restore.restore import find_mismatches, load
 from baft_torch._restore.shared_state import SharedState
@@ -151,6 +152,7 @@ class CheckpointLoader:
         for tree in self._state.optimizers[len(aux_state["optimizers"]) :]:
             if not tree.state:
                 self._warn("state_not_loaded", f"the checkpoint has no state for the wrapped {tree.kind}")
+        self._load_attributes([aux_state])
         self._custom.load(aux_state.get("custom", {}))
         self.hyperparameters = aux_state.get("hyperparameters")
         self._extra.load(aux_state.get("extra", {}))
@@ -185,6 +187,7 @@ class CheckpointLoader:
             reducer=self._reducer,
         )
         plan.apply(self._state)
+        self._load_attributes(list(aux_states.values()))
         self._custom.load(plan.common.custom)
         nearest = aux_states[self._rank % shards.world]
         if [each["params"] for each in nearest["optimizers"]] == [t.group_param_names for t in self._state.optimizers]:
@@ -197,6 +200,12 @@ class CheckpointLoader:
             self._warn("reshard", message)
         self._load_common(plan.common)
         self._log_not_carried(shards, plan.common)
+
+    def _load_attributes(self, aux_states: Sequence[Mapping[str, Any]]) -> None:
+        for tree in self._state.optimizers:
+            saved = [each for aux in aux_states for each in aux["optimizers"][tree.index : tree.index + 1]]
+            for message in load_attributes(tree, saved):
+                self._warn("state_not_loaded", message)
 
     def _matches_layout(self, image: Any, aux_state: Mapping[str, Any]) -> bool:
         """Return True if this rank has the same layout as the rank that saved the given shard."""

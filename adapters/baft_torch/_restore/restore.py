@@ -20,6 +20,7 @@ from torch.autograd.graph import increment_version
 from baft_torch._device.tensors import collapse_expanded, is_dtensor, local_tensor
 from baft_torch._layout.layout import tensor_name, unregistered_chunks
 from baft_torch._state.aux_state import KIND, from_tree
+from baft_torch._state.optimizer_attributes import split_attributes
 from baft_torch._state.optimizers import OptimizerTree
 from baft_torch._state.state import TensorItem, TrainingState
 from baft_torch._util.dtypes import dtype_of
@@ -341,27 +342,25 @@ def _load_optimizer(
     saved: _SavedTensors, tree: OptimizerTree, saved_optimizer: Mapping[str, Any], live: Mapping[str, TensorItem]
 ) -> None:
     """Load an optimizer's options and state. Existing state tensors are filled in place; missing ones are created."""
-    state = tree.state
     overrides = saved_optimizer.get("odd", {})
     params = dict(tree.params)
     values: dict[str, dict[Any, Any]] = {}
     if "whole" in saved_optimizer:
         tree.is_opaque = True
         values = {name: from_tree(value) for name, value in saved_optimizer["whole"].items()}
-    else:
-        nested = _referenced(saved_optimizer.get("other", {}))
-        for name, rows in saved.tensors.items():
-            owner = owner_of(name, tree.prefix, params)
-            if owner is not None and name not in nested:
-                key = name[len(tree.prefix) + len(owner) + 1 :]
-                existing = state[params[owner]].get(key) if params[owner] in state else None
-                ordered = rows.ordered_like(live.get(tensor_name(owner, live)))
-                values.setdefault(owner, {})[key] = _tensor(
-                    saved, ordered, params[owner], overrides.get(name), existing, name
-                )
-        for owner, others in saved_optimizer.get("other", {}).items():
-            for key, value in others.items():
-                values.setdefault(owner, {})[key] = _resolve(value, saved, params[owner], overrides)
+    nested = _referenced(saved_optimizer.get("other", {}))
+    for name, rows in saved.tensors.items():
+        owner = owner_of(name, tree.prefix, params)
+        if owner is not None and name not in nested:
+            key = name[len(tree.prefix) + len(owner) + 1 :]
+            existing = tree.tensor_at(params[owner], key)
+            ordered = rows.ordered_like(live.get(tensor_name(owner, live)))
+            values.setdefault(owner, {})[key] = _tensor(
+                saved, ordered, params[owner], overrides.get(name), existing, name
+            )
+    for owner, others in saved_optimizer.get("other", {}).items():
+        for key, value in others.items():
+            values.setdefault(owner, {})[key] = _resolve(value, saved, params[owner], overrides)
     install(
         tree, values, [from_tree(options) for options in saved_optimizer["groups"]], saved_optimizer.get("free", {})
     )
@@ -377,12 +376,13 @@ def install(
 
     Args:
         tree: The optimizer.
-        values: The state of each parameter, by name.
+        values: The state of each parameter, by name. It includes the parameter's values in the optimizer's attributes.
         options: The options of each group.
         global_state: The state that is not keyed by a parameter, as saved.
     """
     optimizer = tree.optimizer
     params = dict(tree.params)
+    values, attributes = split_attributes(values)
     tensor_options = [
         {k: v for k, v in group.items() if isinstance(v, torch.Tensor)} for group in optimizer.param_groups
     ]
@@ -400,6 +400,7 @@ def install(
         with preserve_containers(optimizer):
             optimizer.load_state_dict({"state": state, "param_groups": groups})
         undo_casts(tree.state, by_param)
+    tree.attributes.load({params[owner]: keyed for owner, keyed in attributes.items() if owner in params})
     _restore_tensor_options(optimizer, tensor_options)
 
 

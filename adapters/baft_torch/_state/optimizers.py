@@ -3,7 +3,8 @@
 torch creates optimizer state lazily, as one dict per parameter at that parameter's first update. Tensors in these dicts
 are registered individually and copied in the background. Numbers, None and containers are auxiliary state, in which a
 nested tensor is replaced by a reference to its name. Sparse tensors change size at every step, so they are auxiliary
-state too.
+state too. Tensors in the optimizer's attributes are added to the state of their parameters (see
+`optimizer_attributes`).
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ import torch
 from baft_torch._device.device_reads import DeviceReads
 from baft_torch._device.tensors import is_dtensor, is_sparse, local_tensor
 from baft_torch._state.aux_state import KIND, to_tree
+from baft_torch._state.optimizer_attributes import OptimizerAttributes, attribute_of, is_attribute_key
 from baft_torch._state.unwrap import inner_optimizers, is_zero
 from baftd.errors import UsageError
 
@@ -36,6 +38,8 @@ class StateTensor:
     tensor: torch.Tensor
     param: torch.Tensor
     param_name: str
+    is_per_param: bool = True
+    """False for an attribute of the whole optimizer, which is only filed under `param`."""
 
 
 class OptimizerTree:
@@ -77,6 +81,10 @@ class OptimizerTree:
                 "it updates parameters during the backward pass without calling optimizer hooks.",
                 hint="Use overlap_with_ddp=False.",
             )
+        owner = optimizer.optim if self._zero else optimizer
+        self.attributes = OptimizerAttributes(owner, enabled=not any(True for _ in inner_optimizers(owner)))
+        """The tensors outside `state`. `CustomState` saves those of a wrapper."""
+        self._state_names: list[str] = []
         self.walk()
 
     @property
@@ -109,7 +117,6 @@ class OptimizerTree:
 
     def walk(self) -> None:
         """Rescan the state and the parameter groups."""
-        before = [each.name for each in self.tensors]
         state = self.state
         self.params, self.tensors, self._groups = [], [], []
         self._dicts, self._slots, self._non_tensors, self._nested, self._placement_overrides = [], [], [], [], {}
@@ -119,12 +126,28 @@ class OptimizerTree:
             self.params += zip(names, group["params"], strict=True)
         self._ids = self._param_ids()
         self._state_ids = list(map(id, state.values()))
-        if self.is_opaque:
-            return
-        for name, param in self.params:
-            if param in state:  # state is a defaultdict, so indexing would create the entry
-                self._walk_param(name, param, state[param])
-        self._track_structure_change(before, [each.name for each in self.tensors])
+        if not self.is_opaque:
+            for name, param in self.params:
+                if param in state:  # state is a defaultdict, so indexing would create the entry
+                    self._walk_param(name, param, state[param])
+            before, self._state_names = self._state_names, [each.name for each in self.tensors]
+            self._track_structure_change(before, self._state_names)
+        self.attributes.walk()
+        self._param_names = {id(param): name for name, param in self.params}
+        for each in self.attributes.found.tensors:
+            name = self._param_names[id(each.param)]
+            self._add(f"{self.prefix}{name}.{each.key}", each.value, each.param, name, is_per_param=each.is_per_param)
+
+    def on_torn(self, name: str) -> None:
+        """Stop copying an attribute in the background if its tensor `name` changed during a snapshot."""
+        if name.startswith(self.prefix) and ".@" in name:
+            self.attributes.unregister([attribute_of(name[name.index(".@") + 1 :])])
+
+    def tensor_at(self, param: torch.Tensor, key: str) -> object:
+        """Return the value that a key among a parameter's saved state has now, or None."""
+        if is_attribute_key(key):
+            return self.attributes.get(param, key)
+        return self.state[param].get(key) if param in self.state else None
 
     def _walk_param(self, name: str, param: torch.Tensor, state: dict[Any, Any]) -> None:
         self._dicts.append((state, len(state)))
@@ -140,8 +163,10 @@ class OptimizerTree:
                     self._add(inner, tensor, param, name)
                     self._nested.append(tensor)
 
-    def _add(self, path: str, tensor: torch.Tensor, param: torch.Tensor, param_name: str) -> None:
-        self.tensors.append(StateTensor(path, tensor, param, param_name))
+    def _add(
+        self, path: str, tensor: torch.Tensor, param: torch.Tensor, param_name: str, *, is_per_param: bool = True
+    ) -> None:
+        self.tensors.append(StateTensor(path, tensor, param, param_name, is_per_param))
         override = placement_of(tensor, param)
         if override:
             self._placement_overrides[path] = override
@@ -161,7 +186,7 @@ class OptimizerTree:
 
     def changed(self) -> bool:
         """Return True if a tensor or parameter was added, removed or replaced since `walk()`."""
-        if self._ids != self._param_ids():
+        if self._ids != self._param_ids() or self.attributes.changed():
             return True
         if self.is_opaque:
             return False
@@ -200,7 +225,8 @@ class OptimizerTree:
 
         These keys of the result are part of the checkpoint format: "whole" is the entire state of an opaque optimizer,
         "other" the non-tensor state by parameter, "free" the state that is not keyed by a parameter, and "odd" the
-        placement overrides (see `placement_of`).
+        placement overrides (see `placement_of`). "attributes" lists the attributes with tensors, and "attribute_values"
+        holds the small ones that belong to no parameter.
         """
         where = f"optimizer[{self.index}]"
         found: dict[str, Any] = {
@@ -214,6 +240,14 @@ class OptimizerTree:
         }
         if self.is_wrapper:
             found["wrapper"] = "stateless" if self._only_delegates() else "stateful"
+        other: dict[str, dict[Any, Any]] = {}
+        if attributes := [*self.attributes.found.names, *self.attributes.found.unsaved]:
+            found["attributes"] = attributes
+            found["attribute_values"] = to_tree(self.attributes.small_values(), where, reads)
+            for each in self.attributes.found.values:
+                name = self._param_names[id(each.param)]
+                other.setdefault(name, {})[each.key] = to_tree(each.value, f"{where}.{name}.{each.key}", reads)
+        free = {}
         if self.is_opaque:
             names: dict[Any, str] = dict(enumerate(name for name, _ in self.params))
             if self.is_wrapper:
@@ -223,8 +257,9 @@ class OptimizerTree:
             found["whole"] = {
                 names.get(key, key): to_tree(v, f"{where}.state.{key}", reads) for key, v in packed.items()
             }
-            return found
-        other: dict[str, dict[Any, Any]] = {}
+        elif len(self.state) != len(self._dicts):
+            unowned = {key: value for key, value in self.state.items() if not isinstance(key, torch.Tensor)}
+            free = {key: to_tree(value, f"{where}.state.{key}", reads) for key, value in unowned.items()}
         for name, state, key in self._non_tensors:
             value = state[key]
             if value is not None and type(value) not in (int, float, bool, str):
@@ -232,11 +267,6 @@ class OptimizerTree:
                     value = _with_references(value, f"{self.prefix}{name}.{key}")
                 value = to_tree(value, f"{where}.state.{name}.{key}", reads)
             other.setdefault(name, {})[key] = value
-        free = {
-            key: to_tree(value, f"{where}.state.{key}", reads)
-            for key, value in self.state.items()
-            if not isinstance(key, torch.Tensor)
-        } if len(self.state) != len(self._dicts) else {}  # fmt: skip
         for field, value in (("other", other), ("free", free), ("odd", self._placement_overrides)):
             if value:
                 found[field] = value

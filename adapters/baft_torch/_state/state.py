@@ -134,6 +134,10 @@ class TrainingState:
                 spec = layout.state_shard_spec(
                     each.name, each.tensor, self._shard_specs[id(each.param)], each.param.shape
                 )
+                if not each.is_per_param:
+                    spec = spec.as_rank_local(
+                        problem="it is an attribute of the optimizer that has no single parameter"
+                    )
                 add(self._register(known, each.name, each.tensor, spec, "stable"))
         for named in self.models.buffers():
             kind = "stable" if self._is_stable_buffer(named.name) else "volatile"

@@ -31,6 +31,7 @@ from baft_client.adapter._unsaved.search import (
     generator_candidate,
     has_state_dict,
 )
+from baft_torch._device.tensors import is_freed
 from baft_torch._state.state import TrainingState
 
 __all__ = ["TorchObjects"]
@@ -73,6 +74,8 @@ class TorchObjects(Framework):
         self._tensors = set(map(id, [*tensors, *params]))
         grads = [param.grad for param in params if param.is_leaf and param.grad is not None]
         states = [value for tree in self._state.optimizers for each in tree.state.values() for value in _flatten(each)]
+        for tree in self._state.optimizers:
+            states += [tensor for name in tree.attributes.scan().names for tensor in tree.attributes.tensors_of(name)]
         known = [*(item.local for item in self._state.items), *params, *grads, *states]
         self._storages = {_storage(each) for each in known if _is(each, torch.Tensor)}
         self._trained_shapes = sorted(param.shape for param in params if param.requires_grad)
@@ -153,7 +156,7 @@ class TorchObjects(Framework):
         if id(owner) in self._optimizers:
             tensors = [each for each in islice(_flatten(node.value), MAX_ITEMS) if _is(each, torch.Tensor)]
             if any(prod(_shape(each)) in self._sizes and not self._is_saved(each) for each in tensors):
-                remedy = "Keep these tensors in the optimizer's `state`, or add them to its state_dict()"
+                remedy = "Keep these tensors in the optimizer's `state`"
                 return Candidate(node, remedy, anchor=owner)
         elif type(node.value) in (list, dict) and len(node.value) == len(self._trained_shapes) > 1:
             tensors = list(node.value.values() if type(node.value) is dict else node.value)
@@ -252,7 +255,7 @@ def _default_generators() -> list[torch.Generator]:
 def _sample(tensor: torch.Tensor) -> Sample | complex | None:
     """Read a few elements as float64, or the value of a scalar. This waits for the device."""
     plain = _plain(tensor)
-    if plain is None or not plain.numel() or not plain.untyped_storage().nbytes():  # FSDP frees storages in place
+    if plain is None or not plain.numel() or is_freed(plain):
         return None
     shape = tuple(plain.shape)
     if prod(shape) == 1:

@@ -36,6 +36,8 @@ __all__ = ["export_dcp"]
 
 _CHUNK_BYTES = 256 << 20
 """Maximum size of a chunk. `dcp.load` reads every chunk that a rank needs in full."""
+_ATTRIBUTE = "@"
+"""Begins the key of a value that the optimizer keeps in an attribute, and that its `state` must not get."""
 _WEIGHTS_ONLY_HINT = "Pass --weights-only to export only the model."
 
 
@@ -227,6 +229,8 @@ class _StateDictBuilder:
         first = len(self._saved)
         for param, states in _by_name(saved.get("other", {}) for saved in ranks).items():
             for key, values in _by_name(states).items():
+                if str(key).startswith(_ATTRIBUTE):
+                    continue
                 try:
                     self._add_replicated((*root, self._param_key(param), str(key)), values)
                 except TypeError as error:
@@ -240,7 +244,7 @@ class _StateDictBuilder:
             param = rest = name.removeprefix(prefix)
             while param and param not in params:
                 param = param.rpartition(".")[0]
-            if name not in nested and param not in ("", rest):
+            if name not in nested and param not in ("", rest) and not rest.startswith(_ATTRIBUTE, len(param) + 1):
                 self._saved.append(((*root, self._param_key(param), rest[len(param) + 1 :]), name))
 
     def _add_optional(self, path: KeyPath, values: Sequence[Any]) -> None:

@@ -198,20 +198,22 @@ def test_state_that_another_job_saves_is_not_reported(daemon: Daemon, warnings: 
 
 
 class Momentum(SGD):
-    """Keeps its momentum outside of `state`."""
+    """Keeps its momentum outside of `state`, under keys that a restart cannot recognize."""
 
     def __init__(self, params: Any) -> None:
         super().__init__(params, 0.1)
         self.params = self.param_groups[0]["params"]
-        self.velocity = {param: torch.zeros_like(param) for param in self.params}
+        self.keys = {param: object() for param in self.params}
+        self.velocity = {self.keys[param]: torch.zeros_like(param) for param in self.params}
         self.last_norm = torch.zeros(())
 
     def step(self, closure: Any = None) -> None:
         self.grads = [param.grad for param in self.params]
         self.last_norm = self.grads[0].norm()
         for param in self.params:
-            self.velocity[param] = 0.9 * self.velocity[param] + param.grad
-            param.data.sub_(self.velocity[param], alpha=0.01)
+            key = self.keys[param]
+            self.velocity[key] = 0.9 * self.velocity[key] + param.grad
+            param.data.sub_(self.velocity[key], alpha=0.01)
 
     def zero_grad(self, set_to_none: bool = False) -> None:
         super().zero_grad(set_to_none=False)
@@ -230,7 +232,8 @@ def test_tensors_in_optimizer_attributes(daemon: Daemon, kind: Any, names: list[
         for _ in range(ckpt.resume(), 4):
             update(model, optimizer)
             ckpt.step()
-    assert [each["name"] for each in warnings()] == names
+    assert [each["event"] for each in warnings()] == ["state_not_saved", "unsaved_state"] * len(names)
+    assert [each["name"] for each in warnings()[1:]] == names
 
 
 def test_shadow_weights_generator_functions_and_epoch_schedulers(daemon: Daemon, warnings: Any) -> None:
