@@ -1,11 +1,13 @@
-"""Benchmark the bytes that a LoRA job moves per checkpoint, relative to its trainable state.
+"""Benchmark the bytes that a LoRA or QLoRA job moves per checkpoint, relative to its trainable state.
 
 distilgpt2 is fine-tuned with PEFT on one node of a two-node cluster, next to a tiny rank on the other node. Every step
-is snapshotted, replicated to the peer and written to an incremental durable tier.
+is snapshotted, replicated to the peer and written to an incremental durable tier. `--quantize` needs bitsandbytes,
+which is taken from the test frameworks if they are installed.
 """
 
 from __future__ import annotations
 
+import os
 import statistics
 import sys
 from contextlib import ExitStack, closing
@@ -20,11 +22,14 @@ from _training import Trainer
 
 from scripts.harness.cluster import Cluster
 from scripts.harness.daemon import wait_until
+from scripts.harness.device.torch_run import environment
 from scripts.harness.zygote import Zygote
 
 GOAL = 1.2
 WARM_UP = 6
 """Unmeasured steps, in which every slot and replica buffer gets its first, full copy."""
+DEVICE_WARM_UP = 8
+"""A frozen device tensor is skipped only after two equal copies."""
 TIMEOUT = 120.0
 DESTINATIONS = {
     "slot": "tensor bytes copied into a slot",
@@ -39,7 +44,16 @@ class NodeEnviron(NamedTuple):
     environ: dict[str, str]
 
 
-def run_job(*, steps: int, lora_rank: int, quick: bool) -> list[dict[str, float]]:
+def _environ(environ: dict[str, str], simulated: bool) -> NodeEnviron:
+    """Add bitsandbytes and, if requested, the simulated device to a node's environment."""
+    device = environment("cuda") if simulated else {}
+    paths = [device.get("PYTHONPATH"), environ["PYTHONPATH"], str(Path(sys.prefix, "frameworks", "quantization"))]
+    return NodeEnviron(environ | device | {"PYTHONPATH": os.pathsep.join(filter(None, paths))})
+
+
+def run_job(
+    *, steps: int, lora_rank: int, quick: bool, quantize: str | None = None, device: str = "cpu"
+) -> list[dict[str, float]]:
     """Return the first rank's cumulative counters after each step."""
     with (
         Zygote() as zygote,
@@ -48,8 +62,11 @@ def run_job(*, steps: int, lora_rank: int, quick: bool) -> list[dict[str, float]
     ):
         trainers = []
         for rank, node in enumerate(cluster.nodes.values()):
+            environ = node.dirs.environ(device_skip_frozen=str(device == "simulated-skip-frozen").lower())
+            simulated = device != "cpu" and rank == 0
             trainer = Trainer(
-                NodeEnviron(node.dirs.environ()), script="ranks/lora.py", rank=rank, steps=steps, lora_rank=lora_rank,
+                _environ(environ, simulated), script="ranks/lora.py", rank=rank, steps=steps, lora_rank=lora_rank,
+                quantize=None if rank else quantize, device="cuda" if simulated else "cpu",
                 tiny=quick or rank > 0, rendezvous=(cluster.base / "rendezvous").as_uri(),
             )  # fmt: skip
             trainers.append(stack.enter_context(closing(trainer)))
@@ -72,9 +89,21 @@ def main() -> None:
     """Run the benchmark and print the report. A missed goal does not change the exit code."""
     parser = make_parser(__doc__ or "")
     parser.add_argument("--lora-rank", type=int, default=8, help="rank of the LoRA matrices (default: 8)")
+    parser.add_argument(
+        "--quantize", choices=("nf4", "nf4-double", "int8"),
+        help="run QLoRA: quantize the base model, adapt all its linear layers and, on the CPU, use 8-bit AdamW",
+    )  # fmt: skip
+    parser.add_argument(
+        "--device", choices=("cpu", "simulated", "simulated-skip-frozen"), default="cpu",
+        help="the last choice turns on device_skip_frozen (default: cpu)",
+    )  # fmt: skip
     options = parser.parse_args()
-    rows = run_job(steps=WARM_UP + (2 if options.quick else 16), lora_rank=options.lora_rank, quick=options.quick)
-    rows, report = rows[WARM_UP - 1 :], Report("changed")
+    warm_up = WARM_UP if options.device == "cpu" else DEVICE_WARM_UP
+    rows = run_job(
+        steps=warm_up + (2 if options.quick else 16), lora_rank=options.lora_rank, quick=options.quick,
+        quantize=options.quantize, device=options.device,
+    )  # fmt: skip
+    rows, report = rows[warm_up - 1 :], Report("changed")
     trainable, frozen = rows[0]["trainable_bytes"], rows[0]["frozen_bytes"]
     for name, what in DESTINATIONS.items():
         moved = [after[f"{name}_bytes"] - before[f"{name}_bytes"] for before, after in pairwise(rows)]
@@ -85,6 +114,8 @@ def main() -> None:
     how = "trainer CPU time per snapshot, mostly for hashing the frozen weights"
     report.add("lora_snapshot_cpu_ms", cpu, unit="ms", goal=None, better="lower", how=how)
     report.note(f"{trainable / 1e6:.3g} MB of trainable weights and optimizer state, {frozen / 1e6:.3g} MB frozen")
+    if options.device != "cpu":
+        report.note("the device is simulated")
     if options.quick:
         report.note("--quick is a smoke test on a tiny model; these results are not meaningful")
     report.print(as_json=options.json)
