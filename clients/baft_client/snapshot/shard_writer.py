@@ -95,7 +95,7 @@ class ShardWriter:
         )
         self._stable_digests = _runs([(placements[i].first_chunk, placements[i].chunk_count) for i in self._stable])
         self._addresses = [sources[i].address for i in self._stable]
-        self._unchanged = UnchangedChunks(engine)
+        self._unchanged = UnchangedChunks(engine, [placements[i].nbytes for i in self._stable])
         self._digests = engine.digests and on_device is None
         self._fixed_digests = bytes(layout.digest_table(0))
         memory = {number: SlotMemory(slot.address, slot.file.capacity) for number, slot in self._slots.items()}

@@ -154,6 +154,17 @@ def test_undetected_damage_is_overwritten_in_turn(rank: Rank, monkeypatch: pytes
     assert rank.save(0) < sum(SIZES)
 
 
+def test_rewriting_adds_at_most_a_tenth_to_the_changed_bytes(rank: Rank) -> None:
+    copied = []
+    for _ in range(210):
+        rank.arrays[2] += 1
+        snapshot = rank.stage(0)
+        rank.writer.start_copy(snapshot)
+        assert isinstance(rank.writer.seal(snapshot, updates=None, deadline=60.0), Sealed)
+        copied.append(sum(SIZES) - snapshot.bytes_unchanged)
+    assert 208 * SIZES[2] < sum(copied[2:]) <= 1.1 * 208 * SIZES[2]
+
+
 def test_a_gap_is_remembered_if_the_claim_fails(rank: Rank, monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(*args: object) -> None:
         raise OSError("no header")
