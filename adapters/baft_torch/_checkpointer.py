@@ -463,7 +463,7 @@ class Checkpointer(LoopCheckpointer):
     def _aux_state(self, reads: DeviceReads | None) -> dict[str, object]:
         """Return the auxiliary state. See `to_tree` for `reads`."""
         aux_state = self._state.aux_state(reads)
-        aux_state["format"] = FORMAT
+        aux_state.setdefault("format", FORMAT)
         # Read the loader before the RNGs: some loaders draw random numbers in state_dict().
         aux_state.update(self._data.state())
         aux_state["extra"] = self._extra.state(reads)

@@ -13,6 +13,7 @@ from baftd.convert.shard_files import ExportContext
 from baftd.display import join_limited
 from baftd.errors import LayoutError, UsageError
 from baftd.formats.dcp_state import StoredStateDict, find_model_key, flat_key, is_stored_state_dict
+from baftd.formats.tensor_subclasses import decode_subclasses, inner_names
 
 __all__ = ["AUX_KIND", "EXTRA_PREFIX", "MODEL_PREFIX", "TorchState"]
 
@@ -66,6 +67,13 @@ class TorchState:
                         self._stored[name].append(entry.name)
         self._stages = {f"stage{stage}" for aux in self.aux_states for stage in aux.get("stages", ())}
         self._blockers = {name: why for aux in self.aux_states for name, why in aux.get("not_transferable", {}).items()}
+        self._wrapped = {
+            each: f"{name} ({description['class'][1]})"
+            for aux in self.aux_states
+            for name, description in decode_subclasses(aux).items()
+            for each in (name, *inner_names(name, description))
+        }
+        """The wrapper subclass for its own name and for those of its inner tensors."""
         self._broadcast = {name for aux in self.aux_states for name in aux.get("broadcast_buffers", ())}
         # The DeepSpeed integration accepts only data parallelism.
         world = len(self.aux_states)
@@ -109,7 +117,16 @@ class TorchState:
 
         Raises:
             LayoutError: A tensor cannot be assembled, or different tensors would get the same name.
+            UsageError: A tensor is a wrapper subclass.
         """
+        wanted = list(wanted)
+        if wrapped := list(dict.fromkeys(self._wrapped[name] for _, name in wanted if name in self._wrapped)):
+            raise UsageError(
+                f"{self._option} needs plain tensors, but only their library can decode these tensor subclasses: "
+                f"{join_limited(wrapped, 3)}.",
+                hint="Resume the job and save them from Python, or export their inner tensors with --format "
+                "safetensors. If only optimizer state is listed, pass --weights-only.",
+            )
         found: dict[str, ConsolidatedTensor] = {}
         problems: dict[str, str] = {}
         for key, name in dict.fromkeys(wanted):

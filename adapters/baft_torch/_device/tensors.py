@@ -7,6 +7,8 @@ conjugate, a tiled NPU format) is first copied into a staging tensor at the step
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Sequence
+from copy import copy
 from dataclasses import dataclass
 from math import prod
 from typing import Any, TypeGuard
@@ -16,12 +18,15 @@ from torch.nn.parameter import is_lazy
 from torch.utils._python_dispatch import is_traceable_wrapper_subclass
 
 from baft_torch._device.devices import has_private_format
+from baft_torch._device.paged import device_alias, is_paged
 from baft_torch._util.dtypes import tag_of
+from baftd.checkpoint.sharding.ranges import row_major_strides
 from baftd.errors import UnsupportedTensor
 
 __all__ = [
     "USE_DEEPSPEED_ATTACH", "FreedStorage", "MemoryLayout", "check_storage", "collapse_expanded",
-    "has_nonzero_gradients", "is_dense", "is_dtensor", "is_freed", "is_sparse", "local_tensor",
+    "has_nonzero_gradients", "is_dense", "is_dtensor", "is_freed", "is_sparse", "is_wrapper_subclass", "local_tensor",
+    "plain_tensors", "unwrap_dtensor", "wrap_as_dtensor",
 ]  # fmt: skip
 
 USE_DEEPSPEED_ATTACH = "Use baft_torch.integrations.deepspeed.attach(engine, job=...)."
@@ -55,6 +60,44 @@ def is_dtensor(value: object) -> TypeGuard[Any]:
     return _DTENSOR is not None and isinstance(value, _DTENSOR)
 
 
+def unwrap_dtensor(tensor: torch.Tensor) -> torch.Tensor:
+    """Return a DTensor's local tensor, or else `tensor`."""
+    return tensor._local_tensor if is_dtensor(tensor) else tensor
+
+
+def wrap_as_dtensor(
+    local: torch.Tensor, like: Any, placements: Sequence[Any] | None = None, shape: Sequence[int] | None = None
+) -> torch.Tensor:
+    """Return a DTensor on the mesh of `like`, by default with its placements and shape.
+
+    Unlike `DTensor.from_local`, this leaves `local` on its device. With CPU offload, that is not the mesh's.
+    """
+    from torch.distributed.tensor._dtensor_spec import DTensorSpec, TensorMeta
+
+    spec = copy(like._spec) if placements is None else DTensorSpec(like.device_mesh, tuple(placements))
+    size, stride = (like.shape, like.stride()) if shape is None else (torch.Size(shape), row_major_strides(shape))
+    spec.tensor_meta = TensorMeta(size, stride, local.dtype)
+    assert _DTENSOR is not None
+    return _DTENSOR(local, spec, requires_grad=False)  # type: ignore[call-overload,no-any-return]
+
+
+def is_wrapper_subclass(tensor: torch.Tensor) -> bool:
+    """Return True if the tensor, or a DTensor's local tensor, stores its values in other tensors."""
+    local = unwrap_dtensor(tensor)
+    return type(local) is not torch.Tensor and is_traceable_wrapper_subclass(local) and not local.is_nested
+
+
+def plain_tensors(tensor: torch.Tensor, name: str = "") -> Iterator[tuple[str, torch.Tensor]]:
+    """Yield the tensors that store `tensor` on this rank, with their saved names."""
+    local: Any = unwrap_dtensor(tensor)
+    if not is_wrapper_subclass(local):
+        yield name, local
+        return
+    for key in local.__tensor_flatten__()[0]:
+        if isinstance(inner := getattr(local, key), torch.Tensor):
+            yield from plain_tensors(inner, f"{name}.{key}")
+
+
 def is_sparse(tensor: torch.Tensor) -> bool:
     """Return True for a tensor in any sparse layout."""
     return tensor.layout in _SPARSE_LAYOUTS
@@ -63,6 +106,8 @@ def is_sparse(tensor: torch.Tensor) -> bool:
 def local_tensor(tensor: torch.Tensor, name: str) -> torch.Tensor:
     """Return the detached strided tensor that stores `tensor` on this rank: itself, or a DTensor's local shard.
 
+    For paged optimizer state, this is a device tensor.
+
     Raises:
         UnsupportedTensor: The tensor is not a plain array of elements in memory. The message includes `name`.
     """
@@ -70,8 +115,7 @@ def local_tensor(tensor: torch.Tensor, name: str) -> torch.Tensor:
         raise _unsupported(name, "it has no shape yet (a lazy module)", "Run one forward pass before attach().")
     if hasattr(tensor, "ds_tensor"):
         raise _unsupported(name, "DeepSpeed ZeRO-3 has partitioned it", USE_DEEPSPEED_ATTACH)
-    if is_dtensor(tensor):
-        tensor = tensor._local_tensor
+    tensor = device_alias(tensor) if is_paged(tensor) else unwrap_dtensor(tensor)
     if tensor.is_meta:
         raise _unsupported(
             name, "it is on the meta device and has no elements", "Materialize the model with to_empty() first."
@@ -84,7 +128,11 @@ def local_tensor(tensor: torch.Tensor, name: str) -> torch.Tensor:
         kind = str(tensor.dtype).removeprefix("torch.")
         raise _unsupported(name, f"its dtype {kind} is quantized, so its bytes alone do not define its values")
     if is_traceable_wrapper_subclass(tensor):
-        raise _unsupported(name, f"it is a {type(tensor).__name__}, which wraps other tensors")
+        raise _unsupported(
+            name,
+            f"it is a {type(tensor).__name__}, which wraps other tensors",
+            "Such tensors are saved only as parameters, buffers and per-parameter optimizer state.",
+        )
     if not _has_storage(tensor):
         raise _unsupported(name, f"it has no memory on its {tensor.device.type} device (a lazy or fake tensor)")
     check_storage(tensor, name)
@@ -186,7 +234,9 @@ def has_nonzero_gradients(optimizer: Any, *, assume_on_device: bool = False) -> 
 
 
 def _is_nonzero(grad: torch.Tensor, assume_on_device: bool) -> bool:
-    local = grad._local_tensor if is_dtensor(grad) else grad
+    if is_wrapper_subclass(grad):
+        return any(_is_nonzero(inner, assume_on_device) for _, inner in plain_tensors(grad))
+    local = unwrap_dtensor(grad)
     if local.layout is not torch.strided:
         return True
     return not is_freed(local) and ((assume_on_device and not local.is_cpu) or bool(local.count_nonzero()))

@@ -24,7 +24,7 @@ from typing import Any, TypeAlias
 
 import torch
 
-from baft_torch._device.tensors import is_dtensor, local_tensor
+from baft_torch._device.tensors import is_dtensor, local_tensor, plain_tensors, unwrap_dtensor
 from baft_torch._layout.placements import Chunk, Runs, chunks_of, runs_of, strided_runs
 from baftd.checkpoint.sharding.mesh import ParallelDescription
 from baftd.checkpoint.sharding.ranges import Box, flat_boxes, format_box, format_boxes, is_out_of_bounds, volume
@@ -229,7 +229,7 @@ class JobLayout:
             LayoutError: The described sharding does not match the tensor.
             UnsupportedTensor: The tensor cannot be saved.
         """
-        local_tensor(tensor, name)
+        _check_savable(tensor, name)
         explicit = self._from_user_layout(name, tensor)
         if explicit is not None:
             return explicit
@@ -246,7 +246,7 @@ class JobLayout:
         self, name: str, tensor: torch.Tensor, param: ShardSpec, param_shape: Sequence[int]
     ) -> ShardSpec:
         """Return this rank's shard of an optimizer state tensor. `param` is the spec of its parameter."""
-        local_tensor(tensor, name)
+        _check_savable(tensor, name)
         explicit = self._from_user_layout(name, tensor)
         if explicit is not None:
             return explicit
@@ -259,7 +259,7 @@ class JobLayout:
 
     def unattached_shard_spec(self, name: str, tensor: torch.Tensor) -> ShardSpec:
         """Return this rank's shard of an optimizer parameter that no attached module owns. Its name is not global."""
-        local_tensor(tensor, name)
+        _check_savable(tensor, name)
         explicit = self._from_user_layout(name, tensor)
         if explicit is not None:
             return explicit
@@ -339,7 +339,7 @@ class JobLayout:
         return None if given is None else self._parse_user_spec(name, tensor, given)
 
     def _parse_user_spec(self, name: str, tensor: torch.Tensor, given: Any) -> ShardSpec:
-        local = tensor._local_tensor if is_dtensor(tensor) else tensor
+        local = unwrap_dtensor(tensor)
         size = [int(each) for each in local.shape]
         if given in ("replicated", "own"):
             return unsharded(size, registered=given == "replicated")
@@ -439,6 +439,11 @@ def dtensor_shard_spec(name: str, tensor: Any) -> ShardSpec:
     return _check_strided(
         ShardSpec(shape, chunks_of(found.runs), registered=True, is_sharded=found.is_sharded), found.irregular
     )
+
+
+def _check_savable(tensor: torch.Tensor, name: str) -> None:
+    for inner_name, inner in plain_tensors(tensor, name):
+        local_tensor(inner, inner_name)
 
 
 def _check_strided(spec: ShardSpec, irregular: frozenset[int]) -> ShardSpec:

@@ -16,7 +16,7 @@ from typing import Any
 import torch
 
 from baft_torch._device.device_reads import DeviceReads, state_dict_of
-from baft_torch._device.tensors import USE_DEEPSPEED_ATTACH, is_dtensor, is_sparse
+from baft_torch._device.tensors import USE_DEEPSPEED_ATTACH, is_dtensor, is_sparse, is_wrapper_subclass, plain_tensors
 from baft_torch._restore.model_entries import ModelEntries, differing_keys
 from baft_torch._restore.restore import preserve_containers, undo_casts
 from baft_torch._state.attributes import TensorTrace
@@ -387,7 +387,12 @@ def _is_deepspeed(value: object) -> bool:
 
 
 def _tensors(value: object) -> list[torch.Tensor]:
-    return [item for _, item in walk_values(value) if isinstance(item, torch.Tensor)]
+    """Return the tensors nested in `value`, with the inner tensors of a wrapper subclass in its place."""
+    found: list[torch.Tensor] = []
+    for _, item in walk_values(value):
+        if isinstance(item, torch.Tensor):
+            found += [inner for _, inner in plain_tensors(item)] if is_wrapper_subclass(item) else [item]
+    return found
 
 
 def _storage(tensor: torch.Tensor) -> int:

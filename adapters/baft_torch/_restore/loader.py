@@ -19,17 +19,19 @@ from baft_torch._restore.optimizer_attributes import load_attributes
 from baft_torch._restore.reshard import plan_reshard
 from baft_torch._restore.restore import find_mismatches, load
 from baft_torch._restore.shared_state import SharedState
+from baft_torch._restore.subclasses import inner_tensors_as_saved
 from baft_torch._state import rng as _rng
 from baft_torch._state.extra import ExtraState
 from baft_torch._state.state import TrainingState
 from baft_torch._state.unwrap import merges_states
 from baftd.errors import FormatError, ModelMismatch
+from baftd.formats.tensor_subclasses import AUX_FORMAT
 from baftd.telemetry import Logger
 
 __all__ = ["FORMAT", "CheckpointLoader"]
 
 FORMAT = 1
-"""Version of the auxiliary state that this adapter writes and reads."""
+"""Version of the auxiliary state, unless it describes tensor subclasses."""
 
 
 class CheckpointLoader:
@@ -111,7 +113,8 @@ class CheckpointLoader:
         state.set_extra_modules(loaded)
         state.track_changes()
         try:
-            yield
+            with inner_tensors_as_saved(state, aux_states, self._rank):
+                yield
         finally:
             state.set_extra_modules(attached | loaded)
             state.track_changes()
@@ -255,7 +258,9 @@ class CheckpointLoader:
 
 def _check_format(aux_state: Any) -> dict[str, Any]:
     """Return the auxiliary state, or raise FormatError if this adapter cannot read its version."""
-    if not isinstance(aux_state, dict) or aux_state.get("format") != FORMAT:
+    if not isinstance(aux_state, dict) or aux_state.get("format") not in (FORMAT, AUX_FORMAT):
         actual = aux_state.get("format") if isinstance(aux_state, dict) else type(aux_state).__name__
-        raise FormatError(f"unsupported auxiliary state in the checkpoint: expected format {FORMAT}, got {actual!r}.")
+        raise FormatError(
+            f"unsupported auxiliary state in the checkpoint: expected format {FORMAT} or {AUX_FORMAT}, got {actual!r}."
+        )
     return aux_state

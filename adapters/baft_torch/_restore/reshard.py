@@ -19,15 +19,18 @@ from baft_torch._dist.flag_reducer import FlagReducer
 from baft_torch._layout.layout import base_name
 from baft_torch._layout.layout import unsharded as unsharded_spec
 from baft_torch._restore.reshard_optimizers import OptimizerPlan, plan_optimizer
-from baft_torch._restore.restore import model_items
+from baft_torch._restore.restore import model_items, model_subclasses
 from baft_torch._restore.saved_state import SavedState, Shards, format_ranks
 from baft_torch._restore.shared_state import SharedState, select_shared_state
+from baft_torch._restore.subclasses import load_context, wrapper_differences
 from baft_torch._restore.targets import Target
 from baft_torch._state.aux_state import from_tree
 from baft_torch._state.state import TensorItem, TrainingState
+from baft_torch._state.subclasses import FlatTensor
 from baftd.checkpoint.planning.reshard import find_reads
 from baftd.checkpoint.sharding.ranges import full_box
 from baftd.errors import ModelMismatch
+from baftd.formats.tensor_subclasses import Description
 
 __all__ = ["ReshardPlan", "Shards", "plan_reshard"]
 
@@ -43,6 +46,8 @@ class ReshardPlan:
     saved: SavedState
     tensors: list[Target] = field(default_factory=list)
     """The parameters and buffers of the models."""
+    contexts: list[tuple[FlatTensor, Description]] = field(default_factory=list)
+    """Those that are wrapper subclasses, and how they were saved."""
     trees: list[OptimizerPlan] = field(default_factory=list)
     common: SharedState = field(default_factory=SharedState)
     tied: set[str] = field(default_factory=set)
@@ -57,6 +62,8 @@ class ReshardPlan:
         self.shards.prefetch(fill for target in _targets(self) for fill in target.fills)
         for target in self.tensors:
             target.fill(self.shards)
+        for flat, description in self.contexts:
+            load_context(flat, description)
         for tree in self.trees:
             tree.apply(self.shards)
         state.models.set_extra_states(from_tree(self.common.modules))
@@ -95,7 +102,7 @@ def plan_reshard(
     saved = SavedState(shards, aux_states, exact=_same_stages(aux_states, state))
     plan = ReshardPlan(shards, saved)
     problems = [f"{what} was saved as opaque state, which cannot be resharded" for what in saved.opaque_optimizers[:4]]
-    problems += _plan_model(plan, state)
+    problems += _plan_contexts(plan, state) + _plan_model(plan, state)
     if not saved.opaque_optimizers:
         for tree in state.optimizers:
             if tree.is_wrapper:  # a stateless one needs nothing; a stateful one is reported below
@@ -162,6 +169,29 @@ def _plan_model(plan: ReshardPlan, state: TrainingState) -> list[str]:
         more = f" and {len(names) - 1} more" if len(names) > 1 else ""
         plan.notes.append(f"buffers differ between replicas ({names[0]}{more}): {what}")
     return problems
+
+
+def _plan_contexts(plan: ReshardPlan, state: TrainingState) -> list[str]:
+    problems: list[str] = []
+    for name, flat in model_subclasses(state).items():
+        subclasses = plan.saved.subclasses
+        saved = subclasses.get(name if plan.saved.exact else "") or subclasses.get(base_name(name, state.stages))
+        if not saved:
+            continue  # its inner tensors are reported as missing
+        first = next(iter(saved.values()))
+        if any(_contexts(each) != _contexts(first) for each in saved.values()):
+            problems.append(f"the context of {name} ({first['class'][1]}) differs between {format_ranks(saved)}")
+        problems += wrapper_differences(flat, first)
+        plan.contexts.append((flat, first))
+    return problems
+
+
+def _contexts(saved: Description) -> list[object]:
+    return [
+        saved["context"],
+        saved["others"],
+        *(_contexts(each) for each in saved["inner"].values() if "class" in each),
+    ]
 
 
 def _plan_tied(plan: ReshardPlan, item: TensorItem, state: TrainingState) -> list[str]:

@@ -7,26 +7,31 @@ Group options come from the groups that held the parameters, and must also be eq
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from math import prod
 from typing import Any
 
 import torch
 
-from baft_torch._device.tensors import is_dtensor, local_tensor
+from baft_torch._device.paged import allocate_paged
+from baft_torch._device.tensors import is_dtensor, is_wrapper_subclass, unwrap_dtensor, wrap_as_dtensor
 from baft_torch._layout.layout import tensor_name, unsharded
 from baft_torch._layout.placements import Chunk
-from baft_torch._restore.restore import decode_placement, install, with_tensors
+from baft_torch._restore.restore import decode_placement, install, state_device, with_tensors
 from baft_torch._restore.saved_state import SavedGroup, SavedParam, SavedState, format_ranks, param_base
 from baft_torch._restore.shared_state import all_equal
+from baft_torch._restore.subclasses import rebuild, rebuild_problems
 from baft_torch._restore.targets import Reader, Target
 from baft_torch._state.aux_state import from_tree
 from baft_torch._state.optimizers import OptimizerTree
 from baft_torch._state.state import TrainingState
+from baft_torch._state.subclasses import flatten_if_wrapper
 from baft_torch._util.dtypes import dtype_of
 from baftd.checkpoint.planning.reshard import GlobalTensor, Problem
 from baftd.checkpoint.serialization.state_tree import encode
+from baftd.formats.tensor_subclasses import Description, inner_names
 
 __all__ = ["OptimizerPlan", "plan_optimizer"]
 
@@ -40,6 +45,8 @@ class OptimizerPlan:
     """State tensors by parameter name and key."""
     non_tensors: dict[str, dict[Any, Any]] = field(default_factory=dict)
     """Non-tensor state by parameter name and key, as saved. References contain keys of `tensors`."""
+    subclasses: dict[str, dict[str, Callable[[dict[str, torch.Tensor]], torch.Tensor]]] = field(default_factory=dict)
+    """By parameter name and key, a function that takes the inner tensors out of the loaded ones and wraps them."""
     options: list[Mapping[str, Any]] = field(default_factory=list)
     """The saved options of each group."""
     global_state: Mapping[Any, Any] = field(default_factory=dict)
@@ -55,6 +62,8 @@ class OptimizerPlan:
         values: dict[str, dict[Any, Any]] = {}
         for name in {**self.tensors, **self.non_tensors}:
             tensors = {key: target.fill(reader) for key, target in self.tensors.get(name, {}).items()}
+            for key, wrap in self.subclasses.get(name, {}).items():
+                tensors[key] = wrap(tensors)
             others = self.non_tensors.get(name, {})
             nested = {key for value in others.values() for key in _keys_in(value)}
             values[name] = {key: tensor for key, tensor in tensors.items() if key not in nested}
@@ -111,7 +120,9 @@ def _plan_param(
     param: torch.Tensor,
     params: list[SavedParam],
 ) -> list[str]:
-    problems: list[str] = []
+    problems = _plan_subclasses(plan, name, param, state.shard_spec(param).is_sharded, params)
+    if problems:
+        return problems
     tree = plan.tree
     for key in dict.fromkeys(key for each in params for key in each.keys):
         first = next(each for each in params if key in each.keys)
@@ -140,8 +151,10 @@ def _plan_param(
         )
         if isinstance(target, str):
             problems.append(target)
-        else:
-            plan.tensors.setdefault(name, {})[key] = target
+            continue
+        if override.get("paged"):
+            target.make = partial(_paged_or, target.make, tree.optimizer, param, saved_tensor.dtype)
+        plan.tensors.setdefault(name, {})[key] = target
     for key in dict.fromkeys(key for each in params for key in each.non_tensors):
         values: dict[int, Any] = {}
         for each in params:
@@ -150,12 +163,48 @@ def _plan_param(
             problems.append(f"state {key!r} of {name} differs between {format_ranks(values)}")
             continue
         plan.non_tensors.setdefault(name, {})[key] = value = next(iter(values.values()))
-        known = {known for each in params for known in each.keys}
+        known = {known for each in params for known in (*each.keys, *each.subclasses)}
         problems += [
             f"the auxiliary state refers to tensor {inner!r} in the state of {name}, which no rank saved"
             for inner in sorted(_keys_in(value) - known)
         ]
     return problems
+
+
+def _paged_or(make: Callable[[], torch.Tensor], optimizer: Any, param: torch.Tensor, tag: str) -> torch.Tensor:
+    dtype = dtype_of(tag)
+    assert dtype is not None  # _target() has checked it
+    paged = None if is_dtensor(param) else allocate_paged(optimizer, param, dtype)
+    return make() if paged is None else paged
+
+
+def _plan_subclasses(
+    plan: OptimizerPlan, name: str, param: torch.Tensor, is_sharded: bool, params: list[SavedParam]
+) -> list[str]:
+    """Plan the state that was saved as its inner tensors. It can move between ranks, but only as a whole."""
+    problems: list[str] = []
+    for key in dict.fromkeys(key for each in params for key in each.subclasses):
+        saved = {rank: found for each in params for rank, found in each.subclasses.get(key, {}).items()}
+        first = next(iter(saved.values()))
+        what = f"state {key!r} of {name} ({first['class'][1]})"
+        if is_sharded or is_dtensor(param) or any("shard" in each for each in saved.values()):
+            return [f"{what} cannot be resharded, because the sharding of its inner tensors is unknown"]
+        if any(each != first for each in saved.values()):
+            return [f"{what} differs between {format_ranks(saved)}"]
+        if not set(inner_names(key, first)) <= {known for each in params for known in each.keys}:
+            return [f"{what} has an inner tensor that no rank saved"]
+        problems += rebuild_problems(f"{plan.tree.prefix}{name}.{key}", first, flatten_if_wrapper(param))
+        device = state_device(param, next(each.placement_overrides[key] for each in params if key in each.subclasses))
+        plan.subclasses.setdefault(name, {})[key] = partial(_wrap, key, first, param, device)
+    return problems
+
+
+def _wrap(
+    key: str, saved: Description, param: torch.Tensor, device: torch.device, loaded: dict[str, torch.Tensor]
+) -> torch.Tensor:
+    return rebuild(
+        key, saved, flatten_if_wrapper(param), lambda name, leaf: loaded.pop(name).to("cpu" if leaf["host"] else device)
+    )
 
 
 def _plan_tied(plan: OptimizerPlan, saved: SavedState, taken: list[SavedParam], other: list[SavedParam]) -> list[str]:
@@ -186,7 +235,7 @@ def _target(
     if dtype is None:
         return f"{path} has dtype {saved_tensor.dtype}, which torch {torch.__version__} does not support"
     shape = saved_tensor.shape
-    device = torch.device("cpu") if override.get("device") == "cpu" else local_tensor(param, path).device
+    device = state_device(param, override)
 
     def target(make: Any, parts: Iterable[Chunk]) -> Target:
         return Target.create(
@@ -195,19 +244,24 @@ def _target(
 
     spec = state.state_shard_spec(param, shape)
     if shape and not spec.problem and shape == state.shard_spec(param).shape:
-        like = local_tensor(param, path) if override.get("plain") else param.detach()
-        if is_dtensor(like) and like.device_mesh.device_type != device.type:
-            return (
-                f"{path} was saved on {device.type}, but its parameter is a DTensor on {like.device_mesh.device_type}"
-            )
-        return target(lambda: torch.empty_like(like, dtype=dtype, device=device), spec.chunks)
+        return target(partial(_empty_like, param, dtype, device, plain=bool(override.get("plain"))), spec.chunks)
     if is_dtensor(param) and _is_distributed(saved, saved_name, param, shape, override):
-        dtensor = _empty_dtensor(param, shape, dtype, override)
+        dtensor = _empty_dtensor(param, shape, dtype, device, override)
         state_spec = state.models.layout.state_shard_spec(path, dtensor, state.shard_spec(param), tuple(param.shape))
         return target(lambda: dtensor, state_spec.chunks)
     if spec.problem and not is_dtensor(param) and prod(shape) != 1:
         return f"tensor {path!r} cannot be resharded: {spec.problem}"
     return target(lambda: torch.empty(shape, dtype=dtype, device=device), unsharded(shape, registered=False).chunks)
+
+
+def _empty_like(param: torch.Tensor, dtype: torch.dtype, device: torch.device, *, plain: bool) -> torch.Tensor:
+    """Return an empty tensor that is sharded like `param`. It is a DTensor if `param` is one, unless `plain`."""
+    like = unwrap_dtensor(param)
+    if is_wrapper_subclass(like):
+        local = torch.empty(like.shape, dtype=dtype, device=device)
+    else:
+        local = torch.empty_like(like.detach(), dtype=dtype, device=device)
+    return wrap_as_dtensor(local, param) if is_dtensor(param) and not plain else local
 
 
 def _is_distributed(
@@ -222,7 +276,9 @@ def _is_distributed(
     return "placements" in override or (prod(shape) > 1 and not saved.was_sharded(saved_name))
 
 
-def _empty_dtensor(param: Any, shape: tuple[int, ...], dtype: torch.dtype, override: Mapping[str, Any]) -> torch.Tensor:
+def _empty_dtensor(
+    param: Any, shape: tuple[int, ...], dtype: torch.dtype, device: torch.device, override: Mapping[str, Any]
+) -> torch.Tensor:
     """Return an empty DTensor, sharded where both the live parameter and the saved state are, else replicated."""
     from torch.distributed.tensor import Replicate, empty
 
@@ -234,7 +290,8 @@ def _empty_dtensor(param: Any, shape: tuple[int, ...], dtype: torch.dtype, overr
         each if each.is_shard() and each.dim in sharded_dims and shape[each.dim] == sizes[each.dim] else Replicate()
         for each in param.placements
     ]
-    return empty(*shape, dtype=dtype, device_mesh=param.device_mesh, placements=placements)
+    on_mesh = empty(*shape, dtype=dtype, device_mesh=param.device_mesh, placements=placements)
+    return wrap_as_dtensor(unwrap_dtensor(on_mesh).to(device), on_mesh)
 
 
 # ---------------------------------------------------------------- group options and global state

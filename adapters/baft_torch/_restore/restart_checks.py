@@ -34,7 +34,12 @@ class RestartChecks:
         self._probes = {name: probe for name, value in extra.items() if (probe := _isolated_copy(value)) is not None}
 
     def _read_structure(self) -> dict[str, str]:
-        found = {name: f"{i.entry.dtype}{list(i.extent.shape)}" for name, i in model_items(self._state).items()}
+        found: dict[str, str] = {}
+        for name, item in model_items(self._state).items():
+            if item.outer is None:
+                found[name] = f"{item.entry.dtype}{list(item.extent.shape)}"
+            else:  # a restore creates optional inner tensors
+                found[item.outer.name] = f"{type(item.outer.wrapper).__name__}{list(item.outer.wrapper.shape)}"
         # A resume finds or creates the attribute tensors that were saved.
         found = {name: value for name, value in found.items() if name not in self._state.models.attribute_names}
         for tree in self._state.optimizers:

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Protocol
 
 import numpy as np
@@ -17,16 +18,27 @@ import numpy.typing as npt
 import torch
 from torch.autograd.graph import increment_version
 
-from baft_torch._device.tensors import collapse_expanded, is_dtensor, local_tensor
+from baft_torch._device.paged import allocate_paged, is_paged
+from baft_torch._device.tensors import (
+    collapse_expanded,
+    is_dtensor,
+    is_wrapper_subclass,
+    local_tensor,
+    unwrap_dtensor,
+    wrap_as_dtensor,
+)
 from baft_torch._layout.layout import tensor_name, unregistered_chunks
+from baft_torch._restore.subclasses import load_context, rebuild, rebuild_problems, wrapper_differences
 from baft_torch._state.aux_state import KIND, from_tree
 from baft_torch._state.optimizer_attributes import split_attributes
 from baft_torch._state.optimizers import OptimizerTree
 from baft_torch._state.state import TensorItem, TrainingState
+from baft_torch._state.subclasses import FlatTensor, flatten_if_wrapper
 from baft_torch._util.dtypes import dtype_of
 from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.checkpoint.sharding.ranges import row_major_strides
 from baftd.errors import FormatError, ModelMismatch
+from baftd.formats.tensor_subclasses import Description, decode_subclasses, inner_names
 
 __all__ = [
     "ShardSource",
@@ -35,8 +47,10 @@ __all__ = [
     "install",
     "load",
     "model_items",
+    "model_subclasses",
     "owner_of",
     "preserve_containers",
+    "state_device",
     "undo_casts",
     "with_tensors",
 ]  # fmt: skip
@@ -103,16 +117,25 @@ class _SavedTensors:
 
     image: ShardSource
     tensors: dict[str, _SavedChunks]
+    subclasses: dict[str, Description]
+    """The tensors that were saved as their inner tensors."""
 
     @classmethod
-    def from_shard(cls, image: ShardSource) -> _SavedTensors:
+    def from_shard(cls, image: ShardSource, aux_state: Mapping[str, Any]) -> _SavedTensors:
         found: dict[str, list[tuple[str, TensorEntry]]] = {}
         for stored, entry in image.entries.items():
             for name in (entry.name, *entry.aliases):
                 found.setdefault(name, []).append((stored, entry))
-        return cls(
-            image, {n: _SavedChunks(tuple(sorted(e, key=lambda each: each[1].ranges or ()))) for n, e in found.items()}
-        )
+        tensors = {n: _SavedChunks(tuple(sorted(e, key=lambda each: each[1].ranges or ()))) for n, e in found.items()}
+        subclasses = decode_subclasses(aux_state)
+        if missing := {inner for each in subclasses.items() for inner in inner_names(*each)} - tensors.keys():
+            raise FormatError(f"the auxiliary state refers to tensor {min(missing)!r}, which is not in the shard.")
+        return cls(image, tensors, subclasses)
+
+    def outer_names(self) -> list[str]:
+        """Return the saved names, with each wrapper subclass in place of its inner tensors."""
+        outer = {inner: name for name, each in self.subclasses.items() for inner in inner_names(name, each)}
+        return list(dict.fromkeys([*(outer.get(name, name) for name in self.tensors), *self.subclasses]))
 
 
 def load(image: ShardSource, state: TrainingState, aux_state: Mapping[str, Any]) -> None:
@@ -132,7 +155,7 @@ def load(image: ShardSource, state: TrainingState, aux_state: Mapping[str, Any])
             hint="Use the model that was saved. If only its layout has changed, call resume(reshard=True). To train "
             "from step 0, use a different job name.",
         )
-    saved = _SavedTensors.from_shard(image)
+    saved = _SavedTensors.from_shard(image, aux_state)
     _untie_as_saved(saved, state)
     trees = aux_state.get("optimizers", [])
     live = model_items(state)
@@ -142,7 +165,10 @@ def load(image: ShardSource, state: TrainingState, aux_state: Mapping[str, Any])
             done.add(id(item))
             for row in item.siblings:
                 _write(saved, *saved.tensors[name].entry_for(row), row.target(), name)
-            _bump_versions(item.live, item.local)
+            _bump_versions(item.live, item.local, *([item.outer.tensor] if item.outer else []))
+    for name, flat in model_subclasses(state).items():
+        if name in saved.subclasses:
+            load_context(flat, saved.subclasses[name])
     for tree, saved_optimizer in zip(state.optimizers, trees, strict=False):
         _load_optimizer(saved, tree, saved_optimizer, live)
     unknown = state.models.set_extra_states(from_tree(aux_state.get("modules", {})))
@@ -165,6 +191,10 @@ def _untie_as_saved(saved: _SavedTensors, state: TrainingState) -> None:
                 groups.setdefault(saved.tensors[name].first.name, []).append(name)
         for names in list(groups.values())[1:]:
             state.models.untie(names, item.live)
+            if inner := [each for flat in state.subclasses.values() for each in flat.leaves() if each[0] in names]:
+                copy = item.live.detach().clone()
+                for _, holder, key in inner:
+                    setattr(holder.wrapper, key, copy)
             changed = True
     if changed:
         state.rebuild()
@@ -172,10 +202,11 @@ def _untie_as_saved(saved: _SavedTensors, state: TrainingState) -> None:
 
 def find_mismatches(image: ShardSource, state: TrainingState, aux_state: Mapping[str, Any]) -> list[str]:
     """Return a message for each mismatch that prevents loading without resharding. Call `state.rebuild()` first."""
-    saved = _SavedTensors.from_shard(image)
+    saved = _SavedTensors.from_shard(image, aux_state)
     live = model_items(state)
     return (
-        _model_differences(saved, live, state)
+        _subclass_differences(saved, state)
+        + _model_differences(saved, live, state)
         + _unregistered_shard_differences(saved, live, unregistered_chunks(aux_state))
         + _optimizer_differences(aux_state.get("optimizers", []), state)
     )
@@ -184,7 +215,31 @@ def find_mismatches(image: ShardSource, state: TrainingState, aux_state: Mapping
 def model_items(state: TrainingState) -> dict[str, TensorItem]:
     """Return all live tensors except optimizer state, by name and by alias."""
     states = {each.name for tree in state.optimizers for each in tree.tensors}
+    states |= {leaf[0] for name in states & state.subclasses.keys() for leaf in state.subclasses[name].leaves()}
     return {name: item for name, item in state.by_name().items() if name not in states}
+
+
+def model_subclasses(state: TrainingState) -> dict[str, FlatTensor]:
+    """Return all live wrapper subclasses except optimizer state, by name."""
+    states = {each.name for tree in state.optimizers for each in tree.tensors}
+    return {name: flat for name, flat in state.subclasses.items() if name not in states}
+
+
+def _subclass_differences(saved: _SavedTensors, state: TrainingState) -> list[str]:
+    found: list[str] = []
+    live = model_subclasses(state)
+    for name in sorted(live.keys() & saved.subclasses.keys()):
+        found += wrapper_differences(live[name], saved.subclasses[name])
+        # The inner tensors may be rank-local, and have the same shapes on a different mesh.
+        was, now = ((each["shape"], each.get("shard")) for each in (saved.subclasses[name], state.descriptions[name]))
+        if was != now:
+            found.append(f"{name} was saved with shape and ranges {was} but now has {now}")
+    for tree in state.optimizers:
+        params = dict(tree.params)
+        for name, description in saved.subclasses.items():
+            if name not in live and (owner := owner_of(name, tree.prefix, params)) is not None:
+                found += rebuild_problems(name, description, flatten_if_wrapper(params[owner]))
+    return list(dict.fromkeys(found))
 
 
 def _model_differences(saved: _SavedTensors, live: Mapping[str, TensorItem], state: TrainingState) -> list[str]:
@@ -306,9 +361,9 @@ def _write(saved: _SavedTensors, stored: str, entry: TensorEntry, target: torch.
             target.copy_(_read_tensor(saved, _SavedChunks(((stored, entry),)), torch.device("cpu")))
 
 
-def _bump_versions(live: torch.Tensor, local: torch.Tensor) -> None:
+def _bump_versions(*tensors: torch.Tensor) -> None:
     """Increment the version counters after a raw memory write, so that autograd and the mutation check see it."""
-    for tensor in (live, local):  # a DTensor's local tensor has its own counter
+    for tensor in tensors:  # a wrapper and the tensors in it have separate counters
         if not tensor.is_inference():
             increment_version(tensor)
 
@@ -344,23 +399,34 @@ def _load_optimizer(
     """Load an optimizer's options and state. Existing state tensors are filled in place; missing ones are created."""
     overrides = saved_optimizer.get("odd", {})
     params = dict(tree.params)
+    # A wrapper's inner tensor has several chunks only if it is sharded like the wrapper.
+    chunked = {item.outer.name: item for item in live.values() if item.outer and len(item.siblings) > 1} | dict(live)
+
+    def tensor(owner: str, name: str, existing: object = None) -> torch.Tensor:
+        param, override = params[owner], overrides.get(name) or {}
+        if name in saved.subclasses:
+            return _subclass(saved, param, override, name)
+        if name not in saved.tensors:
+            raise FormatError(f"the auxiliary state refers to tensor {name!r}, which is not in the shard.")
+        rows = saved.tensors[name].ordered_like(chunked.get(tensor_name(owner, chunked)))
+        if existing is None and override.get("paged") and (dtype := dtype_of(rows.first.dtype)) is not None:
+            existing = allocate_paged(tree.optimizer, param, dtype)
+        return _tensor(saved, rows, param, override, existing, name)
+
     values: dict[str, dict[Any, Any]] = {}
     if "whole" in saved_optimizer:
         tree.is_opaque = True
         values = {name: from_tree(value) for name, value in saved_optimizer["whole"].items()}
     nested = _referenced(saved_optimizer.get("other", {}))
-    for name, rows in saved.tensors.items():
+    for name in saved.outer_names():
         owner = owner_of(name, tree.prefix, params)
         if owner is not None and name not in nested:
             key = name[len(tree.prefix) + len(owner) + 1 :]
             existing = tree.tensor_at(params[owner], key)
-            ordered = rows.ordered_like(live.get(tensor_name(owner, live)))
-            values.setdefault(owner, {})[key] = _tensor(
-                saved, ordered, params[owner], overrides.get(name), existing, name
-            )
+            values.setdefault(owner, {})[key] = tensor(owner, name, existing)
     for owner, others in saved_optimizer.get("other", {}).items():
         for key, value in others.items():
-            values.setdefault(owner, {})[key] = _resolve(value, saved, params[owner], overrides)
+            values.setdefault(owner, {})[key] = with_tensors(value, partial(tensor, owner))
     install(
         tree, values, [from_tree(options) for options in saved_optimizer["groups"]], saved_optimizer.get("free", {})
     )
@@ -388,7 +454,12 @@ def install(
     ]
     numbers = {name: number for number, (name, _) in enumerate(tree.params)}
     groups = _groups(optimizer, options)
-    state: dict[Any, Any] = {numbers[owner]: dict(value) for owner, value in values.items() if owner in numbers}
+    # bitsandbytes' load_state_dict() would replace paged state with copies in ordinary device memory.
+    state: dict[Any, Any] = {
+        numbers[owner]: {key: item for key, item in value.items() if not is_paged(item)}
+        for owner, value in values.items()
+        if owner in numbers
+    }
     state.update({key: from_tree(value) for key, value in global_state.items()})
     by_param = {params[owner]: dict(value) for owner, value in values.items() if owner in params}
     if tree.is_wrapper or tree.custom_format:  # CustomState calls load_state_dict() in the optimizer's own format
@@ -400,6 +471,9 @@ def install(
         with preserve_containers(optimizer):
             optimizer.load_state_dict({"state": state, "param_groups": groups})
         undo_casts(tree.state, by_param)
+        for param, value in by_param.items():
+            if paged := {key: item for key, item in value.items() if is_paged(item)}:
+                tree.state[param].update(paged)
     tree.attributes.load({params[owner]: keyed for owner, keyed in attributes.items() if owner in params})
     _restore_tensor_options(optimizer, tensor_options)
 
@@ -446,17 +520,6 @@ def _referenced(value: object) -> set[str]:
     return set()
 
 
-def _resolve(value: object, saved: _SavedTensors, param: torch.Tensor, overrides: Mapping[str, Any]) -> object:
-    """Return an auxiliary-state value with its references replaced by the saved tensors."""
-
-    def tensor(name: str) -> torch.Tensor:
-        if name not in saved.tensors:
-            raise FormatError(f"the auxiliary state refers to tensor {name!r}, which is not in the shard.")
-        return _tensor(saved, saved.tensors[name], param, overrides.get(name), None, name)
-
-    return with_tensors(value, tensor)
-
-
 def with_tensors(value: object, tensor: Callable[[str], torch.Tensor]) -> object:
     """Return an auxiliary-state value with each tensor reference replaced by `tensor(name)`."""
     if isinstance(value, dict) and value.get(KIND) == "reference":
@@ -474,39 +537,48 @@ def _tensor(
     saved: _SavedTensors,
     rows: _SavedChunks,
     param: torch.Tensor,
-    override: Mapping[str, Any] | None,
+    override: Mapping[str, Any],
     existing: object,
     name: str,
 ) -> torch.Tensor:
     """Load a state tensor into `existing` if it is compatible, or else into a new tensor with the saved placement."""
-    override = override or {}
-    if isinstance(existing, torch.Tensor) and is_dtensor(existing) == _was_dtensor(rows, param, override):
+    distributed = _was_dtensor(rows.shape, param, override)
+    if isinstance(existing, torch.Tensor) and is_dtensor(existing) == distributed and not is_wrapper_subclass(existing):
         local = collapse_expanded(local_tensor(existing, name), name)
         if tuple(local.shape) == rows.shape and local.dtype == dtype_of(rows.first.dtype) and len(rows.entries) == 1:
             _write(saved, *rows.entries[0], local, name)
-            _bump_versions(existing, existing._local_tensor if is_dtensor(existing) else existing)
+            _bump_versions(existing, unwrap_dtensor(existing))
             return existing
-    device = torch.device("cpu") if override.get("device") == "cpu" else local_tensor(param, name).device
-    fresh = _read_tensor(saved, rows, device)
-    if not _was_dtensor(rows, param, override):
-        return fresh
-    from torch.distributed.tensor import DTensor
-
-    mesh = param.device_mesh  # type: ignore[attr-defined]
-    if "placements" in override:
-        placements = [decode_placement(each) for each in override["placements"]]
-    else:
-        placements = param.placements  # type: ignore[attr-defined]
-    shape = torch.Size(override.get("shape", param.shape))
-    stride = row_major_strides(shape) if "shape" in override else param.stride()
-    return DTensor.from_local(fresh, mesh, placements, run_check=False, shape=shape, stride=stride)
+    fresh = _read_tensor(saved, rows, state_device(param, override))
+    return _distribute(fresh, param, override) if distributed else fresh
 
 
-def _was_dtensor(rows: _SavedChunks, param: torch.Tensor, override: Mapping[str, Any]) -> bool:
-    """Return True if a state tensor was saved from a DTensor (see `_optimizers.placement_of`)."""
+def _subclass(saved: _SavedTensors, param: torch.Tensor, override: Mapping[str, Any], name: str) -> torch.Tensor:
+    """Create a state tensor that was saved as its inner tensors."""
+
+    def read(inner: str, leaf: Mapping[str, Any]) -> torch.Tensor:
+        device = torch.device("cpu") if leaf["host"] else state_device(param, override)
+        return _read_tensor(saved, saved.tensors[inner], device)
+
+    fresh = rebuild(name, saved.subclasses[name], flatten_if_wrapper(param), read)
+    return _distribute(fresh, param, override) if _was_dtensor(tuple(fresh.shape), param, override) else fresh
+
+
+def state_device(param: torch.Tensor, override: Mapping[str, Any]) -> torch.device:
+    """Return the device for a state tensor of `param`. With CPU offload, it differs from that of a DTensor's mesh."""
+    return torch.device("cpu") if override.get("device") == "cpu" else unwrap_dtensor(param).device
+
+
+def _distribute(local: torch.Tensor, param: torch.Tensor, override: Mapping[str, Any]) -> torch.Tensor:
+    placements = [decode_placement(each) for each in override["placements"]] if "placements" in override else None
+    return wrap_as_dtensor(local, param, placements, override.get("shape"))
+
+
+def _was_dtensor(shape: tuple[int, ...], param: torch.Tensor, override: Mapping[str, Any]) -> bool:
+    """Return True if a state tensor of this local shape was saved from a DTensor (see `_optimizers.placement_of`)."""
     if not is_dtensor(param) or override.get("plain"):
         return False
-    return "placements" in override or (len(rows.shape) > 0 and rows.shape == tuple(local_tensor(param, "").shape))
+    return "placements" in override or (len(shape) > 0 and shape == tuple(unwrap_dtensor(param).shape))
 
 
 def decode_placement(encoded: Any) -> Any:

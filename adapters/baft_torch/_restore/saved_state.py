@@ -20,6 +20,7 @@ from baftd.checkpoint.planning.reshard import Problem, ReadPlan, SavedSet, Saved
 from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.checkpoint.sharding.ranges import Box, intersection
 from baftd.errors import FormatError
+from baftd.formats.tensor_subclasses import Description, decode_subclasses
 
 __all__ = ["SavedGroup", "SavedParam", "SavedState", "Shards", "format_ranks"]
 
@@ -85,6 +86,8 @@ class SavedParam:
     """By key, True if every rank saved a plain tensor with the local shape and sharding of a DTensor parameter."""
     non_tensors: dict[Any, dict[int, Any]] = field(default_factory=dict)
     """Non-tensor state by key and rank. References contain the key of the tensor."""
+    subclasses: dict[str, dict[int, Description]] = field(default_factory=dict)
+    """The state that was saved as its inner tensors, by key and rank."""
 
 
 class SavedState:
@@ -107,6 +110,8 @@ class SavedState:
         self.exact = exact
         self.opaque_optimizers: list[str] = []
         """Descriptions of the optimizers that were saved opaquely."""
+        self.subclasses: dict[str, dict[int, Description]] = {}
+        """The weights and buffers that were saved as their inner tensors, by rank, under their names and base names."""
         self._bases: dict[str, str] = {}
         self._params: dict[str, dict[str, SavedParam]] = {}
         self._local: list[tuple[int, int, SavedParam, str, str]] = []
@@ -212,6 +217,16 @@ class SavedState:
         for i, optimizer in enumerate(optimizers):
             if optimizer.get("wrapper") != "stateless":
                 self._read_optimizer(rank, i, optimizer, stages)
+        for name, description in decode_subclasses(aux_state).items():
+            number = _optimizer_of(name)
+            prefix = f"optim.{number}."
+            if number is None or number >= len(names) or (owner := owner_of(name, prefix, names[number])) is None:
+                for key in (name, base_name(name, stages)):
+                    self.subclasses.setdefault(key, {})[rank] = description
+                continue
+            param, key = self._param(owner, number, stages), name[len(prefix) + len(owner) + 1 :]
+            param.subclasses.setdefault(key, {})[rank] = description
+            param.placement_overrides[key] = optimizers[number].get("odd", {}).get(name, {})
         found = list(self.shards.entries(rank).items())
         for index, (_, entry) in enumerate(found):
             for name in (entry.name, *entry.aliases):

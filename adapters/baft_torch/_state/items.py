@@ -9,9 +9,11 @@ import torch
 
 from baft_client.source import Source
 from baft_torch._device.devices import has_private_format, open_device
-from baft_torch._device.tensors import MemoryLayout, is_dtensor, local_tensor
+from baft_torch._device.paged import is_paged
+from baft_torch._device.tensors import MemoryLayout, local_tensor, unwrap_dtensor
 from baft_torch._layout.layout import ShardSpec
 from baft_torch._layout.placements import Chunk
+from baft_torch._state.subclasses import FlatTensor
 from baftd.checkpoint.serialization.shard import TensorEntry, check_entries
 from baftd.checkpoint.sharding.ranges import row_major_strides
 
@@ -24,7 +26,7 @@ class TensorItem:
 
     source: Source
     live: torch.Tensor
-    """The framework's object: a Parameter, state tensor, buffer or DTensor."""
+    """The framework's object: a Parameter, state tensor, buffer or DTensor, or an inner tensor of `outer`."""
     local: torch.Tensor
     """The strided tensor whose pointer and version are read: `live` itself, or a DTensor's local tensor."""
     extent: MemoryLayout
@@ -43,6 +45,8 @@ class TensorItem:
     """The copy that snapshots read if they cannot read `local`. It is refreshed at the step boundary."""
     siblings: tuple[TensorItem, ...] = field(default=(), repr=False)
     """All items of the same tensor, including this one."""
+    outer: FlatTensor | None = None
+    """The parameter, state tensor or buffer that contains `live`, if that is a wrapper subclass."""
 
     @property
     def entry(self) -> TensorEntry:
@@ -72,7 +76,7 @@ class TensorItem:
 def items_of(name: str, base: str, live: torch.Tensor, spec: ShardSpec, kind: str) -> Sequence[TensorItem]:
     """Return at least one item for a tensor, without addresses. Raise UnsupportedTensor if it cannot be saved."""
     view = local_tensor(live, name)
-    local = live._local_tensor if is_dtensor(live) else live
+    local = view if is_paged(live) else unwrap_dtensor(live)
     extent = MemoryLayout.from_tensor(view, name)
     if spec.registered and extent.shape != tuple(view.shape):
         spec = spec.as_rank_local(

@@ -16,7 +16,8 @@ from typing import Any
 import torch
 
 from baft_torch._device.device_reads import DeviceReads
-from baft_torch._device.tensors import is_dtensor, is_sparse, local_tensor
+from baft_torch._device.paged import is_paged
+from baft_torch._device.tensors import is_dtensor, is_sparse, unwrap_dtensor
 from baft_torch._state.aux_state import KIND, to_tree
 from baft_torch._state.optimizer_attributes import OptimizerAttributes, attribute_of, is_attribute_key
 from baft_torch._state.unwrap import inner_optimizers, is_zero
@@ -279,7 +280,9 @@ def placement_of(tensor: torch.Tensor, param: torch.Tensor) -> dict[str, Any] | 
     Return None in the usual case: the same device type, and the same sharding if the shapes are equal.
     """
     override: dict[str, Any] = {}
-    if tensor.device.type != param.device.type:
+    if is_paged(tensor):
+        override["paged"] = True
+    elif tensor.device.type != param.device.type:
         override["device"] = tensor.device.type
     same_shape = is_dtensor(param) and tensor.dim() > 0 and tensor.shape == param.shape
     if is_dtensor(tensor):
@@ -288,7 +291,7 @@ def placement_of(tensor: torch.Tensor, param: torch.Tensor) -> dict[str, Any] | 
         if not usual:
             override["placements"] = placements
             override["shape"] = list(tensor.shape)
-    elif is_dtensor(param) and tensor.dim() > 0 and tensor.shape == local_tensor(param, "").shape:
+    elif is_dtensor(param) and tensor.dim() > 0 and tensor.shape == unwrap_dtensor(param).shape:
         override["plain"] = True
     return override or None
 

@@ -18,14 +18,23 @@ import torch
 
 from baft_client.source import Source
 from baft_torch._device.device_reads import DeviceReads
-from baft_torch._device.tensors import check_storage, collapse_expanded, is_dtensor, local_tensor
+from baft_torch._device.tensors import (
+    check_storage,
+    collapse_expanded,
+    is_dtensor,
+    is_wrapper_subclass,
+    local_tensor,
+    plain_tensors,
+)
 from baft_torch._layout.layout import ShardSpec, base_name
 from baft_torch._state.aux_state import to_tree
 from baft_torch._state.items import TensorItem, items_of
 from baft_torch._state.models import EXTRA_PREFIX, ModelTree
 from baft_torch._state.optimizers import OptimizerTree
+from baft_torch._state.subclasses import FlatTensor, check_rebuildable, flatten_if_wrapper, inner_spec
 from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.errors import UsageError
+from baftd.formats.tensor_subclasses import Description, encode_subclasses
 
 __all__ = ["LARGE_BUFFER", "TensorItem", "TrainingState"]
 
@@ -109,6 +118,9 @@ class TrainingState:
         self._items_by_memory: dict[tuple[Any, ...], TensorItem] = {}
         self._aliases = []
         self._shard_specs: dict[int, ShardSpec] = {}
+        self.subclasses: dict[str, FlatTensor] = {}
+        """The tensors that are saved as their inner tensors, by name."""
+        self.descriptions: dict[str, Description] = {}
         known, self._known = self._known, {}
         stable: list[TensorItem] = []
         volatile: list[TensorItem] = []
@@ -138,7 +150,7 @@ class TrainingState:
                     spec = spec.as_rank_local(
                         problem="it is an attribute of the optimizer that has no single parameter"
                     )
-                add(self._register(known, each.name, each.tensor, spec, "stable"))
+                add(self._register(known, each.name, each.tensor, spec, "stable", each.param))
         for named in self.models.buffers():
             kind = "stable" if self._is_stable_buffer(named.name) else "volatile"
             spec = layout.shard_spec(named.name, named.tensor, named.origin)
@@ -152,6 +164,31 @@ class TrainingState:
         return any(fnmatchcase(name, pattern) for pattern in self._patterns)
 
     def _register(
+        self,
+        known: dict[str, TensorItem],
+        name: str,
+        live: torch.Tensor,
+        spec: ShardSpec,
+        kind: str,
+        param: torch.Tensor | None = None,
+    ) -> Sequence[TensorItem]:
+        """Return the items of a tensor, or those of its inner tensors. `param` is given for optimizer state."""
+        if not is_wrapper_subclass(live):
+            return self._register_plain(known, name, live, spec, kind)
+        flat = self.subclasses[name] = FlatTensor(name, live)
+        if param is not None:
+            check_rebuildable(flat, flatten_if_wrapper(param))
+        self.descriptions[name] = flat.describe() | ({"shard": spec.serialized_chunks} if spec.is_sharded else {})
+        items: list[TensorItem] = []
+        for inner_name, holder, key in flat.leaves():
+            inner = holder.attributes[key]
+            shard = inner_spec(inner_name, inner, flat, spec, is_state=param is not None)
+            items += self._register_plain(known, inner_name, inner, shard, kind)
+        for item in items:
+            item.outer = flat
+        return items
+
+    def _register_plain(
         self, known: dict[str, TensorItem], name: str, live: torch.Tensor, spec: ShardSpec, kind: str
     ) -> Sequence[TensorItem]:
         """Return a tensor's items, or none if it is tied to a registered tensor and is recorded as its alias."""
@@ -240,7 +277,8 @@ class TrainingState:
             return []
         weights = {id(named.tensor) for named in self.models.parameters()}
         weights -= {id(each.param) for tree in self.optimizers for each in tree.tensors}
-        return [(item.source, item.live) for item in on_device if id(item.live) in weights]
+        owners = [(item.source, item.live if item.outer is None else item.outer.tensor) for item in on_device]
+        return [(source, tensor) for source, tensor in owners if id(tensor) in weights]
 
     # ------------------------------------------------------------ at every step boundary
 
@@ -291,9 +329,10 @@ class TrainingState:
     def volatile_buffers(self) -> dict[str, torch.Tensor]:
         """Return writable views of the buffers that a forward pass may change, by name."""
         return {
-            each.name: collapse_expanded(local_tensor(each.tensor, each.name), each.name)
+            name: collapse_expanded(local_tensor(tensor, name), name)
             for each in self.models.buffers()
             if not self._is_stable_buffer(each.name)
+            for name, tensor in plain_tensors(each.tensor, each.name)
         }
 
     def identities(self, pointers: Iterable[int] | None = None) -> Iterator[tuple[int, ...]]:
@@ -327,6 +366,7 @@ class TrainingState:
         return (
             self._track_replaced_buffers()
             and all(live._local_tensor is local for live, local in self._dtensors)
+            and not any(map(FlatTensor.changed, self.subclasses.values()))
             and all(a() == b() for a, b in self._alias_pointers)
             and [t.shape for t in self._locals] == self._shapes
             and [read() for read in self._stride_of] == self._strides
@@ -365,8 +405,8 @@ class TrainingState:
         return found
 
     def _build_layout_metadata(self) -> dict[str, Any]:
-        """Return the metadata that resharding needs in addition to the tensor entries."""
-        metadata: dict[str, Any] = {}
+        """Return the metadata that loading and resharding need in addition to the tensor entries."""
+        metadata: dict[str, Any] = encode_subclasses(self.descriptions)
         if self.models.extra_modules:
             metadata["extra_modules"] = list(self.models.extra_modules)
         if self.models.prefixed_stages:

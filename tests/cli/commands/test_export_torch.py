@@ -14,6 +14,7 @@ from safetensors.numpy import load_file
 from baftd.convert.dcp.reader import DcpDirectory
 from baftd.formats.dcp_state import store_aux_state
 from baftd.formats.pretrained import PretrainedModel, SavedDirectory, encode_models
+from baftd.formats.tensor_subclasses import encode_subclasses
 from tests.support.cli import Cli
 from tests.support.torch_saved import ADAMW, WEIGHT, half, local, save_ranks, save_sharded_job
 
@@ -95,6 +96,17 @@ def test_stages_that_reuse_a_name_are_refused(cli: Cli, format_name: str) -> Non
 def test_rank_local_shards_are_refused(cli: Cli, format_name: str) -> None:
     save_ranks(cli.dirs, [[local("model.weight", WEIGHT + rank)] for rank in range(2)], {"data_parallel": 2})
     assert "model.weight: it was saved as rank-local, and differs between ranks" in refusal(cli, format_name)
+
+
+def test_tensor_subclasses_are_exported_only_as_their_inner_tensors(cli: Cli) -> None:
+    leaf = {"dtype": "F32", "shape": [6, 4], "host": False}
+    wrapper = {**leaf, "class": ["a", "Scaled"], "stride": [4, 1], "context": None, "others": None}
+    aux_state = encode_subclasses({"model.weight": {**wrapper, "inner": {"codes": leaf}}})
+    save_ranks(cli.dirs, [[local("model.weight.codes", WEIGHT)]], aux_state)
+    for format_name in ("huggingface", "dcp"):
+        assert "tensor subclasses: model.weight (Scaled)" in refusal(cli, format_name)
+    assert export(cli, "safetensors")[0] == 0
+    assert weights() == {"model.weight.codes": WEIGHT.tolist()}
 
 
 def test_a_known_shard_is_refused_even_if_the_ranks_hold_equal_values(cli: Cli) -> None:

@@ -2,19 +2,28 @@
 
 from __future__ import annotations
 
+import ctypes
+import os
 from collections.abc import Iterator
 from contextlib import contextmanager
+from copy import deepcopy
 from typing import Any
 
 import pytest
 import torch
+import torch.distributed as dist
 from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import CPUOffloadPolicy, fully_shard
 
 import baft_torch
 from baftd.errors import Degraded, UnsupportedTensor
 from baftd.pipeline.events import EventKind
 from scripts.harness.device.torch_backend import install, installed
-from tests.support.framework_jobs import digest, options
+from tests.support.framework_jobs import digest, kill_self, options, report
+
+MANAGED: dict[int, torch.Tensor] = {}
+"""The device tensors behind paged tensors, by address."""
 
 
 class Training:
@@ -137,12 +146,118 @@ def replaced_at_the_same_address(device: str) -> None:
     assert_resumes(training, "replaced", 3, digest(training.tensors()))
 
 
+def cpu_offload(device: str, *, first: int, last: int, reshard: bool = False, kill: bool = False) -> None:
+    """Train with FSDP2's `CPUOffloadPolicy` from step `first`. All ranks have the same batch."""
+    torch.manual_seed(first)
+    model = nn.Linear(8, 6).to(device)
+    fully_shard(model, mesh=init_device_mesh(device, (dist.get_world_size(),)), offload_policy=CPUOffloadPolicy())
+    optimizer = torch.optim.AdamW(model.parameters(), lr=0.1)
+    ckpt = baft_torch.attach(model, optimizer, job="offload" if first or kill else "reference", strict=True)
+    assert ckpt.resume(reshard=reshard) == first
+    for _ in range(first, last):
+        model(torch.arange(16.0, device=device).view(2, 8)).square().mean().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        ckpt.step()
+    ckpt.save(durable=False)
+    if kill:
+        dist.barrier()
+        kill_self()
+    ckpt.close()
+    state = [model.weight, *(optimizer.state[model.weight][key] for key in ("exp_avg", "exp_avg_sq"))]
+    assert all(each._local_tensor.is_cpu for each in state)
+    report(rows=[each._local_tensor.tolist() for each in state])
+
+
+class PagedSGD(torch.optim.Optimizer):
+    """Pages its momentum as bitsandbytes does. The host cannot dereference the managed memory, as under WSL."""
+
+    def __init__(self, params: Any) -> None:
+        super().__init__(params, {})
+
+    def get_state_buffer(self, param: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
+        memory = torch.zeros_like(param, dtype=dtype)
+        MANAGED[memory.data_ptr()] = memory
+        paged = torch.frombuffer((ctypes.c_char * memory.nbytes).from_address(memory.data_ptr()), dtype=dtype)
+        paged = paged.view(param.shape)
+        paged.is_paged, paged.page_deviceid = True, param.device.index
+        return paged
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        super().load_state_dict(deepcopy(state_dict))
+
+    @torch.no_grad()
+    def step(self, closure: Any = None) -> None:
+        for param in self.param_groups[0]["params"]:
+            if not self.state[param]:
+                self.state[param]["momentum"] = self.get_state_buffer(param, param.dtype)
+            param.sub_(MANAGED[self.state[param]["momentum"].data_ptr()].lerp_(param.grad, 0.5))
+
+
+class PagedTraining(Training):
+    def __init__(self, device: str, seed: int = 0) -> None:
+        super().__init__(device, seed)
+        self.optimizer = PagedSGD(self.model.parameters())
+
+    def tensors(self) -> dict[str, torch.Tensor]:
+        paged = [self.optimizer.state[param]["momentum"] for param in self.model.parameters()]
+        assert all(each.is_paged for each in paged)
+        return self.model.state_dict() | {str(i): MANAGED[each.data_ptr()] for i, each in enumerate(paged)}
+
+
+def paged_state(device: str) -> None:
+    """Copy paged state on the copy stream, and restore it as paged state."""
+    # The simulator's operators need the storage that owns an address.
+    torch._C._construct_storage_from_data_pointer = lambda address, *_: MANAGED[address].untyped_storage()
+    training = PagedTraining(device)
+    ckpt = training.attach("paged", strict=True)
+    ckpt.resume()
+    for _ in range(3):
+        training.update()
+        settle(ckpt)
+        ckpt.step()
+    ckpt.save(durable=False)
+    assert all(item.source.device and item.staging is None for item in ckpt._state.items)
+    ckpt.close()
+    assert_resumes(training, "paged", 3, digest(training.tensors()))
+
+
+def torchao_offload(device: str) -> None:
+    """Resume torchao's `CPUOffloadOptimizer`, which has one optimizer for the host copy of each large weight."""
+    from torchao.optim import CPUOffloadOptimizer
+
+    def create(seed: int) -> Training:
+        training = Training(device, seed)
+        training.optimizer = CPUOffloadOptimizer(training.model.parameters(), lr=0.01)
+        return training
+
+    reference = create(0)
+    for _ in range(4):
+        reference.update()
+    for first in (0, 2):
+        training = create(first)
+        ckpt = training.attach("torchao", strict=True)
+        assert ckpt.resume() == first
+        for _ in range(2):
+            training.update()
+            settle(ckpt)
+            ckpt.step()
+        ckpt.save(durable=False)
+        ckpt.close()
+    assert digest(training.model.state_dict()) == digest(reference.model.state_dict())
+
+
 def main() -> None:
     arguments = options()
     device = arguments["device"]
     if device != "cpu":
         install(device)
+    if "WORLD_SIZE" in os.environ:
+        torch.cuda.set_device(int(os.environ["RANK"]) % 2)
+        dist.init_process_group()
     for scenario in arguments.pop("scenarios"):
         globals()[scenario](**arguments)
+    if dist.is_initialized():
+        dist.barrier()
     if device != "cpu":
         installed().simulator.assert_clean(released=False)

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 from typing import Any
 
+import numpy as np
 import pytest
 
 from scripts.harness.daemon import Daemon, RunDirs
 from scripts.harness.zygote import Zygote
-from tests.support.framework_jobs import Jobs, Run
+from tests.support.framework_jobs import Jobs, Run, framework_path
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -100,6 +102,34 @@ def test_freeing_a_storage_withdraws_the_standby_snapshot(
     run_dirs.more["interval"] = "50 steps"
     with Daemon(run_dirs, zygote=node_zygote):
         Jobs(zygote, OFFLOAD_PROGRAM, run_dirs).run(scenarios=["freed_on_standby"], device=device).check()
+
+
+@pytest.mark.parametrize("world", [2, pytest.param(3, marks=pytest.mark.full)])
+def test_fsdp2_with_cpu_offload_resumes(zygote: Zygote, node_zygote: Zygote, run_dirs: RunDirs, world: int) -> None:
+    def rows(run: Run) -> list[Any]:
+        return [
+            np.concatenate(parts).tolist()
+            for parts in zip(*(each["rows"] for each in run.check().reports), strict=True)
+        ]
+
+    with Daemon(run_dirs, zygote=node_zygote):
+        run = partial(Jobs(zygote, OFFLOAD_PROGRAM, run_dirs).run, scenarios=["cpu_offload"], device="cuda")
+        expected = rows(run(first=0, last=4, world=2))
+        run(first=0, last=2, kill=True, world=2).check_killed()
+        found = rows(run(first=2, last=4, reshard=world != 2, world=world))
+    assert found == expected if world == 2 else np.allclose(found, expected, atol=1e-5)  # a mean of 3 is rounded
+
+
+def test_paged_optimizer_state_is_device_memory(zygote: Zygote, node_zygote: Zygote, run_dirs: RunDirs) -> None:
+    with Daemon(run_dirs, zygote=node_zygote):
+        Jobs(zygote, OFFLOAD_PROGRAM, run_dirs).run(scenarios=["paged_state"], device="cuda").check()
+
+
+@pytest.mark.full
+def test_the_offloading_optimizer_of_torchao_resumes(daemon: Daemon) -> None:
+    with Zygote(OFFLOAD_PROGRAM, "torchao.optim", path=[framework_path("quantization")]) as zygote:
+        run = Jobs(zygote, OFFLOAD_PROGRAM, daemon.dirs).run(scenarios=["torchao_offload"], device="cuda").check()
+    assert "room=torch" not in run.output
 
 
 def test_default_settings_with_a_host_that_runs_ahead(zygote: Zygote, run_dirs: RunDirs) -> None:

@@ -10,7 +10,7 @@ from typing import Any
 import torch
 
 from baft_client.adapter.extra import TRAINING_RECORD
-from baft_torch._device.tensors import local_tensor
+from baft_torch._device.tensors import local_tensor, plain_tensors
 from baft_torch._state.extra import ExtraState
 from baft_torch.integrations.lightning._support import Warn
 
@@ -55,4 +55,4 @@ def _local_tensors(modules: list[Any]) -> Iterator[tuple[tuple[int, str], torch.
         persistent = module.state_dict().keys()
         for name, tensor in chain(module.named_parameters(), module.named_buffers()):
             if name in persistent or isinstance(tensor, torch.nn.Parameter):
-                yield (index, name), local_tensor(tensor, name)
+                yield from (((index, key), local_tensor(each, key)) for key, each in plain_tensors(tensor, name))
