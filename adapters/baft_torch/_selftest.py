@@ -19,6 +19,8 @@ from baftd.selftest.protocol import JOB, Platform, Task
 from baftd.selftest.reference import COUNTER, LAYERS, WIDTH, Array, Reference, momentum_name, weight_name
 from baftd.selftest.trainer import WINDOWS_PER_STEP, Monitor, Workload, main
 
+BACKENDS = {"cpu": "gloo", "cuda": "nccl", "npu": "hccl"}
+"""The communication library of each device type."""
 _DEVICE_HINTS = {
     "cuda": "Check `nvidia-smi` and CUDA_VISIBLE_DEVICES, and that this build of torch supports CUDA.",
     "npu": "Check `npu-smi info`, install torch_npu, and source CANN's set_env.sh.",
@@ -48,13 +50,13 @@ class TorchBackend:
         self._reference = reference
         self._device = torch.device(kind)
         self._module = None if kind == "cpu" else getattr(torch, kind)
-        versions = {"torch": str(torch.__version__)}
-        if kind == "cuda" and torch.version.cuda:
-            versions["CUDA"] = torch.version.cuda
-        elif kind == "npu" and "torch_npu" in sys.modules:
-            versions["torch_npu"] = str(sys.modules["torch_npu"].__version__)
+        if task.ranks > 1:
+            _check_ranks(kind, task.ranks)
+        if task.store and self._module is not None:
+            self._device = torch.device(kind, task.rank)
+            self._module.set_device(self._device)
         name = platform.machine() if self._module is None else self._module.get_device_name()
-        self.platform = Platform(device=kind, device_name=name, versions=versions)
+        self.platform = Platform(device=kind, device_name=name, versions=_read_versions(kind))
 
     def time_matmul(self, size: int) -> float:
         """See `Backend`."""
@@ -80,10 +82,9 @@ class TorchBackend:
 
     def train(self, monitor: Monitor, workload: Workload) -> None:
         """See `Backend`."""
-        model = self._model = Model(self._reference, self._device)
-        optimizer = self._optimizer = torch.optim.SGD(model.parameters(), lr=1.0, momentum=1.0)
-        self._initialize(dict(monitor.initial_state()))
-        inputs = torch.from_numpy(self._reference.inputs).to(self._device)
+        model = Model(self._reference, self._device)
+        inputs = self._prepare(model, monitor)
+        optimizer = self._optimizer
         matrix = torch.ones(workload.size, workload.size, device=self._device)
         if not workload.repeats:
             model(inputs).backward()  # the gradients are the same in every step
@@ -104,6 +105,13 @@ class TorchBackend:
                 optimizer.step()
                 monitor.on_update()
                 ckpt.step()
+
+    def _prepare(self, model: Model, monitor: Monitor) -> torch.Tensor:
+        """Create the optimizer and the initial state, and return the inputs."""
+        self._model = model
+        self._optimizer = torch.optim.SGD(model.parameters(), lr=1.0, momentum=1.0)
+        self._initialize(dict(monitor.initial_state()))
+        return torch.from_numpy(self._reference.inputs).to(self._device)
 
     def _initialize(self, state: dict[str, Array]) -> None:
         if not state:
@@ -140,6 +148,35 @@ def _select_device(requested: str) -> str:
             hint=f"{_DEVICE_HINTS[requested]} To test without it, pass --device cpu.",
         )
     return requested
+
+
+def _check_ranks(kind: str, ranks: int) -> None:
+    """Raise UsageError unless there is a device for each rank, and a library to connect them."""
+    if kind != "cpu" and (count := getattr(torch, kind).device_count()) < ranks:
+        smaller = f"Pass --ranks {count - count % 2}" if count > 1 else "Omit --ranks"
+        visible = "CUDA_VISIBLE_DEVICES" if kind == "cuda" else "ASCEND_RT_VISIBLE_DEVICES"
+        raise UsageError(
+            f"--ranks {ranks} needs {ranks} {kind} devices, but torch finds {count}.",
+            hint=f"{smaller}, or check {visible}. Ranks cannot share a device.",
+        )
+    for backend in ("gloo", BACKENDS[kind]):
+        if not (torch.distributed.is_available() and torch.distributed.is_backend_available(backend)):
+            raise UsageError(
+                f"--ranks needs torch.distributed with {backend}, which torch {torch.__version__} lacks.",
+                hint="Install a build that has it, or omit --ranks.",
+            )
+
+
+def _read_versions(kind: str) -> dict[str, str]:
+    versions: dict[str, object] = {"torch": torch.__version__}
+    if kind == "cuda":
+        versions |= {"CUDA": torch.version.cuda, "HIP": torch.version.hip}
+        if torch.distributed.is_available() and torch.distributed.is_nccl_available():
+            numbers = torch.cuda.nccl.version()  # type: ignore[no-untyped-call]
+            versions["RCCL" if torch.version.hip else "NCCL"] = ".".join(map(str, numbers))
+    elif kind == "npu" and "torch_npu" in sys.modules:
+        versions["torch_npu"] = sys.modules["torch_npu"].__version__
+    return {name: str(version) for name, version in versions.items() if version}
 
 
 def _is_available(kind: str) -> bool:

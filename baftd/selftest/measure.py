@@ -16,23 +16,27 @@ __all__ = ["measure_device", "measure_host"]
 _COPIES = (EventKind.COPY_INSIDE, EventKind.COPY_OUTSIDE, EventKind.COPY_FENCE)
 
 
-def measure_device(counters: DeviceCounters) -> Measurements | None:
-    """Summarize copies that were timed with device events. Return None if there were none."""
+def measure_device(counters: DeviceCounters, before: DeviceCounters) -> Measurements | None:
+    """Summarize the copies that device events have timed since `before`. Return None if there were none."""
     return _summarize(
-        counters.snapshots,
-        (counters.bytes_in_windows, counters.bytes_overlapped, counters.bytes_at_barrier),
-        counters.copy_seconds,
-        counters.stall_seconds,
+        counters.snapshots - before.snapshots,
+        (
+            counters.bytes_in_windows - before.bytes_in_windows,
+            counters.bytes_overlapped - before.bytes_overlapped,
+            counters.bytes_at_barrier - before.bytes_at_barrier,
+        ),
+        counters.copy_seconds - before.copy_seconds,
+        counters.stall_seconds - before.stall_seconds,
     )
 
 
-def measure_host(socket: Path) -> Measurements | None:
-    """Summarize the host copies that the running attempt has reported to the daemon. Return None if there were none."""
+def measure_host(socket: Path, rank: int, warmup: int) -> Measurements | None:
+    """Summarize the host copies that a rank has reported after its first `warmup`. Return None if there were none."""
     with Connection(socket) as connection:
         trace = connection.request(TraceRequest(job=JOB))
     assert isinstance(trace, TraceReply)
     # The first step boundary allocates the slots.
-    steps = [step for step in trace.steps if step.copied][1:]
+    steps = [step for step in trace.steps if step.copied and step.rank == rank][max(1, warmup) :]
     nbytes: Counter[EventKind] = Counter()
     nanoseconds: Counter[EventKind] = Counter()
     for step in steps:
@@ -60,4 +64,5 @@ def _summarize(
         overlap=(in_windows + overlapped) / total,
         in_windows=in_windows / total,
         stall_seconds=stall_seconds / snapshots,
+        copy_seconds=copy_seconds / snapshots,
     )

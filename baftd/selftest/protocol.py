@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Literal
 
-from msgspec import Struct
+from msgspec import Struct, json
 
-__all__ = ["JOB", "Measurements", "Platform", "Restore", "Round", "RoundKind", "Task", "TrainerReport", "Trial"]
+__all__ = ["JOB", "Collectives", "Measurements", "Platform", "Rescue", "Restore", "Round", "RoundKind", "Task",
+           "TrainerReport", "Trial", "read_report"]  # fmt: skip
 
 JOB = "selftest"
 
-RoundKind = Literal["audit", "overlap", "windows", "barrier", "staging"]
+RoundKind = Literal["audit", "overlap", "windows", "barrier", "staging", "collectives", "pipeline", "rescue"]
 """The kinds of training rounds:
 
 - audit: every snapshot is compared with a blocking copy. The other kinds never synchronize with the device.
@@ -18,6 +20,12 @@ RoundKind = Literal["audit", "overlap", "windows", "barrier", "staging"]
 - windows: as overlap, with `ckpt.window()` gaps.
 - barrier: the update directly follows the step boundary, so it is launched while the copy is in flight.
 - staging: as barrier, with a copy plan that uses all of `device_staging`.
+
+These need several ranks:
+
+- collectives: all-reduces take the place of the forward pass.
+- pipeline: pairs of ranks run a 1F1B schedule.
+- rescue: as pipeline. The last rank is then killed while the others wait for it, with their copies behind that wait.
 """
 
 
@@ -40,6 +48,11 @@ class Task(Struct, kw_only=True):
     """Run a `Trial` instead of rounds."""
     workload: tuple[int, int] | None = None
     """The `Workload` of an earlier process, so that their times can be compared. If None, one is calibrated."""
+    ranks: int = 1
+    """The number of ranks under test. A single trainer only checks that it finds as many devices."""
+    rank: int = 0
+    store: str = ""
+    """The file through which the ranks meet. Empty for a single trainer."""
 
 
 class Platform(Struct, kw_only=True):
@@ -67,6 +80,30 @@ class Measurements(Struct, kw_only=True):
     """Share of the bytes that were copied in windows."""
     stall_seconds: float
     """Training time lost per snapshot."""
+    copy_seconds: float = 0.0
+    """Time spent copying per snapshot."""
+
+
+class Collectives(Struct, kw_only=True):
+    """The median time of `count` all-reduces of `nbytes` each."""
+
+    count: int
+    nbytes: int
+    seconds_with_copy: float
+    """From the step boundary that starts a snapshot."""
+    seconds_without_copy: float
+
+
+class Rescue(Struct, kw_only=True):
+    """What became of the last finished step after a rank was killed."""
+
+    step: int
+    stuck: bool
+    """Whether the step was still uncommitted at the kill, so that it had to be rescued."""
+    seconds: float | None
+    """From the kill to the commit, or None if there was none."""
+    output: str = ""
+    """The last output of a survivor, if there was no commit."""
 
 
 class Round(Struct, kw_only=True):
@@ -88,6 +125,7 @@ class Round(Struct, kw_only=True):
     staged_bytes: int = 0
     """Bytes per snapshot that went through device memory. Only the staging round reports them."""
     measurements: Measurements | None = None
+    collectives: Collectives | None = None
     failures: list[str] = []
     warnings: list[str] = []
     """Warnings that the client logged."""
@@ -121,3 +159,12 @@ class TrainerReport(Struct, kw_only=True):
     workload: tuple[int, int] | None = None
     error: tuple[str, str, str] | None = None
     """Code, message and hint of the `BaftError` that ended the process."""
+    phase: Literal["running", "receiving", "launched", "done"] = "running"
+    """The progress of one of several ranks. "launched" follows the receive and the update that are to get stuck."""
+    step: int = 0
+    """The step to be rescued."""
+
+
+def read_report(path: Path) -> TrainerReport:
+    """Return the report in a file, or an empty one if the trainer has not written it yet."""
+    return json.decode(path.read_bytes(), type=TrainerReport) if path.exists() else TrainerReport()

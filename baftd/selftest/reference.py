@@ -35,7 +35,8 @@ def momentum_name(layer: int) -> str:
 class Reference:
     """Computes the expected state of a model of about `nbytes` bytes. It is exact for 2000 steps."""
 
-    def __init__(self, nbytes: int) -> None:
+    def __init__(self, nbytes: int, rank: int = 0) -> None:
+        self._seed = rank * LAYERS
         rows = nbytes // (2 * 4 * WIDTH)
         shares = LAYERS * (LAYERS + 1) // 2
         self.shapes = [(max(1, rows * (layer + 1) // shares), WIDTH) for layer in range(LAYERS)]
@@ -45,7 +46,7 @@ class Reference:
     def tensors(self, step: int) -> Iterator[tuple[str, Array]]:
         """Yield the name and value of every tensor after `step` steps."""
         for layer, shape in enumerate(self.shapes):
-            bits = np.random.default_rng(layer).integers(0, 1 << 32, shape, dtype=np.uint32)
+            bits = np.random.default_rng(self._seed + layer).integers(0, 1 << 32, shape, dtype=np.uint32)
             weight, momentum = (bits >> 10).astype(np.float32), (bits & 1023).astype(np.float32)
             weight -= momentum * np.float32(step) + self.inputs * np.float32(step * (step + 1) // 2)
             momentum += self.inputs * np.float32(step)

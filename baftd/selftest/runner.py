@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import platform
 import signal
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -11,11 +10,11 @@ from importlib.util import find_spec
 
 import msgspec
 
-from baftd import __version__
 from baftd.display import format_bytes
 from baftd.errors import BaftError, NoRoom, UsageError, error_class
 from baftd.memory import preflight
-from baftd.selftest.protocol import Platform, Round, RoundKind, Task, TrainerReport, Trial
+from baftd.selftest.host import read_versions
+from baftd.selftest.protocol import Platform, Round, RoundKind, Task, TrainerReport, Trial, read_report
 from baftd.selftest.sandbox import SLOTS, Sandbox, open_sandbox
 from baftd.settings import Settings
 
@@ -67,6 +66,7 @@ def run_selftest(
     steps: int,
     timeout: float,
     progress: Callable[[str], None],
+    ranks: int = 1,
 ) -> Result:
     """Train, kill and restore with a private daemon. Call this on the main thread.
 
@@ -78,14 +78,20 @@ def run_selftest(
         steps: Snapshots per round.
         timeout: Seconds that each trainer process may take.
         progress: Called repeatedly with a description of the current phase.
+        ranks: The number of ranks that `run_ranks` will test afterwards. This call only checks that they can run.
 
     Raises:
-        UsageError: The device is not available, or a directory is not usable.
+        UsageError: There are too few devices, the framework cannot test several ranks, or a directory is not usable.
         NoRoom: There is too little shared memory.
         BaftError: The daemon or a trainer crashed or hung.
         KeyboardInterrupt: SIGINT, SIGTERM or SIGHUP arrived.
     """
-    _check_memory(settings, nbytes)
+    if ranks > 1 and framework != "torch":
+        raise UsageError(
+            f"--ranks {ranks} is not supported with {framework}.",
+            hint="Omit --ranks, or test this machine's collectives with --framework torch.",
+        )
+    _check_memory(settings, nbytes, ranks)
     result: Result | None = None
     with open_sandbox(settings, timeout) as sandbox:
         for mode, rounds in _PROCESSES[framework]:
@@ -97,6 +103,7 @@ def run_selftest(
                 rounds=[*rounds, "staging"] if rounds and settings.device_staging else rounds,
                 fresh=result is None,
                 commit_timeout=timeout / 4,
+                ranks=ranks,
             )
             report = _run_trainer(sandbox, framework, task, progress)
             assert report.platform is not None
@@ -108,7 +115,7 @@ def run_selftest(
             if not (report.rounds and report.rounds[-1].killed):
                 break
     assert result is not None
-    result.platform.versions |= {"baftd": __version__, "Python": platform.python_version(), "Linux": platform.release()}
+    result.platform.versions |= read_versions(result.platform.device, os.environ)
     return result
 
 
@@ -148,16 +155,16 @@ def run_trials(
     return trials
 
 
-def _check_memory(settings: Settings, nbytes: int) -> None:
+def _check_memory(settings: Settings, nbytes: int, ranks: int) -> None:
+    slots = ranks * (SLOTS + 1)  # a restored checkpoint keeps its slot until the next commit
     try:
-        # A restored checkpoint keeps its slot until the next commit.
-        preflight.check(settings.shm_dir, own=(SLOTS + 1) * (nbytes + _SLOT_OVERHEAD), reserve=settings.memory_reserve)
+        preflight.check(settings.shm_dir, own=slots * (nbytes + _SLOT_OVERHEAD), reserve=settings.memory_reserve)
     except OSError as error:
         raise UsageError(
             f"shm_dir {settings.shm_dir} cannot be used: {error.strerror}.", hint="Select a tmpfs with --shm-dir."
         ) from error
     except NoRoom as error:
-        fits = nbytes - error.missing // (SLOTS + 1) - _SLOT_OVERHEAD
+        fits = nbytes - error.missing // slots - _SLOT_OVERHEAD
         smaller = f"a --size below {format_bytes(fits, rounding='down')}, or " if fits > 0 else ""
         hint = f"Pass {smaller}another --shm-dir. {error.hint.partition(' Or use')[0]}"
         raise NoRoom(error.message, hint=hint, missing=error.missing) from None
@@ -168,13 +175,10 @@ def _run_trainer(sandbox: Sandbox, framework: str, task: Task, progress: Callabl
     path = sandbox.directory / "report.json"
     path.unlink(missing_ok=True)
 
-    def read_report() -> TrainerReport:
-        return msgspec.json.decode(path.read_bytes(), type=TrainerReport) if path.exists() else TrainerReport()
-
     def phase() -> str:
         if task.trial:
             return "launch_callback: trial"
-        report = read_report()
+        report = read_report(path)
         if report.platform is None:
             return f"starting {framework}"
         prefix = f"{framework} on {report.platform.device}, {task.mode}"
@@ -184,7 +188,7 @@ def _run_trainer(sandbox: Sandbox, framework: str, task: Task, progress: Callabl
 
     arguments = [f"baft_{framework}._selftest", msgspec.json.encode(task).decode(), str(path)]
     status = sandbox.run("trainer", arguments, lambda: progress(phase()))
-    report = read_report()
+    report = read_report(path)
     if report.error is not None:
         code, message, hint = report.error
         raise error_class(code)(message, hint=hint)

@@ -31,6 +31,10 @@ _LAUNCHER_VARIABLES = frozenset(
     | {"MINDSPORE_HCCL_CONFIG_PATH", "NOTIFY_SOCKET"}
 )
 _LAUNCHER_PREFIXES = ("BAFTD_", "SLURM_", "TORCHELASTIC_", "MASTER_", "OMPI_", "PMI_", "PMIX_", "MS_SCHED_")
+_ADDRESS_VARIABLES = ("NCCL_COMM_ID", "NCCL_SOCKET_FAMILY", "HCCL_IF_IP", "HCCL_SOCKET_FAMILY")
+_LOOPBACK = {f"{library}_SOCKET_IFNAME": "lo" for library in ("GLOO", "NCCL", "HCCL")} | {
+    "HCCL_HOST_SOCKET_PORT_RANGE": "auto"  # its default ports are fixed
+}
 
 
 def child_environment(
@@ -64,6 +68,12 @@ class Sandbox(PrivateDaemon):
         environment = partial(child_environment, os.environ, settings, interval=interval)
         super().__init__(cleanup, "selftest", settings.shm_dir, environment)
         self._timeout = timeout
+        self.socket = self._socket
+
+    def use_loopback(self) -> None:
+        """Make the communication libraries of the processes that start from now on connect only within this host."""
+        kept = {name: value for name, value in self.environment.items() if name not in _ADDRESS_VARIABLES}
+        self.environment = kept | _LOOPBACK
 
     def set_launch_callback(self, enabled: bool) -> None:
         """Change that setting for the processes that start from now on."""

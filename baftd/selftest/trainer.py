@@ -3,6 +3,8 @@
 A round builds an empty model, restores the previous round's checkpoint into it and compares it with the reference. It
 then trains, and ends with an update that no step boundary follows. Its last snapshot has therefore raced with an
 update, and that is the one that the next round restores. The last round ends with SIGKILL during one more snapshot.
+
+Several ranks run the same steps, and agree on every decision that changes which collectives follow.
 """
 
 from __future__ import annotations
@@ -16,8 +18,9 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
-from typing import NamedTuple, NoReturn, Protocol, runtime_checkable
+from typing import Any, Literal, NamedTuple, NoReturn, Protocol, runtime_checkable
 
 import msgspec
 import numpy as np
@@ -26,21 +29,27 @@ from baft_client.device.copier import StreamLayoutCopier
 from baft_client.loop import LoopCheckpointer
 from baft_client.session import Session
 from baft_client.snapshot.skips import MUTATION_HINT
+from baft_client.source import DeviceCounters
+from baft_client.windows.tracker import NO_LIMIT
 from baftd import telemetry
 from baftd.errors import BaftError
 from baftd.selftest.measure import measure_device, measure_host
-from baftd.selftest.protocol import Platform, Restore, Round, RoundKind, Task, TrainerReport, Trial
+from baftd.selftest.protocol import Collectives, Platform, Restore, Round, RoundKind, Task, TrainerReport, Trial
 from baftd.selftest.reference import Array, Reference
 from baftd.wire.messages import CopyPlan
 
-__all__ = ["WINDOWS_PER_STEP", "Backend", "Monitor", "Workload", "main"]
+__all__ = ["WARMUP_SNAPSHOTS", "WINDOWS_PER_STEP", "Backend", "Monitor", "RankBackend", "Workload", "compute_seconds",
+           "main"]  # fmt: skip
 
 WINDOWS_PER_STEP = 4
 SLOW_COPY_RATE = 2e9
 """The forward pass lasts as long as a copy at this many bytes per second, so that any working link can hide in it."""
 MIN_COMPUTE_SECONDS = 0.02
+WARMUP_SNAPSHOTS = 6
+"""Additional snapshots in a timed round on several ranks. They pin the slots, and give the daemon time to plan."""
 _SEED = 1
 _SLOT_TIMEOUT = 5.0
+_KILL_TIMEOUT = 120.0
 _POLL_SECONDS = 0.001
 
 
@@ -84,6 +93,28 @@ class _TrialBackend(Protocol):
         """Time steps with and without a snapshot."""
 
 
+@runtime_checkable
+class RankBackend(Protocol):
+    """A backend that is one of several ranks. Its constructor joins the process group."""
+
+    def minimum(self, value: int) -> int:
+        """Return the smallest of all ranks' values, without waiting for the device."""
+
+    def receive(self) -> None:
+        """Launch a receive from the last rank, for which the compute stream waits."""
+
+    def update(self) -> None:
+        """Launch the optimizer update."""
+
+    def measure_collectives(self) -> Collectives | None:
+        """Return the times of the collectives round, or None if it had no snapshot."""
+
+
+def compute_seconds(nbytes: int) -> float:
+    """Return how long a forward pass must last to hide the copy of `nbytes`."""
+    return max(MIN_COMPUTE_SECONDS, nbytes / SLOW_COPY_RATE)
+
+
 class _RoundEnded(Exception):
     """Leaves the training loop without finishing the job, so that its checkpoint stays in memory."""
 
@@ -101,12 +132,15 @@ class Monitor:
         """The `audit` argument for `attach()`."""
         self.windows = kind == "windows"
         """Whether the loop must open `WINDOWS_PER_STEP` windows."""
+        self.kind = kind
         self._process = process
-        self._kind = kind
         self._fresh = fresh
         self._kill = kill
         self._begun: list[int] = []
-        """The steps whose snapshot was started."""
+        """The steps whose snapshot was started on all ranks."""
+        self._snapshots_seen = 0
+        self._warmup = WARMUP_SNAPSHOTS if kind in ("collectives", "pipeline") else 0
+        self._after_warmup = DeviceCounters()
         self._finished = False
         self._log = io.StringIO()
         self._lines_read = 0
@@ -126,36 +160,78 @@ class Monitor:
             restore = Restore(step=ckpt.steps, mismatches=process.compare_restored(ckpt.steps) if ckpt.steps else [])
             (process.report.rounds[-1] if process.report.rounds else process.report).restore = restore
             process.failed = bool(restore.mismatches) or not restore.step
-        if self._kind is None or process.failed:
+        if process.any_failed() or self.kind is None:
             raise _RoundEnded
-        self._round = Round(kind=self._kind, mode=process.task.mode)
+        self._round = Round(kind=self.kind, mode=process.task.mode)
         process.report.rounds.append(self._round)
 
     def on_step_begin(self) -> None:
         """Draw the step's random numbers, or kill the process if the round is over."""
-        if self._finished:
+        if self._finished and self.kind == "rescue":
+            self._wait_for_last_rank()
+        elif self._finished:
             os.kill(os.getpid(), signal.SIGKILL)
         self._process.draw()
 
     def on_update(self) -> None:
         """Pace the loop after it has launched an update and before the step boundary, and end the round."""
-        ckpt, result, steps = self._ckpt, self._round, self._process.task.steps
-        if ckpt.counters.began > len(self._begun):
+        if self._finished:  # the snapshot to be rescued got no slot
+            self._session.settle(_SLOT_TIMEOUT)
+            return
+        ckpt, result, agree = self._ckpt, self._round, self._process.all
+        steps = self._process.task.steps + self._warmup
+        if self._warmup and len(self._begun) == self._warmup:  # the counters lag by up to three snapshots
+            self._after_warmup = replace(ckpt.device_counters)
+        began = self._has_begun_snapshot()
+        if agree(began):
             self._begun.append(ckpt.steps)
-        elif result.steps:
+        elif result.steps and not began:
             self._session.settle(_SLOT_TIMEOUT)  # the previous step got no slot in time, and is made up for
-        if len(self._begun) < steps and result.steps < 3 * steps and self._wait_for_commit(self._begun[:-1]):
+        if agree(len(self._begun) < steps and result.steps < 3 * steps and self._wait_for_commit(self._begun[:-1])):
             if (busy := self._process.backend.is_busy()) is not None:
                 result.host_ahead = (result.host_ahead or 0) + busy
-            if self._kind == "staging":
-                _force_staging(self._session)
+            if self.kind == "staging":  # the daemon would stage only after many steps
+                _force_plan(self._session, rung="device", staged=self._session.settings.device_staging)
+            elif self.kind == "pipeline":
+                _keep_window_plan(self._session)
             result.steps += 1
             return
         self._finish()
-        if self._process.failed or not self._kill:
+        if self._process.any_failed() or not self._kill:
             raise _RoundEnded
         result.killed = self._finished = True
         self._process.write_report()
+        if self.kind == "rescue":
+            self._session.settle(_SLOT_TIMEOUT)
+            _force_plan(self._session, rung="windows", windows=[0], further=NO_LIMIT)
+
+    def _has_begun_snapshot(self) -> bool:
+        """Return whether this rank has started a snapshot since the previous call."""
+        seen, self._snapshots_seen = self._snapshots_seen, self._ckpt.counters.began
+        return self._snapshots_seen > seen
+
+    def _wait_for_last_rank(self) -> None:
+        """Leave the newest snapshot behind a receive that never ends. Return only if some rank has no snapshot.
+
+        The plan copies nothing in the first window, and everything in the second. The last rank seals its own shard,
+        which no other rank could complete, and sends nothing.
+        """
+        process, ckpt, backend = self._process, self._ckpt, self._process.backend
+        assert isinstance(backend, RankBackend)
+        with ckpt.window():
+            if not process.all(self._has_begun_snapshot()):
+                return
+            process.report.step = ckpt.steps
+            if is_survivor := process.task.rank < process.task.ranks - 1:
+                process.set_phase("receiving")
+                backend.receive()
+        if is_survivor:
+            with ckpt.window():
+                pass
+            backend.update()
+        else:
+            ckpt.fence()
+        process.wait_for_kill("launched")
 
     def _wait_for_commit(self, steps: list[int]) -> bool:
         """Wait until the last of `steps` is committed. Return False if a snapshot has failed or the wait timed out."""
@@ -177,7 +253,7 @@ class Monitor:
         result.snapshots = min(counters.sealed, sum(step <= counters.committed_memory for step in self._begun))
         result.audits, result.last_committed = counters.audits, counters.committed_memory
         result.host_memory, result.gate = self._ckpt.device_counters.host_memory, self._session.gate
-        if self._kind == "staging":
+        if self.kind == "staging":
             result.staged_bytes = _staged_bytes(self._session)
         if not committed:
             process.failed = True
@@ -185,12 +261,14 @@ class Monitor:
         if mismatches := process.reference.compare(self._ckpt.steps + 1, process.backend.read):
             result.failures.append(f"the trained state itself differs from the reference: {mismatches[0]}")
             process.failed = True
-        elif self.audit:
+        elif self.audit or self.kind == "rescue":
             return
         elif result.host_memory:
-            result.measurements = measure_device(self._ckpt.device_counters)
+            result.measurements = measure_device(self._ckpt.device_counters, self._after_warmup)
         else:
-            result.measurements = measure_host(self._session.settings.socket)
+            result.measurements = measure_host(self._session.settings.socket, process.task.rank, self._warmup)
+        if self.kind == "collectives" and isinstance(process.backend, RankBackend):
+            result.collectives = process.backend.measure_collectives()
         if result.gate == "none" and result.measurements is not None:
             # Training waited for the whole copy, including the part that ran before the barrier began.
             result.measurements.overlap = result.measurements.in_windows = 0.0
@@ -208,14 +286,20 @@ class Monitor:
                 self._round.warnings.append(f"{event['event']}: {text}")
 
 
-def _force_staging(session: Session) -> None:
-    """Override the daemon's copy plan until the layout is registered again. It would stage only after many steps."""
+def _force_plan(session: Session, **fields: Any) -> None:
+    """Override the daemon's copy plan until the layout is registered again."""
     state = session._state
     with state.changed:
         assert state.token is not None
         state._plan_generation = sys.maxsize
-        staged = session.settings.device_staging
-        state.plan = CopyPlan(token=state.token, rank=session.rank, generation=1, rung="device", staged=staged)
+        state.plan = CopyPlan(token=state.token, rank=session.rank, generation=1, **fields)
+
+
+def _keep_window_plan(session: Session) -> None:
+    """Keep the daemon's first plan for the measured bubbles. It would go on to try copying during computation."""
+    plan = session._state.plan
+    if plan is not None and plan.rung == "windows" and plan.windows:
+        _force_plan(session, rung=plan.rung, windows=plan.windows, further=plan.further)
 
 
 def _staged_bytes(session: Session) -> int:
@@ -229,7 +313,7 @@ class _Process:
 
     def __init__(self, task: Task, report_path: Path) -> None:
         self.task = task
-        self.reference = Reference(task.nbytes)
+        self.reference = Reference(task.nbytes, task.rank)
         self.report = TrainerReport()
         self.failed = False
         self._report_path = report_path
@@ -237,6 +321,7 @@ class _Process:
     def run(self, create_backend: Callable[[Task, Reference], Backend]) -> None:
         task = self.task
         self.backend = create_backend(task, self.reference)
+        self._peers = self.backend if isinstance(self.backend, RankBackend) else None
         self.report.platform = self.backend.platform
         self.write_report()
         if task.trial:
@@ -253,14 +338,34 @@ class _Process:
             self._seed(_SEED + 1)  # so that generators that are not restored differ
             monitor = Monitor(self, kind, fresh=fresh, kill=index == len(kinds) - 1)
             with suppress(_RoundEnded):
-                self.backend.train(monitor, idle if kind in ("barrier", "staging", None) else workload)
+                self.backend.train(monitor, idle if kind in ("barrier", "staging", "rescue", None) else workload)
             self.write_report()
             if self.failed:
-                return
+                break
+        if self._peers:
+            self.wait_for_kill("done")
+
+    def all(self, condition: bool) -> bool:
+        """Return whether `condition` holds on every rank."""
+        return bool(self._peers.minimum(int(condition))) if self._peers else condition
+
+    def any_failed(self) -> bool:
+        """Set `failed` on all ranks if it is set on any, and return it."""
+        self.failed = not self.all(not self.failed)
+        return self.failed
+
+    def set_phase(self, phase: Literal["receiving", "launched", "done"]) -> None:
+        self.report.phase = phase
+        self.write_report()
+
+    def wait_for_kill(self, phase: Literal["launched", "done"]) -> NoReturn:
+        self.set_phase(phase)
+        time.sleep(_KILL_TIMEOUT + 4 * self.task.commit_timeout)
+        os._exit(1)  # an orderly exit could wait for the stuck device
 
     def _calibrate(self) -> Workload:
         """Choose few enough products that launching them takes much less time than computing them."""
-        target = max(MIN_COMPUTE_SECONDS, self.task.nbytes / SLOW_COPY_RATE)
+        target = compute_seconds(self.task.nbytes)
         for size in (256, 512, 1024, 2048, 4096, 8192):
             seconds = min(self.backend.time_matmul(size) for _ in range(3))
             if seconds >= target / 64:

@@ -6,21 +6,29 @@ from collections.abc import Iterator, Sequence
 from typing import Literal
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from baftd.display import join_limited
 from baftd.selftest.protocol import Round
+from baftd.selftest.ranks import RanksResult
 
-__all__ = ["Finding", "judge"]
+__all__ = ["Finding", "judge", "judge_ranks"]
 
 MIN_OVERLAP = 0.5
 """Share of the bytes below which overlap is reported as poor, although the forward pass could have hidden them."""
 MAX_BARRIER_OVERLAP = 0.9
 """Share of the bytes above which too few were still in flight to show a missing wait in the barrier round."""
+MAX_COLLECTIVE_DELAY = 0.5
+"""Share of a copy's time by which it may delay collectives. At 1, they do not run concurrently at all."""
 
 _REPORT = (
     "Do not rely on baftd's checkpoints with this device and software. Report the output of `baftd selftest --json`."
 )
 _CHECK_HOST = "Run `baftd doctor`, and repeat the test while the machine is idle."
+_SHARED_QUEUE = (
+    "Streams may share a hardware queue, as with CUDA_DEVICE_MAX_CONNECTIONS=1. Report the output of `baftd selftest "
+    "--json` with the same --ranks."
+)
 _PIN = "Raise `ulimit -l`. On Ascend, pinning the slots needs CANN 8.5 and a Linux kernel newer than 5.10."
 _UNPINNED = {
     "bounce": "the slots could not be pinned, so copies take a detour through pinned bounce buffers",
@@ -47,6 +55,32 @@ def judge(rounds: Sequence[Round], steps: int, *, launch_callback: bool = False)
     if launch_callback:
         warnings += _launch_callback_warnings(rounds)
     return list(dict.fromkeys(failures + warnings))
+
+
+def judge_ranks(result: RanksResult, steps: int) -> list[Finding]:
+    """Return the failures and warnings of the rounds on several ranks."""
+    findings: list[Finding] = []
+    if result.error:
+        advice = "Check that a distributed job runs on these devices without baftd. If it is slow, raise --timeout."
+        findings.append(Finding("ranks", "fail", result.error, advice))
+    # A failure stops all ranks, so the others have not restored their last round.
+    stopped = bool(result.error) or any(each.failures for rank in result.ranks for each in rank.rounds)
+    for rank in result.ranks:
+        for each in (each for each in rank.rounds if each.restore or each.failures or not stopped):
+            for found in (*_failures(each, steps), *_warnings(each)):
+                findings.append(replace(found, name=found.name.replace(each.mode, f"rank {rank.rank}")))
+    if (rescue := result.rescue) is not None:
+        restored = [restore.step for rank in result.ranks if (restore := rank.rounds[-1].restore)]
+        if restored and min(restored) < rescue.step:
+            text = (
+                f"step {rescue.step} had finished when a rank was killed, but training restarted from step "
+                f"{min(restored)}. Rank 0's last output: {rescue.output or '(none)'}"
+            )
+            findings.append(Finding("rescue", "fail", text, f"Committed checkpoints are not affected. {_SHARED_QUEUE}"))
+        elif not rescue.stuck:
+            text = "the step was committed before the kill, so a copy behind a stuck receive was not tested"
+            findings.append(Finding("rescue", "warn", text, "That needs pinned host memory."))
+    return findings
 
 
 def _launch_callback_warnings(rounds: Sequence[Round]) -> Iterator[Finding]:
@@ -93,7 +127,7 @@ def _warnings(result: Round) -> Iterator[Finding]:
     if result.kind == "staging" and not (result.staged_bytes or result.failures):
         text = "`device_staging` is set, but no snapshot was staged in device memory, so staging was not tested"
         yield Finding(name, "warn", text, "Staging needs an accelerator with free memory, and pinned host memory.")
-    if result.failures or result.kind != "overlap":
+    if result.failures or result.kind not in ("overlap", "collectives", "pipeline"):
         return
     if result.gate == "none":
         text = "no gate holds back the update, so each snapshot is copied before the next step starts"
@@ -103,6 +137,15 @@ def _warnings(result: Round) -> Iterator[Finding]:
     elif result.measurements.overlap < MIN_OVERLAP and result.host_memory != "pageable":
         text = f"only {result.measurements.overlap:.0%} of the bytes were copied without holding back the update"
         yield Finding(name, "warn", text, _CHECK_HOST)
-    if result.host_ahead == 0:
+    elif result.kind == "pipeline" and result.measurements.in_windows < MIN_OVERLAP:
+        text = f"only {result.measurements.in_windows:.0%} of the bytes were copied in pipeline bubbles"
+        yield Finding(name, "warn", text, _CHECK_HOST)
+    elif (times := result.collectives) is not None and 2 * (result.host_ahead or 0) > result.steps:
+        # Unless the host runs ahead of a device, these times include its own work.
+        delay, copy = times.seconds_with_copy - times.seconds_without_copy, result.measurements.copy_seconds
+        if delay - result.measurements.stall_seconds > MAX_COLLECTIVE_DELAY * copy:
+            text = f"a copy of {copy * 1e3:.1f} ms delays the all-reduces by {delay * 1e3:.1f} ms"
+            yield Finding(name, "warn", text, f"They compete for a link, or do not overlap. {_SHARED_QUEUE}")
+    if result.host_ahead == 0 and result.kind == "overlap":
         text = "the host never ran ahead of the device, so the ordering of streams was not fully tested"
         yield Finding(name, "warn", text, "Unset CUDA_LAUNCH_BLOCKING and ASCEND_LAUNCH_BLOCKING, or raise --size.")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import argparse
 import json
 import os
 import signal
@@ -10,14 +11,17 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator
+from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from baftd.cli.commands.selftest import add_arguments
 from baftd.errors import UsageError
 from baftd.selftest import runner
+from baftd.selftest.ranks import run_ranks
 from baftd.selftest.sandbox import child_environment
 from baftd.settings import Settings, load_settings
 from scripts.harness.daemon import RunDirs
@@ -97,6 +101,50 @@ TorchCudaRuntime.copy = lambda self, *args: None if Direction.ON_DEVICE in args[
 StreamCopy.find_changed = lambda self: None
 """
 
+IN_RANKS = """
+import sys
+if "baft_torch._selftest_ranks" in sys.orig_argv:
+    exec({code!r})
+"""
+
+# As if all streams shared one hardware queue. A copy takes 0.4 s, and so does an all-reduce.
+ONE_QUEUE = """
+from baft_client.device.streams import DeviceStreams
+
+backend.simulator.configure(to_host_rate=1e7)
+DeviceStreams.stream = lambda self, purpose: self.compute.stream()
+all_reduce = torch.distributed.all_reduce
+torch.distributed.all_reduce = lambda t, *a, **k: all_reduce(t, *a, **k) if t.numel() == 1 else backend.receive(0.4)
+"""
+
+CRASH_OF_RANK_1 = """
+import json, sys
+if json.loads(sys.orig_argv[3])["rank"] == 1:
+    print("no link", flush=True)
+    os.kill(os.getpid(), 9)
+"""
+
+NO_COPIES_IN_WINDOWS = """
+from baft_client.device.copy import StreamCopy
+
+StreamCopy.anchor = lambda *args: None
+"""
+
+LOST_RESCUE_COPY = """
+from baft_client.device.copy import StreamCopy
+from baft_client.device.transfer import Transfer
+
+copy = Transfer._copy
+Transfer._copy = lambda self, key, *args: self._mark_tail(key, args[0]) if key == "rescue" else copy(self, key, *args)
+StreamCopy.find_changed = lambda self: None
+"""
+
+NO_SEAL_AFTER_A_DEATH = """
+from baft_client.on_demand import OnDemandSaver
+
+OnDemandSaver.seal = lambda *args, **kwargs: None
+"""
+
 SIMULATED_MINDSPORE = """
 from scripts.harness.device.mindspore_backend import install
 
@@ -123,7 +171,7 @@ class Selftest:
         site.mkdir()
         (site / "injected.py").write_text(f"import os\n{code}")
         (site / "sitecustomize.py").write_text(
-            "import sys\nif any(word.endswith('._selftest') for word in sys.orig_argv):\n    import injected\n"
+            "import sys\nif any('._selftest' in word for word in sys.orig_argv):\n    import injected\n"
         )
         self.environ["PYTHONPATH"] += f"{os.pathsep}{site}"
 
@@ -180,6 +228,24 @@ def assert_passed(code: int, report: dict[str, Any], kinds: list[str]) -> None:
         assert each["snapshots"] == 4
         assert each["audits"] == (4 if each["kind"] == "audit" else 0)
         assert each["restore"]["step"] >= each["last_committed"] > 0
+
+
+def assert_ranks_passed(report: dict[str, Any], ranks: int) -> None:
+    assert [rank["rank"] for rank in report["ranks"]] == list(range(ranks))
+    assert report["rescue"]["stuck"]
+    assert report["rescue"]["seconds"] > 0
+    for rank in report["ranks"]:
+        collectives, pipeline, rescue = rank["rounds"]
+        assert collectives["collectives"]["seconds_with_copy"] > 0
+        assert collectives["measurements"]["bytes_per_second"] > 0
+        assert pipeline["measurements"]["bytes_per_second"] > 0
+        assert rescue["restore"] == {"step": report["rescue"]["step"], "mismatches": []}
+        assert rescue["last_committed"] < report["rescue"]["step"]
+        assert all(len(each["warnings"]) <= len(report["rounds"][0]["warnings"]) for each in rank["rounds"])
+
+
+def findings_by_name(report: dict[str, Any], state: str) -> dict[str, str]:
+    return {finding["name"]: finding["text"] for finding in report["findings"] if finding["state"] == state}
 
 
 # ---------------------------------------------------------------- on the CPU
@@ -243,8 +309,13 @@ def test_a_broken_cpu_barrier_fails_and_names_the_tensor(selftest: Selftest) -> 
 def test_torch_passes_on_the_simulated_device(selftest: Selftest, flavor: str, host_memory: str) -> None:
     selftest.inject(simulated_torch(flavor, refuse_pinning=host_memory == "bounce"))
     selftest.environ["BAFTD_DEVICE_STAGING"] = "3 MiB"
-    code, report = selftest.json("--framework", "torch")
+    selftest.environ |= {"CUDA_DEVICE_MAX_CONNECTIONS": "8", "NCCL_SOCKET_IFNAME": "absent0"}
+    selftest.environ["GLOO_SOCKET_IFNAME"] = "absent0"  # the ranks must use the loopback interface instead
+    code, report = selftest.json("--framework", "torch", "--ranks", "2")
     assert_passed(code, report, [*ROUNDS, "staging"])
+    assert_ranks_passed(report, 2)
+    assert report["environment"]["CUDA_DEVICE_MAX_CONNECTIONS"] == "8"
+    assert ("NCCL" in report["versions"]) == (flavor == "cuda")
     assert report["rounds"][-1]["staged_bytes"] == 3 << 20
     assert report["device"] == flavor
     assert {each["host_memory"] for each in report["rounds"]} == {host_memory}
@@ -293,6 +364,102 @@ def test_mindspore_passes_on_the_simulated_device(selftest: Selftest) -> None:
     assert [each["staged_bytes"] for each in report["rounds"] if each["kind"] == "staging"] == [3 << 20] * 2
     assert report["device"] == "npu"
     assert {each["host_memory"] for each in report["rounds"]} == {"pinned"}
+
+
+# ---------------------------------------------------------------- on several ranks
+
+
+@pytest.mark.full
+def test_four_ranks_pass_on_the_cpu(selftest: Selftest) -> None:
+    code, report = selftest.json("--framework", "torch", "--device", "cpu", "--ranks", "4")
+    assert_passed(code, report, ROUNDS)
+    assert_ranks_passed(report, 4)
+
+
+@pytest.mark.full
+def test_a_cpu_rank_that_does_not_save_after_its_peers_death_fails(selftest: Selftest) -> None:
+    selftest.inject(IN_RANKS.format(code=NO_SEAL_AFTER_A_DEATH))
+    code, out, _ = selftest("--framework", "torch", "--device", "cpu", "--ranks", "2")
+    assert code == 4
+    assert all(words in out for words in ("in bubbles", "with a snapshot", "fail: rescue: step"))
+
+
+@pytest.mark.full
+def test_streams_that_share_a_queue_delay_collectives_and_fail_the_rescue(selftest: Selftest) -> None:
+    selftest.inject(simulated_torch("cuda") + IN_RANKS.format(code=ONE_QUEUE))
+    code, report = selftest.json("--framework", "torch", "--ranks", "2")
+    assert (code, report["ok"], report["rescue"]["seconds"]) == (4, False, None)
+    assert list(findings_by_name(report, "fail")) == ["rescue"]
+    assert "delays the all-reduces" in findings_by_name(report, "warn")["rank 0 collectives"]
+
+
+@pytest.mark.full
+def test_copies_that_miss_the_bubbles_are_reported(selftest: Selftest) -> None:
+    selftest.inject(simulated_torch("cuda") + IN_RANKS.format(code=NO_COPIES_IN_WINDOWS))
+    code, report = selftest.json("--framework", "torch", "--ranks", "2")
+    warnings = findings_by_name(report, "warn")
+    assert code == 0
+    assert "of the bytes were copied" in warnings["rank 1 pipeline"]
+    assert "not tested" in warnings["rescue"]
+
+
+@pytest.mark.full
+def test_wrong_bytes_in_a_rescued_step_fail(selftest: Selftest) -> None:
+    selftest.inject(simulated_torch("npu") + IN_RANKS.format(code=LOST_RESCUE_COPY))
+    code, report = selftest.json("--framework", "torch", "--ranks", "2")
+    assert code == 4
+    (name, text), *others = findings_by_name(report, "fail").items()
+    assert (name, others) == ("rank 0 rescue", [])
+    assert f"restored step {report['rescue']['step']} is wrong: layers.0.weight" in text
+
+
+@pytest.mark.full
+def test_more_ranks_than_devices_are_refused(selftest: Selftest) -> None:
+    selftest.inject(simulated_torch("cuda"))
+    code, _, err = selftest("--framework", "torch", "--ranks", "4")
+    assert code == 2
+    assert "needs 4 cuda devices, but torch finds 2" in err
+    assert "--ranks 2" in err
+
+
+@pytest.mark.parametrize("event", ["interrupt", "crash", "hang"])
+@pytest.mark.sample(1)
+def test_no_rank_is_left_behind(selftest: Selftest, monkeypatch: pytest.MonkeyPatch, event: str) -> None:
+    selftest.inject((CRASH_OF_RANK_1 if event == "crash" else "") + HANG)
+    for name, value in selftest.environ.items():
+        monkeypatch.setenv(name, value)
+    monkeypatch.setattr(tempfile, "tempdir", str(selftest.temporary))
+
+    def progress(phase: str) -> None:
+        if event == "interrupt" and len(selftest.processes()) == 5:  # the daemon, and two ranks with their helpers
+            signal.raise_signal(signal.SIGINT)
+
+    run = partial(run_ranks, load_settings(), device="cpu", ranks=2, nbytes=1 << 20, steps=4, progress=progress)
+    if event == "interrupt":
+        with pytest.raises(KeyboardInterrupt):
+            run(timeout=120)
+    elif event == "crash":
+        assert run(timeout=120).error.startswith(
+            "rank 1 was killed by signal 9 (creating the process group). Its last output: no link"
+        )
+    else:
+        assert "rank 0 timed out (creating the process group)" in run(timeout=0.5).error
+
+
+def test_mindspore_refuses_several_ranks() -> None:
+    with pytest.raises(UsageError, match="--ranks 2 is not supported with mindspore"):
+        runner.run_selftest(
+            Settings(), framework="mindspore", device=None, nbytes=1, steps=4, timeout=1, progress=print, ranks=2
+        )
+
+
+@pytest.mark.parametrize("ranks", ["0", "-2", "3", "18", "9" * 5000, "two"], ids=lambda text: text[:4])
+def test_unusable_numbers_of_ranks(ranks: str, capsys: pytest.CaptureFixture[str]) -> None:
+    parser = argparse.ArgumentParser()
+    add_arguments(parser)
+    with pytest.raises(SystemExit):
+        parser.parse_args([f"--ranks={ranks}"])
+    assert "expected 1, or an even number up to 16" in capsys.readouterr().err
 
 
 # ---------------------------------------------------------------- errors and cleanup

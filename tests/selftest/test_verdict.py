@@ -6,12 +6,13 @@ import numpy as np
 import pytest
 from msgspec.structs import replace
 
-from baftd.selftest.protocol import Measurements, Restore, Round
+from baftd.selftest.protocol import Collectives, Measurements, Rescue, Restore, Round
+from baftd.selftest.ranks import Rank, RanksResult
 from baftd.selftest.reference import COUNTER, LAYERS, Reference, momentum_name, weight_name
-from baftd.selftest.verdict import judge
+from baftd.selftest.verdict import judge, judge_ranks
 
 STEPS = 4
-FAST = Measurements(bytes_per_second=1e10, overlap=1.0, in_windows=0.0, stall_seconds=1e-4)
+FAST = Measurements(bytes_per_second=1e10, overlap=1.0, in_windows=0.0, stall_seconds=1e-4, copy_seconds=0.01)
 GOOD = Round(
     kind="overlap", mode="eager", steps=STEPS, snapshots=STEPS, last_committed=8, host_ahead=STEPS,
     host_memory="pinned", measurements=FAST, restore=Restore(step=8, mismatches=[]),
@@ -33,6 +34,10 @@ def test_the_reference_equals_float32_training_and_every_update_changes_every_el
 
 def test_the_reference_has_the_requested_size() -> None:
     assert sum(value.nbytes for _, value in Reference(8 << 20).tensors(0)) == pytest.approx(8 << 20, rel=0.01)
+
+
+def test_ranks_have_different_states() -> None:
+    assert len(Reference(1, rank=1).compare(3, dict(Reference(1).tensors(3)).__getitem__)) == 2 * LAYERS
 
 
 def test_a_comparison_names_a_flipped_bit_and_a_missing_tensor() -> None:
@@ -87,3 +92,37 @@ def test_findings(change: dict[str, object], state: str, text: str) -> None:
     assert finding.state == state
     assert text in finding.text
     assert finding.advice
+
+
+def collectives_round(delay: float, **change: object) -> Round:
+    times = Collectives(count=8, nbytes=1 << 20, seconds_with_copy=0.1 + delay, seconds_without_copy=0.1)
+    return replace(GOOD, kind="collectives", collectives=times, **change)
+
+
+RESCUED = Rescue(step=8, stuck=True, seconds=4.0)
+
+
+@pytest.mark.parametrize(
+    ("result", "rescue", "expected"),
+    [
+        (collectives_round(0.002), RESCUED, []),
+        (collectives_round(0.009), RESCUED, [("rank 1 collectives", "warn")]),
+        (collectives_round(0.009, host_ahead=None), RESCUED, []),
+        (replace(GOOD, kind="pipeline", measurements=replace(FAST, in_windows=0.9)), RESCUED, []),
+        (replace(GOOD, kind="pipeline"), RESCUED, [("rank 1 pipeline", "warn")]),
+        (replace(GOOD, kind="rescue"), replace(RESCUED, stuck=False), [("rescue", "warn")]),
+        (replace(GOOD, kind="rescue"), replace(RESCUED, step=9), [("rescue", "fail")]),
+        (replace(GOOD, kind="rescue", restore=None), RESCUED, [("rank 1 rescue", "fail")]),
+    ],
+)
+def test_findings_of_ranks(result: Round, rescue: Rescue, expected: list[tuple[str, str]]) -> None:
+    job = RanksResult([Rank(0, "", [GOOD]), Rank(1, "", [result])], rescue)
+    assert [(finding.name, finding.state) for finding in judge_ranks(job, STEPS)] == expected
+
+
+def test_only_the_rank_that_stopped_the_job_is_blamed() -> None:
+    stopped = replace(GOOD, kind="pipeline", restore=None)
+    job = RanksResult([Rank(0, "", [stopped]), Rank(1, "", [replace(stopped, failures=["dropped"])])])
+    assert [finding.name for finding in judge_ranks(job, STEPS)] == ["rank 1 pipeline"]
+    job = RanksResult([Rank(0, "", [stopped])], error="rank 1 timed out")
+    assert [(finding.text, finding.state) for finding in judge_ranks(job, STEPS)] == [(job.error, "fail")]

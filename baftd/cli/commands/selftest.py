@@ -2,8 +2,9 @@
 
 Trains a model with a temporary daemon, audits its snapshots, kills the trainer, restores in a new
 process and compares every bit with a reference. Reports pinning, copy bandwidth, overlap and stall.
-With MindSpore, it also measures GRAPH mode with and without `launch_callback`, and prints which to use.
-Running daemons and their jobs are not affected.
+With --ranks, it also tests copies during collectives, a pipeline, and the rescue of a step after a
+rank is killed. With MindSpore, it also measures GRAPH mode with and without `launch_callback`, and
+prints which to use. Running daemons and their jobs are not affected.
 
 Exits with 4 if a checkpoint is wrong or missing. A warning does not affect the exit code.
 """
@@ -11,6 +12,7 @@ Exits with 4 if a checkpoint is wrong or missing. A warning does not affect the 
 from __future__ import annotations
 
 import argparse
+import os
 from typing import TYPE_CHECKING
 
 from baftd.cli.common.options import (
@@ -28,12 +30,14 @@ from baftd.errors import VerificationFailed
 if TYPE_CHECKING:
     from baftd.selftest.comparison import Comparison
     from baftd.selftest.protocol import Round
+    from baftd.selftest.ranks import RanksResult
     from baftd.selftest.runner import Result
     from baftd.selftest.verdict import Finding
 
 _MIN_SIZE = 1 << 20
 _STEPS = range(4, 65)
 """The upper limit keeps all rounds together within the steps for which the reference is exact."""
+_MAX_RANKS = 16
 _PINNING = {"": "not needed", "pinned": "slots are pinned", "bounce": "bounce buffers", "pageable": "none"}
 
 
@@ -43,7 +47,14 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
     parser.add_argument("--framework", choices=["torch", "mindspore"], help="framework to test [the installed one]")
     parser.add_argument("--device", choices=["cpu", "cuda", "npu"], help="device to test [the best available]")
-    parser.add_argument("--size", type=_size, default="256 MiB", help="size of the training state [256 MiB]")
+    parser.add_argument(
+        "--ranks",
+        type=_ranks,
+        default=1,
+        metavar="N",
+        help="PyTorch: also test a job of this many ranks, an even number, with one device each [1]",
+    )
+    parser.add_argument("--size", type=_size, default="256 MiB", help="size of each rank's training state [256 MiB]")
     parser.add_argument("--steps", type=_steps, default=10, metavar="N", help="snapshots in each round [10]")
     parser.add_argument(
         "--trials",
@@ -68,9 +79,11 @@ def run(arguments: argparse.Namespace) -> int:
     import msgspec
 
     from baftd.selftest.comparison import compare
+    from baftd.selftest.host import select_variables
+    from baftd.selftest.ranks import RanksResult, run_ranks
     from baftd.selftest.runner import choose_framework, run_selftest, run_trials
     from baftd.selftest.sandbox import INHERITED_SETTINGS
-    from baftd.selftest.verdict import judge
+    from baftd.selftest.verdict import judge, judge_ranks
 
     settings = resolve_settings(arguments)
     framework = choose_framework(arguments.framework, arguments.device)
@@ -84,8 +97,21 @@ def run(arguments: argparse.Namespace) -> int:
             steps=arguments.steps,
             timeout=arguments.timeout,
             progress=lambda phase: progress.show(phase, 0, 0),
+            ranks=arguments.ranks,
         )
         findings = judge(result.rounds, arguments.steps, launch_callback=settings.launch_callback)
+        job = RanksResult()
+        if arguments.ranks > 1 and all(finding.state != "fail" for finding in findings):
+            job = run_ranks(
+                settings,
+                device=result.platform.device,
+                ranks=arguments.ranks,
+                nbytes=arguments.size,
+                steps=arguments.steps,
+                timeout=arguments.timeout,
+                progress=lambda phase: progress.show(phase, 0, 0),
+            )
+            findings = sorted(dict.fromkeys(findings + judge_ranks(job, arguments.steps)), key=lambda each: each.state)
         ok = all(finding.state != "fail" for finding in findings)
         comparison = None
         if ok and framework == "mindspore" and arguments.trials:
@@ -108,7 +134,9 @@ def run(arguments: argparse.Namespace) -> int:
             **msgspec.structs.asdict(result.platform),
             "state_bytes": arguments.size,
             "settings": {name: settings.shown(name) for name in INHERITED_SETTINGS},
+            "environment": select_variables(os.environ),
             "rounds": result.rounds,
+            **({"ranks": job.ranks, "rescue": job.rescue} if arguments.ranks > 1 else {}),
             "findings": findings,
             **({} if comparison is None else {"launch_callback": comparison}),
         }
@@ -117,6 +145,8 @@ def run(arguments: argparse.Namespace) -> int:
         changed = [f"{name}={settings.shown(name)}" for name in INHERITED_SETTINGS if name in settings.origins]
         _print_setup(arguments, framework, result, changed)
         _print_rounds(result.rounds)
+        if any(rank.rounds for rank in job.ranks):
+            _print_ranks(job)
         if comparison is not None:
             _print_comparison(comparison, tested=settings.launch_callback)
         _print_verdict(findings, ok=ok)
@@ -162,6 +192,30 @@ def _format_round(result: Round) -> list[str]:
     return [f"{result.mode} {result.kind}", str(result.snapshots), *figures, restore]
 
 
+def _print_ranks(job: RanksResult) -> None:
+    rows = []
+    for index in range(max(len(rank.rounds) for rank in job.ranks)):
+        for rank in job.ranks:
+            for result in rank.rounds[index : index + 1]:
+                _, *figures, restore = _format_round(result)
+                measured = result.measurements if result.kind == "pipeline" else None
+                bubbles = "-" if measured is None else f"{measured.in_windows:.0%}"
+                rows.append([result.kind, str(rank.rank), *figures, bubbles, restore])
+    columns = ["round", "rank", "snapshots", "bandwidth", "overlap", "stall", "in bubbles", "restore"]
+    print_table(columns, rows, right=columns[1:-1])
+    print()
+    if timed := [each.collectives for rank in job.ranks for each in rank.rounds if each.collectives]:
+        times = max(timed, key=lambda each: each.seconds_with_copy - each.seconds_without_copy)
+        print_wrapped(
+            f"all-reduce {times.count} x {format_bytes(times.nbytes)} in {times.seconds_without_copy * 1e3:.1f} ms, "
+            f"and in {times.seconds_with_copy * 1e3:.1f} ms with a snapshot",
+            hanging=11,
+        )
+    if job.rescue is not None and job.rescue.stuck and job.rescue.seconds is not None:
+        print_line(f"rescue     step {job.rescue.step} committed {job.rescue.seconds:.1f} s after the kill")
+    print()
+
+
 def _print_comparison(comparison: Comparison, *, tested: bool) -> None:
     rows = [
         [name, *(f"{seconds * 1e3:.1f} ms" for seconds in (times.off, times.on, times.margin))]
@@ -203,6 +257,15 @@ def _trials(text: str) -> int:
 
     if not text.isdecimal() or int(text) == 1 or int(text) > MAX_TRIALS:
         raise argparse.ArgumentTypeError(f"expected 0, or a number from 2 to {MAX_TRIALS}, got {text!r}")
+    return int(text)
+
+
+def _ranks(text: str) -> int:
+    if text not in map(str, (1, *range(2, _MAX_RANKS + 1, 2))):
+        raise argparse.ArgumentTypeError(
+            f"expected 1, or an even number up to {_MAX_RANKS}, got {text!r}. The ranks run on this host, in pairs "
+            "that each form a pipeline"
+        )
     return int(text)
 
 

@@ -1,0 +1,51 @@
+"""Read the versions and environment variables of this host that a hardware report needs."""
+
+from __future__ import annotations
+
+import platform
+import re
+from collections.abc import Mapping
+from pathlib import Path
+
+from baftd import __version__
+
+__all__ = ["read_versions", "select_variables"]
+
+_VERSION_FILES = {
+    "cuda": {
+        "NVIDIA driver": ["sys/module/nvidia/version", "proc/driver/nvidia/version"],
+        "AMD driver": ["sys/module/amdgpu/version"],
+    },
+    "npu": {
+        "Ascend driver": ["usr/local/Ascend/driver/version.info"],
+        "CANN": ["{cann}/{machine}-linux/ascend_toolkit_install.info"],
+        "HCCL": ["{cann}/hccl/version.info", "{cann}/share/info/hccl/version.info"],
+    },
+}
+"""The files that may have each version, by device type."""
+_DEFAULT_CANN = "/usr/local/Ascend/ascend-toolkit/latest"
+_VERSION = re.compile(r"(?:\A|^version=|^NVRM version:.*? )(\d+\.[\w.-]+)", re.IGNORECASE | re.MULTILINE)
+_VARIABLES = re.compile(
+    r"(TORCH_)?[NHR]CCL_\w+|\w+_(VISIBLE_DEVICES|LAUNCH_BLOCKING)|PYTORCH_\w*ALLOC_CONF|CUDA_DEVICE_\w+"
+    r"|CUDA_MODULE_LOADING|GPU_MAX_HW_QUEUES|HSA_ENABLE_SDMA|TASK_QUEUE_ENABLE|OMP_NUM_THREADS"
+)
+
+
+def read_versions(device: str, environ: Mapping[str, str], root: Path = Path("/")) -> dict[str, str]:
+    """Return the versions of baftd, Python, the kernel, and of the software for `device` that is installed."""
+    versions = {"baftd": __version__, "Python": platform.python_version(), "Linux": platform.release()}
+    cann = environ.get("ASCEND_HOME_PATH") or environ.get("ASCEND_TOOLKIT_HOME") or _DEFAULT_CANN
+    for name, paths in _VERSION_FILES.get(device, {}).items():
+        for path in paths:
+            try:
+                text = (root / path.format(cann=cann, machine=platform.machine())).read_text(errors="replace")
+            except OSError:  # another vendor or release, or a container without the file
+                continue
+            if found := _VERSION.search(text):
+                versions.setdefault(name, found[1])
+    return versions
+
+
+def select_variables(environ: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables that select devices, or change how streams, memory and collectives work."""
+    return {name: value for name, value in sorted(environ.items()) if _VARIABLES.fullmatch(name)}
