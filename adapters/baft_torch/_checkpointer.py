@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
+from threading import RLock
+from time import monotonic_ns
 from typing import Any
 from weakref import WeakSet
 
@@ -106,6 +108,8 @@ class Checkpointer(LoopCheckpointer):
         self._optimizers = optimizers.optimizers
         self._wrappers = optimizers.wrappers
         self._given = optimizers.given
+        self._barrier_lock = RLock()
+        """Held at step boundaries and staging barriers, because an offloader may run a barrier in its own thread."""
         self._checked_layout: object = None
         self._next_check = 0
         self._check_extras = False
@@ -142,7 +146,7 @@ class Checkpointer(LoopCheckpointer):
             self._hooks.remove()
             raise
         self._data.watch(self.waits)
-        self._resizes = ResizeHook(self._before_resize)
+        self._resizes = ResizeHook(self._guard_resize)
         self._offloaded = 0
         for name, nbytes in state.large_buffers():
             self._log.warning(
@@ -378,11 +382,30 @@ class Checkpointer(LoopCheckpointer):
             for tree in self._state.optimizers:
                 tree.attributes.check_versions()
 
-    def _before_resize(self, storage: UntypedStorage) -> None:
-        """Finish the copies that read a storage, before an offloader frees it."""
-        if self._state.release_storage(storage):
-            self._before_update()
+    def _boundary(self, *, force: bool = False) -> None:
+        with self._barrier_lock:
+            super()._boundary(force=force)
+
+    def _fence_nothrow(self) -> None:
+        with self._barrier_lock:
+            super()._fence_nothrow()
+
+    def _guard_resize(self, storage: UntypedStorage) -> AbstractContextManager[None] | None:
+        return self._without_copies() if self._state.reads(storage) else None
+
+    @contextmanager
+    def _without_copies(self) -> Iterator[None]:
+        """Finish the snapshots in progress, and start none while the block reallocates a storage. Any thread."""
+        with self._barrier_lock:
+            if self.waits.is_training_thread():
+                self.waits.fence()
+            self._fence_nothrow()
+            began = monotonic_ns()
             self._session.wait_for_copies()
+            if self.waits.is_training_thread() and self._state.copied_devices:
+                self._session.record_stall(began)
+            self._state.forget_addresses()
+            yield
 
     def _collect_state(self, *, scheduled: bool) -> tuple[Sequence[Source], object]:
         try:

@@ -227,6 +227,13 @@ def _averaged(bed: Bed) -> None:
         p.data.mul_(0.5)
 
 
+def _enlarge(bed: Bed) -> None:
+    data = bed.model[0].data
+    for enlarge in (lambda: data.resize_(1 << 20), lambda: torch.ones(1 << 20, out=data[:0])):
+        with pytest.raises(RuntimeError, match="not resizable"):
+            enlarge()
+
+
 WRITES: dict[str, tuple[Callable[[Bed], Any], bool]] = {
     # change -> (how, whether the three witnesses must see it)
     "p.add_ under no_grad": (_no_grad(lambda p: p.add_(1)), True),
@@ -245,6 +252,7 @@ WRITES: dict[str, tuple[Callable[[Bed], Any], bool]] = {
     "p.data = other": (_swap, True),
     "p.data = other, every parameter, memory used again": (_swap_and_free, True),
     "p.set_(other)": (_no_grad(lambda p: p.set_(torch.randn(ROWS, DIM))), True),
+    "p.data.resize_, out=": (_enlarge, False),
     "a few rows under no_grad": (_no_grad(lambda p: p[UNSEEN].add_(7)), True),
     "a few rows of .data": (lambda bed: bed.model[0].data[UNSEEN].add_(7), False),
     "a few rows by numpy": (lambda bed: _row(bed).numpy().__iadd__(1), False),

@@ -18,6 +18,7 @@ import torch
 
 from baft_client.source import Source
 from baft_torch._device.device_reads import DeviceReads
+from baft_torch._device.resizes import lock_storage
 from baft_torch._device.tensors import (
     check_storage,
     collapse_expanded,
@@ -46,6 +47,8 @@ LARGE_BUFFER = 16 << 20
 """Buffer size in bytes above which the user is warned that copying it stalls training."""
 
 _UNCHANGING = torch.empty(0)
+_PLAIN_READS = torch._C.DisableTorchFunctionSubclass
+"""Without it, each read of the metadata of a subclass such as bitsandbytes' `Params4bit` is a Python call."""
 
 
 class TrainingState:
@@ -223,7 +226,9 @@ class TrainingState:
         source = item.source
         source.device = item.copy_source.device.type != "cpu"
         source.address = item.address() if item.entry.nbytes else 0
-        source.keep = item.copy_source.untyped_storage()
+        source.keep = storage = item.copy_source.untyped_storage()
+        if item.entry.kind == "stable":
+            lock_storage(storage)
 
     def _index(self, stable: int) -> None:
         """Cache the accessors used at every step boundary: pointers, sizes, shapes, and versions of stable tensors."""
@@ -242,9 +247,10 @@ class TrainingState:
         ]
         self._numel_of = [t.numel for t in self._stable_locals]
         self._stride_of = [t.stride for t in locals_]
-        self._pointers = [read() for read in self._pointer_of]
-        self._strides = [read() for read in self._stride_of]
-        self._shapes = [t.shape for t in locals_]
+        with _PLAIN_READS():
+            self._pointers = [read() for read in self._pointer_of]
+            self._strides = [read() for read in self._stride_of]
+            self._shapes = [t.shape for t in locals_]
         self._locals = locals_
         self._dtensors = [(item.live, item.local) for item in self.items if is_dtensor(item.live)]
         self.accelerator = next((t.device for t in locals_ if not t.is_cpu), None)
@@ -262,13 +268,13 @@ class TrainingState:
     def _index_storages(self) -> None:
         self._storages = {id(source.keep) for source in self._sources[: self._stable_count]}
 
-    def release_storage(self, storage: torch.UntypedStorage) -> bool:
-        """Expect `storage` to be resized. Return True if snapshots read it after the step boundary."""
-        if id(storage) not in self._storages:
-            return False
-        if self._pointers[0] != -1:  # another storage may get the same address, so refresh() must check every tensor
-            self._pointers = [-1] * len(self._pointers)
-        return True
+    def reads(self, storage: torch.UntypedStorage) -> bool:
+        """Return True if snapshots read `storage` after the step boundary."""
+        return id(storage) in self._storages
+
+    def forget_addresses(self) -> None:
+        """Make `refresh()` check every tensor. After a storage is freed, an equal address proves nothing."""
+        self._pointers = [-1] * len(self._pointers)
 
     def _find_freezable(self, stable: Sequence[TensorItem]) -> list[tuple[Source, torch.Tensor]]:
         """Return the device tensors that are frozen unless they require gradients: weights without optimizer state."""
@@ -289,7 +295,8 @@ class TrainingState:
         training continues. Raises UnsupportedTensor if a new tensor cannot be saved, or FreedStorage.
         """
         self.track_changes()
-        pointers = [read() for read in self._pointer_of]
+        with _PLAIN_READS():
+            pointers = [read() for read in self._pointer_of]
         if pointers != self._pointers:
             moved = [item for item, new, old in zip(self.items, pointers, self._pointers, strict=True) if new != old]
             if any(item.was_converted() for item in moved):
@@ -302,9 +309,10 @@ class TrainingState:
             self._pointers = pointers
         for source, identity in zip(self._sources, self.identities(pointers), strict=False):
             source.identity = identity
-        for source, live in self._freezable:
-            # Writing a DTensor increments its own version, but not that of its local tensor.
-            source.frozen, source.revision = not live.requires_grad, live._version
+        with _PLAIN_READS():
+            for source, live in self._freezable:
+                # Writing a DTensor increments its own version, but not that of its local tensor.
+                source.frozen, source.revision = not live.requires_grad, live._version
         if self._staged:
             with torch.inference_mode():  # allows the copy in whichever mode the staging tensor was created
                 for item in self._staged:
@@ -337,10 +345,11 @@ class TrainingState:
 
     def identities(self, pointers: Iterable[int] | None = None) -> Iterator[tuple[int, ...]]:
         """Return (pointer, element count, version counter) of each stable tensor in order, for the mutation check."""
-        if pointers is None:
-            pointers = [read() for read in self._pointer_of[: self._stable_count]]
-        numels = [read() for read in self._numel_of]
-        versions = [t._version for t in self._versioned]
+        with _PLAIN_READS():
+            if pointers is None:
+                pointers = [read() for read in self._pointer_of[: self._stable_count]]
+            numels = [read() for read in self._numel_of]
+            versions = [t._version for t in self._versioned]
         return zip(pointers, numels, versions, strict=False)
 
     def track_changes(self) -> None:
@@ -363,14 +372,15 @@ class TrainingState:
 
         A buffer that was replaced by one with the same metadata counts as unchanged, and its item is updated.
         """
-        return (
-            self._track_replaced_buffers()
-            and all(live._local_tensor is local for live, local in self._dtensors)
-            and not any(map(FlatTensor.changed, self.subclasses.values()))
-            and all(a() == b() for a, b in self._alias_pointers)
-            and [t.shape for t in self._locals] == self._shapes
-            and [read() for read in self._stride_of] == self._strides
-        )
+        if not self._track_replaced_buffers() or any(map(FlatTensor.changed, self.subclasses.values())):
+            return False
+        with _PLAIN_READS():
+            return (
+                all(live._local_tensor is local for live, local in self._dtensors)
+                and all(a() == b() for a, b in self._alias_pointers)
+                and [t.shape for t in self._locals] == self._shapes
+                and [read() for read in self._stride_of] == self._strides
+            )
 
     def _track_replaced_buffers(self) -> bool:
         """Update the items of buffers that the forward pass replaced. Return False if a full rescan is needed."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ctypes
 import os
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from copy import deepcopy
 from typing import Any
@@ -84,6 +85,30 @@ def freed_after_the_boundary(device: str) -> None:
         assert (ckpt.counters.sealed, ckpt.counters.torn) == (3, 0)
         ckpt.close()
         assert_resumes(training, f"after{audit}", 3, digest(training.tensors()))
+
+
+def moved_by_another_thread(device: str) -> None:
+    """Free a weight that has its own mapping, and move it to shared memory, while its snapshot waits for a window."""
+    model = nn.Linear(4096, 2100, bias=False, device=device)
+    expected = digest(model.state_dict())
+    ckpt = baft_torch.attach(model, [], job="thread", strict=True)
+    ckpt._session.windows.register("loop")
+    ckpt.resume()
+    with ThreadPoolExecutor(1) as pool:
+        ckpt.step()
+        pool.submit(model.share_memory).result(60)
+        assert ckpt.counters.sealed == 1
+        model.weight.data = model.weight.data.clone()
+        storage = model.weight.untyped_storage()
+        settle(ckpt)
+        ckpt.step()
+        pool.submit(storage.resize_, 0).result(60)
+        assert (ckpt.counters.sealed, storage.nbytes()) == (2, 0)
+    settle(ckpt)
+    ckpt.close()
+    model = nn.Linear(4096, 2100, bias=False, device=device)
+    with baft_torch.attach(model, [], job="thread") as ckpt:
+        assert (ckpt.resume(), digest(model.state_dict())) == (2, expected)
 
 
 def freed_at_the_boundary(device: str) -> None:

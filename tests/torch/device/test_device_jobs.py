@@ -89,7 +89,7 @@ def test_freed_storages_are_neither_read_nor_reallocated(
     zygote: Zygote, node_zygote: Zygote, run_dirs: RunDirs, device: str
 ) -> None:
     scenarios = ["freed_after_the_boundary", "freed_at_the_boundary"]
-    scenarios += [] if device == "cpu" else ["replaced_at_the_same_address"]
+    scenarios += ["moved_by_another_thread"] if device == "cpu" else ["replaced_at_the_same_address"]
     with Daemon(run_dirs, zygote=node_zygote):
         run = Jobs(zygote, OFFLOAD_PROGRAM, run_dirs).run(scenarios=scenarios, device=device).check()
     assert run.output.count("this job will never be saved") == 1

@@ -167,6 +167,20 @@ def test_tensors_made_in_inference_mode_have_no_version_and_are_saved() -> None:
     assert [identity[2] for identity in state.identities()] == [0, 0]
 
 
+@pytest.mark.skipif(not hasattr(torch.UntypedStorage, "_swap_data_ptr_"), reason="this torch cannot unlock a storage")
+def test_a_registered_storage_can_be_resized_and_is_locked_again() -> None:
+    model = nn.Linear(4, 4)
+    state, expected = TrainingState(ModelTree(model), []), raw(model.weight)
+    storage = model.weight.untyped_storage()
+    assert storage.resize_(128).nbytes() == 128
+    assert snapshot(state).data["model.weight"] == expected
+    assert not storage.resizable()
+    storage.resize_(60)
+    with pytest.raises(UnsupportedTensor, match="is offloaded"):
+        state.refresh()
+    assert storage.nbytes() == 60
+
+
 def test_tied_tensors_are_saved_once_under_all_their_names() -> None:
     model = nn.ModuleDict({"a": nn.Linear(3, 3), "b": nn.Linear(3, 3), "c": nn.Linear(3, 3)})
     model["b"].weight = model["a"].weight

@@ -14,7 +14,7 @@ from torch import nn
 from torch.nn.parameter import is_lazy
 
 from baft_torch import Checkpointer
-from baft_torch._device.tensors import is_dtensor
+from baft_torch._device.tensors import is_dtensor, is_freed
 from baft_torch.integrations.transformers._additions import named_callbacks
 
 __all__ = ["OtherModels", "unwrap_engine"]
@@ -156,7 +156,7 @@ class OtherModels:
                 and not (local.is_meta or local.is_quantized)
             ):
                 start = max(local.numel() - _SAMPLE_ELEMENTS, 0) // 2
-                if local.numel():
+                if local.numel() and not is_freed(local):
                     sample = local.reshape(-1)[start : start + _SAMPLE_ELEMENTS].contiguous()
                     samples[local.device].append(sample.view(torch.uint8))
         return _Fingerprint(versions, [torch.cat(each) for each in samples.values()])
