@@ -85,7 +85,7 @@ def _unlocking(resize: Callable[..., Any]) -> Callable[..., Any]:
         new = torch.empty(size, dtype=torch.uint8, device="cpu", pin_memory=old.is_pinned())
         kept = min(size, len(old))
         new[:kept] = old[:kept]
-        self._swap_data_ptr_(torch.UntypedStorage(0, device="cpu"))  # it swaps only equal or empty storages
+        self._swap_data_ptr_(torch.empty(0, device="cpu").untyped_storage())  # sizes must be equal, or one zero
         self._swap_data_ptr_(new.untyped_storage())
         _LOCKED.discard(self)
         return self

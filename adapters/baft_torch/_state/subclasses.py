@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import replace
-from typing import Any
+from typing import Any, cast
 
 import torch
 
@@ -28,7 +28,7 @@ class FlatTensor:
         """Flatten a wrapper, or a DTensor around one. Raise UnsupportedTensor if its context has a tensor."""
         self.name = name
         self.tensor = tensor
-        self.wrapper: Any = unwrap_dtensor(tensor)
+        self.wrapper = cast(Any, unwrap_dtensor(tensor))
         self._class = type(self.wrapper)
         names, self.context = self.wrapper.__tensor_flatten__()
         self.attributes: dict[str, Any] = {key: getattr(self.wrapper, key) for key in names}
@@ -63,7 +63,7 @@ class FlatTensor:
         wrapper = self.wrapper
         if type(wrapper) is not self._class or unwrap_dtensor(self.tensor) is not wrapper:
             return True
-        names, context = wrapper.__tensor_flatten__()
+        names, context = self.wrapper.__tensor_flatten__()
         if len(names) != len(self.attributes):
             return True
         for key in names:  # plain loops: this runs at every snapshot

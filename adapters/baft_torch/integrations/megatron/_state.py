@@ -257,7 +257,7 @@ class MegatronState(TrainingState):
         super()._index_param_names()
         self._names.update(self._layout.main_names)
 
-    def _register(
+    def _register_plain(
         self, known: dict[str, TensorItem], name: str, live: torch.Tensor, spec: ShardSpec, kind: str
     ) -> Sequence[TensorItem]:
         if id(live) in self._layout.main_names:
@@ -267,7 +267,7 @@ class MegatronState(TrainingState):
             chunk = spec.chunks[0]
             live = live.detach().view(chunk.shape)
             spec = replace(spec, chunks=(Chunk(chunk.box, full_box(chunk.shape)),))
-        return super()._register(known, name, live, spec, kind)
+        return super()._register_plain(known, name, live, spec, kind)
 
     def aux_state(self, reads: DeviceReads | None = None) -> dict[str, Any]:
         """Return the auxiliary state without the group option that depends on the layout."""
