@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import glob
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from threading import RLock
@@ -33,6 +34,7 @@ from baft_torch._restore.loader import FORMAT, CheckpointLoader
 from baft_torch._restore.restart_checks import RestartChecks
 from baft_torch._state import rng as _rng
 from baft_torch._state.extra import ExtraState
+from baft_torch._state.pickled_state import find_pickles, refusal_to_load
 from baft_torch._state.schedulers import saved_schedulers
 from baft_torch._state.state import TrainingState
 from baft_torch._state.unsaved import TorchObjects
@@ -114,6 +116,7 @@ class Checkpointer(LoopCheckpointer):
         self._next_check = 0
         self._check_extras = False
         self._watches_attributes = False
+        self._has_pickles = False
         self._saved_hyperparameters: bytes | None = None
         self._resume_step = 0
         self._count = 1
@@ -487,6 +490,8 @@ class Checkpointer(LoopCheckpointer):
         """Return the auxiliary state. See `to_tree` for `reads`."""
         aux_state = self._state.aux_state(reads)
         aux_state.setdefault("format", FORMAT)
+        if "modules" in aux_state and not self._has_pickles:
+            self._check_pickles(aux_state["modules"])
         # Read the loader before the RNGs: some loaders draw random numbers in state_dict().
         aux_state.update(self._data.state())
         aux_state["extra"] = self._extra.state(reads)
@@ -499,6 +504,19 @@ class Checkpointer(LoopCheckpointer):
         aux_state["hyperparameters"] = self._hyperparameters.record
         aux_state["rng"] = self._data.cursor.saved_rng = _rng.capture(self._generators)
         return aux_state
+
+    def _check_pickles(self, extra_states: Mapping[str, object]) -> None:
+        """Tell the user now, and not after the first crash, if Transformer Engine would not load its FP8 state."""
+        pickles = find_pickles(extra_states)
+        self._has_pickles = bool(pickles)
+        # A pickled tensor includes its address.
+        self._session.run_specific += [glob.escape(f"modules.{name}") for name in pickles]
+        if (problem := refusal_to_load(pickles)) is None:
+            return
+        if self._state_was_read and not self._session.strict:  # FP8 was turned on in the middle of the run
+            self._report_unprotected(problem)
+        else:
+            self._refuse(problem)
 
     def _small_in_between(self) -> dict[str, object]:
         """Capture the auxiliary state outside the snapshot schedule, without advancing any RNG.

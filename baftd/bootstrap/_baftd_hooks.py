@@ -27,6 +27,8 @@ STARTED, IMPORTED, ATTACHED, REFUSED, NOTE = "started", "imported", "attached", 
 """Kinds of record."""
 ABANDONED = "abandoned"
 """The kind of record for a job that may have attached, but whose training then ran without it."""
+UNSAVED = "unsaved"
+"""The kind of record for a job that has finished without any checkpoint."""
 
 ENTRY_POINTS = {
     "transformers.trainer": ("Trainer", ("train",), "baft_torch.integrations.transformers._auto"),

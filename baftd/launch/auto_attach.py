@@ -28,6 +28,7 @@ class AttachReport:
         notes: Other warnings, such as a training that could not be matched to an interrupted one.
         imported: The frameworks and entry points that the command imported.
         python_started: Whether any Python process loaded the hooks.
+        unsaved: Names of the attached jobs that have finished without any checkpoint.
     """
 
     attached: list[str] = field(default_factory=list)
@@ -35,6 +36,7 @@ class AttachReport:
     notes: list[str] = field(default_factory=list)
     imported: list[str] = field(default_factory=list)
     python_started: bool = False
+    unsaved: list[str] = field(default_factory=list)
 
     def summary(self, *, resumed: bool = True) -> str:
         """Return the outcome as one or more lines. If nothing attached, include the likely reason.
@@ -44,7 +46,9 @@ class AttachReport:
         if self.attached and not resumed:
             first = f"attached to {', '.join(self.attached)}, but no step was trained."
         elif self.attached:
-            first = f"checkpointed {'jobs' if len(self.attached) > 1 else 'job'} {', '.join(self.attached)}."
+            saved = [job for job in self.attached if job not in self.unsaved]
+            parts = [f"checkpointed {'jobs' if len(saved) > 1 else 'job'} {', '.join(saved)}."] if saved else []
+            first = " ".join([*parts, *(f"job {job} ended WITHOUT a checkpoint." for job in self.unsaved)])
         else:
             first = f"nothing attached, so no checkpoints were saved. {self._likely_reason()}".rstrip()
         return "\n".join([f"auto-attach: {first}", *(f"  {line}" for line in (*self.refused, *self.notes))])
@@ -120,6 +124,7 @@ class AutoAttach:
             notes=texts(hooks.NOTE),
             imported=texts(hooks.IMPORTED),
             python_started=hooks.STARTED in self._records,
+            unsaved=texts(hooks.UNSAVED),
         )
 
     def _read_new_records(self) -> dict[str, str]:

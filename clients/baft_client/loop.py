@@ -17,9 +17,11 @@ from types import TracebackType
 from typing import Protocol, TypeVar
 
 from baft_client.adapter.accumulation import AccumulationTracker
+from baft_client.connection.auto_attach_report import is_auto_attached, record_problem
 from baft_client.device import script_errors
 from baft_client.process.exit_reason import describe_error
 from baft_client.session import Session, check_pin
+from baft_client.snapshot.aux_state import AuxState
 from baft_client.snapshot.controller import ScheduleInfo
 from baft_client.snapshot.standby_budget import Stopwatch
 from baft_client.source import Counters, DeferredAuxState, DeviceCounters, Outcome, OutcomeKind, Resumed, Source
@@ -95,6 +97,7 @@ class LoopCheckpointer(ABC):
         self._versions_at_fence: list[tuple[int, ...]] | None = None
         self._pending: BaftError | None = None
         self._state_was_read = False
+        self._is_unsavable = False
         self._warned: set[str] = set()
         self._log = get_logger(framework).bind(job=session.job, rank=session.rank)
         self._closed = False
@@ -473,7 +476,8 @@ class LoopCheckpointer(ABC):
         hooks.forget()
         self._passing()
         due = force or session.due(self._step, ended=True)
-        if not due and not session.needs_state(self._step):
+        # State that can never be saved is read again only for a snapshot, because reading it may be slow.
+        if not due and not (session.requested if self._is_unsavable else session.needs_state)(self._step):
             session.pass_by(self._step)
             return
         reason = "an optimizer update started but did not finish" if interrupted else self._unready()
@@ -494,8 +498,7 @@ class LoopCheckpointer(ABC):
             sources, small = self._collect_state(scheduled=due)
         except Exception as error:  # noqa: BLE001  raised by a user's state_dict()
             problem = error if isinstance(error, BaftError) else UsageError(_describe_failure(error))
-            if isinstance(problem, UnsupportedTensor | StateTreeError) and not self._state_was_read:
-                self._refuse(problem)
+            self._on_unreadable(problem)
             if on_standby:
                 session.pass_by(self._step, error=str(problem))
             else:
@@ -520,8 +523,19 @@ class LoopCheckpointer(ABC):
                 self._session.record_collective()
         self._check_device(None)
         script_errors.check_none_deferred()
-        self._state_was_read = True
+        if not self._state_was_read:
+            AuxState(state[1])  # the session would only skip the snapshot if this cannot be encoded
+        self._state_was_read, self._is_unsavable = True, False
         return state
+
+    def _on_unreadable(self, problem: BaftError) -> None:
+        """Stop a run whose state can never be saved before it has made progress. Otherwise, report that."""
+        self._is_unsavable = isinstance(problem, UnsupportedTensor | StateTreeError)
+        if self._is_unsavable or not self._state_was_read:
+            self._session.record_unsavable(self._completed_steps(), problem)
+        if self._is_unsavable and not self._state_was_read:
+            kind = StateTreeError if isinstance(problem, StateTreeError) else UnsupportedTensor
+            self._refuse(kind(f"no checkpoint of this job can be saved: {problem.message}", hint=problem.hint))
 
     def _before_update(self) -> None:
         """Run the staging barrier before an update. Called from hooks in the user's loop, so it never raises."""
@@ -591,8 +605,18 @@ class LoopCheckpointer(ABC):
             self._pending = problem
 
     def _refuse(self, problem: BaftError) -> None:
-        """Make the current or next `step()` raise `problem` even without strict mode, because it is permanent."""
-        self._pending = problem
+        """Make the current or next `step()` raise `problem` even without strict mode, because it is permanent.
+
+        Auto-attach only reports it, because the script would have run without baftd.
+        """
+        if self._session.strict or not is_auto_attached():
+            self._pending = problem
+        else:
+            self._report_unprotected(problem)
+
+    def _report_unprotected(self, problem: BaftError) -> None:
+        self._warn_once("cannot_resume", str(problem))
+        record_problem(self.job, str(problem))
 
     def _warn_once(self, event: str, reason: str) -> None:
         """Log one warning per distinct reason, ignoring any digits in it."""

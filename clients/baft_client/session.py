@@ -28,6 +28,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 from typing import Literal, TypeVar, cast
 
+from baft_client.connection.auto_attach_report import record_no_checkpoint
 from baft_client.connection.boundaries import Boundaries
 from baft_client.connection.handshake import Handshake
 from baft_client.connection.health import ProblemReporter
@@ -761,6 +762,13 @@ class Session:
                 expected_skip=expected,
             )
 
+    def record_unsavable(self, step: int, error: BaftError) -> None:
+        """Report that the state of `step` could not be collected. Call it before `skip` or `pass_by`.
+
+        `UnsupportedTensor` and `StateTreeError` mark the job as unprotected at once, and other errors if they last.
+        """
+        self._state.record_unsavable(step, error)
+
     def cancel(self, reason: str) -> None:
         """Drop the snapshot in progress, if any, and report it as skipped with `reason`."""
         self._withdraw_standby()
@@ -884,6 +892,10 @@ class Session:
         """Report a run that ends unprotected, which a short run can do before any problem is detected."""
         progress, plan = self._state.progress, self._handshake.plan
         if saved.step <= self._resumed_step < self._step and progress.failures:
+            note = "the job has finished without a checkpoint" + (f" after step {saved.step}" if saved.step > 0 else "")
+            self._log.error("nothing_saved", step=self._step, why=progress.reason, note=note)
+            if saved.step <= 0:
+                record_no_checkpoint(self.job)
             with self._state.changed:
                 progress.mark_stalled(self._step)
             self._report_problems()

@@ -78,4 +78,4 @@ def _pair_with_weights(tree: OptimizerTree, missing: Sequence[Attribute]) -> lis
     sizes = [each.numel() for each in weights]
     if len(missing) > 1 or flat.shape != (sum(sizes),):
         return []
-    return [(part, each.reshape(-1)) for part, each in zip(flat.split(sizes), weights, strict=True)]
+    return [(part, each.reshape(-1)) for part, each in zip(torch.split(flat, sizes), weights, strict=True)]

@@ -9,10 +9,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from math import inf
 
+from baftd.errors import StateTreeError, UnsupportedTensor
 from baftd.telemetry import Logger
 from baftd.wire.messages.training import Problem, Stall
 
-__all__ = ["ProblemReporter", "StallDetector"]
+__all__ = ["PERMANENT", "ProblemReporter", "StallDetector"]
 
 MIN_FAILURES = 3
 FAILURE_SECONDS = 2.0
@@ -23,6 +24,8 @@ MAX_GAP = COMMIT_TIMEOUT / 3
 """Most seconds counted between two due snapshots, so that a long interval or an evaluation is not a stall."""
 BACKPRESSURE = frozenset({"no_slot", "not_divided", "late", "cadence"})
 """Kinds of skipped snapshots that are normal while steps are faster than the daemon."""
+PERMANENT = frozenset({StateTreeError.code, UnsupportedTensor.code})
+"""Kinds of skipped snapshots that repeat until the script changes its state, so that the first one is a stall."""
 FIRST_REPEAT, MAX_REPEAT = 5.0, 300.0
 """Seconds between warnings about one problem. The delay doubles after each warning."""
 HOST_FAULT = "host_"
@@ -41,7 +44,8 @@ class StallDetector:
         self.stall: Stall | None = None
         self.failures = 0
         self._committed = committed
-        self._reason = _NOT_COMMITTED
+        self.reason = _NOT_COMMITTED
+        """Why the last due snapshot was not committed."""
         self._waited = 0.0
         self._last_due = self._first_failure = inf
 
@@ -65,17 +69,18 @@ class StallDetector:
         """Record that the snapshot of `step` was skipped or dropped."""
         failed = kind not in BACKPRESSURE
         if failed or not self.failures:
-            self._reason = f"step {step} was skipped ({kind}): {reason}"
+            self.reason = f"step {step} was skipped ({kind}): {reason}"
         if failed:
             self.failures += 1
             self._first_failure = min(self._first_failure, now)
-            if self.failures >= MIN_FAILURES and now - self._first_failure >= FAILURE_SECONDS:
+            is_lasting = self.failures >= MIN_FAILURES and now - self._first_failure >= FAILURE_SECONDS
+            if is_lasting or kind in PERMANENT:
                 self.mark_stalled(step)
 
     def mark_stalled(self, step: int) -> None:
         """Consider the job stalled until its next commit."""
         since = f" since step {self._committed}" if self._committed else ""
-        message = f"no checkpoint has been committed{since} and training is at step {step}: {self._reason}"
+        message = f"no checkpoint has been committed{since} and training is at step {step}: {self.reason}"
         self.stall = Stall(self._committed, message[:4000])
 
 

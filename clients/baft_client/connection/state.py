@@ -13,8 +13,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
+from baft_client.connection.auto_attach_report import record_problem
 from baft_client.connection.boundaries import Boundaries
-from baft_client.connection.health import ProblemReporter, StallDetector
+from baft_client.connection.health import PERMANENT, ProblemReporter, StallDetector
 from baft_client.connection.io_thread import ConnectionHandler, IoThread
 from baft_client.connection.outbox import Outbox
 from baft_client.connection.shared_memory import SharedMemoryMount
@@ -160,6 +161,13 @@ class SessionState(ConnectionHandler):
         self._faults = ProblemReporter(self._log)
 
     # ------------------------------------------------------------ for the training thread
+
+    def record_unsavable(self, step: int, error: BaftError) -> None:
+        """Count state that could not be read or encoded toward a stall, even if no snapshot is due."""
+        with self.changed:
+            self.progress.record_skip(step, error.code, str(error), time.monotonic())
+        if error.code in PERMANENT:
+            record_problem(self.identity.job, str(error))
 
     def problems(self) -> list[Problem]:
         """Return the reasons why this rank's work is not protected."""

@@ -15,7 +15,7 @@ from baft_client.snapshot.registration import RegisteredLayout
 from baft_client.snapshot.skips import SkipReporter
 from baft_client.snapshot.spare_slots import SpareSlots
 from baft_client.source import Source
-from baftd.errors import BaftError, Degraded, TryAgain
+from baftd.errors import BaftError, Degraded, StateTreeError, TryAgain
 from baftd.settings import Settings
 from baftd.telemetry import get_logger
 from baftd.wire.messages import Declared, ScheduleInfo, WireToken
@@ -109,6 +109,8 @@ class LayoutRegistrar:
             if not isinstance(problem, BaftError):
                 job, rank = self._state.identity.job, self._state.identity.rank
                 problem = BaftError(f"job {job}, rank {rank}, step {step}: layout registration failed: {why}")
+            elif isinstance(problem, StateTreeError):
+                self._state.record_unsavable(step, problem)
             self._skips.defer_error(problem)
 
     def register(self, token: WireToken, sources: Sequence[Source], small_bytes: int) -> BaftError | None:

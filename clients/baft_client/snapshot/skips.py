@@ -5,10 +5,11 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
+from baft_client.connection.auto_attach_report import record_problem
 from baft_client.connection.state import SessionState
 from baft_client.snapshot.shard_writer import Snapshot, Torn
 from baft_client.source import Counters, Outcome, OutcomeKind
-from baftd.errors import BaftError, Degraded, TornSnapshot
+from baftd.errors import BaftError, Degraded, StateTreeError, TornSnapshot
 from baftd.telemetry import get_logger
 from baftd.wire.messages import Grant, Skip
 
@@ -149,6 +150,8 @@ class SkipReporter:
 
     def record_failure(self, step: int, error: Exception, slot_owner: Snapshot | Grant | None) -> Outcome:
         """Record an exception at a step boundary or staging barrier as a skipped snapshot."""
+        if isinstance(error, StateTreeError):
+            record_problem(self._state.identity.job, str(error))
         if isinstance(error, BaftError):
             return self.skip(step, error.code, str(error), error, slot_owner=slot_owner)
         reason = f"{type(error).__name__}: {error}"

@@ -31,7 +31,7 @@ from baft_client.snapshot.shard_writer import ShardWriter
 from baft_client.snapshot.standby_budget import StandbyBudget
 from baft_client.source import Counters, Source
 from baftd.checkpoint.model.ids import FencingToken
-from baftd.errors import Degraded
+from baftd.errors import Degraded, StateTreeError
 from baftd.settings import Settings
 from baftd.telemetry import get_logger
 from baftd.wire.messages import Grant
@@ -169,6 +169,8 @@ class StandbyStager:
                 saved, recheck = self._layout.select_saved(sources, recheck)
                 self._stage(Standby(step, updates, saved, aux_state, recheck, began))
         except Exception as error:  # noqa: BLE001 - the next scheduled snapshot reports a lasting error
+            if isinstance(error, StateTreeError):
+                self._state.record_unsavable(step, error)
             self.report("error", f"staging failed: {type(error).__name__}: {error}")
 
     def _stage(self, standby: Standby) -> None:
