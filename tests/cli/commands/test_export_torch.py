@@ -160,6 +160,14 @@ def test_master_weights_next_to_the_optimizer_state_are_reported(cli: Cli) -> No
     assert export(cli, "dcp")[1]["notes"][0].endswith("are not exported: optim.main.weight.")
 
 
+def test_optimizer_attributes_stay_out_of_the_exported_state(cli: Cli) -> None:
+    name = "optim.0.weight.@masters/#number"
+    optimizer = {"class": "AdamW", "params": [["weight"]], "groups": [ADAMW], "other": {"weight": {"@n/#param": 1}}}
+    save_ranks(cli.dirs, [[local("model.weight", WEIGHT), local(name, WEIGHT)]], {"optimizers": [optimizer]})
+    assert export(cli, "dcp")[1]["notes"][0].endswith(f"are not exported: {name}.")
+    assert not any("@" in key for key in dcp_keys())
+
+
 def test_flat_master_weights_need_weights_only(cli: Cli) -> None:
     save_sharded_job(cli.dirs, optimizers=[{"class": "AdamW", "params": [["group0.0"]], "groups": [ADAMW]}])
     assert "Pass --weights-only" in refusal(cli, "dcp")

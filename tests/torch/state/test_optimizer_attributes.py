@@ -12,15 +12,20 @@ from uuid import uuid4
 import pytest
 import torch
 from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
 from torch.optim import Optimizer
 
 from baft_torch._restore import custom_state
+from baft_torch._restore.reshard import plan_reshard
 from baft_torch._state import optimizer_attributes
 from baft_torch._state.optimizer_attributes import AttributeScan, OptimizerAttributes
 from baftd.errors import ModelMismatch
 from scripts.harness.daemon import Daemon
 from tests.support.fakes.torch_process_group import state_of
+from tests.support.torch_image import snapshot
 from tests.support.torch_jobs import attach, make_model, shared_daemon, update, weights
+from tests.support.torch_layouts import MemoryShards, as_rank
 
 
 @pytest.fixture(scope="module")
@@ -237,7 +242,7 @@ def logged(caplog: pytest.LogCaptureFixture) -> list[str]:
 
 
 KINDS = [Masters, LazyMasters, FlatMaster, Views, Scaled, ScaledWithCount, Renaming, ById, Hooked, Scratch]
-DEFAULT = [(Masters, True, False), (LazyMasters, True, True), (Scaled, True, False), (Hooked, False, False)]
+DEFAULT = [(Masters, True, False), (LazyMasters, True, True), (Scaled, True, False)]
 CASES = [(kind, is_large, reshard) for kind in KINDS for is_large in (False, True) for reshard in (False, True)]
 
 
@@ -261,6 +266,7 @@ def test_resume_is_exact(daemon, request, monkeypatch, caplog, kind, is_large, r
         assert logged(caplog) == []
 
 
+@pytest.mark.slow
 def test_flat_buffer_is_not_resharded(daemon, large, monkeypatch):
     monkeypatch.setattr("baft_torch._restore.loader.CheckpointLoader._matches_layout", lambda *_: False)
     run(daemon, job := uuid4().hex, FlatMaster, 1)
@@ -280,6 +286,7 @@ class WithCompanion(LazyMasters):
     ("kind", "message"),
     [(Hooked, "`sums` of Hooked is not saved: it is large and changes between"), (WithCompanion, "as is `stream`")],
 )
+@pytest.mark.slow
 def test_first_step_names_what_is_not_saved(daemon, large, caplog, kind, message):
     run(daemon, job := uuid4().hex, kind, 1)
     assert any("event=state_not_saved" in each and "step=1 " in each and message in each for each in logged(caplog))
@@ -291,6 +298,7 @@ class Untracked(Hooked):
         self.sums[param].data.add_(param.grad)
 
 
+@pytest.mark.slow
 def test_untracked_write_between_updates_costs_one_snapshot(daemon):
     model, optimizer = build(Untracked)
     with attach(daemon, uuid4().hex, model, optimizer) as ckpt:
@@ -324,6 +332,7 @@ def test_older_checkpoint_does_not_return_to_the_initial_weights(daemon, caplog,
     assert "master weights were set to the restored weights" in caplog.text
 
 
+@pytest.mark.slow
 def test_older_checkpoint_with_converted_state_resumes(daemon):
     job, _ = save_as_release(daemon, Scaled)
     resumed, reference = run(daemon, job, Scaled, 5, seed=1), uninterrupted(Scaled, 5)
@@ -346,3 +355,24 @@ def test_unchanged_attributes_are_not_scanned_again(monkeypatch):
         assert len(state.refresh()) == 8
     optimizer.unused[0]["params"][0] = torch.ones(8, 3)
     assert "optim.0.0.weight.@unused/#group/params/#index" in [each.entry.name for each in state.refresh()]
+
+
+@pytest.mark.slow
+def test_sharded_masters_follow_their_parameters():
+    def sharded(world: int, seed: int, rank: int) -> tuple[Any, Any]:
+        torch.manual_seed(seed)
+        model = fully_shard(nn.Linear(3, 5), mesh=init_device_mesh("cpu", (world,)))
+        optimizer = Masters(list(model.parameters()))
+        return optimizer, state_of(model, [optimizer], rank=rank, world=world)
+
+    images = {}
+    for rank in range(2):
+        with as_rank(rank, 2):
+            images[rank] = snapshot(sharded(2, 0, rank)[1], extra={}, rng={})
+    for rank in range(3):
+        with as_rank(rank, 3):
+            shards, (optimizer, state) = MemoryShards(images), sharded(3, 1, rank)
+            master = optimizer.param_groups_master[0]["params"][0]
+            plan_reshard(shards, shards.aux_states, state, rank=rank).apply(state)
+            assert optimizer.param_groups_master[0]["params"][0] is master
+            assert snapshot(state).data == snapshot(sharded(3, 0, rank)[1]).data

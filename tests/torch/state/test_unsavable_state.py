@@ -93,6 +93,7 @@ def test_first_step_raises_and_the_corrected_script_starts(daemon, job, unsavabl
         assert ckpt.resume() == 0
 
 
+@pytest.mark.slow
 def test_later_step_reports_it_before_a_snapshot_is_due(daemon, job, unsavable, caplog):
     make, _, text = unsavable
     model, optimizer = build()
@@ -122,6 +123,7 @@ def test_auto_attach_reports_it_and_trains_on(daemon, job, auto, unsavable, capl
     assert (outcome, text in problem) == (f"auto-attach: job {job} ended WITHOUT a checkpoint.", True)
 
 
+@pytest.mark.slow
 def test_state_dict_that_always_fails_is_reported_before_a_snapshot_is_due(daemon, job, monkeypatch):
     monkeypatch.setattr(health, "FAILURE_SECONDS", 0.0)
     model, optimizer = build()
@@ -192,6 +194,7 @@ def test_fp8_state_that_would_not_load_stops_the_first_step(daemon, job, engine,
 
 
 @pytest.mark.parametrize("warm_up", [0, 1])
+@pytest.mark.slow
 def test_fp8_state_is_reported_and_saved_if_the_job_must_not_stop(daemon, job, engine, request, caplog, warm_up):
     auto = None if warm_up else request.getfixturevalue("auto")
     model, optimizer = build(DelayedScaling(warm_up))
@@ -204,6 +207,7 @@ def test_fp8_state_is_reported_and_saved_if_the_job_must_not_stop(daemon, job, e
     assert auto is None or VARIABLE in auto.report().summary()
 
 
+@pytest.mark.slow
 def test_waiting_for_extra_state_counts_as_stall_and_ends_standby(daemon, job):
     model, optimizer = build(DelayedScaling(drain=0.01))
     with attach(daemon, job, model, optimizer) as ckpt:
