@@ -16,7 +16,8 @@ from baftd.errors import NoRoom
 if TYPE_CHECKING:
     from baftd.checkpoint.planning.assignment import Assignment
     from baftd.checkpoint.planning.commit_plan import CommitPlan
-    from baftd.checkpoint.redundancy.modes import ModeComparison, ModeEstimate, Redundancy
+    from baftd.checkpoint.redundancy.modes import ModeComparison, ModeEstimate
+    from baftd.checkpoint.redundancy.replica_plan import Redundancy
 
 
 __all__ = [
@@ -39,7 +40,6 @@ class CapacityPlan:
     choice: ModeComparison
     commit: CommitPlan
     deduplicated: Assignment
-    requested_mode: Redundancy
     window_bytes: int | None
     network_bytes: int | None
     node_memory: int | None
@@ -122,7 +122,6 @@ class CapacityPlan:
             choice=choice,
             commit=CommitPlan.of(chosen),  # verifies that every byte is saved
             deduplicated=divided,
-            requested_mode=requested_mode,
             window_bytes=window_bytes,
             network_bytes=network_bytes,
             node_memory=node_memory,

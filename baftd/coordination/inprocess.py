@@ -11,19 +11,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
-from baftd.checkpoint.commit.machine import (
-    CommitPolicy,
-    CoordinatorEvent,
-    JobCoordinator,
-    NodeJoined,
-    NodeNotJoined,
-    WriteManifest,
-)
+from baftd.checkpoint.commit.events import CommitPolicy, CoordinatorEvent, NodeJoined, NodeNotJoined, WriteManifest
+from baftd.checkpoint.commit.machine import JobCoordinator
 from baftd.checkpoint.model.cadence import CadenceProposal
 from baftd.checkpoint.model.history import BadSource, History
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken, check_job_name, next_incarnation
@@ -32,12 +26,15 @@ from baftd.checkpoint.model.metadata import ShardInventory
 from baftd.checkpoint.model.records import Effects, Record, needs_fsync
 from baftd.checkpoint.model.reports import CoordinatorReply, RankMessage
 from baftd.checkpoint.model.view import JobView
-from baftd.checkpoint.recovery.planner import RestorePlan
+from baftd.checkpoint.recovery.planner import RestoreOptions, RestorePlan
 from baftd.coordination.files import RecordLog, StateFiles
 from baftd.coordination.interface import Health, Listener
 from baftd.coordination.owner import Owner
 from baftd.errors import BaftError, FormatError, JobNameError, TryAgain, UsageError
 from baftd.telemetry import get_logger
+
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
 
 __all__ = ["InProcessCoordinator"]
 
@@ -215,22 +212,11 @@ class InProcessCoordinator:
     # ------------------------------------------------------------------ restore
 
     async def plan(
-        self,
-        job: str,
-        inventories: Sequence[ShardInventory],
-        *,
-        world: int | None = None,
-        step: int | None = None,
-        at_most: int | None = None,
-        fresh: bool = False,
-        reshard: bool = False,
-        prefer: Mapping[int, str] | None = None,
+        self, job: str, inventories: Sequence[ShardInventory], **options: Unpack[RestoreOptions]
     ) -> RestorePlan:
         """See `Coordinator.plan`."""
         machine = (await self._job(job)).machine
-        return machine.plan(
-            inventories, world=world, step=step, at_most=at_most, fresh=fresh, reshard=reshard, prefer=prefer
-        )
+        return machine.plan(inventories, **options)
 
     async def open_epoch(self, job: str, incarnation: str, plan: RestorePlan, *, world: int, expected: int) -> JobView:
         """See `Coordinator.open_epoch`."""

@@ -14,9 +14,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Literal, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Literal, Protocol, TypeAlias
 
-from baftd.checkpoint.commit.machine import CoordinatorEvent, NodeJoined
+from baftd.checkpoint.commit.events import CoordinatorEvent, NodeJoined
 from baftd.checkpoint.model.cadence import CadenceProposal
 from baftd.checkpoint.model.history import BadSource, History
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
@@ -24,7 +24,10 @@ from baftd.checkpoint.model.membership import NodeInfo, NodeLease
 from baftd.checkpoint.model.metadata import ShardInventory
 from baftd.checkpoint.model.reports import CoordinatorReply, RankMessage
 from baftd.checkpoint.model.view import JobView
-from baftd.checkpoint.recovery.planner import RestorePlan
+from baftd.checkpoint.recovery.planner import RestoreOptions, RestorePlan
+
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
 
 __all__ = ["OUTAGE_TIMEOUT", "Coordinator", "Health", "Listener", "OutageKind"]
 
@@ -198,16 +201,7 @@ class Coordinator(Protocol):
     # ------------------------------------------------------------------ restore
 
     async def plan(
-        self,
-        job: str,
-        inventories: Sequence[ShardInventory],
-        *,
-        world: int | None = None,
-        step: int | None = None,
-        at_most: int | None = None,
-        fresh: bool = False,
-        reshard: bool = False,
-        prefer: Mapping[int, str] | None = None,
+        self, job: str, inventories: Sequence[ShardInventory], **options: Unpack[RestoreOptions]
     ) -> RestorePlan:
         """Return the checkpoint from which a new attempt would resume, without changing any state.
 

@@ -11,11 +11,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from baftd.checkpoint.commit.machine import (
+from baftd.checkpoint.commit.events import (
     CommitPolicy,
     NodeJoined,
     NodeNotJoined,
@@ -31,7 +31,7 @@ from baftd.checkpoint.model.metadata import ShardInventory
 from baftd.checkpoint.model.records import Record, checkpoint_from_record
 from baftd.checkpoint.model.reports import CoordinatorReply, RankMessage, RestoreReport, ShardReport, Verdict
 from baftd.checkpoint.model.view import JobView
-from baftd.checkpoint.recovery.planner import RestorePlan, plan_restore
+from baftd.checkpoint.recovery.planner import RestoreOptions, RestorePlan, plan_restore
 from baftd.coordination import redis_wire as wire
 from baftd.coordination.cancellation import cancel_and_wait
 from baftd.coordination.interface import Health, Listener
@@ -43,6 +43,9 @@ from baftd.coordination.redis_link import Address, RedisLink, parsing_reply
 from baftd.coordination.redis_nodes import HEARTBEATS_PER_LEASE, NodeRegistry
 from baftd.errors import BaftError, Fenced, TryAgain, Unreachable, UsageError
 from baftd.telemetry import get_logger
+
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
 
 __all__ = ["RedisCoordinator"]
 
@@ -320,30 +323,11 @@ class RedisCoordinator:
     # ------------------------------------------------------------------ restore
 
     async def plan(
-        self,
-        job: str,
-        inventories: Sequence[ShardInventory],
-        *,
-        world: int | None = None,
-        step: int | None = None,
-        at_most: int | None = None,
-        fresh: bool = False,
-        reshard: bool = False,
-        prefer: Mapping[int, str] | None = None,
+        self, job: str, inventories: Sequence[ShardInventory], **options: Unpack[RestoreOptions]
     ) -> RestorePlan:
         """See `Coordinator.plan`."""
         history = await self.history(job)
-        return await asyncio.to_thread(
-            plan_restore,
-            history,
-            inventories,
-            world=world,
-            step=step,
-            at_most=at_most,
-            fresh=fresh,
-            reshard=reshard,
-            prefer=prefer,
-        )
+        return await asyncio.to_thread(plan_restore, history, inventories, **options)
 
     async def open_epoch(self, job: str, incarnation: str, plan: RestorePlan, *, world: int, expected: int) -> JobView:
         """See `Coordinator.open_epoch`."""

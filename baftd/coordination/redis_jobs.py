@@ -9,7 +9,7 @@ from importlib.resources import files
 from typing import Any
 
 from baftd import __version__
-from baftd.checkpoint.commit.machine import CommitPolicy
+from baftd.checkpoint.commit.events import CommitPolicy
 from baftd.checkpoint.model.history import History
 from baftd.checkpoint.model.ids import check_job_name
 from baftd.checkpoint.model.membership import CLUSTER_PROTOCOL

@@ -13,7 +13,7 @@ from typing import Any
 
 import msgpack
 
-from baftd.checkpoint.commit.machine import (
+from baftd.checkpoint.commit.events import (
     ApplyRetention,
     CheckpointCommitted,
     CheckpointQuarantined,

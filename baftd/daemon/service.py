@@ -111,7 +111,7 @@ from baftd.wire.server import Incoming, Peer, Server
 if TYPE_CHECKING:
     from baftd.daemon.http.endpoint import HttpEndpoint
 
-__all__ = ["Service", "ServiceHooks", "run_daemon", "serve"]
+__all__ = ["Service", "ServiceHooks", "run_daemon"]
 
 DRAIN_TIMEOUT = 600.0
 """Seconds that running durable writes get when the daemon is asked to stop."""
@@ -707,11 +707,6 @@ def _reporting_fault(dependency: Dependency, path: Path) -> Iterator[None]:
         fault = classify(dependency, f"{dependency} {path}", error, with_effect=False)
         is_usage = isinstance(error, PermissionError | NotADirectoryError)
         raise (UsageError if is_usage else Degraded)(fault.message, hint=fault.hint) from error
-
-
-async def serve(settings: Settings, hooks: ServiceHooks | None = None) -> None:
-    """Run a daemon in the running loop. See `Service.serve`."""
-    await Service(settings, hooks).serve()
 
 
 def run_daemon(settings: Settings, hooks: ServiceHooks | None = None, *, detached: bool = False) -> None:

@@ -25,7 +25,6 @@ __all__ = [
     "MemoryRequest",
     "available",
     "check",
-    "format_bytes",
     "read",
 ]
 

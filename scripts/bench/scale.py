@@ -17,7 +17,7 @@ from _report import Report, make_parser, median
 
 sys.path.append(str(Path(__file__).resolve().parents[2]))
 
-from baftd.checkpoint.commit.machine import CommitPolicy
+from baftd.checkpoint.commit.events import CommitPolicy
 from baftd.checkpoint.model.history import History
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken, next_incarnation
 from baftd.checkpoint.model.metadata import ShardAddress, ShardInventory, ShardMetadata, StoredShard

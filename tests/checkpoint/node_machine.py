@@ -13,8 +13,9 @@ from typing import Any
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from baftd.checkpoint.commit import machine
-from baftd.checkpoint.commit.machine import CommitPolicy, JobCoordinator
+from baftd.checkpoint.commit import events
+from baftd.checkpoint.commit.events import CommitPolicy
+from baftd.checkpoint.commit.machine import JobCoordinator
 from baftd.checkpoint.model.history import BadSource, History
 from baftd.checkpoint.model.ids import FencingToken, WriterId, next_incarnation
 from baftd.checkpoint.model.metadata import EpochMetadata, ShardAddress, ShardInventory, ShardMetadata, StoredShard
@@ -418,15 +419,15 @@ class NodeMachine(RuleBasedStateMachine):
         for order in ready.actions:
             if isinstance(order, CoordinatorReply) and order.node == "n0":
                 self.say("apply_reply", order)
-            elif isinstance(order, machine.PublishView):
+            elif isinstance(order, events.PublishView):
                 self.say("apply_view", order.view)
-            elif isinstance(order, machine.NodeJoined) and order.node == "n0":
+            elif isinstance(order, events.NodeJoined) and order.node == "n0":
                 self.say("joined", order.view)
-            elif isinstance(order, machine.NodeNotJoined):
+            elif isinstance(order, events.NodeNotJoined):
                 self.say("not_joined", None)
-            elif isinstance(order, machine.WriteManifest):
+            elif isinstance(order, events.WriteManifest):
                 self.hear(self.truth.manifest_written(order.checkpoint, 0.0))
-            elif isinstance(order, machine.CheckpointCommitted) and order.tier == "memory":
+            elif isinstance(order, events.CheckpointCommitted) and order.tier == "memory":
                 facts = self.truth.history.find(order.checkpoint.epoch)
                 assert facts is not None
                 place = (facts.token, order.checkpoint.step)

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from baftd.checkpoint.commit.machine import CommitPolicy, JobCoordinator
+from baftd.checkpoint.commit.events import CommitPolicy
+from baftd.checkpoint.commit.machine import JobCoordinator
 from baftd.checkpoint.model.ids import CheckpointId, WriterId, next_incarnation
 from baftd.checkpoint.model.metadata import ShardMetadata
 from baftd.checkpoint.model.reports import CoordinatorReply, ShardReport

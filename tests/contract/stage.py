@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, TypeVar
 
-from baftd.checkpoint.commit.machine import CommitPolicy, PublishView
+from baftd.checkpoint.commit.events import CommitPolicy, PublishView
 from baftd.checkpoint.model.ids import FencingToken
 from baftd.checkpoint.model.membership import NodeInfo
 from baftd.checkpoint.model.metadata import EpochMetadata, ShardAddress, ShardInventory, ShardMetadata, StoredShard

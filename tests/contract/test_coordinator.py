@@ -10,7 +10,7 @@ from dataclasses import replace
 
 import pytest
 
-from baftd.checkpoint.commit.machine import (
+from baftd.checkpoint.commit.events import (
     ApplyRetention,
     CheckpointCommitted,
     CheckpointQuarantined,

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from baftd.checkpoint.commit.machine import CommitPolicy
+from baftd.checkpoint.commit.events import CommitPolicy
 from baftd.checkpoint.model.membership import NodeInfo
 from baftd.coordination.inprocess import InProcessCoordinator
 from baftd.daemon.runtime.state_files import JournalFiles

@@ -20,18 +20,18 @@ import redis
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
-from baftd.checkpoint.commit.machine import (
+from baftd.checkpoint.commit.events import (
     CheckpointCommitted,
     CommitPolicy,
     CoordinatorEvent,
-    JobCoordinator,
     JobFinished,
     NodeNotJoined,
     PublishView,
     TierAborted,
     WriteManifest,
 )
-from baftd.checkpoint.commit.machine import NodeJoined as HasJoined
+from baftd.checkpoint.commit.events import NodeJoined as HasJoined
+from baftd.checkpoint.commit.machine import JobCoordinator
 from baftd.checkpoint.model.cadence import CadenceProposal
 from baftd.checkpoint.model.dedup_groups import node_plan_id
 from baftd.checkpoint.model.history import BadSource

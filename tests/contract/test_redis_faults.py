@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 
 import pytest
 
-from baftd.checkpoint.commit.machine import (
+from baftd.checkpoint.commit.events import (
     CheckpointCommitted,
     CommitPolicy,
     CommitWithdrawn,

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from baftd.checkpoint.commit.machine import PublishView
+from baftd.checkpoint.commit.events import PublishView
 from baftd.checkpoint.model.history import BadSource, EpochConflict, History
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.model.reports import Verdict

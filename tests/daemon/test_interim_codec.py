@@ -7,7 +7,7 @@ import typing
 import msgpack
 import pytest
 
-from baftd.checkpoint.commit.machine import CoordinatorEvent
+from baftd.checkpoint.commit.events import CoordinatorEvent
 from baftd.checkpoint.model.ids import FencingToken
 from baftd.checkpoint.model.metadata import ShardMetadata
 from baftd.checkpoint.model.reports import ShardReport

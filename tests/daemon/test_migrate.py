@@ -6,7 +6,7 @@ import asyncio
 import errno
 import json
 
-from baftd.checkpoint.commit.machine import CommitPolicy
+from baftd.checkpoint.commit.events import CommitPolicy
 from baftd.checkpoint.model.membership import NodeInfo
 from baftd.coordination.inprocess import InProcessCoordinator
 from baftd.daemon.migrate import MigrationResult, migrate_jobs

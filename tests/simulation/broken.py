@@ -10,7 +10,8 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from baftd.checkpoint.commit.cadence import CADENCE_MARGIN, CadenceAgreement
-from baftd.checkpoint.commit.machine import JobCoordinator, ReportedShard
+from baftd.checkpoint.commit.events import ReportedShard
+from baftd.checkpoint.commit.machine import JobCoordinator
 from baftd.checkpoint.model.history import History
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.model.metadata import ShardInventory, ShardMetadata, StoredShard

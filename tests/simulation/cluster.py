@@ -7,8 +7,9 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
-from baftd.checkpoint.commit import machine as commit
-from baftd.checkpoint.commit.machine import CommitPolicy, CoordinatorEvent, JobCoordinator
+from baftd.checkpoint.commit import events as commit
+from baftd.checkpoint.commit.events import CommitPolicy, CoordinatorEvent
+from baftd.checkpoint.commit.machine import JobCoordinator
 from baftd.checkpoint.model.cadence import CadenceProposal, SnapshotCadence
 from baftd.checkpoint.model.history import History
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken, WriterId, next_incarnation

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from dataclasses import dataclass, field
 
-from baftd.checkpoint.commit.machine import CommitPolicy
+from baftd.checkpoint.commit.events import CommitPolicy
 from baftd.checkpoint.node.pool import MIN_SLOTS
 from tests.simulation.cluster import Cluster, Rules, SimCoordinator, SimNode
 from tests.simulation.fault_model import Weather

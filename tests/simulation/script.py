@@ -27,7 +27,8 @@ from dataclasses import replace
 from typing import Any
 
 from baftd.checkpoint.commit import events
-from baftd.checkpoint.commit.machine import CommitPolicy, JobCoordinator
+from baftd.checkpoint.commit.events import CommitPolicy
+from baftd.checkpoint.commit.machine import JobCoordinator
 from baftd.checkpoint.model.history import History
 from baftd.checkpoint.model.ids import FencingToken, WriterId, next_incarnation
 from baftd.checkpoint.model.metadata import ShardAddress, ShardInventory, ShardMetadata, StoredShard

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-from baftd.checkpoint.commit.machine import CommitPolicy
+from baftd.checkpoint.commit.events import CommitPolicy
 from baftd.checkpoint.model.ids import next_incarnation
 from baftd.checkpoint.model.membership import NodeInfo
 from baftd.checkpoint.model.metadata import StoredShard

@@ -8,7 +8,6 @@ the message is delivered. The change is published together with the schedules th
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
 from dataclasses import replace
 
 from baftd.checkpoint.model.cadence import CadenceProposal, SnapshotCadence
@@ -47,11 +46,6 @@ class CadenceAgreement:
     def deciding_proposal(self) -> CadenceProposal | None:
         """The proposal that determines the schedule, or None if the configured interval applies."""
         return None if self.fixed else self._deciding_proposal
-
-    @property
-    def proposals(self) -> Mapping[str, CadenceProposal]:
-        """The proposal of each live node."""
-        return {node: proposal for node, (_, proposal) in self._proposals.items()}
 
     def begin_epoch(self, epoch: int) -> None:
         """Start a new attempt. It has not trained yet, so the agreed schedule applies from its first step.

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
 
 from baftd.checkpoint.commit.cadence import CadenceAgreement
 from baftd.checkpoint.commit.durable import DurableCommitTracker
@@ -32,7 +33,6 @@ from baftd.checkpoint.commit.events import (
     ReportedShard,
     StepAborted,
     TierAborted,
-    WriteManifest,
     plan_digest,
 )
 from baftd.checkpoint.commit.peer import PeerCommitTracker
@@ -58,27 +58,13 @@ from baftd.checkpoint.model.reports import (
     Verdict,
 )
 from baftd.checkpoint.model.view import JobView
-from baftd.checkpoint.recovery.planner import RestorePlan, plan_restore
+from baftd.checkpoint.recovery.planner import RestoreOptions, RestorePlan, plan_restore
 from baftd.errors import Fenced, UsageError
 
-__all__ = [
-    "ApplyRetention",
-    "CheckpointCommitted",
-    "CheckpointQuarantined",
-    "CommitPolicy",
-    "CommitWithdrawn",
-    "CoordinatorEvent",
-    "JobCoordinator",
-    "JobFinished",
-    "NodeJoined",
-    "NodeNotJoined",
-    "PublishView",
-    "ReportedShard",
-    "StepAborted",
-    "TierAborted",
-    "WriteManifest",
-    "plan_digest",
-]
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
+
+__all__ = ["JobCoordinator"]
 
 
 @dataclass(frozen=True)
@@ -388,28 +374,9 @@ class JobCoordinator:
 
     # ------------------------------------------------------------ restore
 
-    def plan(
-        self,
-        inventories: Sequence[ShardInventory],
-        *,
-        world: int | None = None,
-        step: int | None = None,
-        at_most: int | None = None,
-        fresh: bool = False,
-        reshard: bool = False,
-        prefer: Mapping[int, str] | None = None,
-    ) -> RestorePlan:
+    def plan(self, inventories: Sequence[ShardInventory], **options: Unpack[RestoreOptions]) -> RestorePlan:
         """Return the plan that a new attempt would resume from, without changing any state. See `plan_restore`."""
-        return plan_restore(
-            self.history,
-            inventories,
-            world=world,
-            step=step,
-            at_most=at_most,
-            fresh=fresh,
-            reshard=reshard,
-            prefer=prefer,
-        )
+        return plan_restore(self.history, inventories, **options)
 
     def open_epoch(
         self, incarnation: str, plan: RestorePlan, *, world: int, expected: int, now: float

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
-from baftd.checkpoint.model.ids import FencingToken, WriterId
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken, WriterId
 from baftd.checkpoint.model.records import (
     Effects,
 )
@@ -88,13 +88,6 @@ class SlotAllocator:
         """Return the ranks that have lacked a slot since they were denied one."""
         return [rank for rank in sorted(self._state.trainers) if self._pools[rank].is_short]
 
-    def undo_slots(self, rank: int) -> set[int]:
-        """Return the rank's slots that are kept only so that a rollback can be undone."""
-        table = self._state.tables.get(rank)
-        if table is None:
-            return set()
-        return {slot.index for slot in table if self._reason(table, slot) is DispositionReason.UNDO}
-
     # ------------------------------------------------------------ memory events
 
     def backed(self, rank: int, slot: int, generation: int) -> Effects[NodeCommand]:
@@ -167,6 +160,34 @@ class SlotAllocator:
         for table in self._state.tables.values():
             table.set_active(slot.index for slot in table if slot.state is not SlotState.FREE and not slot.retired)
         return self.reconcile(EffectsBuilder())
+
+    # ------------------------------------------------------------ rollback undo
+
+    def keep_for_undo(self, newest: CheckpointId | None, out: EffectsBuilder) -> None:
+        """Mark the previous epoch's newest checkpoint if the current epoch has abandoned it.
+
+        One checkpoint is marked at a time: after consecutive rollbacks, the one that was trained last.
+        """
+        if newest is None or not self._state.history.is_abandoned(newest):
+            return
+        verified = [
+            (rank, slot, slot.shard.checkpoint)
+            for rank, table in self._state.tables.items()
+            for slot in table.verified_slots()
+            if slot.shard is not None
+        ]
+        keep = max([newest, *(checkpoint for _, slot, checkpoint in verified if slot.undo)])
+        for rank, slot, checkpoint in verified:
+            if slot.undo != (checkpoint == keep):
+                slot.undo = checkpoint == keep
+                out.records.append(slot_record("verified", rank, slot))
+
+    def undo_slots(self, rank: int) -> set[int]:
+        """Return the rank's slots that are kept only so that a rollback can be undone."""
+        table = self._state.tables.get(rank)
+        if table is None:
+            return set()
+        return {slot.index for slot in table if self._reason(table, slot) is DispositionReason.UNDO}
 
     def drop_undo(self) -> Effects[NodeCommand]:
         """Free the undo slots of all ranks because the new branch needs their memory."""

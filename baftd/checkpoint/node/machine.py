@@ -65,7 +65,6 @@ from baftd.checkpoint.node.slots import (
     slot_record,
 )
 from baftd.checkpoint.node.state import NodeState, RegisteredTrainer
-from baftd.checkpoint.node.undo import keep_for_undo
 from baftd.errors import RankError
 
 __all__ = ["NodeStateMachine"]
@@ -720,7 +719,7 @@ class NodeStateMachine:
         if self.token != old_token:
             self._change_token(out)
             if previous is not None:
-                keep_for_undo(self._state, previous.last_finite or previous.committed, out)
+                self.allocator.keep_for_undo(previous.last_finite or previous.committed, out)
         elif previous is not None and previous.store == view.store:
             self._reporter.send(self._durable.results_to_repeat(previous, view), out)
         self._durable.apply_view(view, out)

@@ -40,9 +40,7 @@ from baftd.checkpoint.sharding.ranges import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from baftd.checkpoint.planning.assignment import Assignment, SavedRange
+    from baftd.checkpoint.planning.assignment import SavedRange
     from baftd.checkpoint.sharding.layout import Layout
 
 __all__ = [
@@ -59,7 +57,6 @@ __all__ = [
     "boxes_of",
     "find_reads",
     "plan_reads",
-    "plan_reshard",
     "read_geometry",
     "to_layout_error",
 ]
@@ -118,7 +115,7 @@ class ReadPlan:
 
 
 class ReadGeometry(NamedTuple):
-    """A strided view of a read. `shape` is in elements. Offsets and strides are in bytes, relative as in `ByteRun`."""
+    """A read as strided views of the saved entry and the buffer. `shape` is in elements, the rest in bytes."""
 
     shape: tuple[int, ...]
     source_offset: int
@@ -240,28 +237,6 @@ def _choose_replica(part: SavedPart, rank: int | None, last: int | None, load: M
         if (nbytes := load.get(holders[index].rank, 0)) < least:
             best, least = holders[index], nbytes
     return best
-
-
-def plan_reshard(
-    old: Layout,
-    savers: Assignment,
-    new: Layout,
-    *,
-    same_bytes: SameBytes | None = None,
-    base: Callable[[str], str] = str,
-    exact: bool = False,
-) -> dict[int, tuple[ReadPlan, ...]]:
-    """Plan the reads of each rank of `new` from the shards that `savers` produced for `old`.
-
-    Each rank gets one plan per box, in the tensor order of `new` and then in storage order. The read load is balanced
-    across shards. `same_bytes`, `base` and `exact` are passed to `SavedSet.of`: a rank-local tensor that several ranks
-    saved moves to another rank only if its contents are known to be equal.
-
-    Raises:
-        LayoutError: As in `plan_reads`, for all ranks together.
-    """
-    saved = SavedSet.of(saved_entries(old, map(savers.ranges_of, range(old.world))), same_bytes, base=base, exact=exact)
-    return dict(enumerate(reads_by_rank(saved, new, load={})))
 
 
 def saved_entries(old: Layout, ranges: Iterable[Iterable[SavedRange]]) -> dict[int, list[tuple[str, TensorEntry]]]:

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from typing import TypedDict
 
 from baftd.checkpoint.model.dedup_groups import find_plan_conflict
 from baftd.checkpoint.model.history import History
@@ -23,6 +24,7 @@ from baftd.errors import NothingRestorable, UsageError
 
 __all__ = [
     "RecoveryPoints",
+    "RestoreOptions",
     "RestorePlan",
     "format_ranks",
     "has_newest_commit",
@@ -87,6 +89,17 @@ def format_ranks(ranks: Iterable[int], limit: int = 8) -> str:
     more = f" and {len(spans) - limit} more" if len(spans) > limit else ""
     single = len(spans) == 1 and spans[0][0] == spans[0][1]
     return f"{'rank' if single else 'ranks'} {', '.join(texts)}{more}"
+
+
+class RestoreOptions(TypedDict, total=False):
+    """The keyword arguments of `plan_restore`, for callers that pass them on."""
+
+    world: int | None
+    step: int | None
+    at_most: int | None
+    fresh: bool
+    reshard: bool
+    prefer: Mapping[int, str] | None
 
 
 def plan_restore(

@@ -4,8 +4,8 @@ A slot holds a 4 KiB header block, the shard's JSON header, the rank's tensors a
 number of slots per rank follows `memory_policy`.
 
 A node has 2 buffers for each replica or parity block that it stores: the newest complete one and the incoming one.
-Ranges that the node holds itself take no space in a replica. After a layout change, the old generation stays until the
-new one commits, so both must fit. All sizes are in bytes, and the JSON header size is an upper bound.
+Ranges that the node holds itself take no space in a replica. All sizes are in bytes, and the JSON header size is an
+upper bound.
 """
 
 from __future__ import annotations
@@ -21,12 +21,7 @@ from baftd.checkpoint.redundancy.replica_plan import ReplicaPlan
 from baftd.checkpoint.serialization.shard import PAGE
 from baftd.display import format_bytes
 
-__all__ = [
-    "NodeMemory",
-    "describe_shortfall",
-    "memory_per_node",
-    "slot_bytes",
-]
+__all__ = ["NodeMemory", "describe_shortfall", "memory_per_node"]
 
 _HEADER_BASE = 2048
 _HEADER_ENTRY = 256
@@ -41,7 +36,7 @@ class NodeMemory:
         slots: Slots of the node's own ranks, at the peak.
         received: Buffers for replicas of other nodes' shards.
         parity: Buffers for the parity of the node's group.
-        before: Everything of the previous layout generation.
+        before: Always 0.
         steady_slots: The part of `slots` that is in use between durable writes and replications.
         slots_per_rank: The number of slots at the peak.
     """
@@ -59,33 +54,14 @@ class NodeMemory:
         return self.steady_slots + self.received + self.parity
 
     @property
-    def generation(self) -> int:
-        """The bytes needed once the previous generation is freed."""
-        return self.slots + self.received + self.parity
-
-    @property
     def total(self) -> int:
-        """The peak requirement, including the previous generation."""
-        return self.generation + self.before
+        """The peak requirement."""
+        return self.slots + self.received + self.parity
 
     def parts(self) -> tuple[tuple[str, int], ...]:
         """Return (label, bytes) for each nonzero component, for display."""
-        named = (
-            ("own slots", self.slots),
-            ("peer replicas", self.received),
-            ("parity", self.parity),
-            ("previous layout", self.before),
-        )
+        named = (("own slots", self.slots), ("peer replicas", self.received), ("parity", self.parity))
         return tuple((label, nbytes) for label, nbytes in named if nbytes)
-
-
-def slot_bytes(assignment: Assignment, rank: int, aux_capacity: int) -> int:
-    """Return the size of one slot file of the rank, with `aux_capacity` bytes for auxiliary state."""
-    return _slot_bytes(_header_bytes(assignment, rank) + assignment.loads[rank] + aux_capacity)
-
-
-def _slot_bytes(contents: int) -> int:
-    return PAGE + _round_to_pages(contents)
 
 
 def _header_bytes(assignment: Assignment, rank: int) -> int:
@@ -104,7 +80,6 @@ def memory_per_node(
     durable: bool = False,
     aux_capacity: int = 1 << 20,
     slots: int | None = None,
-    before: Mapping[str, NodeMemory] | None = None,
     limit: int | None = None,
     device: bool = False,
 ) -> dict[str, NodeMemory]:
@@ -112,7 +87,6 @@ def memory_per_node(
 
     Args:
         slots: The configured number of slots for each rank, if any.
-        before: The memory of the running generation, if the layout is about to change.
         limit: The bytes that a node may use. Ranks get fewer slots, down to the minimum, to stay within it.
         device: The state is on accelerators.
     """
@@ -121,7 +95,7 @@ def memory_per_node(
     """The bytes of a node's shards that no other node can have: headers and auxiliary state."""
     for rank in range(assignment.layout.world):
         node, header = node_of_rank[rank], _header_bytes(assignment, rank)
-        shard[node] += _slot_bytes(header + assignment.loads[rank] + aux_capacity)
+        shard[node] += PAGE + _round_to_pages(header + assignment.loads[rank] + aux_capacity)
         unique[node] += header + _round_to_pages(aux_capacity)
     received: dict[str, int] = defaultdict(int)
     for node, holders in replica_plan.peers.items():
@@ -134,15 +108,10 @@ def memory_per_node(
             if others:
                 parity[node] = NUM_BUFFERS * _round_to_pages(-(-max(others) // (len(group) - 1)))
     ranks_on = Counter(node_of_rank[rank] for rank in range(assignment.layout.world))
-    old = before or {}
     memory = {}
-    for node in sorted({*shard, *received, *parity, *old}):
+    for node in sorted({*shard, *received, *parity}):
         size = shard.get(node, 0)
-        buffers = NodeMemory(
-            received=received.get(node, 0),
-            parity=parity.get(node, 0),
-            before=old[node].generation if node in old else 0,
-        )
+        buffers = NodeMemory(received=received.get(node, 0), parity=parity.get(node, 0))
         counts = slot_counts(
             replica_plan.mode, nodes=len(shard), durable=durable, configured=slots,
             slot_bytes=size // max(1, ranks_on[node]), device=device,

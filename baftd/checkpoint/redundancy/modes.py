@@ -29,7 +29,7 @@ from baftd.checkpoint.redundancy.replica_plan import NodeRanges, Redundancy, Rep
 from baftd.checkpoint.sharding.layout import Layout
 from baftd.errors import UsageError
 
-__all__ = ["MODES", "ModeComparison", "ModeEstimate", "Redundancy", "compare_modes"]
+__all__ = ["MODES", "ModeComparison", "ModeEstimate", "compare_modes"]
 
 MODES: tuple[Redundancy, ...] = ("auto", "replicas", "peer", "parity", "none")
 
@@ -104,7 +104,6 @@ def compare_modes(
     aux_capacity: int = 1 << 20,
     max_failures: int = 2,
     slots: int | None = None,
-    before: Mapping[str, NodeMemory] | None = None,
     deduplicate: str = "auto",
     device: bool = False,
 ) -> ModeComparison:
@@ -119,7 +118,6 @@ def compare_modes(
         domains: The failure domain of each node.
         max_failures: The largest number of simultaneous node failures to analyze.
         slots: The configured number of slots for each rank, if any.
-        before: The memory that the running layout generation uses on each node.
         deduplicate: The `deduplicate` setting.
         device: The state is on accelerators.
 
@@ -173,7 +171,6 @@ def compare_modes(
             durable=durable,
             aux_capacity=aux_capacity,
             slots=slots,
-            before=before,
             limit=memory,
             device=device,
         )

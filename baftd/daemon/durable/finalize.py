@@ -12,7 +12,7 @@ import time
 
 import msgpack
 
-from baftd.checkpoint.commit.machine import WriteManifest
+from baftd.checkpoint.commit.events import WriteManifest
 from baftd.checkpoint.model.history import History
 from baftd.checkpoint.model.ids import CheckpointId
 from baftd.daemon.runtime.context import DaemonContext

@@ -17,7 +17,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, replace
 from functools import partial
 
-from baftd.checkpoint.commit.machine import ApplyRetention, CheckpointCommitted, TierAborted, WriteManifest
+from baftd.checkpoint.commit.events import ApplyRetention, CheckpointCommitted, TierAborted, WriteManifest
 from baftd.checkpoint.model.ids import CheckpointId
 from baftd.checkpoint.node.commands import CancelPersist, StartPersist
 from baftd.coordination.interface import OUTAGE_TIMEOUT

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
-from baftd.checkpoint.commit.machine import (
+from baftd.checkpoint.commit.events import (
     ApplyRetention,
     CheckpointCommitted,
     CheckpointQuarantined,

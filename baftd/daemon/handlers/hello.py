@@ -12,9 +12,9 @@ from baftd.daemon.job.rendezvous import validate_new_rank
 from baftd.daemon.runtime.clients import Client, ClientState
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.wire_convert import read_token, wire_token
-from baftd.daemon.slots.verify import NO_INSTANCE_ID
 from baftd.errors import ProtocolError, RankError, TryAgain
 from baftd.memory.processes import is_process_key, process_key
+from baftd.storage.base.recovery import NO_INSTANCE_ID
 from baftd.system.procfs import file_id, start_time
 from baftd.wire.messages import (
     Committed,

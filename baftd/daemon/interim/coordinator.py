@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, cast
 
-from baftd.checkpoint.commit.machine import CoordinatorEvent, NodeJoined, PublishView
+from baftd.checkpoint.commit.events import CoordinatorEvent, NodeJoined, PublishView
 from baftd.checkpoint.model.cadence import CadenceProposal
 from baftd.checkpoint.model.history import History
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken

@@ -12,14 +12,8 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 
 from baftd.checkpoint.commit.cadence import CadenceAgreement
-from baftd.checkpoint.commit.machine import (
-    CommitPolicy,
-    CoordinatorEvent,
-    JobCoordinator,
-    NodeJoined,
-    NodeNotJoined,
-    WriteManifest,
-)
+from baftd.checkpoint.commit.events import CommitPolicy, CoordinatorEvent, NodeJoined, NodeNotJoined, WriteManifest
+from baftd.checkpoint.commit.machine import JobCoordinator
 from baftd.checkpoint.model.history import History
 from baftd.checkpoint.model.ids import next_incarnation
 from baftd.checkpoint.model.membership import NodeInfo

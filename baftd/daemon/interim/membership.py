@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING
 
-from baftd.checkpoint.commit.machine import PublishView
+from baftd.checkpoint.commit.events import PublishView
 from baftd.checkpoint.model.ids import FencingToken, is_newer_incarnation
 from baftd.checkpoint.model.membership import NodeInfo
 from baftd.checkpoint.model.view import JobView

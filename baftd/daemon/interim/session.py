@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from baftd.checkpoint.commit.machine import CoordinatorEvent, NodeJoined, PublishView
+from baftd.checkpoint.commit.events import CoordinatorEvent, NodeJoined, PublishView
 from baftd.checkpoint.model.reports import CoordinatorReply
 from baftd.checkpoint.model.view import JobView
 from baftd.daemon.interim.codec import Call, decode, encode

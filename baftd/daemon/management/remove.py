@@ -11,7 +11,8 @@ from baftd.checkpoint.recovery.planner import RestorePlan
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.management.catalog import Catalog, broadcast, read_catalog
 from baftd.daemon.management.pins import persist
-from baftd.daemon.recovery.restore import JobSurvey, Restorer
+from baftd.daemon.recovery.restore import Restorer
+from baftd.daemon.recovery.survey import JobSurvey
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.display import join_limited
 from baftd.errors import NothingRestorable, TryAgain, UsageError

@@ -12,7 +12,8 @@ from collections.abc import Awaitable, Callable
 
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.job.rendezvous import Member, Phase, Predecessor, RendezvousResult
-from baftd.daemon.recovery.restore import JobSurvey, Restorer
+from baftd.daemon.recovery.restore import Restorer
+from baftd.daemon.recovery.survey import JobSurvey
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.errors import BaftError, RankError, TryAgain, Unreachable
 from baftd.wire.codec import error_reply, reply_error

@@ -17,8 +17,9 @@ from baftd.checkpoint.recovery.availability import RestoreRefused
 from baftd.checkpoint.recovery.parity_sources import ParityRebuild
 from baftd.checkpoint.recovery.planner import RestorePlan
 from baftd.daemon.job.local_job import LocalJob
-from baftd.daemon.recovery.restore import JobSurvey, Restorer, format_searched_tier
+from baftd.daemon.recovery.restore import Restorer, format_searched_tier
 from baftd.daemon.recovery.retry import RetryWindow
+from baftd.daemon.recovery.survey import JobSurvey
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.errors import NothingRestorable, TryAgain
 from baftd.wire.messages import Progress, RestoreReply, RestoreRequest, RestoreSource

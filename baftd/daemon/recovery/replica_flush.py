@@ -16,7 +16,8 @@ from baftd.checkpoint.recovery.planner import RestorePlan
 from baftd.daemon.durable.drain import newest_persistable
 from baftd.daemon.durable.persist import persist_newest
 from baftd.daemon.job.local_job import LocalJob
-from baftd.daemon.recovery.restore import RETRY_DELAY, JobSurvey, Restorer
+from baftd.daemon.recovery.restore import Restorer
+from baftd.daemon.recovery.survey import RETRY_DELAY, JobSurvey
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.errors import BaftError, Degraded, NothingRestorable, TryAgain
 

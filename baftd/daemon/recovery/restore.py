@@ -34,9 +34,8 @@ from baftd.checkpoint.recovery.planner import RestorePlan, has_newest_commit, re
 from baftd.daemon.durable.persist import persist_newest
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.recovery.retry import RetryWindow
-from baftd.daemon.recovery.survey import RETRY_DELAY, SURVEY_TIMEOUT, JobSurvey, Surveyor, gather_from_live_nodes
+from baftd.daemon.recovery.survey import SURVEY_TIMEOUT, JobSurvey, Surveyor, gather_from_live_nodes
 from baftd.daemon.runtime.wire_convert import wire_token
-from baftd.daemon.slots.verify import NO_INSTANCE_ID
 from baftd.display import join_limited
 from baftd.errors import (
     BaftError,
@@ -50,6 +49,7 @@ from baftd.errors import (
 )
 from baftd.settings import Settings
 from baftd.storage.base.lineage import StoredLineage
+from baftd.storage.base.recovery import NO_INSTANCE_ID
 from baftd.wire.messages.nodes import (
     BadShard,
     LoadShardsReply,
@@ -58,7 +58,7 @@ from baftd.wire.messages.nodes import (
     WireTag,
 )
 
-__all__ = ["RETRY_DELAY", "JobSurvey", "Restorer", "format_searched_tier"]
+__all__ = ["Restorer", "format_searched_tier"]
 
 RESTORE_LEASE = 30.0
 """Duration in seconds of the exclusive restore lease. It is renewed during a restore, so that a dead daemon does not

@@ -13,8 +13,8 @@ from baftd.checkpoint.model.membership import NodeLease
 from baftd.checkpoint.model.metadata import ShardInventory, StoredShard
 from baftd.checkpoint.recovery.parity_sources import resolve_parity
 from baftd.daemon.runtime.context import DaemonContext
-from baftd.daemon.slots.verify import NO_INSTANCE_ID
 from baftd.errors import BaftError, ProtocolError, Unreachable
+from baftd.storage.base.recovery import NO_INSTANCE_ID
 from baftd.wire.messages.nodes import InventoryReply, InventoryRequest
 from baftd.wire.records import read_inventory
 

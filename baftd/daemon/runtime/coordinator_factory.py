@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from baftd.checkpoint.commit.machine import CommitPolicy
+from baftd.checkpoint.commit.events import CommitPolicy
 from baftd.coordination.inprocess import InProcessCoordinator
 from baftd.coordination.interface import Coordinator
 from baftd.coordination.owner import Owner

@@ -11,7 +11,13 @@ from baftd.checkpoint.model.metadata import ShardMetadata
 from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.node.slots import SlotHeaderInfo
 from baftd.checkpoint.serialization.shard import DIGEST_BYTES, ShardMap, root_digest
-from baftd.daemon.slots.verify import check_fetched_shard, read_sealed, shard_metadata, verify_slot
+from baftd.daemon.slots.verify import (
+    check_fetched_shard,
+    metadata_from_header,
+    read_sealed,
+    shard_metadata,
+    verify_slot,
+)
 from baftd.errors import FormatError, VerificationFailed
 from baftd.memory.arena import JobArena
 from baftd.memory.control import ControlPage
@@ -125,7 +131,7 @@ class SlotFiles:
         return SlotHeaderInfo(
             SlotState(int(header.state)),
             header.generation,
-            self._metadata_from_header(header),
+            metadata_from_header(header),
             WriterId(header.writer_pid, header.writer_start),
             marked,
             self._copied_bytes(header) if marked and mutation_checked else 0,
@@ -196,7 +202,7 @@ class SlotFiles:
         if header.image_length != layout.total_length(header.small_length) or header.image_length > file.capacity:
             raise FormatError(f"{file.path}: a shard of {header.image_length} bytes does not fit its layout.")
         if not digests:
-            return self._metadata_from_header(header), False
+            return metadata_from_header(header), False
         chunks = layout.chunks(header.small_length)
         if len(digests) != DIGEST_BYTES * len(chunks):
             raise VerificationFailed(f"{file.path}: got {len(digests)} bytes of digests for {len(chunks)} chunks.")
@@ -273,18 +279,4 @@ class SlotFiles:
             length=shard.image_length,
             digest=shard.root_digest,
             chunk_digests=shard.digests,
-        )
-
-    def _metadata_from_header(self, header: SlotHeader) -> ShardMetadata:
-        """Return the unverified shard metadata in a header. Not meaningful for a free slot."""
-        return ShardMetadata(
-            token=header.token,
-            rank=header.rank,
-            world=header.world,
-            step=header.step,
-            updates=header.updates,
-            tree_digest=header.tree_digest,
-            root_digest=header.root_digest,
-            image_length=header.image_length,
-            small_length=header.small_length,
         )

@@ -10,7 +10,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 import xxhash
@@ -24,12 +24,11 @@ from baftd.memory.header import NO_DIGEST, SlotHeader
 
 if TYPE_CHECKING:
     from baftd.memory.slot_file import SlotFile
-from baftd.storage.base.recovery import NO_INSTANCE_ID
 
 __all__ = [
-    "NO_INSTANCE_ID",
     "VerifiedSlot",
     "check_fetched_shard",
+    "metadata_from_header",
     "read_image_header",
     "read_sealed",
     "replica_digests",
@@ -94,30 +93,22 @@ def read_sealed(
 def verify_slot(
     slot: SlotFile,
     *,
-    digests: bytes = b"",
     cancel: threading.Event | None = None,
     pace: Callable[[int], object] | None = None,
     threads: int = 1,
 ) -> VerifiedSlot:
     """Check that the contents of a sealed slot match its header.
 
-    If `digests` is given (16 bytes per chunk, computed by the copy engine while the data was in cache), it is checked
-    against the header's root digest without rereading the data. Otherwise every chunk is read and digested, and `pace`
-    is called with each chunk's size first and may block. Up to `threads` threads share a large slot.
+    Every chunk is read and digested. `pace` is called with each chunk's size first, and may block. Up to `threads`
+    threads share a large slot.
 
     Raises `FormatError` for bad headers, `VerificationFailed` for bad data, and `Degraded` if cancelled.
     """
     header, image = read_sealed(slot)
     chunks = image.all_chunks()
-    if not digests:
-        digests = _digest_chunks(slot, chunks, None if cancel is None else cancel.is_set, pace, threads)
-        if len(digests) != DIGEST_BYTES * len(chunks):
-            raise Degraded(f"{slot.path}: verification was canceled because the daemon is shutting down.")
-    elif len(digests) != DIGEST_BYTES * len(chunks):
-        raise VerificationFailed(
-            f"{slot.path}: expected {DIGEST_BYTES} bytes of digest for each of {len(chunks)} chunks, got "
-            f"{len(digests)} bytes."
-        )
+    digests = _digest_chunks(slot, chunks, None if cancel is None else cancel.is_set, pace, threads)
+    if len(digests) != DIGEST_BYTES * len(chunks):
+        raise Degraded(f"{slot.path}: verification was canceled because the daemon is shutting down.")
     root = root_digest(digests, image.length)
     if header.root_digest not in (root, NO_DIGEST):
         raise VerificationFailed(
@@ -143,8 +134,8 @@ def _digest_chunks(
         return b"".join(pool.map(lambda batch: slot.digest_chunks(batch, cancel, pace), batches))
 
 
-def shard_metadata(header: SlotHeader, image: ShardMap, root: bytes, digests: bytes) -> ShardMetadata:
-    """Build the shard metadata that the state machines use."""
+def metadata_from_header(header: SlotHeader) -> ShardMetadata:
+    """Return the unverified shard metadata in a header. Not meaningful for a free slot."""
     return ShardMetadata(
         token=header.token,
         rank=header.rank,
@@ -152,13 +143,16 @@ def shard_metadata(header: SlotHeader, image: ShardMap, root: bytes, digests: by
         step=header.step,
         updates=header.updates,
         tree_digest=header.tree_digest,
-        root_digest=root,
+        root_digest=header.root_digest,
         image_length=header.image_length,
         small_length=header.small_length,
-        digests=digests,
-        replicas=replica_digests(image, header.tree_digest, digests),
-        plan=image.plan,
     )
+
+
+def shard_metadata(header: SlotHeader, image: ShardMap, root: bytes, digests: bytes) -> ShardMetadata:
+    """Build the shard metadata that the state machines use."""
+    replicas = replica_digests(image, header.tree_digest, digests)
+    return replace(metadata_from_header(header), root_digest=root, digests=digests, replicas=replicas, plan=image.plan)
 
 
 @dataclass(frozen=True)

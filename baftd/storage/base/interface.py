@@ -470,7 +470,6 @@ class Tier(Protocol):
         saved_as: str = "",
         select: ChunkSelector | None = None,
         cancel: Cancel | None = None,
-        deadline: float | None = None,
         progress: Callable[[int], None] | None = None,
     ) -> FetchedShard:
         """Read a shard of a complete checkpoint into `sink`, verifying every chunk.

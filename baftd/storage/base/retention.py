@@ -18,7 +18,6 @@ def to_delete(
     keep_last: int,
     keep_every: int = 0,
     pinned: Collection[CheckpointId] = (),
-    busy: Collection[CheckpointId] = (),
     abandoned: Callable[[CheckpointId], bool] = lambda _: False,
     quarantined: Collection[CheckpointId] = (),
     diverged: Collection[CheckpointId] = (),
@@ -38,7 +37,6 @@ def to_delete(
         keep_every: Also keep the first complete checkpoint at or after each multiple of this step, on every branch. 0
             disables it.
         pinned: Checkpoints that are never deleted.
-        busy: Checkpoints that are being written.
         abandoned: Returns whether a checkpoint is past the step that a later epoch resumed from.
         quarantined: Checkpoints that failed verification.
         diverged: These do not count toward `keep_last`, and one is kept only while it is the newest.
@@ -49,7 +47,7 @@ def to_delete(
         raise UsageError(f"durable retention must keep at least 1 checkpoint, not {keep_last}")
     if keep_every < 0:
         raise UsageError(f"durable retention step multiple must not be negative, got {keep_every}; 0 disables it")
-    protected = set(pinned) | set(busy) | {c.checkpoint for c in checkpoints if c.in_use or c.state == "unavailable"}
+    protected = set(pinned) | {c.checkpoint for c in checkpoints if c.in_use or c.state == "unavailable"}
     bad = set(quarantined)
     complete = sorted(c.checkpoint for c in checkpoints if c.state == "complete" and c.checkpoint not in bad)
     lineage = [c for c in complete if not abandoned(c)]

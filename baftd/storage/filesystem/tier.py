@@ -304,7 +304,6 @@ class DirectoryTier:
         saved_as: str = "",
         select: ChunkSelector | None = None,
         cancel: Cancel | None = None,
-        deadline: float | None = None,
         progress: Callable[[int], None] | None = None,
     ) -> FetchedShard:
         """See `Tier.fetch`."""
@@ -327,7 +326,7 @@ class DirectoryTier:
                 if progress is not None:
                     progress(done)
 
-            bounds = TransferControl(self._clock, None, cancel, deadline, on_progress)
+            bounds = TransferControl(self._clock, None, cancel, None, on_progress)
             only = select(table) if select is not None else None
             ShardData(self._ops, directory.path, manifest).read(bounds, sink, only=only, threads=self._threads)
         return FetchedShard(record, manifest.updates, manifest.world, tuple(table), manifest.digests)

@@ -367,7 +367,6 @@ class ObjectTier:
         saved_as: str = "",
         select: ChunkSelector | None = None,
         cancel: Cancel | None = None,
-        deadline: float | None = None,
         progress: Callable[[int], None] | None = None,
     ) -> FetchedShard:
         """See `Tier.fetch`."""
@@ -383,7 +382,7 @@ class ObjectTier:
         if manifest.nbytes > sink.capacity:
             raise NoRoom(f"{label} has {manifest.nbytes} bytes, but the destination holds only {sink.capacity}.")
         table = manifest.chunks()
-        bounds = TransferControl(self._clock, None, cancel, deadline, progress)
+        bounds = TransferControl(self._clock, None, cancel, None, progress)
         only = select(table) if select is not None else None
         Download(
             inventory.store, table, manifest.digests, bounds, label, sink, stall_timeout=self._stall_timeout, only=only

@@ -12,7 +12,8 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from baftd.checkpoint.commit.cadence import CADENCE_MARGIN, CADENCE_MARGIN_SECONDS, CadenceAgreement
-from baftd.checkpoint.commit.machine import CommitPolicy, JobCoordinator, NodeNotJoined, PublishView
+from baftd.checkpoint.commit.events import CommitPolicy, NodeNotJoined, PublishView
+from baftd.checkpoint.commit.machine import JobCoordinator
 from baftd.checkpoint.model.cadence import CadenceProposal, SnapshotCadence, is_probe
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken, next_incarnation
 from baftd.checkpoint.model.metadata import ShardMetadata

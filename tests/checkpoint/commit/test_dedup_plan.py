@@ -9,7 +9,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from baftd.checkpoint.commit.machine import CommitPolicy, JobCoordinator, StepAborted
+from baftd.checkpoint.commit.events import CommitPolicy, StepAborted
+from baftd.checkpoint.commit.machine import JobCoordinator
 from baftd.checkpoint.model.dedup_groups import find_plan_conflict, node_plan_id, shards_to_load
 from baftd.checkpoint.model.history import History
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken, next_incarnation

@@ -6,7 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from baftd.checkpoint.commit.machine import CheckpointCommitted, CommitPolicy, JobCoordinator
+from baftd.checkpoint.commit.events import CheckpointCommitted, CommitPolicy
+from baftd.checkpoint.commit.machine import JobCoordinator
 from baftd.checkpoint.model.history import BadSource, EpochConflict, History
 from baftd.checkpoint.model.ids import (
     PROVISIONAL_SUFFIX,

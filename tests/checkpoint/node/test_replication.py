@@ -7,7 +7,8 @@ from itertools import permutations
 
 import pytest
 
-from baftd.checkpoint.commit.machine import CommitPolicy, CommitWithdrawn, JobCoordinator
+from baftd.checkpoint.commit.events import CommitPolicy, CommitWithdrawn
+from baftd.checkpoint.commit.machine import JobCoordinator
 from baftd.checkpoint.commit.peer import RESUME_RETRY_SECONDS
 from baftd.checkpoint.model.history import History
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken, ReplicatedCheckpoint, next_incarnation

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from baftd.checkpoint.commit.machine import CommitPolicy, JobCoordinator
+from baftd.checkpoint.commit.events import CommitPolicy
+from baftd.checkpoint.commit.machine import JobCoordinator
 from baftd.checkpoint.model.ids import FencingToken, WriterId, next_incarnation
 from baftd.checkpoint.model.metadata import ShardMetadata
 from baftd.checkpoint.model.slot_state import SlotState

@@ -8,7 +8,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from baftd.checkpoint.planning.assignment import Assignment, assign_deduplicated, assign_to_all_holders
-from baftd.checkpoint.planning.reshard import ReadPlan, plan_reshard
+from baftd.checkpoint.planning.reshard import ReadPlan, SavedSet, reads_by_rank, saved_entries
+from baftd.checkpoint.planning.tensor_index import SameBytes
 from baftd.checkpoint.sharding.layout import Layout, LayoutBuilder
 from baftd.checkpoint.sharding.mesh import ParallelDescription
 from baftd.checkpoint.sharding.ranges import full_box, volume
@@ -58,6 +59,13 @@ def moved(shards: dict[tuple[int, str, object], bytes], fill: ReadPlan) -> bytes
             done += run.nbytes
     assert done == fill.request.nbytes, "not one byte more than is wanted"
     return bytes(out)
+
+
+def plan_reshard(
+    old: Layout, savers: Assignment, new: Layout, same_bytes: SameBytes | None = None
+) -> dict[int, tuple[ReadPlan, ...]]:
+    saved = SavedSet.of(saved_entries(old, map(savers.ranges_of, range(old.world))), same_bytes)
+    return dict(enumerate(reads_by_rank(saved, new, load={})))
 
 
 def check(old: Layout, savers: Assignment, new: Layout) -> dict[int, tuple[ReadPlan, ...]]:

@@ -6,12 +6,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from baftd.checkpoint.planning.assignment import assign_deduplicated, assign_to_all_holders
+from baftd.checkpoint.planning.assignment import Assignment, assign_deduplicated, assign_to_all_holders
 from baftd.checkpoint.redundancy.memory_estimate import (
     NodeMemory,
     describe_shortfall,
     memory_per_node,
-    slot_bytes,
 )
 from baftd.checkpoint.redundancy.memory_policy import slot_counts
 from baftd.checkpoint.redundancy.modes import MODES, ModeComparison, ModeEstimate, compare_modes
@@ -28,6 +27,12 @@ from scripts.harness.daemon import RunDirs
 MIB = 1 << 20
 NODES = {rank: f"node{rank // 2}" for rank in range(8)}
 """Four nodes of two ranks."""
+
+
+def slot_bytes(assignment: Assignment, rank: int, aux_capacity: int) -> int:
+    """The estimated size of one slot: the memory of a node that has only this rank and one slot."""
+    nodes = {one: str(one) for one in range(assignment.layout.world)}
+    return memory_per_node(assignment, nodes, ReplicaPlan("none"), aux_capacity=aux_capacity, slots=1)[str(rank)].slots
 
 
 def data_parallel(rows: int = 4096, *, sharded: bool = False) -> Layout:
@@ -152,20 +157,6 @@ def test_slots_and_places() -> None:
     parity = memory_per_node(every, NODES, ReplicaPlan.of("parity", ranges, group=4))
     assert parity["node0"].parity == 2 * -(-2 * each // 3 // 4096) * 4096
     assert parity["node0"].total == parity["node0"].slots + parity["node0"].parity
-
-
-def test_both_generations_must_fit_while_laid_out_anew() -> None:
-    protection = ReplicaPlan("none")
-    first = memory_per_node(assign_deduplicated(data_parallel()), NODES, protection)
-    second = memory_per_node(assign_deduplicated(data_parallel(8192)), NODES, protection, before=first)
-    assert second["node0"].before == first["node0"].total
-    assert second["node0"].total == second["node0"].slots + first["node0"].slots
-    third = memory_per_node(assign_deduplicated(data_parallel()), NODES, protection, before=second)
-    assert third["node0"].before == second["node0"].slots  # the first is gone by then
-    moved = memory_per_node(
-        assign_deduplicated(data_parallel()), dict.fromkeys(range(8), "new"), protection, before=first
-    )
-    assert moved["node3"] == NodeMemory(before=first["node3"].slots)
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,8 @@ from typing import Any
 
 import pytest
 
-from baftd.checkpoint.commit.machine import CommitPolicy, JobCoordinator, PublishView
+from baftd.checkpoint.commit.events import CommitPolicy, PublishView
+from baftd.checkpoint.commit.machine import JobCoordinator
 from baftd.checkpoint.model.ids import CheckpointId, ReplicatedCheckpoint
 from baftd.checkpoint.model.reports import RestoreReport
 from baftd.checkpoint.recovery.planner import RestorePlan

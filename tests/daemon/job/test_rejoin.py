@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from baftd.checkpoint.commit.machine import CommitPolicy, JobCoordinator, NodeJoined
+from baftd.checkpoint.commit.events import CommitPolicy, NodeJoined
+from baftd.checkpoint.commit.machine import JobCoordinator
 from baftd.checkpoint.model.ids import next_incarnation
 from baftd.checkpoint.model.metadata import ShardInventory
 from baftd.checkpoint.recovery.planner import RestorePlan

@@ -12,7 +12,8 @@ import pytest
 
 from baftd.checkpoint.model.ids import FencingToken
 from baftd.checkpoint.recovery.planner import RestorePlan
-from baftd.daemon.recovery.restore import JobSurvey, Restorer
+from baftd.daemon.recovery.restore import Restorer
+from baftd.daemon.recovery.survey import JobSurvey
 from baftd.daemon.runtime.workers import WorkerPools
 from baftd.errors import Fenced
 from baftd.wire.messages.nodes import LoadShardsReply

@@ -15,8 +15,9 @@ from baftd.checkpoint.model.membership import NodeInfo, NodeLease
 from baftd.checkpoint.model.metadata import ShardAddress
 from baftd.checkpoint.recovery.codec import inventory_record, plan_from_record
 from baftd.checkpoint.recovery.planner import RestorePlan
-from baftd.daemon.recovery.restore import JobSurvey, Restorer
+from baftd.daemon.recovery.restore import Restorer
 from baftd.daemon.recovery.shard_loader import ShardLoader
+from baftd.daemon.recovery.survey import JobSurvey
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.telemetry import get_logger
 from baftd.wire.messages.nodes import (

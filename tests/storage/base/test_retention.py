@@ -51,9 +51,9 @@ def test_each_branch_has_its_own_milestones() -> None:
     assert steps(gone) == [(1, 217), (2, 112), (3, 210)]
 
 
-def test_pinned_and_busy_ones_stay() -> None:
+def test_pinned_ones_and_those_in_use_stay() -> None:
     found = [at(1), at(2), at(3), at(4, state="incomplete"), at(9)]
-    gone = to_delete(found, keep_last=1, pinned=[CheckpointId(1, 2)], busy={CheckpointId(1, 4)}, current_epoch=1)
+    gone = to_delete(found, keep_last=1, pinned=[CheckpointId(1, 2), CheckpointId(1, 4)], current_epoch=1)
     assert steps(gone) == [(1, 1), (1, 3)]
     found[3] = at(4, state="incomplete", in_use=True)
     assert steps(to_delete(found, keep_last=1, current_epoch=1)) == [(1, 1), (1, 2), (1, 3)]
@@ -106,7 +106,7 @@ def test_the_newest_good_ones_are_never_given_up(data: st.DataObject) -> None:
     states: st.SearchStrategy[State] = st.sampled_from(["complete", "complete", "incomplete", "damaged"])
     found = [at(one.step, one.epoch, data.draw(states)) for one in identities]
     some = st.sets(st.sampled_from(identities)) if identities else st.just(set())
-    pinned, busy, gone_astray, bad = (data.draw(some) for _ in range(4))
+    pinned, gone_astray, bad = (data.draw(some) for _ in range(3))
     keep = data.draw(st.integers(1, 4))
     every = data.draw(st.integers(0, 4))
     deleted = to_delete(
@@ -114,13 +114,12 @@ def test_the_newest_good_ones_are_never_given_up(data: st.DataObject) -> None:
         keep_last=keep,
         keep_every=every,
         pinned=pinned,
-        busy=busy,
         abandoned=gone_astray.__contains__,
         quarantined=bad,
         current_epoch=data.draw(st.integers(1, 3)),
     )
     assert deleted == sorted(set(deleted))
-    assert not set(deleted) & (pinned | busy)
+    assert not set(deleted) & pinned
     good = sorted(
         one.checkpoint
         for one in found

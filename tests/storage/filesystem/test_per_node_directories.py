@@ -10,7 +10,7 @@ from typing import Any, cast
 
 import pytest
 
-from baftd.checkpoint.commit.machine import ReportedShard, WriteManifest
+from baftd.checkpoint.commit.events import ReportedShard, WriteManifest
 from baftd.checkpoint.model.history import History
 from baftd.checkpoint.model.metadata import EpochMetadata
 from baftd.convert.shard_files import durable_shards
