@@ -22,7 +22,7 @@ from baftd.errors import FormatError
 from baftd.memory import freeing
 from baftd.memory.arena import JobArena
 
-__all__ = ["ReplicaFiles", "StoredReplica", "consecutive_runs"]
+__all__ = ["ReplicaFiles", "StoredReplica", "consecutive_runs", "open_sized", "publish_metadata"]
 
 
 @dataclass(frozen=True)
@@ -88,23 +88,12 @@ class ReplicaFiles:
         if not reuse:  # current readers keep the old file
             with contextlib.suppress(FileNotFoundError):
                 os.unlink(path)
-        fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
-        try:
-            os.ftruncate(fd, length)
-        except BaseException:
-            os.close(fd)
-            raise
-        return fd
+        return open_sized(path, os.O_CREAT | os.O_NOFOLLOW, length)
 
     def finish(self, replica: StoredReplica) -> None:
         """Publish a replica that has been fully written and verified. Raise `OSError` on failure."""
-        path = self._metadata_path(replica.shard.rank, replica.buffer)
-        fd = os.open(f"{path}.new", os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
-        with open(fd, "wb") as file:
-            file.write(
-                msgpack.packb([replica.shard.to_record(), replica.lengths, replica.stored_runs, replica.backing_ranks])
-            )
-        os.rename(f"{path}.new", path)
+        record = [replica.shard.to_record(), replica.lengths, replica.stored_runs, replica.backing_ranks]
+        publish_metadata(self._metadata_path(replica.shard.rank, replica.buffer), record)
 
     def open(self, replica: StoredReplica) -> int:
         """Open a replica for reading and return the descriptor. Raise `OSError` on failure."""
@@ -119,6 +108,25 @@ class ReplicaFiles:
 
     def _metadata_path(self, rank: int, buffer: int) -> str:
         return f"{self._arena.replica_path(rank, buffer)}.facts"
+
+
+def open_sized(path: str, flags: int, length: int) -> int:
+    """Open a buffer for reading and writing, set its length and return the descriptor. Raise `OSError` on failure."""
+    fd = os.open(path, flags | os.O_RDWR | os.O_CLOEXEC, 0o600)
+    try:
+        os.ftruncate(fd, length)
+    except BaseException:
+        os.close(fd)
+        raise
+    return fd
+
+
+def publish_metadata(path: str, record: object) -> None:
+    """Atomically write the metadata file that marks a buffer as complete. Raise `OSError` on failure."""
+    fd = os.open(f"{path}.new", os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
+    with open(fd, "wb") as file:
+        file.write(msgpack.packb(record))
+    os.rename(f"{path}.new", path)
 
 
 def consecutive_runs(numbers: Sequence[int]) -> tuple[tuple[int, int], ...]:

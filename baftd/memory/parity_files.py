@@ -19,6 +19,7 @@ from baftd.checkpoint.redundancy.replica_buffers import NUM_BUFFERS
 from baftd.errors import FormatError
 from baftd.memory import freeing
 from baftd.memory.arena import JobArena
+from baftd.memory.copy_files import open_sized, publish_metadata
 
 __all__ = ["ParityFiles"]
 
@@ -66,15 +67,11 @@ class ParityFiles:
         path = self._arena.parity_path(buffer)
         with contextlib.suppress(FileNotFoundError):
             os.unlink(path)
-        return _sized(os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600), length)
+        return open_sized(path, os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW, length)
 
     def finish(self, buffer: int, parity: ParityBlock) -> None:
         """Publish parity that has been fully written. Raise `OSError` on failure."""
-        path = self._metadata_path(buffer)
-        fd = os.open(f"{path}.new", os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
-        with open(fd, "wb") as file:
-            file.write(msgpack.packb(parity.to_record()))
-        os.rename(f"{path}.new", path)
+        publish_metadata(self._metadata_path(buffer), parity.to_record())
 
     def open(self, buffer: int) -> int:
         """Open a buffer for reading and return the descriptor. Raise `OSError` on failure."""
@@ -82,7 +79,7 @@ class ParityFiles:
 
     def scratch(self, length: int) -> int:
         """Return the descriptor of an unnamed sparse file of `length` bytes. Raise `OSError` on failure."""
-        return _sized(os.open(self._arena.path, os.O_RDWR | os.O_TMPFILE | os.O_CLOEXEC, 0o600), length)
+        return open_sized(self._arena.path, os.O_TMPFILE, length)
 
     def remove(self, buffer: int) -> None:
         """Delete a buffer and its metadata."""
@@ -92,12 +89,3 @@ class ParityFiles:
 
     def _metadata_path(self, buffer: int) -> str:
         return f"{self._arena.parity_path(buffer)}.facts"
-
-
-def _sized(fd: int, length: int) -> int:
-    try:
-        os.ftruncate(fd, length)
-    except BaseException:
-        os.close(fd)
-        raise
-    return fd
