@@ -5,13 +5,15 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterable
 from dataclasses import replace
-from statistics import median
+from math import inf
+from statistics import median, median_high
 
 from baftd.pipeline import device_plans
 from baftd.pipeline.ladder import Option
 from baftd.pipeline.pacing import RankPlan, RankStats
 from baftd.pipeline.profile import KEPT
 from baftd.pipeline.rank_planner import MIN_PLAN_STEPS, RankPlanner, Stall, TimedStep
+from baftd.pipeline.recent import Recent
 from baftd.pipeline.records import RankSetup, StepRecord
 from baftd.pipeline.timeline import Step
 
@@ -36,6 +38,8 @@ class DeviceRankPlanner(RankPlanner):
         super().__init__(setup)
         self._stalls: deque[tuple[int, Stall]] = deque(maxlen=KEPT)
         """For recent snapshots, the steps since the previous one and the measured stall."""
+        self._synchronizations: Recent[float] = Recent(KEPT)
+        """For recent snapshots, the time of the first device-wide synchronization, or infinity."""
         self._last_snapshot_step = -1
         self._previous: StepRecord | None = None
 
@@ -67,6 +71,7 @@ class DeviceRankPlanner(RankPlanner):
             return finished
         if trace is not None and record.device_timed:
             self.profile.add_transfer(trace, stall.barrier)
+            self._synchronizations.add(record.step, inf if trace.synchronization is None else trace.synchronization)
         # The record's byte counts miss the part of a staged transfer that outlasts the step.
         self._sizes.add(record.step, max(0, self.setup.nbytes - record.unchanged))
         self._stalls.append((record.step - self._last_snapshot_step, stall))
@@ -126,9 +131,12 @@ class DeviceRankPlanner(RankPlanner):
         profile, setup, stats = self.profile, self.setup, super().stats(ranks)
         # A rank that registered with an older daemon has not told this one where its tensors are.
         host_bytes = setup.nbytes - setup.device_bytes if setup.device or setup.device_bytes else 0
+        synchronization = median_high(self._synchronizations or [inf])
         return replace(
             stats,
             on_device=True,
+            barrier=min(stats.barrier, synchronization),
+            synchronizes=synchronization < stats.barrier,
             device_bytes=max(0, stats.bytes - host_bytes),
             device_free=setup.device_free,
             device_rate=setup.device_rate,

@@ -86,7 +86,8 @@ def staged_bytes(stats: RankStats) -> int:
     transfer = stats.device_bytes / stats.inside
     threshold = FILL if stats.rung == "device" else STAGING_THRESHOLD
     saved_per_byte = 1 / stats.inside - 1 / _staging_rate(stats)
-    if transfer <= threshold * stats.barrier or saved_per_byte <= 0:
+    # The next synchronization would wait for staged bytes too.
+    if transfer <= threshold * stats.barrier or saved_per_byte <= 0 or stats.synchronizes:
         return 0
     return min(ceil((transfer - FILL * stats.barrier) / saved_per_byte), stats.device_bytes, stats.device_free)
 

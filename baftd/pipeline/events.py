@@ -51,6 +51,8 @@ class EventKind(enum.IntEnum):
     """The training thread's stall in `ckpt.step()`."""
     FENCE = 34
     """The staging barrier. `amount` is the number of bytes not yet copied when it began."""
+    SYNCHRONIZE = 35
+    """The part of a device-wide synchronization that waited only for a copy. A step's first one may be empty."""
 
     WINDOW = 48
     """A copy window was opened. `stage` is the EventKind of the wait, `micro` is the window's index in the step, and

@@ -97,6 +97,8 @@ class RankStats:
     """The part of `barrier` in which the link was idle."""
     stride: int = 1
     """Number of the job's steps that `step` covers. See `baftd.pipeline.strides`."""
+    synchronizes: bool = False
+    """Whether a device-wide synchronization waits for all copies before the update does. `barrier` is then its time."""
 
     @property
     def inside(self) -> float:

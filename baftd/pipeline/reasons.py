@@ -55,6 +55,9 @@ def _device_reason(option: Option, stats: RankStats) -> str:
         if option.rung == "divided":
             text += f"; it would be {format_bytes(stats.held_bytes)} without deduplication"
         return f"{text}."
+    if stats.synchronizes:
+        text += f", but training synchronizes the whole device after {_format_seconds(stats.barrier)} of {step}"
+        return f"{text} and waits {_format_seconds(option.planned)} for it." if option.planned > 0 else f"{text}."
     text += f" and overlaps computation, which reaches the update after {_format_seconds(stats.barrier)} of {step}"
     if option.plan.staged:
         text += f"; {format_bytes(option.plan.staged)} is staged in device memory"

@@ -83,6 +83,8 @@ class Step:
     """Number of invalid events."""
     barrier: float | None = None
     """Time at which the first staging barrier began, or None if none was recorded."""
+    synchronization: float | None = None
+    """Time of the first device-wide synchronization, or None if none was recorded."""
 
     @staticmethod
     def of(rank: int, step: int, begun: int, period: int, events: Iterable[Event]) -> Step:
@@ -100,6 +102,7 @@ class Step:
         granted: list[tuple[float, float, EventKind, int]] = []
         copying: list[Copying] = []
         barriers: list[float] = []
+        synchronizations: list[float] = []
         bad = 0
         ended = begun + period
         for count, event in enumerate(events):
@@ -124,6 +127,8 @@ class Step:
                 copying.append(Copying(kind, micro, begin, end, amount))
             elif kind is EventKind.FENCE:
                 barriers.append(begin)
+            elif kind is EventKind.SYNCHRONIZE:
+                synchronizations.append(begin)
         operations.sort(key=_begin_of_timed)
         waits.sort(key=_begin_of_wait)
         granted.sort()
@@ -131,7 +136,7 @@ class Step:
         windows, overlapping = _windows(granted, operations)
         gaps = _gaps(operations, waits)
         return Step(rank, step, begun, period * 1e-9, tuple(operations), tuple(waits), windows, tuple(copying), gaps,
-                    bad + overlapping, min(barriers, default=None))  # fmt: skip
+                    bad + overlapping, min(barriers, default=None), min(synchronizations, default=None))  # fmt: skip
 
     def until_barrier(self) -> Step:
         """Drop the operations and waits after the first staging barrier: those of a launch's later steps."""

@@ -42,11 +42,12 @@ _NAMES = {
     EventKind.SCHEDULE: "schedule",
     EventKind.BOUNDARY: "boundary",
     EventKind.FENCE: "fence",
+    EventKind.SYNCHRONIZE: "synchronization waits for the copy",
     EventKind.COPY_INSIDE: "copy in window",
     EventKind.COPY_OUTSIDE: "copy outside windows",
     EventKind.COPY_FENCE: "copy at the fence",
 }
-_CATEGORIES = {EventKind.BOUNDARY: "checkpoint", EventKind.FENCE: "checkpoint"}
+_CATEGORIES = dict.fromkeys((EventKind.BOUNDARY, EventKind.FENCE, EventKind.SYNCHRONIZE), "checkpoint")
 _COPYING = frozenset({EventKind.COPY_INSIDE, EventKind.COPY_OUTSIDE, EventKind.COPY_FENCE})
 _THREAD_EVENTS = frozenset(_NAMES) - _COPYING
 _MICRO_BATCH_OPERATIONS = OPERATIONS - {EventKind.REDUCE}

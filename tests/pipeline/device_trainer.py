@@ -34,7 +34,7 @@ class DeviceJob:
     barrier: float = 0.9
     """Position of the staging barrier, as a fraction of the step."""
     synchronization: float | None = None
-    """Position of a device-wide synchronization, which waits for all copies. Not with windows or staging."""
+    """Position of the first device-wide synchronization. If there are windows, each of them ends with one."""
     rate: float = 25e9
     staging_bytes: int = 0
     staging_rate: float = 600e9
@@ -169,15 +169,23 @@ class DeviceRun:
 
         if not job.blocking and (plan.outside or not windows):
             left -= enqueue(EventKind.COPY_OUTSIDE, -1, 0.0, left)
-        for ordinal, (begin, _) in enumerate(() if job.blocking else windows):
+        stalled, synchronized = 0.0, job.synchronization is not None
+
+        def synchronize(at: float) -> None:
+            """Wait for the link, and keep the remaining times of this step on the scale of computation."""
+            nonlocal free, stalled
+            if synchronized:
+                stalled, free = stalled + max(0.0, free - at), min(free, at)
+
+        if not windows:
+            synchronize((job.synchronization or 0.0) * length)
+        for ordinal, (begin, end) in enumerate(() if job.blocking else windows):
             budget = plan.windows[ordinal] if ordinal < len(plan.windows) else plan.further
             left -= enqueue(EventKind.COPY_INSIDE, ordinal, begin, min(left, budget))
+            synchronize(end)
         enqueue(EventKind.COPY_FENCE, -1, barrier, left)
-        wait = max(0.0, free - barrier)
-        resumed = barrier + wait
-        if job.synchronization is not None and not job.blocking:
-            wait = max(0.0, free - job.synchronization * length)
-            barrier = resumed = barrier + wait
+        resumed = max(barrier, free)
+        wait = resumed - barrier + stalled
         enqueue(EventKind.COPY_OUTSIDE, -1, 0.0 if job.host_ahead else barrier, plan.staged)
         self._stream_free = self._clock + free
 
@@ -187,6 +195,8 @@ class DeviceRun:
             )
 
         events = [event(EventKind.FENCE, -1, -1, barrier, resumed)]
+        if job.synchronization is not None:
+            events.append(event(EventKind.SYNCHRONIZE, -1, -1, *[job.synchronization * length] * 2))
         events += [event(EventKind.WINDOW, EventKind.WAIT_RECV, n, *span) for n, span in enumerate(windows)]
         for kind, ordinal, begin, end in copies:
             if begin < (end := min(end, length + wait)):

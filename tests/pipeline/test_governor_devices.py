@@ -66,12 +66,22 @@ def test_windows_that_stall_the_update_give_way_to_overlap() -> None:
 
 @pytest.mark.parametrize(("gigabytes", "position"), [(2, 0.0), (12, 0.0), (12, 0.1)])
 def test_a_device_wide_synchronization_lengthens_the_interval(gigabytes: int, position: float) -> None:
-    job = DeviceJob(gigabytes * GB, 2.0, synchronization=position, ranks=1)
+    job = DeviceJob(gigabytes * GB, 2.0, synchronization=position, staging_bytes=gigabytes * GB, ranks=1)
     run = DeviceRun(job).steps(1000)
     stall = gigabytes * GB / job.rate - position * job.step
     assert run.governor.summary(0).held_seconds == pytest.approx(stall, rel=0.05)
     assert 0.5 * BUDGET < stall / (run.decision.interval * job.step) <= BUDGET
     assert run.overhead(900) < 1.1 * BUDGET
+    assert rungs(run) == ["overlap"], "staged bytes would only delay the next synchronization"
+    assert "synchronizes the whole device" in run.decision.why
+
+
+@pytest.mark.parametrize("gigabytes", [8, 14, 15.5])
+def test_a_pipeline_that_synchronizes_after_each_window_keeps_its_copies_there(gigabytes: float) -> None:
+    job = DeviceJob(int(gigabytes * GB), 2.0, ONE_F_ONE_B, synchronization=ONE_F_ONE_B[0][1], ranks=1)
+    run = DeviceRun(job).steps(600)
+    assert set(rungs(run)[1:]) <= {"windows"}
+    assert run.overhead(550) < 1.1 * BUDGET
 
 
 def test_a_state_that_takes_three_steps_needs_a_long_interval_without_staging() -> None:

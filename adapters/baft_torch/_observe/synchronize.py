@@ -37,16 +37,13 @@ _BINDINGS = (
 """Module, function, device type (None for torch's accelerator), the public function that calls it, and a hint."""
 
 _HINTS = {
-    ("megatron.core.pipeline_parallel.p2p_communication", "_communicate"): (
+    "megatron.core.pipeline_parallel.p2p_communication._communicate": (
         "Set batch_p2p_sync=False in Megatron's configuration if your PyTorch and backend do not need that workaround"
     ),
-    ("megatron.core.timers", "start"): "Lower Megatron's timing_log_level",
-    ("megatron.core.timers", "stop"): "Lower Megatron's timing_log_level",
-    ("deepspeed.runtime.zero.stage_1_and_2", "independent_gradient_partition_epilogue"): (
-        "ZeRO needs it for overlap_comm. Compare the throughput with that option off"
-    ),
+    "megatron.core.timers": "Lower Megatron's timing_log_level",
+    "deepspeed.runtime.zero.stage_1_and_2": "ZeRO needs it for overlap_comm. Compare the throughput with that off",
 }
-"""Hints for known callers, by module and function."""
+"""Hints for known callers, by function or module."""
 
 
 def wrap_synchronize(observer: Observer) -> ExitStack:
@@ -79,7 +76,9 @@ def _describe_call(function: str, hint: str) -> str:
         frame = frame.f_back
     while frame.f_back is not None and _only_forwards(frame):
         frame = frame.f_back
-    hint = _HINTS.get((_module_of(frame), frame.f_code.co_name), hint)
+    module = _module_of(frame)
+    if function.endswith("synchronize"):
+        hint = _HINTS.get(f"{module}.{frame.f_code.co_name}") or _HINTS.get(module, hint)
     return f"{function}() at {frame.f_code.co_filename}:{frame.f_lineno} waits for all streams of the device. {hint}."
 
 

@@ -36,7 +36,7 @@ class DeviceStep:
     barrier_host_wait: int = 0
     """The ns for which the copy blocked the host at the staging barrier. `barrier` shows what the device lost."""
     synchronizations: Sequence[Span] = ()
-    """The times at which a device-wide synchronization waited only for the copy. They count as part of the barrier."""
+    """The times, possibly empty, for which device-wide synchronizations awaited only the copy. They are barrier wait."""
 
 
 def retime(message: Timings, step: DeviceStep) -> Timings:
@@ -44,7 +44,13 @@ def retime(message: Timings, step: DeviceStep) -> Timings:
     host_events = list(unpack_events(message.events)) if step.copied else []
     host_stall = max(0, message.held_ns - message.fence_ns - step.boundary_overlap)
     copies = list(_classify(step))
-    message.events = b"".join(map(pack_event, [*_map_events(host_events, message, step), *_clip(copies, step)]))
+    events = [*_map_events(host_events, message, step), *_clip(copies, step)]
+    events += (
+        Event(EventKind.SYNCHRONIZE, -1, -1, step.begun + begin, step.begun + min(end, step.period))
+        for begin, end, _ in step.synchronizations
+        if 0 <= begin <= step.period
+    )
+    message.events = b"".join(map(pack_event, events))
     message.begun, message.period, message.device_timed, message.overruns = step.begun, step.period, True, 0
     if step.copied:
         message.in_windows, message.outside, message.at_fence = (

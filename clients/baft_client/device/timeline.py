@@ -34,13 +34,15 @@ Report = Callable[[], Timings]
 
 
 class _Synchronization(NamedTuple):
-    """A device-wide synchronization that began while a copy was in flight."""
+    """A device-wide synchronization. `copied` and `returned` are None if no copy was in flight."""
 
+    origin: Marker
+    """The step boundary of the newest snapshot."""
     entered: Marker
-    """When it would have returned without that copy."""
-    copied: Marker
-    returned: Marker
-    cause: str
+    """When it would have returned without a copy."""
+    copied: Marker | None = None
+    returned: Marker | None = None
+    cause: str = ""
 
 
 @dataclass
@@ -55,7 +57,7 @@ class _Period:
     host_end: int = 0
     report: Report | None = None
     caused: list[_Synchronization] = field(default_factory=list)
-    """The synchronizations that waited for this period's copy. Staged bytes can also delay those of later periods."""
+    """The first synchronization, and all that waited for this period's copy. Staged bytes can outlast the period."""
     inherited: list[_Synchronization] = field(default_factory=list)
     """The synchronizations in this period that waited for the copy of an earlier one."""
 
@@ -87,20 +89,25 @@ class DeviceTimeline:
             return
         (owner, transfer), entered, copied = snapshots[-1], None, None
         stream = transfer.compute_stream
+        is_first = owner is current and not owner.caused  # the planner needs to know how long a copy may take
         with self._reporting_errors(), streams.runtime.current():
             if stream is not None and not streams.compute.is_capturing():
                 last = next((each.last_copy for _, each in reversed(snapshots) if each.last_copy), None)
                 copied = None if last is None or streams.is_done(last) else last
-                if copied is not None or transfer.in_window:
+                if copied is not None or is_first or transfer.in_window:
                     streams.compute.stream()  # launches the operations that the framework has queued
                     entered = streams.mark(stream)
                     transfer.end_window_at(entered)
         yield
-        if entered is not None and copied is not None:
+        if entered is None or owner.start is None:
+            return
+        if copied is not None:
             with self._reporting_errors(), streams.runtime.current():
-                owner.caused.append(_Synchronization(entered, copied, streams.mark(stream), describe()))
+                owner.caused.append(_Synchronization(owner.start, entered, copied, streams.mark(stream), describe()))
                 if owner is not current:
                     current.inherited.append(owner.caused[-1])
+        elif is_first:
+            owner.caused.append(_Synchronization(owner.start, entered))
 
     @contextmanager
     def _reporting_errors(self) -> Iterator[None]:
@@ -145,7 +152,9 @@ class DeviceTimeline:
         return _Period(start, time.monotonic_ns(), copy, starved=start is None or self._streams.is_done(start))
 
     def _is_finished(self, period: _Period) -> bool:
-        markers = [period.start, period.end, *(each.returned for each in period.caused + period.inherited)]
+        markers = [period.start, period.end]
+        for each in period.caused + period.inherited:
+            markers += each.entered, each.copied, each.returned
         if period.copy is not None and not period.copy.abandoned:
             transfer = period.copy.transfers[0]
             markers += (last.end for last in (*transfer.windows[-1:], *transfer.copies[-1:], transfer.barrier) if last)
@@ -161,11 +170,10 @@ class DeviceTimeline:
         start, elapsed = period.start, self._streams.elapsed_ns
         timed = start is not None and period.end is not None
         length = max(1, elapsed(start, period.end) if start and period.end else period.host_end - period.host_start)
-        stalls = [] if start is None else [(*self._stall(start, each), each.cause) for each in period.caused]
+        stalls = list(self._stalls(period.caused))
         # A stall belongs to the period of its snapshot, also if it happened in a later one.
         length += sum(end - begin for begin, end, _ in stalls if begin >= length)
-        for each in period.inherited:
-            length = max(1, length - self._stall(each.entered, each)[1])
+        length = max(1, length - sum(end - begin for begin, end, _ in self._stalls(period.inherited)))
         # The device is never ahead of the host's launches, and has finished by now.
         begun = min(max(period.host_start, self._last_end if timed else 0), time.monotonic_ns() - length)
         self._last_end = begun + length
@@ -190,13 +198,18 @@ class DeviceTimeline:
             boundary_stall=None if period.starved else boundary_ns,
             boundary_overlap=max(0, transfer.boundary_host_ns - boundary_ns),
             barrier_host_wait=period.copy.host_wait_ns,
-            synchronizations=[(begin, end, 0) for begin, end, _ in stalls if begin < end],
+            synchronizations=[(begin, end, 0) for begin, end, _ in stalls],
         )
 
-    def _stall(self, origin: Marker, each: _Synchronization) -> tuple[int, int]:
-        """Return the begin and end, in ns after `origin`, of the time for which only the copy was awaited."""
-        begin, copied, returned = (self._streams.elapsed_ns(origin, marker) for marker in each[:3])
-        return begin, max(begin, min(copied, returned))
+    def _stalls(self, synchronizations: list[_Synchronization]) -> Iterator[tuple[int, int, str]]:
+        """Yield the begin and end of the time for which each one awaited only the copy, and its cause."""
+        elapsed = self._streams.elapsed_ns
+        for origin, entered, copied, returned, cause in synchronizations:
+            begin = elapsed(origin, entered)
+            if copied is None or returned is None:
+                yield begin, begin, cause
+            elif (end := elapsed(origin, copied)) <= elapsed(origin, returned):  # `empty_cache` does not always wait
+                yield begin, max(begin, end), cause
 
     def _warn_of_stalls(self, stalls: list[tuple[int, int, str]], length: int) -> None:
         total = sum(end - begin for begin, end, _ in stalls)

@@ -7,6 +7,7 @@ from collections.abc import Callable
 import pytest
 
 from baftd.pipeline.events import EventKind, unpack_events
+from baftd.pipeline.timeline import Step
 from baftd.wire.messages import Timings
 from scripts.harness.device.simulator import Kind
 from scripts.harness.device.training import Tensor
@@ -86,6 +87,18 @@ def test_a_synchronization_that_the_copy_does_not_delay_is_no_stall(
     assert report.fence_ns == barrier_ns(report)
 
 
+def test_a_call_that_returns_before_the_copy_ends_is_no_synchronization(new_job: Callable[..., DeviceJob]) -> None:
+    run = SynchronizingJob(new_job)
+    step = run.begin()
+    with run.job.session.windows.synchronizing(run.job.devices[0].runtime.name, lambda: "an empty cache"):
+        run.sim.launch(run.stream, 1e-3)
+    run.sim.pause(False)
+    run.job.next_step()
+    report = run.report(step)
+    assert report.fence_ns == barrier_ns(report)
+    assert all(each.kind is not EventKind.SYNCHRONIZE for each in unpack_events(report.events))
+
+
 @pytest.mark.parametrize("budget", [0, NBYTES // 8, NBYTES])
 def test_a_window_does_not_grow_with_its_copy(new_job: Callable[..., DeviceJob], budget: int) -> None:
     run = SynchronizingJob(new_job, windows=1)
@@ -99,6 +112,8 @@ def test_a_window_does_not_grow_with_its_copy(new_job: Callable[..., DeviceJob],
     (window,) = (each for each in unpack_events(report.events) if each.kind is EventKind.WINDOW)
     assert window.end - window.begin == pytest.approx(WORK_MS * 1e6, rel=0.01)
     assert report.in_windows == pytest.approx(min(budget, NBYTES * WORK_MS / COPY_MS), rel=0.01)
+    first = Step.of(0, step, report.begun, report.period, unpack_events(report.events)).synchronization
+    assert first == pytest.approx((window.end - report.begun) * 1e-9)
     stall_ms = max(0, COPY_MS * budget / NBYTES - WORK_MS)
     assert report.fence_ns - barrier_ns(report) == pytest.approx(stall_ms * 1e6, rel=0.01)
 
