@@ -36,7 +36,7 @@ class DeviceStep:
     barrier_host_wait: int = 0
     """The ns for which the copy blocked the host at the staging barrier. `barrier` shows what the device lost."""
     synchronizations: Sequence[Span] = ()
-    """The times, possibly empty, for which device-wide synchronizations awaited only the copy. They are barrier wait."""
+    """The times, possibly empty, for which device-wide synchronizations awaited only the copy."""
 
 
 def retime(message: Timings, step: DeviceStep) -> Timings:

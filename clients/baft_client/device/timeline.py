@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple
 
+from baft_client.device import script_errors
 from baft_client.device.copy import StreamCopy
 from baft_client.device.retiming import DeviceStep, Span, retime
 from baft_client.device.streams import DeviceStreams, DeviceWarnings, Marker
@@ -88,16 +89,20 @@ class DeviceTimeline:
             yield
             return
         (owner, transfer), entered, copied = snapshots[-1], None, None
-        stream = transfer.compute_stream
+        stream, launching = transfer.compute_stream, False
         is_first = owner is current and not owner.caused  # the planner needs to know how long a copy may take
         with self._reporting_errors(), streams.runtime.current():
             if stream is not None and not streams.compute.is_capturing():
                 last = next((each.last_copy for _, each in reversed(snapshots) if each.last_copy), None)
                 copied = None if last is None or streams.is_done(last) else last
                 if copied is not None or is_first or transfer.in_window:
+                    script_errors.check_none_deferred()
+                    launching = True
                     streams.compute.stream()  # launches the operations that the framework has queued
                     entered = streams.mark(stream)
                     transfer.end_window_at(entered)
+        if launching:  # the block would have received the error of a failed launch
+            script_errors.raise_deferred()
         yield
         if entered is None or owner.start is None:
             return

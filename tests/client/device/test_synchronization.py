@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
+from baft_client.device import script_errors
 from baftd.pipeline.events import EventKind, unpack_events
 from baftd.pipeline.timeline import Step
 from baftd.wire.messages import Timings
@@ -133,6 +134,22 @@ def test_a_wait_for_staged_bytes_in_a_later_step_belongs_to_their_snapshot(new_j
     assert report.fence_ns - barrier_ns(report) == pytest.approx(idle, rel=0.01)
     assert report.period >= idle > 0
     assert (later.copied, later.fence_ns) == (False, 0)
+
+
+def test_the_synchronization_raises_the_error_of_a_failed_launch(
+    new_job: Callable[..., DeviceJob], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def drain_queue() -> None:
+        raise script_errors.defer(MemoryError("reported once"))
+
+    run = SynchronizingJob(new_job)
+    run.begin()
+    monkeypatch.setattr(run.job.devices[0].compute, "stream", drain_queue)
+    with pytest.raises(MemoryError, match="reported once"):
+        run.synchronize()
+    monkeypatch.undo()
+    script_errors.check_none_deferred()
+    run.sim.pause(False)
 
 
 @pytest.mark.parametrize("calls", range(6))
