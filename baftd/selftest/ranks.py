@@ -137,6 +137,9 @@ class _Attempt:
             exited = [rank for rank, process in enumerate(self.processes) if has_exited(process)]
             reports = self.reports()
             self._progress(f"{self.task.ranks} ranks: {self._describe(reports[0])}")
+            for rank, report in enumerate(reports):
+                if report.error is not None:  # its exit may wait for the other ranks
+                    raise BaftError(f"rank {rank} failed: {report.error[1]} {report.error[2]}".rstrip())
             if exited:
                 raise self._exit_error(exited)
             return all(report.phase != "running" for report in reports)
@@ -152,8 +155,6 @@ class _Attempt:
             kill(self.processes[rank])
         rank = min(exited, key=lambda rank: self.processes[rank].returncode)
         status = self.processes[rank].returncode
-        if (error := self.reports()[rank].error) is not None:
-            return BaftError(f"rank {rank} failed: {error[1]} {error[2]}".rstrip())
         return self._error(rank, f"was killed by signal {-status}" if status < 0 else f"exited with code {status}")
 
     def _error(self, rank: int, how: str) -> BaftError:

@@ -124,6 +124,13 @@ if json.loads(sys.orig_argv[3])["rank"] == 1:
     os.kill(os.getpid(), 9)
 """
 
+ERROR_OF_RANK_1 = """
+import json, pathlib, sys
+if json.loads(sys.orig_argv[3])["rank"] == 1:
+    pathlib.Path("partial").write_text(json.dumps({"error": ["usage", "no slot.", "Free memory."]}))
+    os.rename("partial", sys.orig_argv[4])
+"""
+
 NO_COPIES_IN_WINDOWS = """
 from baft_client.device.copy import StreamCopy
 
@@ -422,10 +429,10 @@ def test_more_ranks_than_devices_are_refused(selftest: Selftest) -> None:
     assert "--ranks 2" in err
 
 
-@pytest.mark.parametrize("event", ["interrupt", "crash", "hang"])
+@pytest.mark.parametrize("event", ["interrupt", "crash", "error", "hang"])
 @pytest.mark.sample(1)
 def test_no_rank_is_left_behind(selftest: Selftest, monkeypatch: pytest.MonkeyPatch, event: str) -> None:
-    selftest.inject((CRASH_OF_RANK_1 if event == "crash" else "") + HANG)
+    selftest.inject({"crash": CRASH_OF_RANK_1, "error": ERROR_OF_RANK_1}.get(event, "") + HANG)
     for name, value in selftest.environ.items():
         monkeypatch.setenv(name, value)
     monkeypatch.setattr(tempfile, "tempdir", str(selftest.temporary))
@@ -442,6 +449,8 @@ def test_no_rank_is_left_behind(selftest: Selftest, monkeypatch: pytest.MonkeyPa
         assert run(timeout=120).error.startswith(
             "rank 1 was killed by signal 9 (creating the process group). Its last output: no link"
         )
+    elif event == "error":
+        assert run(timeout=120).error == "rank 1 failed: no slot. Free memory."
     else:
         assert "rank 0 timed out (creating the process group)" in run(timeout=0.5).error
 
