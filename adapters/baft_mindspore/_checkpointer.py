@@ -20,6 +20,7 @@ from baft_client.adapter.loading import (
     load_resharded,
     read_aux_states,
 )
+from baft_client.device import script_errors
 from baft_client.loop import LoopCheckpointer
 from baft_client.restore.checkpoint_reader import SavedShards, split_aux_state
 from baft_client.session import Session
@@ -275,8 +276,11 @@ class Checkpointer(LoopCheckpointer):
 
     def _end_of_epoch_state(self) -> dict[str, object]:
         """Return the state that code between two `batches()` calls may change, by name."""
+        try:
+            wait_for_device()
+        except RuntimeError as error:  # the caller ignores exceptions
+            raise script_errors.defer(error) from error
         state = {f"extra.{name}": value for name, value in self._extra.state().items()}
-        wait_for_device()
         # A scheduler keeps its position in a parameter.
         counters = [one for one in self._parameters.named if one.name.endswith("last_epoch")]
         return state | {one.name: one.parameter.get_bytes() for one in counters}

@@ -14,12 +14,13 @@ from torch import UntypedStorage, nn
 
 from baft_client.adapter._unsaved.search import SavedObjects, UnsavedStateSearch
 from baft_client.adapter.epoch_loop import EpochLoopChecks
+from baft_client.device import script_errors
 from baft_client.loop import LoopCheckpointer
 from baft_client.session import Session
 from baft_client.source import DeferredAuxState, Outcome, OutcomeKind, Resumed, Source
 from baft_torch._data.data import RUN_SPECIFIC, DataState
 from baft_torch._device.device_reads import DeviceReads, PinnedBuffers
-from baft_torch._device.devices import create_copier
+from baft_torch._device.devices import check_running, create_copier, raise_launch_error, wait_if_blocking
 from baft_torch._device.resizes import ResizeHook
 from baft_torch._device.tensors import FreedStorage, has_nonzero_gradients
 from baft_torch._dist.collective_counts import collective_counts
@@ -215,7 +216,8 @@ class Checkpointer(LoopCheckpointer):
                 or to follow a step counter that began above zero, for example in another library's checkpoint.
 
         Raises:
-            UsageError: Called before `resume()`, or `count` is not a positive integer.
+            UsageError: Called before `resume()`, `count` is not a positive integer, or the state can never be saved.
+            RuntimeError: One of the script's operations has failed on the device.
             BaftError: In strict mode, a snapshot failed.
         """
         self._check_step(count)
@@ -352,6 +354,7 @@ class Checkpointer(LoopCheckpointer):
     # ------------------------------------------------------------ step boundary and staging barrier
 
     def _pass(self, step: int) -> None:
+        raise_launch_error(self._state.accelerator)
         self._data.step()
         problem = self._search.on_step(self._since_resume + 1, step + self._count - 1)
         # If no attached optimizer has run, the snapshots are skipped, and that raises its own error.
@@ -378,12 +381,23 @@ class Checkpointer(LoopCheckpointer):
         self.waits.boundary(self._state.accelerator)
 
     def _before_update(self) -> None:
+        # A failure of the forward or backward pass is raised before the barrier, which leaves the last step savable.
+        script_errors.raise_deferred()
+        if self._begun:
+            raise_launch_error(self._state.accelerator)
         self.waits.fence()
         super()._before_update()
         if self._watches_attributes:
             self._watches_attributes = False
             for tree in self._state.optimizers:
                 tree.attributes.check_versions()
+
+    def _force_snapshot(self, timeout: float | None) -> None:
+        raise_launch_error(self._state.accelerator)
+        super()._force_snapshot(timeout)
+
+    def _check_device(self, error: Exception | None) -> None:
+        check_running(self._state.accelerator, error)
 
     def _boundary(self, *, force: bool = False) -> None:
         with self._barrier_lock:
@@ -426,6 +440,7 @@ class Checkpointer(LoopCheckpointer):
         return found
 
     def _collect(self) -> Sequence[Source]:
+        wait_if_blocking(self._state.accelerator)
         sources = self._state.refresh()
         # Custom and extra state can also appear while the tensor set stays the same, so check at growing intervals.
         if (
@@ -437,6 +452,7 @@ class Checkpointer(LoopCheckpointer):
                 self._custom.check()
             sources = self._state.refresh()  # the check may have registered tensors
             self._report(self._checks.structure())
+            self._report(_rng.find_cudnn_dropout(self._state.models.given))
             self._checked_layout, self._next_check, self._check_extras = self._structure, 16 * self._since_resume, True
         return sources
 
@@ -476,33 +492,29 @@ class Checkpointer(LoopCheckpointer):
         return self._accumulates
 
     def _small(self) -> dict[str, object] | DeferredAuxState:
-        return self._read_aux_state({})
-
-    def _read_aux_state(self, overrides: Mapping[str, object]) -> dict[str, object] | DeferredAuxState:
-        """Return the auxiliary state with `overrides` applied, if possible without waiting for the device."""
+        """Return the auxiliary state, if possible without waiting for the device."""
         devices = self._state.copied_devices
         if len(devices) != 1 or self._check_extras:  # the check needs the values now
-            return {**self._aux_state(None), **overrides}
+            return self._aux_state(None)
         reads = self._pinned_buffers.begin_reads(*devices)
-        return reads.wrap({**self._aux_state(reads), **overrides})
+        return reads.wrap(self._aux_state(reads))
 
     def _aux_state(self, reads: DeviceReads | None) -> dict[str, object]:
-        """Return the auxiliary state. See `to_tree` for `reads`."""
-        aux_state = self._state.aux_state(reads)
-        aux_state.setdefault("format", FORMAT)
-        if "modules" in aux_state and not self._has_pickles:
-            self._check_pickles(aux_state["modules"])
-        # Read the loader before the RNGs: some loaders draw random numbers in state_dict().
-        aux_state.update(self._data.state())
-        aux_state["extra"] = self._extra.state(reads)
-        if self._check_extras:
-            self._check_extras = False
-            with _rng.preserved(self._generators):
+        """Return the auxiliary state, and undo the random draws of any `state_dict()`. See `to_tree` for `reads`."""
+        with _rng.preserved(self._generators) as rng:
+            aux_state = self._state.aux_state(reads)
+            aux_state.setdefault("format", FORMAT)
+            if "modules" in aux_state and not self._has_pickles:
+                self._check_pickles(aux_state["modules"])
+            aux_state.update(self._data.state())
+            aux_state["extra"] = self._extra.state(reads)
+            if self._check_extras:
+                self._check_extras = False
                 self._report(self._checks.extras(aux_state["extra"]))
-        if custom := self._custom.state(reads):
-            aux_state["custom"] = custom
+            if custom := self._custom.state(reads):
+                aux_state["custom"] = custom
         aux_state["hyperparameters"] = self._hyperparameters.record
-        aux_state["rng"] = self._data.cursor.saved_rng = _rng.capture(self._generators)
+        aux_state["rng"] = self._data.cursor.saved_rng = rng
         return aux_state
 
     def _check_pickles(self, extra_states: Mapping[str, object]) -> None:
@@ -519,19 +531,12 @@ class Checkpointer(LoopCheckpointer):
             self._refuse(problem)
 
     def _small_in_between(self) -> dict[str, object]:
-        """Capture the auxiliary state outside the snapshot schedule, without advancing any RNG.
-
-        Other runs of the job may not capture it at this step, and all runs must draw the same random numbers.
-        """
-        with _rng.preserved(self._generators):
-            return self._aux_state(None)
+        return self._aux_state(None)
 
     def _small_unscheduled(self) -> dict[str, object] | DeferredAuxState:
-        rng = _rng.capture(self._generators)
         try:
-            return self._read_aux_state({"rng": rng})  # training continues from `rng`, whatever was drawn since
+            return self._small()
         finally:
-            _rng.restore(rng, self._generators)
             self._data.cursor.saved_rng = None  # only scheduled snapshots warn about draws after step()
 
     # ------------------------------------------------------------ restore

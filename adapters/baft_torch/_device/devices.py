@@ -12,29 +12,36 @@ did not allocate. Its events also pass through its task queue, which stops when 
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import ctypes
+import os
+from collections.abc import Callable, Iterable
 from functools import cache
 from typing import Any
 
 import torch
 
+from baft_client.device import script_errors
 from baft_client.device.ascend import AscendRuntime
 from baft_client.device.copier import StreamCopier
 from baft_client.device.runtime import Device, DeviceRuntime
 from baft_client.device.streams import poll_until
 from baft_client.source import Source
 from baft_torch._device.cuda import TorchCudaRuntime, raises_degraded
+from baft_torch._device.task_queue import TaskQueue
 from baftd.errors import Degraded
 from baftd.telemetry import get_logger
 
 __all__ = [
     "ASYNCHRONOUS_TYPES",
+    "check_running",
     "create_copier",
     "current_device",
     "has_private_format",
     "is_available",
     "open_device",
+    "raise_launch_error",
     "wait_for_stream",
+    "wait_if_blocking",
 ]
 
 ASYNCHRONOUS_TYPES = ("cuda", "npu")
@@ -48,18 +55,42 @@ class TorchComputeStream:
     def __init__(self, device: torch.device) -> None:
         self._device = device
         self._module: Any = torch.get_device_module(device)
+        self._pid = os.getpid()
+        self._queue = TaskQueue(device) if device.type == "npu" else None
+        self._peek_at_error = _find_peek_at_error() if device.type == "cuda" else None
 
-    @raises_degraded
+    def raise_launch_error(self) -> None:
+        """Wait until the script's operations are launched, and raise the framework's error if one has failed."""
+        if self._queue is not None:
+            if self._can_use_queue():
+                self._queue.drain()
+        elif self._peek_at_error is not None and self._peek_at_error() and os.getpid() == self._pid:
+            # An extension did not check its launch. torch raises that error after its own next kernel.
+            torch.empty(1, device=self._device).fill_(1)
+
+    def check_running(self, cause: Exception | None) -> None:
+        """See `TaskQueue.check_running`. CUDA needs no such check: after a fatal error, every call fails."""
+        if self._queue is not None and self._can_use_queue():
+            self._queue.check_running(cause)
+
+    def _can_use_queue(self) -> bool:
+        return os.getpid() == self._pid and not self.is_capturing()
+
     def stream(self) -> Any:
         """See `ComputeStream`."""
-        stream = self._module.current_stream(self._device)
-        # Reading the handle waits until torch_npu's task queue has launched all operations, but not for the device.
-        return stream.npu_stream if self._device.type == "npu" else stream
+        try:
+            self.raise_launch_error()
+            stream = self._module.current_stream(self._device)
+            return stream if self._queue is None else stream.npu_stream
+        except RuntimeError as error:
+            raise script_errors.defer(error) from error
 
-    @raises_degraded
     def synchronize(self) -> None:
         """See `ComputeStream`."""
-        self._module.current_stream(self._device).synchronize()
+        try:
+            self._module.current_stream(self._device).synchronize()
+        except RuntimeError as error:
+            raise script_errors.defer(error) from error
 
     @raises_degraded
     def is_capturing(self) -> bool:
@@ -68,13 +99,22 @@ class TorchComputeStream:
         return query is not None and bool(query())
 
 
+def _find_peek_at_error() -> Callable[[], int] | None:
+    """Return `cudaPeekAtLastError` of torch's own runtime library, or None if torch links it statically."""
+    symbol = "hipPeekAtLastError" if torch.version.hip else "cudaPeekAtLastError"
+    libraries = (torch._C.__file__, None)  # those that torch links to, then all global symbols
+    return next((found for each in libraries if (found := getattr(ctypes.CDLL(each), symbol, None))), None)
+
+
 @cache
 def open_device(device: torch.device) -> Device | None:
     """Return the copier's access to a device, or None for the CPU and for a device without asynchronous copies."""
     if device.type == "cpu":
         return None
     try:
-        return Device(_open_runtime(device), TorchComputeStream(device))
+        runtime, compute = _open_runtime(device), _compute_stream(device)
+        assert compute is not None
+        return Device(runtime, compute)
     except Degraded as error:
         get_logger("torch").warning(
             "synchronous_copy",
@@ -104,6 +144,32 @@ def _device_of(source: Source) -> Device:
     device = open_device(source.keep.device)
     assert device is not None  # tensors on other devices are staged in host memory
     return device
+
+
+@cache
+def _compute_stream(device: torch.device | None) -> TorchComputeStream | None:
+    return TorchComputeStream(device) if device is not None and device.type in ASYNCHRONOUS_TYPES else None
+
+
+def raise_launch_error(device: torch.device | None) -> None:
+    """Raise the error of a failed launch, before a call of baftd can take it for its own. Never waits for a device."""
+    if (compute := _compute_stream(device)) is not None:
+        compute.raise_launch_error()
+
+
+def check_running(device: torch.device | None, cause: Exception | None) -> None:
+    """Raise Degraded if the device silently drops operations. `cause` is an exception that may have reported why."""
+    if (compute := _compute_stream(device)) is not None:
+        compute.check_running(cause)
+
+
+def wait_if_blocking(device: torch.device | None) -> None:
+    """Wait for a device whose copies block anyway, so that its errors are not taken for those of a copy."""
+    if device is not None and device.type not in ASYNCHRONOUS_TYPES:
+        try:
+            getattr(getattr(torch, device.type, None), "synchronize", lambda: None)()
+        except RuntimeError as error:
+            raise script_errors.defer(error) from error
 
 
 def wait_for_stream(device: torch.device, timeout: float) -> bool:

@@ -11,7 +11,7 @@ from baft_client.adapter import rng
 from baft_client.adapter.extra import ExtraState as PlainExtraState
 from baft_torch._device.device_reads import DeviceReads, state_dict_of
 from baft_torch._state.aux_state import from_tree, to_tree
-from baft_torch._state.rng import HostGenerator
+from baft_torch._state.rng import HostGenerator, preserved
 from baftd.errors import ModelMismatch, UsageError
 
 __all__ = ["ExtraState", "generators_in"]
@@ -33,7 +33,8 @@ class ExtraState(PlainExtraState):
                 hint = "Pass it to attach() in the list of optimizers."
                 raise UsageError(f"extra[{name!r}] is an optimizer.", hint=hint)
         others = {k: v for k, v in given.items() if f"extra.{k}" not in self._generators and k not in self.modules}
-        super().__init__(others, to_tree=to_tree, from_tree=from_tree)
+        with preserved(self._generators):
+            super().__init__(others, to_tree=to_tree, from_tree=from_tree)
 
     @property
     def objects(self) -> Mapping[str, Any]:

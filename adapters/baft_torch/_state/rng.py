@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
@@ -11,10 +11,20 @@ import torch
 
 from baft_client.adapter import rng
 from baft_torch._device.devices import current_device, is_available
+from baft_torch._state import dtensor_rng
 from baftd.checkpoint.serialization.state_tree import decode, encode
 from baftd.errors import FormatError, ModelMismatch
 
-__all__ = ["HostGenerator", "capture", "capture_cpu", "capture_generators", "capture_host", "preserved", "restore"]
+__all__ = [
+    "HostGenerator",
+    "capture",
+    "capture_cpu",
+    "capture_generators",
+    "capture_host",
+    "find_cudnn_dropout",
+    "preserved",
+    "restore",
+]
 
 _BUILT_IN_DEVICE_TYPES = ("cuda", "xpu", "hpu", "mps", "mtia")
 
@@ -48,7 +58,7 @@ def capture(generators: dict[str, torch.Generator]) -> dict[str, Any]:
         module: Any = vars(torch).get(kind)
         if hasattr(module, "get_rng_state") and getattr(module, "is_initialized", module.is_available)():
             current, *others = [module.get_rng_state(each).numpy().tobytes() for each in _devices(kind)]
-            state[kind] = {"current": current, "others": others}
+            state[kind] = {"current": current, "others": others, "dtensor": dtensor_rng.capture(kind)}
     return state
 
 
@@ -91,11 +101,14 @@ def restore(state: dict[str, Any], generators: dict[str, torch.Generator]) -> li
     for kind, saved in state.items():
         if kind == "cuda" and isinstance(saved, list):  # release 0.1.0 saved the states by device index
             missed += _restore_devices(kind, saved, sorted(_devices(kind), key=lambda device: device.index))
-        elif isinstance(saved, dict) and saved.keys() == {"current", "others"}:
-            missed += _restore_devices(kind, [saved["current"], *saved["others"]], _devices(kind))
+        elif isinstance(saved, dict) and kind != "generators" and saved.keys() >= {"current", "others"}:
+            devices = _devices(kind)
+            missed += _restore_devices(kind, [saved["current"], *saved["others"]], devices)
+            missed += dtensor_rng.restore(saved, devices[0]) if devices else []
     for name, saved in state.get("generators", {}).items():
         if name in generators:
-            generators[name].set_state(_tensor(saved))
+            if generators[name].get_state().numpy().tobytes() != saved:  # it may be a device's default generator
+                generators[name].set_state(_tensor(saved))
         else:
             missed.append(
                 f"the checkpoint has the state of generator {name!r}, but this run has no generator of that name"
@@ -105,7 +118,12 @@ def restore(state: dict[str, Any], generators: dict[str, torch.Generator]) -> li
 
 def _restore_devices(kind: str, states: list[bytes], devices: list[torch.device]) -> list[str]:
     for saved, device in zip(states, devices, strict=False):
-        torch.get_device_module(kind).set_rng_state(_tensor(saved), device)
+        module = torch.get_device_module(kind)
+        # Setting even the same state makes cuDNN's next RNN call draw a new seed. An uninitialized module defers both
+        # this call and earlier seeding, so its state cannot be compared.
+        is_ready = getattr(module, "is_initialized", module.is_available)()
+        if not is_ready or module.get_rng_state(device).numpy().tobytes() != saved:
+            module.set_rng_state(_tensor(saved), device)
     # A Philox state ends with its 64-bit offset, which is zero if the generator was never used.
     return [
         f"the checkpoint has the RNG state of {kind.upper()} device {index}, but this run has no such device, "
@@ -115,12 +133,26 @@ def _restore_devices(kind: str, states: list[bytes], devices: list[torch.device]
     ]
 
 
+def find_cudnn_dropout(models: Iterable[torch.nn.Module]) -> Iterator[tuple[str, str]]:
+    """Yield (event, message) if a model has a recurrent layer whose dropout state cuDNN keeps to itself."""
+    for name, layer in (each for model in models for each in model.named_modules()):
+        has_dropout = isinstance(layer, torch.nn.RNNBase) and layer.dropout and layer.num_layers > 1
+        if has_dropout and torch.backends.cudnn.enabled and any(param.is_cuda for param in layer.parameters()):
+            yield (
+                "random_numbers",
+                f"cuDNN does not expose the dropout state of {name or 'the model'} ({type(layer).__name__}), so a "
+                "resumed run draws other random numbers than an uninterrupted one. For an exact resume, put "
+                "nn.Dropout between single layers",
+            )
+            return
+
+
 @contextmanager
-def preserved(generators: dict[str, torch.Generator]) -> Iterator[None]:
-    """Undo any random draws made inside the block."""
+def preserved(generators: dict[str, torch.Generator]) -> Iterator[dict[str, Any]]:
+    """Undo any random draws made inside the block. Yield the result of `capture`."""
     before = capture(generators)
     try:
-        yield
+        yield before
     finally:
         restore(before, generators)
 

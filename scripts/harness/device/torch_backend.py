@@ -15,8 +15,8 @@ These aspects differ from hardware:
 - Other operators read the shadow, so they are immune to races, and they do not see memory written through the vendor
   library or `Simulator.write`. They take host time but no device time, and give the CPU's numerical results.
 - `_foreach_copy_` is one copy per tensor, also on the device, where CUDA would batch it.
-- Host costs are those of the dispatcher and the simulator, not of a driver. torch_npu's task queue, which delays
-  launches, and its private memory formats do not exist.
+- Host costs are those of the dispatcher and the simulator, not of a driver. torch_npu's task queue delays no
+  launch unless `Backend.task_queue` injects a fault, and its private memory formats do not exist.
 - The device is initialized by `install`, not lazily, so no forked child can use it.
 - There are no graphs, `torch.compile`, memory statistics, sparse tensors, fused RNN cells or IPC, and autocast works
   only on "cuda". Operators inside `Simulator.capture` still change the shadow.
@@ -50,10 +50,14 @@ class Backend:
         from scripts.harness.device.torch_build import build_backend, build_runtime_alias
         from scripts.harness.device.torch_collectives import register_process_group
         from scripts.harness.device.torch_module import register_module
+        from scripts.harness.device.torch_task_queue import TaskQueue
 
         self._accelerator = torch.accelerator
         self.flavor = flavor
         self.simulator = simulator
+        self.task_queue = TaskQueue()
+        """Injects the faults of torch_npu's task queue."""
+        self._reseeded: set[int] = set()
         ctypes.CDLL(simulator.path, mode=os.RTLD_GLOBAL)
         self._library = ctypes.CDLL(str(build_backend()))
         self._library.simulated_torch_time_ns.restype = ctypes.c_int64
@@ -62,7 +66,7 @@ class Backend:
         if flavor != "cuda":
             torch.utils.rename_privateuse1_backend(flavor)
         self._library.simulated_torch_install(ctypes.c_bool(flavor == "cuda"))
-        register_module(flavor, simulator)
+        register_module(flavor, simulator, self.task_queue, self._reseeded)
         register_process_group(flavor, simulator)
 
     def stream(self) -> int:
@@ -81,6 +85,14 @@ class Backend:
     def hold(self) -> int:
         """Enqueue a receive from a dead peer on the current stream. Return the ticket for `Simulator.release`."""
         return self.simulator.hold(self.stream())
+
+    def rnn_dropout(self) -> None:
+        """Draw a seed if the current device's RNG state was set since the last call, as cuDNN's RNNs do."""
+        import torch
+
+        if (index := self._accelerator.current_device_index()) in self._reseeded:
+            self._reseeded.remove(index)
+            torch.rand(1, device=self.flavor)
 
     def host_time_ns(self) -> int:
         """Return the wall-clock time that the calling thread has spent in the backend's operators and event calls."""

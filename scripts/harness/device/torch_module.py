@@ -14,20 +14,30 @@ from typing import Any
 import torch
 
 from scripts.harness.device.simulator import Simulator
+from scripts.harness.device.torch_task_queue import TaskQueue
 
 __all__ = ["register_module"]
 
 DEVICES = 2
 
 
-def register_module(flavor: str, simulator: Simulator) -> None:
-    """Replace the functions of `torch.cuda`, or register a new device module."""
+def register_module(flavor: str, simulator: Simulator, queue: TaskQueue, reseeded: set[int]) -> None:
+    """Replace the functions of `torch.cuda`, or register a new device module.
+
+    Args:
+        flavor: The device type.
+        simulator: The simulated runtime.
+        queue: The task queue, which only the "npu" flavor uses.
+        reseeded: Receives the index of each device whose RNG state is set.
+    """
     generators = tuple(torch.Generator(f"{flavor}:{index}") for index in range(DEVICES))
     for generator in generators:
         torch.ops.simulated.set_default_generator(generator)
-    members = _device_members(flavor) | _random_members(generators)
+    members = _device_members(flavor) | _random_members(generators, reseeded)
     if flavor != "other":
         members |= _stream_members(flavor)
+    if flavor == "npu":
+        _add_task_queue(members, queue)
     if flavor == "cuda":
         runtime = _Cudart(simulator.path)
         vars(torch.cuda).update(members, _initialized=True, _cudart=runtime, cudart=lambda: runtime)
@@ -128,12 +138,13 @@ def _device_members(flavor: str) -> dict[str, Any]:
     }
 
 
-def _random_members(generators: tuple[torch.Generator, ...]) -> dict[str, Any]:
+def _random_members(generators: tuple[torch.Generator, ...], reseeded: set[int]) -> dict[str, Any]:
     def get_rng_state(device: Any = None) -> torch.Tensor:
         return generators[_index(device)].get_state()
 
     def set_rng_state(new_state: torch.Tensor, device: Any = None) -> None:
         generators[_index(device)].set_state(new_state)
+        reseeded.add(_index(device))
 
     def get_rng_state_all() -> list[torch.Tensor]:
         return [generator.get_state() for generator in generators]
@@ -219,6 +230,34 @@ def _stream_members(flavor: str) -> dict[str, Any]:
         "set_stream": set_stream,
         "is_current_stream_capturing": lambda: get_stream(_index()).is_capturing(),
     }
+
+
+def _add_task_queue(members: dict[str, Any], queue: TaskQueue) -> None:
+    """Make streams and events pass through the queue, holding the GIL where torch_npu does."""
+    stream_class, event_class = members["Stream"], members["Event"]
+
+    def npu_stream(self: Any) -> Any:
+        queue.drain(holds_gil=True)
+        return self.native_handle
+
+    def synchronize(self: Any) -> None:
+        queue.drain(holds_gil=False)
+        torch.Stream.synchronize(self)
+
+    extension: Any = sys.modules["torch_npu._C"]
+
+    def synchronize_device(wait: Any = extension._npu_synchronize) -> None:
+        queue.drain(holds_gil=False)
+        wait()
+
+    def record(self: Any, stream: Any = None, launch: Any = event_class.record) -> None:
+        if queue.stopped:
+            self.query = lambda: False
+        else:
+            launch(self, stream)
+
+    extension._npu_synchronize = synchronize_device
+    stream_class.npu_stream, stream_class.synchronize, event_class.record = property(npu_stream), synchronize, record
 
 
 class _Cudart:

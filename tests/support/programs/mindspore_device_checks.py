@@ -299,6 +299,18 @@ def check_a_failed_launch_reaches_the_training_loop() -> None:
     assert (loop.ckpt.steps, loop.ckpt.counters.began) == (4, 4)
 
 
+def check_a_failure_between_epochs_reaches_the_training_loop() -> None:
+    """Raise an asynchronous error from `step()` if MindSpore reports it while the end of an epoch is inspected."""
+    install()
+    loop = Loop("epochs", audit=0)
+    warm_up(loop, 3)
+    with mock.patch.object(ms.runtime, "synchronize", side_effect=RuntimeError("Allocate memory failed")):
+        loop.ckpt._epoch_checks._digests()
+    loop.step(3)
+    with pytest.raises(RuntimeError, match="Allocate memory failed"):
+        loop.ckpt.step()
+
+
 def check_default_settings_wait_only_for_audits() -> None:
     """Count the host's waits in every step."""
     backend = install(lead=0.05, call_seconds=0.01)

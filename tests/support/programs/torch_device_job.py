@@ -461,8 +461,9 @@ def private_streams(flavor: str) -> None:
     """Seal a snapshot, and rescue another, while every stream of torch's pools is stuck."""
     backend, training, module = installed(), Training(flavor), torch.get_device_module(flavor)
     simulator = backend.simulator
-    pooled = {module.Stream(priority=priority).stream_id for priority in (0, -1) for _ in range(40)}
-    assert len(pooled) == 64
+    priorities = (0, -1) if flavor == "cuda" else (0,)  # draining torch_npu's task queue needs one idle stream
+    pooled = {module.Stream(priority=priority).stream_id for priority in priorities for _ in range(40)}
+    assert len(pooled) == 32 * len(priorities)
     used = []
     for job in ("first", "second"):
         with baft_torch.attach(training.model, training.optimizer, job=job, extra={"s": training.scheduler}) as ckpt:

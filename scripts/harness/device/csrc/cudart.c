@@ -46,6 +46,8 @@ SIM_API const char *cudaGetErrorString(int code) {
     return "unrecognized error code";
 }
 
+SIM_API int cudaPeekAtLastError(void) { return this_thread()->cuda_error; }
+
 SIM_API int cudaGetLastError(void) {
     int code = this_thread()->cuda_error;
     this_thread()->cuda_error = 0;
