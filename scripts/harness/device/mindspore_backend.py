@@ -183,7 +183,7 @@ class Backend:
         ms.runtime.synchronize = _pynative_executor.sync = self._synchronize
         _c_expression.current_stream = lambda: SimpleNamespace(query=self.flush, stream_ptr=lambda: self.stream)
         get_context, set_device = ms.get_context, ms.set_device
-        ms.set_device = lambda target, index=None: set_device("CPU")
+        ms.set_device = lambda device_target, device_id=None: set_device("CPU")
         ms.hal.get_device_name = lambda index=0: f"Simulated {self._target}"
         getattr(ms.device_context, self._target.lower()).is_available = lambda: True
         ms.get_context = lambda key: self._target if key == "device_target" else get_context(key)

@@ -149,7 +149,7 @@ def make_accelerator(args: Options) -> Any:
         }
         plugin = DeepSpeedPlugin(hf_ds_config=config)
     accelerator = (LoggingAccelerator if args.additions else Accelerator)(
-        cpu=not uses_deepspeed,
+        cpu=not (uses_deepspeed or torch.cuda.is_available()),
         deepspeed_plugin=plugin,
         gradient_accumulation_plugin=GradientAccumulationPlugin(
             2, sync_with_dataloader=args.sync_with_dataloader, sync_each_batch=args.sync_each_batch
@@ -235,8 +235,8 @@ def train(args: Options) -> dict[str, Any]:
                 if accelerator.sync_gradients:
                     progress.steps += 1
                 if updates() > before and not only_prepared:
-                    average.bias.data.lerp_(loss.detach(), 0.1)
-                    teacher.bias.data.lerp_(loss.detach(), 0.2)
+                    average.bias.data.lerp_(loss.detach().cpu(), 0.1)
+                    teacher.bias.data.lerp_(loss.detach().cpu(), 0.2)
                 if ckpt and (args.every_batch or accelerator.sync_gradients):
                     ckpt.step()
                 if ckpt and args.wait and args.kill_at and accelerator.sync_gradients:

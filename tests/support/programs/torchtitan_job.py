@@ -48,7 +48,8 @@ class Trainer:
         rank, world = dist.get_rank(), dist.get_world_size()
         torch.manual_seed(0)
         self.model = nn.Sequential(nn.Linear(4, 9), nn.Tanh(), nn.Linear(9, 3))
-        fully_shard(self.model, mesh=init_device_mesh("cpu", (world,)))
+        self.device = "cuda" if torch.cuda.is_available() else "cpu"
+        fully_shard(self.model, mesh=init_device_mesh(self.device, (world,)))
         groups = [
             ParamGroupConfig(pattern="bias$", optimizer_name="Adam", optimizer_kwargs={"lr": 0.02}),
             ParamGroupConfig(pattern=".*", optimizer_name="AdamW", optimizer_kwargs={"lr": 0.01}),
@@ -72,7 +73,7 @@ class Trainer:
     def train_step(self, batch: torch.Tensor) -> None:
         self.step += 1
         self.optimizers.zero_grad()
-        self.model(batch).square().mean().backward()
+        self.model(batch.to(self.device)).square().mean().backward()
         self.optimizers.step()
         self.schedulers.step()
         self.average.bias.data.lerp_(torch.tensor(float(self.step)), 0.5)
@@ -97,12 +98,18 @@ def kill_together() -> None:
 
 
 def train_with_manager(
-    trainer: Trainer, baftd: bool = True, until: int = STEPS, end: str = "", subclass: bool = False, **checkpoint: Any
+    trainer: Trainer,
+    baftd: bool = True,
+    job: str = "job",
+    until: int = STEPS,
+    end: str = "",
+    subclass: bool = False,
+    **checkpoint: Any,
 ) -> tuple[int, str]:
     """Train up to step `until`, then fail as `end` says. Return the step and the weights after loading."""
     config = SimpleNamespace(checkpoint=CheckpointManager.Config(**checkpoint))
     if baftd:
-        enable(config, job="job", interval=2)
+        enable(config, job=job, interval=2)
     if subclass:
         config.checkpoint = TaggingManager.Config(enable=True, job="job")
     manager = config.checkpoint.build(
@@ -150,7 +157,8 @@ def main() -> None:
     if "WORLD_SIZE" in os.environ:
         dist.init_process_group("gloo")
     else:
-        dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+        backend = "nccl" if torch.cuda.is_available() else "gloo"
+        dist.init_process_group(backend, store=dist.HashStore(), rank=0, world_size=1)
     trainer = Trainer()
     resumed, loaded = (train_attached if arguments.pop("attach", False) else train_with_manager)(trainer, **arguments)
     report(resumed=resumed, loaded=loaded, step=trainer.step, weights=trainer.weights())
