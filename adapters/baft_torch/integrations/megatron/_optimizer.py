@@ -20,7 +20,7 @@ __all__ = ["FlatShard", "OptimizerParts"]
 
 _UNSUPPORTED_OPTIONS = {
     "optimizer_cpu_offload": "its state moves between several optimizers and devices",
-    "use_precision_aware_optimizer": "Transformer Engine keeps the scales of its state outside the optimizer's state",
+    "use_precision_aware_optimizer": "it keeps the main parameters inside Transformer Engine, which is untested",
 }
 
 
