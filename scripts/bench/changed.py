@@ -22,7 +22,6 @@ from _training import Trainer
 
 from scripts.harness.cluster import Cluster
 from scripts.harness.daemon import wait_until
-from scripts.harness.device.torch_run import environment
 from scripts.harness.zygote import Zygote
 
 GOAL = 1.2
@@ -30,6 +29,8 @@ WARM_UP = 6
 """Unmeasured steps, in which every slot and replica buffer gets its first, full copy."""
 DEVICE_WARM_UP = 8
 """A frozen device tensor is skipped only after two equal copies."""
+STEPS = 64
+"""Measured steps. Only some of them rewrite an unchanged chunk."""
 TIMEOUT = 120.0
 DESTINATIONS = {
     "slot": "tensor bytes copied into a slot",
@@ -44,13 +45,6 @@ class NodeEnviron(NamedTuple):
     environ: dict[str, str]
 
 
-def _environ(environ: dict[str, str], simulated: bool) -> NodeEnviron:
-    """Add bitsandbytes and, if requested, the simulated device to a node's environment."""
-    device = environment("cuda") if simulated else {}
-    paths = [device.get("PYTHONPATH"), environ["PYTHONPATH"], str(Path(sys.prefix, "frameworks", "quantization"))]
-    return NodeEnviron(environ | device | {"PYTHONPATH": os.pathsep.join(filter(None, paths))})
-
-
 def run_job(
     *, steps: int, lora_rank: int, quick: bool, quantize: str | None = None, device: str = "cpu"
 ) -> list[dict[str, float]]:
@@ -63,9 +57,10 @@ def run_job(
         trainers = []
         for rank, node in enumerate(cluster.nodes.values()):
             environ = node.dirs.environ(device_skip_frozen=str(device == "simulated-skip-frozen").lower())
+            environ["PYTHONPATH"] += os.pathsep + str(Path(sys.prefix, "frameworks", "quantization"))
             simulated = device != "cpu" and rank == 0
             trainer = Trainer(
-                _environ(environ, simulated), script="ranks/lora.py", rank=rank, steps=steps, lora_rank=lora_rank,
+                NodeEnviron(environ), script="ranks/lora.py", rank=rank, steps=steps, lora_rank=lora_rank,
                 quantize=None if rank else quantize, device="cuda" if simulated else "cpu",
                 tiny=quick or rank > 0, rendezvous=(cluster.base / "rendezvous").as_uri(),
             )  # fmt: skip
@@ -100,7 +95,7 @@ def main() -> None:
     options = parser.parse_args()
     warm_up = WARM_UP if options.device == "cpu" else DEVICE_WARM_UP
     rows = run_job(
-        steps=warm_up + (2 if options.quick else 16), lora_rank=options.lora_rank, quick=options.quick,
+        steps=warm_up + (2 if options.quick else STEPS), lora_rank=options.lora_rank, quick=options.quick,
         quantize=options.quantize, device=options.device,
     )  # fmt: skip
     rows, report = rows[warm_up - 1 :], Report("changed")

@@ -17,6 +17,7 @@ from peft import LoraConfig, get_peft_model, prepare_model_for_kbit_training
 from transformers import BitsAndBytesConfig
 
 import baft_torch
+from scripts.harness.device.torch_backend import install
 
 TOKENS = 32
 
@@ -45,6 +46,8 @@ def main() -> None:
         torch.compiler.set_stance("force_eager")  # bitsandbytes compiles its fallback kernels
         base, config = quantized(base, spec["quantize"]), LoraConfig(r=spec["lora_rank"], target_modules="all-linear")
         adamw = AdamW8bit if device == "cpu" else adamw
+    if device != "cpu":
+        install(device)  # after the import of bitsandbytes, which would load its CUDA kernels
     model = get_peft_model(base, config).to(device)
     trainable = [param for param in model.parameters() if param.requires_grad]
     optimizer = adamw(trainable, lr=1e-3)

@@ -156,13 +156,13 @@ def test_undetected_damage_is_overwritten_in_turn(rank: Rank, monkeypatch: pytes
 
 def test_rewriting_adds_at_most_a_tenth_to_the_changed_bytes(rank: Rank) -> None:
     copied = []
-    for _ in range(210):
+    for _ in range(220):
         rank.arrays[2] += 1
         snapshot = rank.stage(0)
         rank.writer.start_copy(snapshot)
         assert isinstance(rank.writer.seal(snapshot, updates=None, deadline=60.0), Sealed)
         copied.append(sum(SIZES) - snapshot.bytes_unchanged)
-    assert 208 * SIZES[2] < sum(copied[2:]) <= 1.1 * 208 * SIZES[2]
+    assert 218 * SIZES[2] < sum(copied[2:]) <= 1.1 * 218 * SIZES[2]
 
 
 def test_a_gap_is_remembered_if_the_claim_fails(rank: Rank, monkeypatch: pytest.MonkeyPatch) -> None:
