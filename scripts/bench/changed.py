@@ -29,8 +29,6 @@ WARM_UP = 6
 """Unmeasured steps, in which every slot and replica buffer gets its first, full copy."""
 DEVICE_WARM_UP = 8
 """A frozen device tensor is skipped only after two equal copies."""
-STEPS = 64
-"""Measured steps. Only some of them rewrite an unchanged chunk."""
 TIMEOUT = 120.0
 DESTINATIONS = {
     "slot": "tensor bytes copied into a slot",
@@ -92,10 +90,11 @@ def main() -> None:
         "--device", choices=("cpu", "simulated", "simulated-skip-frozen"), default="cpu",
         help="the last choice turns on device_skip_frozen (default: cpu)",
     )  # fmt: skip
+    parser.add_argument("--steps", type=int, default=16, help="measured steps (default: 16)")
     options = parser.parse_args()
     warm_up = WARM_UP if options.device == "cpu" else DEVICE_WARM_UP
     rows = run_job(
-        steps=warm_up + (2 if options.quick else STEPS), lora_rank=options.lora_rank, quick=options.quick,
+        steps=warm_up + (2 if options.quick else options.steps), lora_rank=options.lora_rank, quick=options.quick,
         quantize=options.quantize, device=options.device,
     )  # fmt: skip
     rows, report = rows[warm_up - 1 :], Report("changed")

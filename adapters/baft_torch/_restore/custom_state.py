@@ -248,6 +248,9 @@ class CustomState:
             found[name] = {"entries": self._read_entries(name, reads) if cached is None else cached}
             if model is not None and model.record:
                 found[name]["tensors"] = model.record
+        for name, model in self._entries.items():
+            if model.unsaved_checksum is not None:
+                found.setdefault(name, {})["unsaved_checksum"] = model.unsaved_checksum
         for name in self._wrappers:
             if attributes := dict(self._attributes(name, reads)):
                 found.setdefault(name, {})["attributes"] = attributes
@@ -293,7 +296,7 @@ class CustomState:
             dtypes = {id(each.tensor): dtype_of(tags[each.name]) for each in parameters if each.name in tags}
             for name in names:
                 self._scan_model(name, self._entries[name].create_saved_tensors(saved[name]))
-                self._entries[name].before_load(lambda param: dtypes.get(id(param)))
+                self._entries[name].before_load(saved[name], lambda param: dtypes.get(id(param)))
             self._state.track_changes()
         for name, tree in self._trees.items():
             tree.custom_format = name in saved and not is_zero(tree.optimizer)

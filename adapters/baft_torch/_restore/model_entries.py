@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 import zlib
-from collections.abc import Callable, Container, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from typing import Any
 
 import torch
@@ -17,6 +17,7 @@ from torch import nn
 
 from baft_torch._device.devices import is_available
 from baft_torch._state.attributes import (
+    MAX_DEPTH,
     AttributeTensor,
     SlotWatch,
     TensorTrace,
@@ -26,7 +27,7 @@ from baft_torch._state.attributes import (
     is_quantized,
     scalar_slots,
 )
-from baft_torch._state.aux_state import from_tree, to_tree
+from baft_torch._state.aux_state import from_tree, tensor_to_tree, to_tree
 from baft_torch._state.state import LARGE_BUFFER
 from baft_torch._util.dtypes import dtype_of, tag_of
 from baftd.checkpoint.serialization.state_tree import encode
@@ -49,6 +50,8 @@ class ModelEntries:
         """The `state_dict()` keys of `tensors`."""
         self.record = b""
         """The list of `tensors` for the auxiliary state, or empty if there are none."""
+        self.unsaved_checksum: int | None = None
+        """Identifies the quantization state that `state_dict()` does not show, if any. It cannot be restored."""
         self._changing: set[str] = set()
         """Paths of tensors that were taken for constants but change while the job trains."""
         self._replaced: set[str] = set()
@@ -110,8 +113,16 @@ class ModelEntries:
         # The forward pass may replace a volatile tensor, like a buffer.
         self._location = SlotWatch(s for each in tensors for s in each.slots[: None if each.is_frozen else -1])
         self._is_constant, self._cache = False, None
+        self.unsaved_checksum = self._checksum_unsaved()
         listed = {each.path: _metadata(each.tensor) if each.is_entry else None for each in tensors}
         self.record = zlib.compress(json.dumps({"version": VERSION, "tensors": listed}).encode()) if tensors else b""
+
+    def _checksum_unsaved(self) -> int | None:
+        """Checksum the `quant_state` of layers that save none, such as 4-bit embeddings and layers under FSDP2."""
+        covered = {each.module for each in self.tensors}
+        states = [vars(each).get("quant_state") for each in self.model.modules() if each not in covered]
+        values = [value for state in states if state is not None for value in _leaves(state)]
+        return _checksum(values) if values else None
 
     def allow_caching(self, entries: Mapping[Any, Any], trace: TensorTrace) -> None:
         """Cache the entries that remain after `scan()` if they belong to frozen modules and use only their tensors."""
@@ -171,8 +182,13 @@ class ModelEntries:
                 raise _mismatch(f"it does not accept {next(iter(blanks))} ({str(error)[:300]})") from error
         return listed
 
-    def before_load(self, saved_dtype: Callable[[torch.Tensor], torch.dtype | None]) -> None:
-        """Prepare the registered tensors for loading. `saved_dtype` returns a parameter's type in the checkpoint."""
+    def before_load(self, parts: Mapping[str, Any], saved_dtype: Callable[[torch.Tensor], torch.dtype | None]) -> None:
+        """Prepare the registered tensors for loading. `saved_dtype` returns a parameter's type in the checkpoint.
+
+        Raises ModelMismatch if the saved weights need scales that were not saved and that this model does not have.
+        """
+        if parts.get("unsaved_checksum", self.unsaved_checksum) != self.unsaved_checksum:
+            raise _mismatch("its quantized layers have other scales, which their state_dict() does not include")
         for module in self._quantized_modules().values():
             for param in converted_parameters(module):
                 dtype = saved_dtype(param)
@@ -186,12 +202,7 @@ class ModelEntries:
         return has_others or self._checksum not in (None, self._scale_checksum())
 
     def _scale_checksum(self) -> int:
-        checksum = 0
-        for each in self.tensors:
-            if each.is_scale:
-                data = each.tensor.detach().cpu().contiguous().reshape(-1).view(torch.uint8)
-                checksum = zlib.crc32(data.numpy().data, checksum)
-        return checksum
+        return _checksum(each.tensor for each in self.tensors if each.is_scale)
 
     def _quantized_modules(self) -> dict[str, nn.Module]:
         modules = self.model.named_modules()
@@ -237,6 +248,25 @@ def _mismatch(reason: str) -> ModelMismatch:
 
 def _has_quantized_weight(module: nn.Module) -> bool:
     return any(map(is_quantized, module.parameters(recurse=False)))
+
+
+def _leaves(state: object, depth: int = MAX_DEPTH) -> Iterator[torch.Tensor | int | str]:
+    """Yield the tensors, sizes and names in an object's attributes."""
+    for _, value in sorted(getattr(state, "__dict__", {}).items()):
+        if isinstance(value, torch.Tensor):
+            yield from () if value.is_meta else (value,)
+        elif type(value) in (int, str):
+            yield value
+        elif depth and type(value) is type(state):
+            yield from _leaves(value, depth - 1)
+
+
+def _checksum(values: Iterable[torch.Tensor | int | str]) -> int:
+    checksum = 0
+    for value in values:
+        data = tensor_to_tree(value, "").data if isinstance(value, torch.Tensor) else str(value).encode()
+        checksum = zlib.crc32(data, checksum)
+    return checksum
 
 
 def _current(tensor: AttributeTensor) -> object:

@@ -23,6 +23,7 @@ from baft_torch._state.aux_state import walk_values
 from baft_torch._util.dtypes import tag_of
 
 __all__ = [
+    "MAX_DEPTH",
     "AttributeTensor",
     "Slot",
     "SlotWatch",

@@ -55,7 +55,7 @@ def main() -> None:
     with baft_torch.attach(model, optimizer, job="lora") as ckpt:
         for step in range(ckpt.resume() + 1, spec["steps"] + 1):
             batch = torch.randint(model.config.vocab_size, (1, TOKENS)).to(device)
-            model(batch, labels=batch).loss.backward()
+            model(batch, labels=batch, use_cache=False).loss.backward()
             optimizer.step()
             optimizer.zero_grad()
             began = time.process_time()

@@ -15,6 +15,7 @@ import torch
 from torch import nn
 
 import baft_torch
+from baft_torch._restore.model_entries import ModelEntries
 from baftd.checkpoint.serialization.state_tree import encode
 from baftd.errors import ModelMismatch
 from scripts.harness.device.torch_backend import install
@@ -32,6 +33,8 @@ class Adapted(nn.Module):
         torch.manual_seed(seed)
         if kind == "float":
             self.base = nn.Linear(width, width)
+        elif kind.startswith("embedding"):
+            self.base = bnb.nn.Embedding4bit(2, width, quant_type=kind[-3:])
         elif kind == "int8":
             self.base = bnb.nn.Linear8bitLt(width, width, has_fp16_weights=False, threshold=6.0)
         else:
@@ -43,7 +46,8 @@ class Adapted(nn.Module):
         self.inputs = torch.linspace(-1, 1, 2 * width).view(2, width).to(device)
 
     def forward(self) -> torch.Tensor:
-        return (self.base(self.inputs) + self.adapter(self.inputs)).square().mean()
+        inputs = torch.arange(2) if isinstance(self.base, nn.Embedding) else self.inputs
+        return (self.base(inputs) + self.adapter(self.inputs)).square().mean()
 
 
 class Job:
@@ -73,10 +77,11 @@ def _save(kind: str, *, as_auxiliary_state: bool = False) -> tuple[str, object]:
     with ExitStack() as stack:
         if as_auxiliary_state:  # as release 0.2.0 did
             stack.enter_context(mock.patch("baft_torch._restore.model_entries.find_attribute_tensors", return_value=()))
+            stack.enter_context(mock.patch.object(ModelEntries, "_checksum_unsaved", return_value=None))
         ckpt = stack.enter_context(job.attached(name))
         ckpt.resume()
         job.train(2, ckpt)
-        assert bool(ckpt._state.models.attribute_names) != as_auxiliary_state
+        assert bool(ckpt._state.models.attribute_names) == (kind in KINDS and not as_auxiliary_state)
     return name, job.train(2)
 
 
@@ -98,6 +103,11 @@ def other_base_models() -> None:
         for other in {*KINDS, "float"} - {kind}:
             with pytest.raises(ModelMismatch, match=r"base\.(weight|SCB)"):
                 _resume(name, Adapted(other))
+    name, expected = _save("embedding-nf4")  # has no state_dict()
+    assert _resume(name, Adapted("embedding-nf4")) == expected
+    for model in (Adapted("embedding-nf4", seed=1), Adapted("embedding-fp4")):
+        with pytest.raises(ModelMismatch, match="have other scales"):
+            _resume(name, model)
 
 
 def tables_in_auxiliary_state() -> None:
