@@ -6,7 +6,7 @@ import pytest
 
 from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.errors import TryAgain
-from scripts.harness.daemon import Daemon, RunDirs
+from scripts.harness.daemon import Daemon, RunDirs, wait_until
 from tests.support.fakes.wire_rank import WireRank, start_of, together
 
 A = "a" * 32
@@ -19,7 +19,14 @@ def everywhere(*sizes: int) -> list[TensorEntry]:
 
 def divided(ranks: list[WireRank], held: list[TensorEntry]) -> bytes:
     """The plan under which all ranks have declared."""
-    together(ranks, lambda rank: rank.declare(held))
+
+    def register(rank: WireRank) -> bool:
+        try:
+            return rank.declare(held) is not None
+        except TryAgain:  # as a trainer does, if the plan takes more than a second
+            return False
+
+    together(ranks, lambda rank: wait_until(lambda: register(rank), "the plan"))
     plans = {rank.declared.plan for rank in ranks if rank.declared is not None}
     assert len(plans) == 1
     return plans.pop()
