@@ -199,9 +199,8 @@ class DurableDirectory:
         gone = to_delete(
             listed,
             keep_last=keep,
-            pinned=pinned,
+            pinned=(*pinned, busy) if busy else pinned,
             abandoned=abandoned,  # type: ignore[arg-type]
-            busy=[busy] if busy else [],
             current_epoch=epoch,
         )
         for checkpoint in gone:
