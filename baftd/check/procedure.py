@@ -126,6 +126,10 @@ def _explain(run: Run, name: str, job: str | None, problem: BaftError | None) ->
             f"{name}: the command {ended}, and never attached as job {job}.",
             hint=f"It attached as {format_names(trace.attached)}.",
         )
+    unsavable = [each for each in trace.warnings if each.event in ("cannot_resume", "nothing_saved")]
+    if unsavable and not trace.steps:
+        cause = unsavable[0].fields.get("reason") or unsavable[0].fields["why"]
+        return BaftError(f"{name}: the command {ended} without a checkpoint: {cause}")
     warnings = list({each.event: format_warning(each) for each in trace.warnings}.values())
     logged = f"baftd logged: {' | '.join(warnings[-3:])}" if warnings else ""
     for sessions in trace.attached.values():

@@ -9,9 +9,12 @@ import pytest
 
 from baft_client.process.check_probe import flatten
 from baftd.check.compare import Difference, Value, choose_kill_index
+from baftd.check.launcher import Run
+from baftd.check.procedure import _explain
 from baftd.check.protocol import Attached, Committed, Finished, Logged, Resumed, State
 from baftd.check.trace import Trace
 from baftd.check.verdict import Verdict, judge, needs_control_run
+from baftd.errors import BaftError
 
 Change = Callable[[int, int], dict[str, str]]
 """Returns the items that deviate at a step and rank. Names in upper case are tensors."""
@@ -189,3 +192,11 @@ def test_flattening_keeps_every_difference() -> None:
     values += ["a" * 99, "a" * 98 + "b", {"a": 1}, {"b": 1}, {1: 1}, {"1": 1}, [{"a": 1}], [{"a": 1}, 1]]
     assert len({tuple(flatten({"x": value})) for value in values}) == len(values)
     assert dict(flatten({"groups": [{"lr": 0.5}], "by_id": {3: None}})) == {"groups[0].lr": "0.5", "by_id[3]": "None"}
+
+
+@pytest.mark.parametrize(("event", "field"), [("cannot_resume", "reason"), ("nothing_saved", "why")])
+def test_unsavable_state_is_not_taken_for_a_short_training(event: str, field: str) -> None:
+    unsaved = trace([])
+    unsaved.add(Logged("j", 0, event, {field: "a buffer is sparse."}))
+    error = _explain(Run(unsaved, "", "", ""), "run 1", None, BaftError("the training ended too early."))
+    assert str(error) == "run 1: the command exited without a checkpoint: a buffer is sparse."
