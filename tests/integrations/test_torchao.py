@@ -38,11 +38,15 @@ def check_resume(jobs: Jobs, classes: dict[str, set[str]], **arguments: Any) -> 
     assert "room=torch" not in killed.output + resumed.output  # no warnings
 
 
-def test_quantized_weights_and_optimizers(jobs: Jobs) -> None:
+def test_int8_weights_and_an_8_bit_optimizer(jobs: Jobs) -> None:
+    check_resume(jobs, {"int8-AdamW8bit": {"Int8Tensor", "OptimState8bit"}})
+
+
+@pytest.mark.full
+def test_other_weights_and_optimizers(jobs: Jobs) -> None:
     check_resume(
         jobs,
         {
-            "int8-AdamW8bit": {"Int8Tensor", "OptimState8bit"},
             "nf4-AdamW4bit": {"NF4Tensor", "OptimState4bit"},
             "fp8-AdamWFp8": {"Float8Tensor", "OptimStateFp8"},
             "int8_training-AdamW8bit": {"Int8QuantizedTrainingLinearWeight", "OptimState8bit"},

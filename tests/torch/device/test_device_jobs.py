@@ -95,7 +95,7 @@ def test_freed_storages_are_neither_read_nor_reallocated(
     assert run.output.count("this job will never be saved") == 1
 
 
-@pytest.mark.parametrize("device", ["cpu", "cuda"])
+@pytest.mark.parametrize("device", [pytest.param("cpu", marks=pytest.mark.full), "cuda"])
 def test_freeing_a_storage_withdraws_the_standby_snapshot(
     zygote: Zygote, node_zygote: Zygote, run_dirs: RunDirs, device: str
 ) -> None:
