@@ -81,7 +81,7 @@ class TensorTrace(TorchFunctionMode):
         super().__init__()
         self.operands: dict[int, torch.Tensor] = {}
         """The existing tensors that something was computed from, by `id()`. Copying does not count."""
-        self._origins = WeakIdKeyDictionary()
+        self._origins: Any = WeakIdKeyDictionary()
         """For each new tensor, the existing one that it is a copy of, or None."""
 
     def __torch_function__(
