@@ -82,8 +82,8 @@ CASES = {
         f"{name}-cuda": (replace(LOOP, frameworks=(name,)), Case("cuda", {"framework": name}))
         for name in ("deepspeed", "megatron")
     },
-    "torchtitan-cpu": (TITAN, Case("cpu", {}, off={"baftd": False}, has_standby=False)),
-    "torchtitan-cuda": (TITAN, Case("cuda", {}, off={"baftd": False}, has_standby=False)),
+    "torchtitan-cpu": (TITAN, Case("cpu", {}, {"job": "JOB", "folder": "JOB"}, {"baftd": False}, has_standby=False)),
+    "torchtitan-cuda": (TITAN, Case("cuda", {}, {"job": "JOB", "folder": "JOB"}, {"baftd": False}, has_standby=False)),
     **{
         f"mindspore-{flavor}-{kind}": (MINDSPORE, mindspore_case(flavor, kind))
         for flavor in ("cpu", "Ascend")
