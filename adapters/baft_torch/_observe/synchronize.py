@@ -16,7 +16,6 @@ from typing import Any
 
 import torch
 
-from baft_client.device import script_errors
 from baft_torch._util.patching import patch_attribute
 
 __all__ = ["wrap_synchronize"]
@@ -64,7 +63,6 @@ def _wrap(
         kind = device_type or torch._C._accelerator_getAccelerator().type
         number = index[0] if index else torch.get_device_module(kind).current_device()
         with observer(f"{kind}:{number}", describe):
-            script_errors.raise_deferred()  # the observer may have received the error that this call would raise
             return original(*index)
 
     wrapper: Callable[..., Any] = torch.compiler.disable(synchronize)  # type: ignore[no-untyped-call]
