@@ -136,9 +136,13 @@ def shm_path() -> Iterator[Path]:
 
 
 @pytest.fixture
-def run_dirs() -> Iterator[RunDirs]:
-    """Directories for a daemon and its clients, removed afterwards; a process left running in them fails the test."""
+def run_dirs(node_zygote: Zygote, pytestconfig: pytest.Config) -> Iterator[RunDirs]:
+    """Directories for a daemon and its clients, removed afterwards; a process left running in them fails the test.
+
+    Their daemons are forked, which saves most of a second each. Under --full, they start as new interpreters.
+    """
     dirs = RunDirs()
+    dirs.zygote = None if pytestconfig.getoption("--full") else node_zygote
     yield dirs
     left = dirs.close()
     if left:

@@ -95,6 +95,8 @@ class RunDirs:
         self.more = dict(settings)
         self.place: HostNamespaces | None = None
         """Namespaces for processes that a zygote forks for these directories; None keeps the zygote's own."""
+        self.zygote: Zygote | None = None
+        """Forks the daemons that were given no zygote, unless they need other interpreter settings than it has."""
         self.daemons: list[Daemon] = []
 
     @property
@@ -207,10 +209,12 @@ class Daemon:
         assert not self.running, "the daemon is already running"
         self.starts += 1
         environ, cwd = {**self.environ(), **(env or {})}, self.dirs.base
-        command = self.command
+        command, zygote = self.command, self.zygote
+        if zygote is None and self.dirs.zygote is not None and self.dirs.zygote.can_replace_interpreter(environ):
+            zygote = self.dirs.zygote
         with self.log_file() as log:
-            if self.zygote is not None:
-                self.process = self.zygote.start(
+            if zygote is not None:
+                self.process = zygote.start(
                     command[0], command[1:], env=environ, cwd=cwd, stdout=log, stderr=log, place=self.dirs.place
                 )
             else:

@@ -179,6 +179,10 @@ class Forked:
             return self.returncode
 
 
+def _interpreter_settings(env: Mapping[str, str]) -> dict[str, str]:
+    return {name: value for name, value in env.items() if name.startswith(("PYTHON", "LD_", "LC_", "LANG"))}
+
+
 class Zygote:
     """Starts the fork server and sends it requests. Thread-safe."""
 
@@ -186,6 +190,7 @@ class Zygote:
         """Start the server. `preload` replaces `PRELOAD`; `path` adds module search directories."""
         self._lock = threading.Lock()
         self._started: list[Forked] = []
+        self._interpreter_settings: dict[str, str] | None = None
         self._socket, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with theirs:
             self._wait_for_server = self._start_server(theirs, preload or PRELOAD, path)
@@ -203,11 +208,16 @@ class Zygote:
             PYTHONPATH=os.pathsep.join(path for path in paths if path), PYTHONFAULTHANDLER="1",
             OMP_NUM_THREADS="1", OPENBLAS_NUM_THREADS="1",
         )  # fmt: skip
+        self._interpreter_settings = _interpreter_settings(environ)
         program = "import sys; from scripts.harness.zygote import serve; serve(sys.argv[1:])"
         process = subprocess.Popen(
             [sys.executable, "-c", program, *preload], cwd=ROOT, env=environ, stdin=requests.fileno()
         )
         return lambda: process.wait(10)
+
+    def can_replace_interpreter(self, env: Mapping[str, str]) -> bool:
+        """Return True if `env` has the same variables as the server, of those that only a new process reads."""
+        return _interpreter_settings(env) == self._interpreter_settings
 
     def start(
         self,
