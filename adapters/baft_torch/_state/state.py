@@ -35,7 +35,7 @@ from baft_torch._state.optimizers import OptimizerTree
 from baft_torch._state.subclasses import FlatTensor, check_rebuildable, flatten_if_wrapper, inner_spec
 from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.errors import UsageError
-from baftd.formats.tensor_subclasses import Description, encode_subclasses
+from baftd.formats.tensor_subclasses import AUX_FORMAT, Description, encode_subclasses
 
 __all__ = ["LARGE_BUFFER", "TensorItem", "TrainingState"]
 
@@ -411,6 +411,8 @@ class TrainingState:
         if extra:
             found["modules"] = to_tree(extra, "model", reads)
         found.update(self._layout_metadata)
+        if any(tree.attributes.found.tensors or tree.attributes.found.values for tree in self.optimizers):
+            found["format"] = AUX_FORMAT  # older releases would load these into the optimizer's `state`
         found.update(self.models.pretrained_state(self.registrations))
         return found
 
