@@ -21,7 +21,7 @@ from baft_client.adapter.loading import (
     read_aux_states,
 )
 from baft_client.device import script_errors
-from baft_client.loop import LoopCheckpointer
+from baft_client.loop import CaptureReason, LoopCheckpointer
 from baft_client.restore.checkpoint_reader import SavedShards, split_aux_state
 from baft_client.session import Session
 from baft_client.source import Outcome, Resumed, Source
@@ -380,7 +380,7 @@ class Checkpointer(LoopCheckpointer):
                 "keep its step number in `extra` and continue from that after resume()",
             )
 
-    def _pass(self, step: int) -> None:
+    def _end_step(self, step: int) -> None:
         self._wait_for_step()
         if not self._since_resume:  # not at attach(): a scheduler may be created later
             for event, note in self._registry.find_misuse():
@@ -399,7 +399,7 @@ class Checkpointer(LoopCheckpointer):
             self._gate_name, self._compiled_write_first = "launch_callback", False
         elif self._hooks.hooked or self._fenced_manually:
             self._gate_name = self._hook_name if self._hooks.hooked else "manual"
-        super()._pass(step)
+        super()._end_step(step)
         if self._launches:
             self.launch()
         else:
@@ -461,13 +461,13 @@ class Checkpointer(LoopCheckpointer):
         inside = get_ident() != self._thread or in_launch_callback()
         return self._launch_identities if inside else self._parameters.identities()
 
-    def _marks_now(self) -> object:
+    def _state_fingerprint(self) -> object:
         if self._addresses_current:
             self._addresses_current = False
             return self._parameters.addresses
         return self._parameters.read_addresses()
 
-    def _small(self) -> dict[str, object]:
+    def _capture_aux_state(self, reason: CaptureReason) -> dict[str, object]:
         return {
             "format": FORMAT,
             "framework": "mindspore",

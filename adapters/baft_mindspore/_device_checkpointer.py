@@ -79,9 +79,9 @@ class DeviceCheckpointer(Checkpointer):
         for one in self._parameters.named[:1]:
             one.parameter._data_ptr()
 
-    def _pass(self, step: int) -> None:
+    def _end_step(self, step: int) -> None:
         if not self._is_forked:
-            super()._pass(step)
+            super()._end_step(step)
 
     def _boundary(self, *, force: bool = False) -> None:
         unguarded = self._since_resume > 1 and not (force or self._fenced)

@@ -15,7 +15,7 @@ from torch import UntypedStorage, nn
 from baft_client.adapter._unsaved.search import SavedObjects, UnsavedStateSearch
 from baft_client.adapter.epoch_loop import EpochLoopChecks
 from baft_client.device import script_errors
-from baft_client.loop import LoopCheckpointer
+from baft_client.loop import CaptureReason, LoopCheckpointer
 from baft_client.session import Session
 from baft_client.source import DeferredAuxState, Outcome, OutcomeKind, Resumed, Source
 from baft_torch._data.data import RUN_SPECIFIC, DataState
@@ -353,14 +353,14 @@ class Checkpointer(LoopCheckpointer):
 
     # ------------------------------------------------------------ step boundary and staging barrier
 
-    def _pass(self, step: int) -> None:
+    def _end_step(self, step: int) -> None:
         raise_launch_error(self._state.accelerator)
         self._data.step()
         problem = self._search.on_step(self._since_resume + 1, step + self._count - 1)
         # If no attached optimizer has run, the snapshots are skipped, and that raises its own error.
         if problem is not None and self._session.strict and self._hooks.updates:
             self._pending = problem
-        super()._pass(step + self._count - 1)
+        super()._end_step(step + self._count - 1)
         if not self._hooks.updates or self._since_resume <= 2:
             self._watch_attributes()
 
@@ -377,7 +377,7 @@ class Checkpointer(LoopCheckpointer):
                 tree.on_torn(outcome.name)
         return outcome
 
-    def _passing(self) -> None:
+    def _on_boundary(self) -> None:
         self.waits.boundary(self._state.accelerator)
 
     def _before_update(self) -> None:
@@ -466,10 +466,10 @@ class Checkpointer(LoopCheckpointer):
     def _identities(self) -> Iterable[tuple[int, ...]]:
         return self._state.identities()
 
-    def _marks_now(self) -> object:
+    def _state_fingerprint(self) -> object:
         return self._state.fingerprint()
 
-    def _unready(self) -> str:
+    def _skip_reason(self) -> str:
         if self._hooks.updates == 0 and self._optimizers:
             return "the optimizer has not run yet, so its state tensors are unknown"
         if not self._updated_last_step and self._has_nonzero_gradients():
@@ -491,13 +491,17 @@ class Checkpointer(LoopCheckpointer):
         self._accumulates = any(has_nonzero_gradients(each, assume_on_device=known) for each in self._optimizers)
         return self._accumulates
 
-    def _small(self) -> dict[str, object] | DeferredAuxState:
+    def _capture_aux_state(self, reason: CaptureReason) -> dict[str, object] | DeferredAuxState:
         """Return the auxiliary state, if possible without waiting for the device."""
         devices = self._state.copied_devices
-        if len(devices) != 1 or self._check_extras:  # the check needs the values now
-            return self._aux_state(None)
-        reads = self._pinned_buffers.begin_reads(*devices)
-        return reads.wrap(self._aux_state(reads))
+        try:
+            if reason == "pin" or len(devices) != 1 or self._check_extras:  # the check needs the values now
+                return self._aux_state(None)
+            reads = self._pinned_buffers.begin_reads(*devices)
+            return reads.wrap(self._aux_state(reads))
+        finally:
+            if reason == "unscheduled":  # only scheduled snapshots warn about draws after step()
+                self._data.cursor.saved_rng = None
 
     def _aux_state(self, reads: DeviceReads | None) -> dict[str, object]:
         """Return the auxiliary state, and undo the random draws of any `state_dict()`. See `to_tree` for `reads`."""
@@ -529,15 +533,6 @@ class Checkpointer(LoopCheckpointer):
             self._report_unprotected(problem)
         else:
             self._refuse(problem)
-
-    def _small_in_between(self) -> dict[str, object]:
-        return self._aux_state(None)
-
-    def _small_unscheduled(self) -> dict[str, object] | DeferredAuxState:
-        try:
-            return self._small()
-        finally:
-            self._data.cursor.saved_rng = None  # only scheduled snapshots warn about draws after step()
 
     # ------------------------------------------------------------ restore
 

@@ -1,9 +1,9 @@
 """Framework-independent base class for the checkpointer that a training loop calls.
 
-An adapter subclasses `LoopCheckpointer`. It collects the state (`_collect`, `_small`), loads it (`_load`), and
-reports optimizer updates through an `Updates` object and by calling `_before_update` from its hooks. Snapshot errors
-never reach the training loop, except in strict mode, where the next call raises them. Two kinds of error always do:
-state that can never be saved (`_refuse`), and a failed operation of the script (`baft_client.device.script_errors`).
+An adapter subclasses `LoopCheckpointer`. It collects the state (`_collect`, `_capture_aux_state`), loads it (`_load`),
+and reports optimizer updates through an `Updates` object and by calling `_before_update` from its hooks. Snapshot
+errors never reach the training loop, except in strict mode, where the next call raises them. Two kinds of error always
+do: state that can never be saved (`_refuse`), and the script's failed operations (`baft_client.device.script_errors`).
 """
 
 from __future__ import annotations
@@ -14,8 +14,9 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from time import monotonic_ns, perf_counter
 from types import TracebackType
-from typing import Protocol, TypeVar
+from typing import Literal, Protocol, TypeVar
 
+from baft_client._legacy_hooks import LegacyHooks
 from baft_client.adapter.accumulation import AccumulationTracker
 from baft_client.connection.auto_attach_report import is_auto_attached, record_problem
 from baft_client.device import script_errors
@@ -30,11 +31,12 @@ from baftd.pipeline.events import EventKind
 from baftd.pipeline.schedules import build
 from baftd.telemetry import get_logger
 
-__all__ = ["LoopCheckpointer", "Updates"]
+__all__ = ["CaptureReason", "LoopCheckpointer", "Updates"]
 
 FENCE_CHECK_STEPS = 100
 """Number of steps at the start of a run that are checked for writes after a manual `fence()`."""
 
+CaptureReason = Literal["scheduled", "unscheduled", "pin"]
 Self = TypeVar("Self", bound="LoopCheckpointer")
 
 
@@ -63,7 +65,7 @@ class Updates(Protocol):
         """Set the update count after a checkpoint was loaded."""
 
 
-class LoopCheckpointer(ABC):
+class LoopCheckpointer(LegacyHooks, ABC):
     """Base class of the PyTorch and MindSpore checkpointers.
 
     Call `resume()` once, then `step()` at the end of every training step. Snapshot errors are logged and never reach
@@ -115,12 +117,17 @@ class LoopCheckpointer(ABC):
         """Re-read the identities of all stable sources, in order."""
 
     @abstractmethod
-    def _marks_now(self) -> object:
+    def _state_fingerprint(self) -> object:
         """Return a cheap, best-effort fingerprint that changes whenever the state changes."""
 
     @abstractmethod
-    def _small(self) -> dict[str, object] | DeferredAuxState:
-        """Return the auxiliary (non-tensor) state as a state tree."""
+    def _capture_aux_state(self, reason: CaptureReason) -> dict[str, object] | DeferredAuxState:
+        """Return the auxiliary (non-tensor) state as a state tree.
+
+        Args:
+            reason: "scheduled" for a scheduled or forced snapshot, "unscheduled" at any other step boundary, and "pin"
+                for `save(pin=...)`. The last two must not affect training, since other runs of the job may omit them.
+        """
 
     @abstractmethod
     def _load(self, resumed: Resumed) -> None:
@@ -130,29 +137,21 @@ class LoopCheckpointer(ABC):
     def _detach(self) -> None:
         """Remove the hooks and anything else that was installed on the user's objects."""
 
-    def _small_in_between(self) -> dict[str, object] | DeferredAuxState:
-        """Return the auxiliary state without affecting training, since other runs of the job may not read it now."""
-        return self._small()
-
-    def _small_unscheduled(self) -> dict[str, object] | DeferredAuxState:
-        """Return the auxiliary state at the boundary of a step that the schedule does not include."""
-        return self._small_in_between()
-
     def _count_collectives(self) -> int:
         """Return a number that changes when this process communicates with other ranks, if the adapter can tell."""
         return 0
 
-    def _unready(self) -> str:
+    def _skip_reason(self) -> str:
         """Return an adapter-specific reason why the state cannot be saved now, or an empty string."""
         return ""
 
-    def _check_device(self, error: Exception | None) -> None:  # noqa: B027  optional hook
+    def _check_device(self, error: Exception | None) -> None:
         """Raise Degraded if the device has stopped computing. Called after reading the state, with its `error`."""
 
-    def _passing(self) -> None:  # noqa: B027  optional hook
+    def _on_boundary(self) -> None:
         """Run adapter-specific work at every step boundary."""
 
-    def _after_save(self) -> None:  # noqa: B027  optional hook
+    def _after_save(self) -> None:
         """Run adapter-specific work after a successful `save()`."""
 
     def _end_copy(self) -> Outcome:
@@ -213,7 +212,7 @@ class LoopCheckpointer(ABC):
             BaftError: In strict mode, a snapshot failed.
         """
         self._raise_pending()
-        self._pass(self._completed_steps() + 1)
+        self._end_step(self._completed_steps() + 1)
         self._raise_pending()
 
     def _completed_steps(self) -> int:
@@ -222,7 +221,7 @@ class LoopCheckpointer(ABC):
             raise UsageError("step() was called before resume().", hint="Call ckpt.resume() once, before the loop.")
         return self._step
 
-    def _pass(self, step: int) -> None:
+    def _end_step(self, step: int) -> None:
         """Process the boundary of `step`, deferring errors to `_raise_pending`."""
         self._step = step
         self._since_resume += 1
@@ -230,7 +229,7 @@ class LoopCheckpointer(ABC):
             self._boundary()
         except BaftError as problem:
             self._handle_error(problem)
-        self._fingerprint = self._marks_now()
+        self._fingerprint = self._state_fingerprint()
 
     def fence(self, *, blocking: bool = True) -> None:
         """Wait for the snapshot in progress, so that the next statement may change parameters or optimizer state.
@@ -267,11 +266,11 @@ class LoopCheckpointer(ABC):
             BaftError: In strict mode, a snapshot failed.
         """
         self._before_update()
-        same = self._marks_now() == self._fingerprint
+        same = self._state_fingerprint() == self._fingerprint
         with self._session.paused():
             yield
         if same:  # the block has restored the swapped weights
-            self._fingerprint = self._marks_now()
+            self._fingerprint = self._state_fingerprint()
         self._raise_pending()
 
     def save(self, *, durable: bool = True, timeout: float | None = None, pin: str | None = None) -> str:
@@ -296,7 +295,7 @@ class LoopCheckpointer(ABC):
         """
         check_pin(pin, durable=durable)
         if pin is not None and self._session.taken(self.steps):
-            self._session.update_small(self._small_in_between())
+            self._session.update_small(self._capture_aux_state("pin"))
         self._force_snapshot(timeout)
         saved = self._session.save(durable=durable, timeout=timeout, pin=pin)
         self._after_save()
@@ -474,13 +473,13 @@ class LoopCheckpointer(ABC):
         self._fenced_manually = self._begun = self._fenced = False
         self._versions_at_fence = None
         hooks.forget()
-        self._passing()
+        self._on_boundary()
         due = force or session.due(self._step, ended=True)
         # State that can never be saved is read again only for a snapshot, because reading it may be slow.
         if not due and not (session.requested if self._is_unsavable else session.needs_state)(self._step):
             session.pass_by(self._step)
             return
-        reason = "an optimizer update started but did not finish" if interrupted else self._unready()
+        reason = "an optimizer update started but did not finish" if interrupted else self._skip_reason()
         if reason and not due:
             session.pass_by(self._step, standby=None if self._updated_last_step else standby)
             return
@@ -514,7 +513,7 @@ class LoopCheckpointer(ABC):
         """Return the tensors and the auxiliary state, and tell the session if reading them ran a collective."""
         collectives = self._count_collectives()
         try:
-            state = self._collect(), self._small() if scheduled else self._small_unscheduled()
+            state = self._collect(), self._capture_aux_state("scheduled" if scheduled else "unscheduled")
         except Exception as error:
             self._check_device(error)
             raise
@@ -586,7 +585,7 @@ class LoopCheckpointer(ABC):
         """Return whether parameters, optimizer state or buffers may have changed since the last step boundary."""
         hooks = self._hooks
         updated = hooks.inside or hooks.updates != self._updates_at_boundary or self._fenced_manually
-        return updated or self._marks_now() != self._fingerprint
+        return updated or self._state_fingerprint() != self._fingerprint
 
     # ------------------------------------------------------------ error reporting
 

@@ -195,8 +195,12 @@ def test_container_saved_as_one_optimizer_resumes(daemon, job, monkeypatch, resh
     with monkeypatch.context() as release:
         release.setattr("baft_torch._state.unwrap.inner_optimizers", lambda _: ())
         with attach(daemon, job, saved, optimizers[0]) as ckpt:
-            small = ckpt._small
-            release.setattr(ckpt, "_small", lambda: {k: v for k, v in small().items() if k != "hyperparameters"})
+            capture = ckpt._capture_aux_state
+            release.setattr(
+                ckpt,
+                "_capture_aux_state",
+                lambda why: {k: v for k, v in capture(why).items() if k != "hyperparameters"},
+            )
             ckpt.resume()
             update(saved, optimizers[0])
             ckpt.step()

@@ -145,10 +145,10 @@ class AccelerateCheckpointer(_PreparedCheckpointer):
     def _accumulating(self) -> bool:
         return not self._prepared.accelerator.sync_gradients
 
-    def _unready(self) -> str:
+    def _skip_reason(self) -> str:
         if self._accumulating:
             return "gradient accumulation is in progress: save when accelerator.sync_gradients is true"
-        return super()._unready()
+        return super()._skip_reason()
 
     def _before_load_state(self, models: list[Any], input_dir: str) -> None:
         if self._step is not None:

@@ -265,7 +265,7 @@ class DeepSpeedCheckpointer(Checkpointer):
         """Return True if a micro-batch has run since the last update."""
         return self._has_gradients or self._engine.micro_steps != self._micro_steps
 
-    def _unready(self) -> str:
+    def _skip_reason(self) -> str:
         if self._accumulating and not self._rewound:
             return (
                 "gradient accumulation is in progress: call ckpt.step() after every engine.step(), or right after "
@@ -308,7 +308,7 @@ class DeepSpeedCheckpointer(Checkpointer):
                     stack.callback(buffer.data.copy_, buffer.clone())
                     buffer.data.copy_(saved.buffers[name])
                 stack.callback(setattr, self, "_rewound", False)
-                self._rewound, self._fingerprint = True, self._marks_now()
+                self._rewound, self._fingerprint = True, self._state_fingerprint()
             super()._force_snapshot(timeout)
 
     def _engine_entry(self) -> dict[str, Any]:

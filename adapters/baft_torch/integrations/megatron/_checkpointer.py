@@ -165,11 +165,11 @@ class MegatronCheckpointer(Checkpointer):
             self.waits.on_schedule_end()
         return self._prepare_grads()
 
-    def _pass(self, step: int) -> None:
+    def _end_step(self, step: int) -> None:
         self._step_is_complete, self._optimizer_called = self._optimizer_called, False
         if self._schedule_observer is not None:
             self._schedule_observer.on_step_end()
-        super()._pass(max(step, self._iteration + 1))
+        super()._end_step(max(step, self._iteration + 1))
 
     def _has_nonzero_gradients(self) -> bool:
         """Return True if gradients may be accumulating. Those of a step that overflowed are discarded."""
