@@ -16,7 +16,7 @@ from time import monotonic_ns, perf_counter
 from types import TracebackType
 from typing import Literal, Protocol, TypeVar
 
-from baft_client._legacy_hooks import LegacyHooks
+from baft_client.adapter._legacy_hooks import LegacyHooks
 from baft_client.adapter.accumulation import AccumulationTracker
 from baft_client.connection.auto_attach_report import is_auto_attached, record_problem
 from baft_client.device import script_errors
