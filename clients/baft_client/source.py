@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from dataclasses import dataclass, field
+import ctypes
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field, replace
 from enum import Enum
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -51,6 +52,39 @@ class Source:
     """
     revision: int = 0
     """A second version counter of a frozen tensor, for writes that `identity` does not reflect."""
+
+
+class SourceTable(list[Source]):
+    """A rank's sources, with the fields that a snapshot reads as columns, so that it does no work per tensor.
+
+    An adapter may pass the same table at every step boundary. It must build a new one after changing the `entry`,
+    `address`, `keep` or `device` of a source, and otherwise only assign `identities`. No column is modified in place.
+    """
+
+    def __init__(self, sources: Iterable[Source] = ()) -> None:
+        super().__init__(sources)
+        self.entries = [source.entry for source in self]
+        self.addresses = [source.address for source in self]
+        self.keep = [source.keep for source in self]
+        self.on_device = [source.device for source in self]
+        self.identities: Sequence[tuple[int, ...]] = [each.identity for each in self if each.entry.kind == "stable"]
+        """The identity of each stable source, in order. It takes precedence over `Source.identity`."""
+
+    @classmethod
+    def of(cls, sources: Sequence[Source]) -> SourceTable:
+        """Return `sources` if it is a table, or else a table of their current fields."""
+        return sources if isinstance(sources, cls) else cls(sources)
+
+    def detach(self) -> SourceTable:
+        """Return a table in which the volatile sources, which must be in host memory, point to private copies."""
+        table = SourceTable(_copy_bytes(each) if each.entry.kind == "volatile" else each for each in self)
+        table.identities = self.identities
+        return table
+
+
+def _copy_bytes(source: Source) -> Source:
+    buffer = ctypes.create_string_buffer(source.entry.nbytes)
+    return replace(source, keep=buffer, address=ctypes.memmove(buffer, source.address, source.entry.nbytes))
 
 
 class DeferredAuxState(NamedTuple):

@@ -13,7 +13,7 @@ from baft_client.device.standby_buffer import StandbyBuffer
 from baft_client.device.streams import DeviceStreams, DeviceWarnings, Marker
 from baft_client.device.tensors import DeviceTensors
 from baft_client.device.transfer import Transfer
-from baft_client.source import Source
+from baft_client.source import Source, SourceTable
 from baftd.errors import Degraded
 from baftd.telemetry import get_logger
 from baftd.wire.messages import DeviceInfo
@@ -126,8 +126,8 @@ class StreamLayoutCopier:
 
     def holds(self, sources: Sequence[Source]) -> bool:
         """See `LayoutCopier`."""
-        streams_of = self._owner.streams_of
-        return all(streams_of(source) is each.streams for each in self.tensors for source in each.moved(sources))
+        streams_of, table = self._owner.streams_of, SourceTable.of(sources)
+        return all(streams_of(source) is each.streams for each in self.tensors for source in each.moved(table))
 
     def pin(self, slot: SlotMemory, *, replaced: bool) -> None:
         """See `LayoutCopier`."""
@@ -144,7 +144,7 @@ class StreamLayoutCopier:
             for number, tensors in enumerate(self.tensors):
                 sample = self._sample_buffer(slot, number)
                 with tensors.streams.runtime.current():
-                    tensors.refresh(sources)
+                    tensors.refresh(SourceTable.of(sources))
                     transfers.append(Transfer(tensors, base, sample, options._replace(staged=staged)))
                 staged = max(0, staged - transfers[-1].staged)
         except BaseException:
@@ -173,7 +173,7 @@ class StreamLayoutCopier:
         """Enqueue the boundary of a standby snapshot for a pinned slot. See `StandbyBuffer.capture`."""
         assert self.standby is not None
         self._sample_buffer(slot, 0)  # at a promotion, an allocation could wait for a stuck stream
-        return self.standby.capture(sources)
+        return self.standby.capture(SourceTable.of(sources))
 
     def promote(self, sources: Sequence[Source], slot: SlotMemory, boundary: Marker) -> StreamCopy:
         """Return a started copy for a boundary that is in `standby`. Its `rescue` copies the stable tensors."""

@@ -7,13 +7,12 @@ to a slot that a later snapshot or the daemon may use by the time they run.
 from __future__ import annotations
 
 import ctypes
-from collections.abc import Sequence
 from itertools import accumulate
 
 from baft_client.device.runtime import Direction, Stream, View
 from baft_client.device.streams import Marker, poll_until
 from baft_client.device.tensors import DeviceTensors
-from baft_client.source import Source
+from baft_client.source import SourceTable
 from baftd.errors import Degraded
 
 __all__ = ["StandbyBuffer"]
@@ -42,7 +41,7 @@ class StandbyBuffer:
         self.failed = False
         """Whether a copy may have been enqueued without a marker after it. The buffer is then unusable."""
 
-    def capture(self, sources: Sequence[Source]) -> Marker | None:
+    def capture(self, sources: SourceTable) -> Marker | None:
         """Enqueue the copies on the compute stream, without waiting for the device.
 
         Returns:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import ctypes
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
-from itertools import accumulate, zip_longest
+from itertools import accumulate
 from typing import NamedTuple
 
 import numpy as np
@@ -15,7 +15,7 @@ from baft_client.device.interface import CopyOptions
 from baft_client.device.runtime import SAMPLE_WIDTH, Sample, Stream, View
 from baft_client.device.selection import SPLIT_ALIGNMENT, Selection
 from baft_client.device.streams import DeviceStreams
-from baft_client.source import Source
+from baft_client.source import Source, SourceTable
 
 __all__ = ["DeviceTensors", "Staging", "Views"]
 
@@ -59,7 +59,9 @@ class DeviceTensors:
         """The place of each volatile tensor in a slot."""
         self.total = sum(sizes)
         """Bytes of the stable tensors."""
-        self._addresses: tuple[list[int], list[int]] = ([], [])
+        self._addresses: list[int] = []
+        self._whole: dict[int, Selection] = {}
+        """The selection of all stable bytes, for each target address."""
         self._targets: dict[int, Views] = {}
         self._shapes = [_sample_shape(size) for size in sizes]
         rows = [
@@ -73,24 +75,29 @@ class DeviceTensors:
         self._staging_views: list[View] = []
         self.staging_bytes = 0
 
-    def moved(self, sources: Sequence[Source]) -> list[Source]:
+    def moved(self, sources: SourceTable) -> list[Source]:
         """Return the sources whose address has changed since the last `refresh`, or all before the first."""
-        pairs = zip_longest(self._stable + self._volatile, self._addresses[0] + self._addresses[1])
-        return [sources[i] for i, address in pairs if sources[i].address != address]
+        now, before = sources.addresses, self._addresses
+        if now is before:
+            return []
+        return [sources[i] for i in self._extents if not before or now[i] != before[i]]
 
-    def refresh(self, sources: Sequence[Source]) -> None:
+    def refresh(self, sources: SourceTable) -> None:
         """Update the views of tensors that have moved. Earlier snapshots keep their lists."""
+        now, before = sources.addresses, self._addresses
+        if now is before:
+            return
         runtime, (stable, volatile) = self.streams.runtime, self.sources
-        addresses = [sources[i].address for i in self._stable], [sources[i].address for i in self._volatile]
         # A view refers to its owner, which may have been freed and replaced by another at the same address.
-        owners = [id(sources[i].keep) for i in self._stable]
-        if addresses[0] != self._addresses[0] or owners != self._owners:
+        owners = [id(sources.keep[i]) for i in self._stable]
+        if owners != self._owners or any(now[i] != before[i] for i in self._stable):
             stable = [runtime.device_view(sources[i]) for i in self._stable]
             samples = [Sample(view, *shape) for view, shape in zip(stable, self._shapes, strict=True) if shape[1]]
             self.sample = runtime.sampler(samples) if samples else None
-        if addresses[1] != self._addresses[1]:
+        if not before or any(now[i] != before[i] for i in self._volatile):
             volatile = [runtime.device_view(sources[i]) for i in self._volatile]
-        self.sources, self._addresses, self._owners = Views(stable, volatile), addresses, owners
+        self.sources, self._addresses, self._owners = Views(stable, volatile), now, owners
+        self._whole.clear()
 
     def targets(self, base: int) -> Views:
         """Return the tensors' places in the slot or bounce buffer at `base`."""
@@ -106,7 +113,9 @@ class DeviceTensors:
         """Return the stable bytes to transfer to the slot or bounce buffer at `base`."""
         sources, targets, extents = self.sources.stable, self.targets(base).stable, self._stable_extents
         if not options.skipped:
-            return Selection(sources, targets, extents)
+            if base not in self._whole:
+                self._whole[base] = Selection(sources, targets, extents)
+            return self._whole[base]
         # The refreshed pieces come first, so that the staged bytes at the end are the same in every snapshot.
         parts = [(self._numbers[i], slice(start, stop)) for i, start, stop in options.refreshed if i in self._numbers]
         whole = [number for index, number in self._numbers.items() if index not in options.skipped]

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import TypeAlias
 
-from baft_client.source import Source
+from baft_client.source import Source, SourceTable
 from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.checkpoint.sharding.slicing import slice_entry
 from baftd.errors import ProtocolError
@@ -29,16 +29,23 @@ class _Piece:
     source: Source | None = None
     offset: int = 0
 
+    def of(self, full: Source) -> Source:
+        """Return the source of this range of `full`."""
+        if (part := self.source) is None:
+            return full
+        part.address, part.keep, part.itemsize = full.address + self.offset, full.keep, full.itemsize
+        part.witness = full.witness
+        return part
+
 
 class DedupFilter:
-    """Maps a rank's sources to the ranges that it saves. Only addresses and identities are refreshed at each step."""
+    """Maps a rank's sources to the ranges that it saves."""
 
     def __init__(self, held: Sequence[TensorEntry], shares: Sequence[Share]) -> None:
         """Match the registered entries (`held`) with the daemon's assignment.
 
         Raises `ProtocolError` if it is invalid.
         """
-        self._held = list(held)
         self._pieces: list[_Piece] = []
         for share in shares:
             if share.entry >= len(held):
@@ -53,29 +60,21 @@ class DedupFilter:
         number = {index: i for i, index in enumerate(stable)}
         self._count = len(stable)
         self._stable = [number[piece.index] for piece in self._pieces if piece.index in number]
+        self._full: SourceTable | None = None
+        self._saved = SourceTable()
 
-    def has_same_entries(self, sources: Sequence[Source]) -> bool:
-        """Return whether `sources` are the registered tensors."""
-        return [source.entry for source in sources] == self._held
+    def apply(self, sources: Sequence[Source]) -> SourceTable:
+        """Return the sources to save, with their current addresses and identities."""
+        sources = SourceTable.of(sources)
+        if sources is not self._full:
+            self._full, self._saved = sources, SourceTable(piece.of(sources[piece.index]) for piece in self._pieces)
+        self._saved.identities = self._select(sources.identities)
+        return self._saved
 
-    def apply(self, sources: Sequence[Source]) -> list[Source]:
-        """Return the sources to save, with their current addresses."""
-        found: list[Source] = []
-        for piece in self._pieces:
-            full, part = sources[piece.index], piece.source
-            if part is not None:
-                part.address, part.keep, part.itemsize = full.address + piece.offset, full.keep, full.itemsize
-                part.identity, part.witness = full.identity, full.witness
-            found.append(full if part is None else part)
-        return found
+    def _select(self, identities: Iterable[tuple[int, ...]]) -> list[tuple[int, ...]]:
+        found = list(identities)
+        return list(map(found.__getitem__, self._stable)) if len(found) == self._count else []
 
     def recheck(self, recheck: Recheck | None) -> Recheck | None:
         """Restrict a `Recheck` function to the sources that this rank saves."""
-        if recheck is None:
-            return None
-
-        def recheck_saved() -> list[tuple[int, ...]]:
-            now = list(recheck())
-            return [now[number] for number in self._stable] if len(now) == self._count else []
-
-        return recheck_saved
+        return None if recheck is None else lambda: self._select(recheck())

@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 from baft_client.device.interface import Piece
-from baft_client.source import Source
+from baft_client.source import Source, SourceTable
 from baftd.checkpoint.serialization.shard import CHUNK, DIGEST_BYTES
 from baftd.telemetry import get_logger
 
@@ -58,6 +58,7 @@ class FrozenTensors:
     def __init__(self, sources: Sequence[Source], stable: Sequence[int]) -> None:
         """Initialize the tracker for the stable device tensors, given as ascending indices into `sources`."""
         self._entries = {i: sources[i].entry for i in stable}
+        self._all_stable = [i for i, source in enumerate(sources) if source.entry.kind == "stable"]
         self._total = sum(entry.nbytes for entry in self._entries.values())
         self._records: dict[int, _Record] = {}
         self._untrusted: set[str] = set()
@@ -74,13 +75,14 @@ class FrozenTensors:
         """Choose what to transfer into a slot. It is known to hold nothing until `verify` has passed."""
         records = self._records
         plan = SkipPlan(slot, records)
+        identities = dict(zip(self._all_stable, SourceTable.of(sources).identities, strict=True))
         for i, entry in self._entries.items():
             source, record = sources[i], records.get(i)
             if not source.frozen or entry.name in self._untrusted:
                 records.pop(i, None)
-            elif record is None or record.identity != source.identity or record.revision != source.revision:
+            elif record is None or record.identity != identities[i] or record.revision != source.revision:
                 # It is not digested yet, since it may change at every step.
-                records[i] = _Record(source.identity, source.revision)
+                records[i] = _Record(identities[i], source.revision)
             else:
                 if skip and record.confirmed and slot in record.slots:
                     plan.skipped[i] = record

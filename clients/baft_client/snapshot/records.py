@@ -28,7 +28,7 @@ class Snapshot:
     """One digest per chunk. Those of stable tensors are zero until the seal, and unused if the daemon computes them."""
     sources: Sequence[Source]
     keep: list[object]
-    identities: list[tuple[int, ...]]
+    identities: Sequence[tuple[int, ...]]
     canary: bytes
     recheck: Callable[[], Iterable[tuple[int, ...]]] | None
     began: float

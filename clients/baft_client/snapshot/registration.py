@@ -14,7 +14,7 @@ from baft_client.engine.base import CopyEngine, EngineHooks
 from baft_client.engine.factory import load_engine
 from baft_client.snapshot.dedup import DedupFilter, Recheck
 from baft_client.snapshot.shard_writer import ShardWriter
-from baft_client.source import Source
+from baft_client.source import Source, SourceTable
 from baft_client.windows.step_timings import CopyStats
 from baftd.checkpoint.serialization.header import plan_shard
 from baftd.checkpoint.serialization.shard import TensorEntry
@@ -49,6 +49,7 @@ class RegisteredLayout:
         self._engine: CopyEngine | None = None
         self._control: ControlPage | None = None
         self._control_file = (0, 0)
+        self._entries: list[TensorEntry] = []
         self._on_device: list[bool] = []
         self._files: list[SlotFile] = []
 
@@ -56,9 +57,8 @@ class RegisteredLayout:
         """Return whether these tensors and `small_bytes` of auxiliary state fit the current slots."""
         if self.writer is None or small_bytes > self.aux_capacity:
             return False
-        if not (self.dedup or self.writer).has_same_entries(sources):
-            return False
-        if [source.device for source in sources] != self._on_device:
+        sources = SourceTable.of(sources)
+        if sources.entries != self._entries or sources.on_device != self._on_device:
             return False
         copier = self.device_copier
         return copier is None or copier.holds(self.select_saved(sources, None)[0])
@@ -68,12 +68,10 @@ class RegisteredLayout:
         """The copier that is bound to the current slots, if any."""
         return None if self.writer is None or self.writer.device is None else self.writer.device.copier
 
-    def select_saved(
-        self, sources: Sequence[Source], recheck: Recheck | None
-    ) -> tuple[Sequence[Source], Recheck | None]:
+    def select_saved(self, sources: Sequence[Source], recheck: Recheck | None) -> tuple[SourceTable, Recheck | None]:
         """Return the sources that this rank saves and the matching `Recheck` function."""
         if self.dedup is None:
-            return sources, recheck
+            return SourceTable.of(sources), recheck
         return self.dedup.apply(sources), self.dedup.recheck(recheck)
 
     def register(
@@ -152,7 +150,7 @@ class RegisteredLayout:
             raise
         self._files = list(files.values())
         self.aux_capacity = reply.small_room
-        self._on_device = [source.device for source in sources]
+        self._entries, self._on_device = entries, [source.device for source in sources]
         for grant in reply.grants:
             self.prefault(grant)
         return reply

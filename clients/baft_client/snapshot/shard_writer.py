@@ -23,7 +23,7 @@ from baft_client.snapshot.device_shard import DeviceShard
 from baft_client.snapshot.mapped_slot import MappedSlot
 from baft_client.snapshot.records import Sealed, Snapshot, Torn
 from baft_client.snapshot.unchanged import UnchangedChunks
-from baft_client.source import Source
+from baft_client.source import Source, SourceTable
 from baft_client.windows.step_timings import CopyStats
 from baftd.checkpoint.model.ids import FencingToken
 from baftd.checkpoint.model.slot_state import SlotState
@@ -94,7 +94,7 @@ class ShardWriter:
             ]
         )
         self._stable_digests = _runs([(placements[i].first_chunk, placements[i].chunk_count) for i in self._stable])
-        self._addresses = [sources[i].address for i in self._stable]
+        self._addresses = [source.address for source in sources]
         self._unchanged = UnchangedChunks(engine, [placements[i].nbytes for i in self._stable])
         self._digests = engine.digests and on_device is None
         self._fixed_digests = bytes(layout.digest_table(0))
@@ -107,10 +107,6 @@ class ShardWriter:
     def nbytes(self) -> int:
         """Total size of the tensors in bytes."""
         return self.layout.aux_offset - self.layout.data_offset
-
-    def has_same_entries(self, sources: Sequence[Source]) -> bool:
-        """Return whether `sources` are the registered tensors. Cheap if the entries are the same objects."""
-        return [source.entry for source in sources] == self.entries
 
     def owns(self, slot: int) -> bool:
         """Return whether the slot belongs to this layout."""
@@ -186,6 +182,7 @@ class ShardWriter:
             writer: PID and start time of this process.
             now: Current time on the session's clock.
         """
+        sources = SourceTable.of(sources)
         header = self._new_header(generation, token, step, updates, len(small), writer)
         # The control page must not report the previous copy as this snapshot's once the salvage mark is written.
         self._engine.cancel()
@@ -198,8 +195,8 @@ class ShardWriter:
             header=header,
             digests=bytearray(self._fixed_digests),
             sources=sources,
-            keep=[source.keep for source in sources],
-            identities=[sources[i].identity for i in self._all_stable],
+            keep=sources.keep,
+            identities=sources.identities,
             canary=self.sample(sources),
             recheck=recheck,
             began=now,
@@ -214,15 +211,15 @@ class ShardWriter:
         """Point the engine at the stable tensors and return their canary. No copy may be in progress."""
         if not self._stable:
             return b""
-        addresses = [sources[i].address for i in self._stable]
-        if addresses != self._addresses:
-            self._table.update(np.array(addresses, dtype=np.uint64))
-            self._addresses = addresses
+        addresses = SourceTable.of(sources).addresses
+        if addresses is not self._addresses and addresses != self._addresses:
+            self._table.update(np.array([addresses[i] for i in self._stable], dtype=np.uint64))
+        self._addresses = addresses
         return self._engine.canary(self._table) if "canary" in self._checks else b""
 
     def digest_stable(self) -> list[bytes]:
         """Hash every byte of the stable tensors that were sampled last."""
-        return list(map(self._engine.digest, self._addresses, [self.entries[i].nbytes for i in self._stable]))
+        return [self._engine.digest(self._addresses[i], self.entries[i].nbytes) for i in self._stable]
 
     def start_copy(self, snapshot: Snapshot, *, pace: int | None = None, audit: bool = False) -> None:
         """Arm the engine for the stable tensors of the snapshot that was staged last. Any thread.
@@ -498,20 +495,19 @@ class ShardWriter:
 
     def _compare_identities(self, snapshot: Snapshot) -> Torn | None:
         if snapshot.recheck is not None:
-            found = snapshot.recheck()
-            now = found if isinstance(found, list) else list(found)
+            now = snapshot.recheck()
         else:
             now = [
                 before if (witness := snapshot.sources[i].witness) is None else witness()
                 for i, before in zip(self._all_stable, snapshot.identities, strict=True)
             ]
-        if now == snapshot.identities:
+        if now == snapshot.identities or (now := list(now)) == (then := list(snapshot.identities)):
             return None
-        if len(now) != len(snapshot.identities):
-            return Torn("identity", "", f"{len(now)} stable tensors, {len(snapshot.identities)} at the boundary")
-        index = next(i for i, pair in enumerate(zip(now, snapshot.identities, strict=True)) if pair[0] != pair[1])
+        if len(now) != len(then):
+            return Torn("identity", "", f"{len(now)} stable tensors, {len(then)} at the boundary")
+        index = next(i for i, pair in enumerate(zip(now, then, strict=True)) if pair[0] != pair[1])
         name = self.entries[self._all_stable[index]].name
-        return Torn("identity", name, f"storage and version {now[index]}, {snapshot.identities[index]} at the boundary")
+        return Torn("identity", name, f"storage and version {now[index]}, {then[index]} at the boundary")
 
     def _stable_name(self, index: int) -> str:
         return self.entries[self._stable[index]].name

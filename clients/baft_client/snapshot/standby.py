@@ -13,7 +13,6 @@ the slot has no salvage mark until then.
 
 from __future__ import annotations
 
-import ctypes
 import threading
 from collections.abc import Callable, Iterable, Sequence
 from copy import copy
@@ -29,7 +28,7 @@ from baft_client.snapshot.registrar import RankDescription
 from baft_client.snapshot.registration import RegisteredLayout
 from baft_client.snapshot.shard_writer import ShardWriter
 from baft_client.snapshot.standby_budget import StandbyBudget
-from baft_client.source import Counters, Source
+from baft_client.source import Counters, Source, SourceTable
 from baftd.checkpoint.model.ids import FencingToken
 from baftd.errors import Degraded, StateTreeError
 from baftd.settings import Settings
@@ -185,7 +184,7 @@ class StandbyStager:
                     return
             elif grant is None:
                 standby.canary = self._writer.sample(standby.sources)
-                standby.sources = [_detach(source) for source in standby.sources]
+                standby.sources = SourceTable.of(standby.sources).detach()
             else:
                 self._write(standby, grant)
                 if self._needs_audit and not self._counters.audits:
@@ -320,12 +319,3 @@ class StandbyStager:
         """Forget the standby snapshot in a forked child, without writing to the slot."""
         self.current = self._clear_mark = None
         self._enabled = False
-
-
-def _detach(source: Source) -> Source:
-    """Return a source that keeps its current address and identity, and its current bytes if it is volatile."""
-    source = copy(source)
-    if source.entry.kind == "volatile" and source.entry.nbytes:
-        source.keep = buffer = ctypes.create_string_buffer(source.entry.nbytes)
-        source.address = ctypes.memmove(buffer, source.address, source.entry.nbytes)
-    return source

@@ -159,15 +159,13 @@ def test_sources_are_cut_where_they_lie_now() -> None:
     sources = [source("a", 8), source("b", 6, kind="volatile"), source("c", 5), source("d", 2, device=True)]
     shares = [Share(0, [(2, 5), (0, 4)]), Share(1), Share(3)]
     cutting = DedupFilter([one.entry for one in sources], shares)
-    assert cutting.has_same_entries(sources)
-    assert not cutting.has_same_entries(sources[:3])
     part, volatile, device = cutting.apply(sources)
     assert (part.address, part.entry.shape, part.keep) == (sources[0].address + 32, (3, 4), sources[0].keep)
     assert volatile is sources[1]
     assert device is sources[3]
     sources[0] = replace(sources[0], address=sources[0].address + 4096, identity=(1, 2))
     assert [one.address for one in cutting.apply(sources)[:1]] == [sources[0].address + 32]
-    assert cutting.apply(sources)[0].identity == (1, 2)
+    assert cutting.apply(sources).identities == [(1, 2), sources[3].identity]
     read = cutting.recheck(lambda: [(0,), (2,), (3,)])  # of a, c and d
     assert read is not None
     assert read() == [(0,), (3,)]
