@@ -16,6 +16,7 @@ export const KINDS = {
   20: { name: "Bubble: waiting for data", style: "bubble" },
   33: { name: "Stall at the step boundary", style: "stall" },
   34: { name: "Stall at the staging barrier", style: "stall" },
+  35: { name: "Stall in a device synchronization", style: "stall" },
   49: { name: "Copy in a bubble", style: "copy", isCopy: true },
   50: { name: "Copy during computation", style: "copy-outside", isCopy: true },
   51: { name: "Copy at the staging barrier", style: "copy-outside", isCopy: true },
