@@ -118,7 +118,7 @@ def encode(value: object, path: str = "") -> bytes:
             where = f"{where[:100]} ... {where[-80:]}"
         raise StateTreeError(
             f"{where}: {unsupported.problem}.",
-            hint="Exclude it, or save its contents as plain data (numbers, strings, lists, dicts, arrays).",
+            hint="Only plain data can be saved. Store its contents as numbers, strings, lists, dicts or arrays.",
         ) from None
     except (ValueError, MemoryError) as error:
         raise StateTreeError(f"{path or 'auxiliary state'}: too large to encode ({error}).") from error
@@ -209,11 +209,15 @@ def _mapping(value: dict[Any, Any], depth: int) -> dict[Any, Any]:
                 named = False
                 out[_key(key, depth)] = _to_wire(item, depth)
         except _UnsupportedValue as refused:
-            refused.steps.append(f".{key}" if type(key) is str else f"[{key!r:.80}]")
+            refused.steps.append(f".{key}" if type(key) is str else f"[{_format_key(key)}]")
             raise
     if not named and _keys_collide(value):
         raise _UnsupportedValue("dict with two keys that are equal once an enum member is replaced by its value")
     return out
+
+
+def _format_key(key: object) -> str:
+    return f"<{type(key).__name__}>" if hasattr(type(key), "__array__") else f"{key!r:.80}"
 
 
 def _key(key: object, depth: int) -> object:

@@ -264,6 +264,7 @@ def deep(levels: int) -> Any:
         ({"f": defaultdict(Point)}, "extra.lr.f", "defaultdict whose factory is type"),
         ({Point(1): 1}, "extra.lr[Point(x=1)]", "key of type"),
         ({print: 1}, "extra.lr[<built-in function print>]", "key of type"),
+        ({type("Tensor", (), {"__array__": None})(): 1}, "extra.lr[<Tensor>]", "key of type"),
         ({"s": {1, Point(2)}}, "extra.lr.s", "key of type"),
         ({Color.RED: 1, 1: 2}, "extra.lr", "two keys that are equal"),
         ({"s": {Color.RED, 1}}, "extra.lr.s", "two members that are equal"),
