@@ -565,7 +565,7 @@ class LoopCheckpointer(LegacyHooks, ABC):
                 "no_hook",
                 f"{outcome.name or 'the state'} changed after ckpt.step(), outside an attached optimizer. Move an EMA "
                 "update or any other change that completes a step before ckpt.step(). If the change already comes "
-                "before ckpt.step() in the loop body, call ckpt.fence() before it",
+                "before ckpt.step() in the loop body, or only moves the tensor, call ckpt.fence() before it",
             )
 
     def _force_snapshot(self, timeout: float | None) -> None:

@@ -33,11 +33,11 @@ USE_DEEPSPEED_ATTACH = "Use baft_torch.integrations.deepspeed.attach(engine, job
 
 
 class FreedStorage(UnsupportedTensor):
-    """A tensor's storage is too small for it. An offloader does this temporarily."""
+    """A tensor's elements are gone. An offloader does this temporarily."""
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, how: str = "its storage has been freed with resize_()") -> None:
         super().__init__(
-            f"tensor {name!r} is offloaded: its storage has been freed with resize_().",
+            f"tensor {name!r} is offloaded: {how}.",
             hint="Call attach(), resume(), step() and save() while the model and the optimizer state are loaded. "
             "FSDP1 also frees its parameters: use fully_shard (FSDP2).",
         )

@@ -14,6 +14,7 @@ from baft_client.source import Resumed
 from baft_torch._data.data import DataState
 from baft_torch._data.loader import is_data_source
 from baft_torch._dist.flag_reducer import FlagReducer
+from baft_torch._restore.buffers import resize_buffers
 from baft_torch._restore.custom_state import CustomState
 from baft_torch._restore.optimizer_attributes import load_attributes
 from baft_torch._restore.reshard import plan_reshard
@@ -24,6 +25,7 @@ from baft_torch._state import rng as _rng
 from baft_torch._state.extra import ExtraState
 from baft_torch._state.state import TrainingState
 from baft_torch._state.unwrap import merges_states
+from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.errors import FormatError, ModelMismatch
 from baftd.formats.tensor_subclasses import AUX_FORMAT
 from baftd.telemetry import Logger
@@ -150,7 +152,7 @@ class CheckpointLoader:
             raise ModelMismatch(
                 f"data loader mismatch: the checkpoint was saved with {had} data loader attached, but this run differs."
             )
-        self._custom.prepare_load(aux_state.get("custom", {}), image.entries.values())
+        self._prepare(aux_state.get("custom", {}), list(image.entries.values()))
         load(image, self._state, aux_state)
         for tree in self._state.optimizers[len(aux_state["optimizers"]) :]:
             if not tree.state:
@@ -167,9 +169,9 @@ class CheckpointLoader:
         aux_states = {rank: _check_format(shards.small(rank)) for rank in range(shards.world)}
         own_state = aux_states.get(self._rank)
         ranks = sorted(aux_states, key=lambda rank: rank == self._rank)  # this rank's own values take precedence
-        self._custom.prepare_load(
+        self._prepare(
             {name: parts for rank in ranks for name, parts in aux_states[rank].get("custom", {}).items()},
-            (entry for rank in ranks for entry in shards.entries(rank).values()),
+            [entry for rank in ranks for entry in shards.entries(rank).values()],
         )
         same = (
             shards.world == self._world
@@ -203,6 +205,11 @@ class CheckpointLoader:
             self._warn("reshard", message)
         self._load_common(plan.common)
         self._log_not_carried(shards, plan.common)
+
+    def _prepare(self, custom: Mapping[str, Any], entries: Sequence[TensorEntry]) -> None:
+        """Give the models the saved tensors that training creates or resizes."""
+        self._custom.prepare_load(custom, entries)
+        resize_buffers(self._state, entries)
 
     def _load_attributes(self, aux_states: Sequence[Mapping[str, Any]]) -> None:
         for tree in self._state.optimizers:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import copy
 import inspect
+import re
+import weakref
 from collections import defaultdict, deque
 from collections.abc import Iterator, Mapping
 from enum import Enum
@@ -13,6 +15,7 @@ import numpy as np
 import torch
 
 from baft_torch._device.tensors import is_dtensor
+from baft_torch._restore.buffers import resizable_buffers
 from baft_torch._restore.restore import model_items
 from baft_torch._state.aux_state import from_tree, to_tree, walk_values
 from baft_torch._state.state import LARGE_BUFFER, TrainingState
@@ -21,6 +24,9 @@ from baftd.checkpoint.serialization.state_tree import decode, encode
 __all__ = ["RestartChecks"]
 
 _DATA = (type(None), int, float, str, bytes, dict, list, tuple, set, deque, Enum, np.ndarray, np.generic, torch.Tensor)
+
+_CALIBRATION = re.compile(r"(?!.*cache)(.*_)?(scales?|zero_points?|amax|absmax|mean|std|var|min|max)(_.*)?")
+"""Names of values that are computed from weights or data. Only its name tells such a value from a mask or a table."""
 
 
 class RestartChecks:
@@ -31,6 +37,8 @@ class RestartChecks:
         self._extra = extra
         self._modules = set(state.models.extra_modules)
         self._structure = self._read_structure()
+        self._initial = set(self._calibrations())
+        self._computed: dict[str, weakref.ref[torch.Tensor]] = {}
         self._probes = {name: probe for name, value in extra.items() if (probe := _isolated_copy(value)) is not None}
 
     def _read_structure(self) -> dict[str, str]:
@@ -47,15 +55,25 @@ class RestartChecks:
                 found[f"{tree.prefix}param_groups[{g}]"] = f"{len(names)} parameters"
         return found
 
+    def _calibrations(self) -> dict[str, torch.Tensor]:
+        """Return the tensors in the modules' plain attributes that are named like a calibration and are not saved."""
+        return {
+            f"{path}.{key}": value
+            for name, root in self._state.models.roots.items()
+            for path, module in root.named_modules(prefix=name)
+            for key, value in vars(module).items()
+            if type(value) is torch.Tensor and _CALIBRATION.fullmatch(key) and not _saves_attributes(module)
+        }
+
     def structure(self) -> Iterator[tuple[str, str]]:
         """Yield (event, message) if tensors or parameter groups were added, removed or resized since `resume()`."""
         before, now = self._structure, self._read_structure()
         added = tuple(f"extra.{name}." for name in self._state.models.extra_modules if name not in self._modules)
-        converted = self._state.models.converted_names()
+        adopted = self._state.models.converted_names() | (resizable_buffers(self._state).keys() & before.keys())
         changes = [
             f"{name}: {before.get(name, 'absent')} -> {now.get(name, 'absent')}"
             for name in {**before, **now}
-            if before.get(name) != now.get(name) and not name.startswith(added) and name not in converted
+            if before.get(name) != now.get(name) and not name.startswith(added) and name not in adopted
         ]
         if changes:
             yield (
@@ -63,6 +81,20 @@ class RestartChecks:
                 f"the model or optimizer changed after resume() ({'; '.join(changes[:5])}). A restart fails unless the "
                 "script builds the same structure before attach(). Create these tensors and groups up front, and "
                 "register caches with persistent=False",
+            )
+        yield from self._computed_once()
+
+    def _computed_once(self) -> Iterator[tuple[str, str]]:
+        """Report the calibrations that appeared after `resume()` and have not been replaced since the last check."""
+        found = {name: tensor for name, tensor in self._calibrations().items() if name not in self._initial}
+        kept = [name for name, before in self._computed.items() if name in found and before() is found[name]]
+        self._computed = {name: weakref.ref(tensor) for name, tensor in found.items()}
+        if kept:
+            yield (
+                "calibration_not_saved",
+                f"training computed {len(kept)} tensors once ({', '.join(kept[:3])}), and they are not in the model's "
+                "state_dict(). A restart computes them again from later weights and data. Compute them before "
+                "attach(), for example with a forward pass on a fixed batch, or register them as buffers",
             )
 
     def extras(self, saved: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
@@ -93,6 +125,11 @@ class RestartChecks:
             return "" if encode(to_tree(probe.state_dict())) == data else "does not restore the saved values"
         except Exception as error:  # noqa: BLE001  user code; the caller reports it
             return f"raises {error!r}"
+
+
+def _saves_attributes(module: torch.nn.Module) -> bool:
+    methods = ("state_dict", "_save_to_state_dict", "get_extra_state")
+    return any(getattr(type(module), name) is not getattr(torch.nn.Module, name) for name in methods)
 
 
 def _isolated_copy(value: Any) -> Any:

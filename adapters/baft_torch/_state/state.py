@@ -15,11 +15,13 @@ from fnmatch import fnmatchcase
 from typing import Any
 
 import torch
+from torch.nn.parameter import is_lazy
 
 from baft_client.source import Source
 from baft_torch._device.device_reads import DeviceReads
 from baft_torch._device.resizes import lock_storage
 from baft_torch._device.tensors import (
+    FreedStorage,
     check_storage,
     collapse_expanded,
     is_dtensor,
@@ -78,6 +80,7 @@ class TrainingState:
         self._patterns = tuple(stable)
         self._redundant = {id(param) for param in redundant}
         self._known: dict[str, TensorItem] = {}
+        self._had_elements: set[str] = set()
         self._names: dict[int, str] = {}
         self._index_param_names()
         self.optimizers = [OptimizerTree(i, optimizer, self._name_of) for i, optimizer in enumerate(optimizers)]
@@ -118,6 +121,7 @@ class TrainingState:
 
     def rebuild(self) -> None:
         """Register every tensor of the models and optimizers."""
+        self._check_placeholders()
         self._items_by_memory: dict[tuple[Any, ...], TensorItem] = {}
         self._aliases = []
         self._shard_specs: dict[int, ShardSpec] = {}
@@ -162,6 +166,19 @@ class TrainingState:
             self.registrations += 1
         self.items = stable + volatile
         self._index(len(stable))
+
+    def _check_placeholders(self) -> None:
+        """Raise FreedStorage if an offloader has left an empty tensor in place of a weight or of optimizer state."""
+        states = [each for tree in self.optimizers for each in tree.tensors if each.tensor.dim()]
+        tensors = {each.name: each.tensor for each in (*self.models.parameters(), *states) if not is_lazy(each.tensor)}
+        # Other state, such as a history, may really be empty. Before its first registration, only all of it counts.
+        history = {each.name for each in states if each.tensor.shape != each.param.shape}
+        has_state = any(each.tensor.numel() for each in states)
+        expected = self._had_elements | {each.name for each in states if not has_state and each.param.numel()}
+        for name, tensor in tensors.items():
+            if name in expected and not tensor.numel():
+                raise FreedStorage(name, "an empty tensor has replaced its data")
+        self._had_elements = {name for name, tensor in tensors.items() if tensor.numel()} - history
 
     def _is_stable_buffer(self, name: str) -> bool:
         return any(fnmatchcase(name, pattern) for pattern in self._patterns)
