@@ -15,11 +15,11 @@ from typing import Any
 import torch
 from torch import nn
 
+from baft_client.adapter.watch import SlotWatch
 from baft_torch._device.devices import is_available
 from baft_torch._state.attributes import (
     MAX_DEPTH,
     AttributeTensor,
-    SlotWatch,
     TensorTrace,
     attribute_tensors,
     converted_parameters,

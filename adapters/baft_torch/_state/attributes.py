@@ -5,10 +5,9 @@ The call is traced, because an entry can be a copy of such a tensor or hold a nu
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterator, Mapping
 from dataclasses import dataclass
 from itertools import chain
-from operator import is_
 from types import ModuleType
 from typing import Any, TypeAlias
 
@@ -26,7 +25,6 @@ __all__ = [
     "MAX_DEPTH",
     "AttributeTensor",
     "Slot",
-    "SlotWatch",
     "TensorTrace",
     "attribute_tensors",
     "converted_parameters",
@@ -110,20 +108,6 @@ class TensorTrace(TorchFunctionMode):
         """Return the `id()` of each existing tensor that the given results of the block may depend on."""
         origins = (self.origin(each) for each in _tensors(entries))
         return {*self.operands, *(id(each) for each in origins if each is not None)}
-
-
-class SlotWatch:
-    """Detects, without a Python loop, that an attribute has been assigned or deleted."""
-
-    def __init__(self, slots: Iterable[Slot] = ()) -> None:
-        unique = {(id(holder), key): (holder, key) for holder, key in slots}.values()
-        self._holders = [holder for holder, _ in unique]
-        self._keys = [key for _, key in unique]
-        self._values = list(map(dict.get, self._holders, self._keys))
-
-    def changed(self) -> bool:
-        """Return True if a slot holds another object than when the watch was created."""
-        return not all(map(is_, map(dict.get, self._holders, self._keys), self._values))
 
 
 def is_quantized(param: torch.Tensor) -> bool:

@@ -5,12 +5,12 @@ from __future__ import annotations
 import inspect
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from operator import getitem, is_
 from typing import Any, TypeAlias
 
 import torch
 from torch import nn
 
+from baft_client.adapter.watch import SlotWatch
 from baft_torch._device.tensors import is_dtensor
 from baft_torch._layout.layout import JobLayout, TensorOrigin
 from baft_torch._layout.pipeline import Pipeline
@@ -90,7 +90,7 @@ class ModelTree:
         self.extra_modules: dict[str, nn.Module] = {}
         """The further modules that are saved, by their names in `attach(extra=)`."""
         self._parameters: dict[str, NamedTensor] = {}
-        self._holders: list[tuple[dict[str, Any], int]] = []
+        self._holders: list[dict[str, Any]] = []
         self._slots: list[tuple[dict[str, Any], str, object]] = []
         self._extra: list[tuple[str, nn.Module]] = []
         self._buffers: list[tuple[str, dict[str, Any], str, TensorOrigin]] = []
@@ -101,8 +101,6 @@ class ModelTree:
         """The saved names of the registered attribute tensors."""
         self.broadcast_buffers: list[str] = []
         """Buffers that DistributedDataParallel broadcasts from its first rank before each forward pass."""
-        self._holder_columns: list[list[Any]] = []
-        self._slot_columns: list[list[Any]] = []
         self._pretrained: dict[str, bytes] = {}
         self._pretrained_version: int | None = None
         self._pretrained_shapes: list[tuple[str, torch.Size, bool]] | None = None
@@ -151,9 +149,8 @@ class ModelTree:
         self._constants, self.attribute_names, self._attributes_changed = [], set(), False
         for root in self._roots:
             self._add_attribute_tensors(root)
-        # `changed()` runs at every snapshot; columns let it compare without a Python loop.
-        self._holder_columns = [[each[i] for each in self._holders] for i in range(2)]
-        self._slot_columns = [[each[i] for each in self._slots] for i in range(3)]
+        self._watch = SlotWatch([slot[:2] for slot in self._slots], self._holders)
+        self._lengths = list(map(len, self._holders))
 
     def _add_attribute_tensors(self, root: _Root) -> None:
         origin = root.unreplicated_origin
@@ -169,8 +166,7 @@ class ModelTree:
     def _visit(self, root: _Root, path: str, module: nn.Module, before: dict[str, NamedTensor]) -> None:
         inner = ".".join(part for part in path.split(".") if part and part not in _WRAPPERS)
         inner = f"{inner}." if inner else ""
-        for holder in (module._parameters, module._buffers, module._modules):
-            self._holders.append((holder, len(holder)))
+        self._holders += module._parameters, module._buffers, module._modules
         self._slots += [(module._modules, key, child) for key, child in module._modules.items()]
         for key, spec in module._parameters.items():
             if spec is None:
@@ -221,17 +217,12 @@ class ModelTree:
 
     def changed(self) -> bool:
         """Return True if a parameter or buffer was added, removed or replaced since `walk()`."""
-        containers, counts = self._holder_columns
-        if self._attributes_changed or list(map(len, containers)) != counts:
-            return True
-        holders, keys, values = self._slot_columns
-        try:
-            if all(map(is_, map(getitem, holders, keys), values)):
-                return False
-        except KeyError:
-            return True
-        return any(
-            holder.get(key) is not tensor and not (is_dtensor(tensor) and not is_dtensor(holder.get(key)))
+        if self._attributes_changed or not self._watch.changed():
+            return self._attributes_changed
+        # FSDP2 may have swapped in unsharded parameters, which is no change.
+        return list(map(len, self._holders)) != self._lengths or any(
+            key not in holder
+            or (holder[key] is not tensor and not (is_dtensor(tensor) and not is_dtensor(holder[key])))
             for holder, key, tensor in self._slots
         )
 
@@ -261,6 +252,10 @@ class ModelTree:
             tensor = holder.get(key)
             if isinstance(tensor, torch.Tensor):
                 yield NamedTensor(name, tensor, origin)
+
+    def buffer_slots(self) -> list[tuple[dict[str, Any], str]]:
+        """Return the dicts and keys from which `buffers()` reads."""
+        return [(holder, key) for _, holder, key, _ in self._buffers]
 
     def untie(self, names: Collection[str], other: torch.Tensor) -> None:
         """Give the named tensors, which share the memory of `other`, one copy of it. A tied `Parameter` stays tied."""

@@ -15,11 +15,11 @@ from collections import OrderedDict, defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from itertools import islice
-from operator import getitem, is_
 from typing import Any, NamedTuple
 
 import torch
 
+from baft_client.adapter.watch import SlotWatch
 from baft_torch._device.tensors import is_dtensor, is_freed, is_sparse, local_tensor
 from baft_torch._state.aux_state import walk_values
 from baftd.errors import UnsupportedTensor
@@ -267,28 +267,18 @@ class OptimizerAttributes:
         return ""
 
     def _watch(self) -> None:
-        """Index `found`. The columns let `changed()` compare without a Python loop."""
-        slots: dict[tuple[int, int], tuple[Any, Any, Any]] = {}
-        for path, _ in self.found.watched:
-            for holder, key in path:
-                if type(holder[key]) not in _SCALARS[1:]:
-                    slots[id(holder), id(key)] = (holder, key, holder[key])
-        self._slots = [[each[i] for each in slots.values()] for i in range(3)]
-        self._containers = [each for each in self._slots[2] if type(each) in _CONTAINERS]
-        self._lengths = list(map(len, self._containers))
+        """Index `found` for `changed()` and `get()`."""
+        slots = [(h, key) for path, _ in self.found.watched for h, key in path if type(h[key]) not in _SCALARS[1:]]
+        containers = {id(h[key]): h[key] for h, key in slots if type(h[key]) in _CONTAINERS}
+        self._slots = SlotWatch(slots, containers.values())
         self._registered = {(id(each.param), each.key): each.value for each in self.found.tensors}
         self._empty = [name for name, value in self._candidates() if type(value) in _CONTAINERS and not value]
         self._types: list[type] | None = list(map(type, self._vars.values()))
 
     def changed(self) -> bool:
         """Return True if `walk()` is needed."""
-        if list(map(type, self._vars.values())) != self._types or list(map(len, self._containers)) != self._lengths:
-            return True
-        holders, keys, values = self._slots
-        try:
-            return any(map(self._vars.get, self._empty)) or not all(map(is_, map(getitem, holders, keys), values))
-        except KeyError:
-            return True
+        types = list(map(type, self._vars.values()))
+        return types != self._types or any(map(self._vars.get, self._empty)) or self._slots.changed()
 
     def small_values(self) -> dict[str, Any]:
         """Return the current values of `found.small` by key."""

@@ -11,10 +11,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from itertools import chain
 from typing import Any
 
 import torch
 
+from baft_client.adapter.watch import SlotWatch
 from baft_torch._device.device_reads import DeviceReads
 from baft_torch._device.paged import is_paged
 from baft_torch._device.tensors import is_dtensor, is_sparse, unwrap_dtensor
@@ -29,6 +31,7 @@ MAX_STRUCTURE_CHANGES = 5
 """Number of consecutive step boundaries with a changed set of state tensors after which an optimizer is saved
 opaquely.
 """
+_SCALARS = frozenset({type(None), bool, int, float, str})
 
 
 @dataclass(frozen=True)
@@ -67,8 +70,8 @@ class OptimizerTree:
         self.tensors: list[StateTensor] = []
         self._name_of = name_of
         self._groups: list[list[str]] = []
-        self._dicts: list[tuple[dict[Any, Any], int]] = []
-        self._slots: list[tuple[dict[Any, Any], Any, Any]] = []
+        self._dicts: list[dict[Any, Any]] = []
+        self._slots: list[tuple[dict[Any, Any], Any]] = []
         self._non_tensors: list[tuple[str, dict[Any, Any], Any]] = []
         self._nested: list[torch.Tensor] = []
         self._placement_overrides: dict[str, Any] = {}
@@ -133,6 +136,7 @@ class OptimizerTree:
                     self._walk_param(name, param, state[param])
             before, self._state_names = self._state_names, [each.name for each in self.tensors]
             self._track_structure_change(before, self._state_names)
+        self._watch = SlotWatch(self._slots, self._dicts)
         self.attributes.walk()
         self._param_names = {id(param): name for name, param in self.params}
         for each in self.attributes.found.tensors:
@@ -151,12 +155,12 @@ class OptimizerTree:
         return self.state[param].get(key) if param in self.state else None
 
     def _walk_param(self, name: str, param: torch.Tensor, state: dict[Any, Any]) -> None:
-        self._dicts.append((state, len(state)))
+        self._dicts.append(state)
         for key, value in state.items():
             path = f"{self.prefix}{name}.{key}"
             if isinstance(value, torch.Tensor) and isinstance(key, str) and not is_sparse(value):
                 self._add(path, value, param, name)
-                self._slots.append((state, key, value))
+                self._slots.append((state, key))
                 continue
             self._non_tensors.append((name, state, key))
             if isinstance(key, str):
@@ -176,14 +180,8 @@ class OptimizerTree:
         self._consecutive_changes = self._consecutive_changes + 1 if before and before != after else 0
         if self._consecutive_changes >= MAX_STRUCTURE_CHANGES:
             self.is_opaque = True
-            self.tensors, self._slots, self._non_tensors, self._dicts, self._nested, self._placement_overrides = (
-                [],
-                [],
-                [],
-                [],
-                [],
-                {},
-            )
+            self.tensors, self._slots, self._non_tensors, self._dicts, self._nested = [], [], [], [], []
+            self._placement_overrides = {}
 
     def changed(self) -> bool:
         """Return True if a tensor or parameter was added, removed or replaced since `walk()`."""
@@ -191,27 +189,18 @@ class OptimizerTree:
             return True
         if self.is_opaque:
             return False
-        for state, count in self._dicts:  # plain loops: this runs at every snapshot, and generators are slower
-            if len(state) != count:
-                return True
-        for state, key, tensor in self._slots:
-            if state.get(key) is not tensor:
-                return True
-        if list(map(id, self.state.values())) != self._state_ids and self._dicts_replaced():
+        if self._watch.changed() or (list(map(id, self.state.values())) != self._state_ids and self._dicts_replaced()):
             return True
-        if not self._non_tensors:
-            self._consecutive_changes = 0
-            return False
-        nested = [t for name, state, key in self._non_tensors for _, t in _nested_tensors(state.get(key), "")]
-        same = len(nested) == len(self._nested) and all(a is b for a, b in zip(nested, self._nested, strict=True))
-        if same:
-            self._consecutive_changes = 0
-        return not same
+        values = [value for _, state, key in self._non_tensors if type(value := state.get(key)) not in _SCALARS]
+        if [id(tensor) for _, tensor in _nested_tensors(values, "")] != list(map(id, self._nested)):
+            return True
+        self._consecutive_changes = 0
+        return False
 
     def _dicts_replaced(self) -> bool:
         """Return True if per-parameter dicts were added, removed or replaced, as `load_state_dict()` does."""
         state = self.state
-        return [id(state[param]) for _, param in self.params if param in state] != [id(d) for d, _ in self._dicts]
+        return [id(state[param]) for _, param in self.params if param in state] != list(map(id, self._dicts))
 
     def _only_delegates(self) -> bool:
         """Return True if a wrapper has no state or learning rates apart from those of its inner optimizers."""
@@ -219,7 +208,7 @@ class OptimizerTree:
         return not self.state and all(id(group) in inner or "lr" not in group for group in self.optimizer.param_groups)
 
     def _param_ids(self) -> list[int]:
-        return [id(param) for group in self.optimizer.param_groups for param in group["params"]]
+        return list(map(id, chain.from_iterable(group["params"] for group in self.optimizer.param_groups)))
 
     def aux_state(self, reads: DeviceReads | None = None) -> dict[str, Any]:
         """Return the group options and the non-tensor state as plain data.
@@ -263,7 +252,7 @@ class OptimizerTree:
             free = {key: to_tree(value, f"{where}.state.{key}", reads) for key, value in unowned.items()}
         for name, state, key in self._non_tensors:
             value = state[key]
-            if value is not None and type(value) not in (int, float, bool, str):
+            if type(value) not in _SCALARS:
                 if isinstance(key, str):
                     value = _with_references(value, f"{self.prefix}{name}.{key}")
                 value = to_tree(value, f"{where}.state.{name}.{key}", reads)

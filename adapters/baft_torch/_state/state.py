@@ -1,23 +1,26 @@
 """Expose the training state to a session as byte sources, built once and refreshed at each step boundary.
 
 Stable tensors (parameters and optimizer state) are read by pointer until the staging barrier. Volatile tensors
-(buffers, and tensors that must first be made contiguous) are copied at the step boundary. Each boundary only checks the
-cached structure, in tight loops over bound methods. A structure that has changed is scanned again, and its unchanged
-tensors keep their entries and sources.
+(buffers, and tensors that must first be made contiguous) are copied at the step boundary. Each boundary only asks a few
+watches, which compare in bulk, whether anything has changed. If so, the structure is scanned again, and its unchanged
+tensors keep their entries.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from fnmatch import fnmatchcase
+from operator import attrgetter, is_
 from typing import Any
 
+import numpy as np
 import torch
 from torch.nn.parameter import is_lazy
 
-from baft_client.source import Source
+from baft_client.adapter.watch import SlotWatch
+from baft_client.source import Source, SourceTable
 from baft_torch._device.device_reads import DeviceReads
 from baft_torch._device.resizes import lock_storage
 from baft_torch._device.tensors import (
@@ -35,6 +38,7 @@ from baft_torch._state.items import TensorItem, items_of
 from baft_torch._state.models import EXTRA_PREFIX, ModelTree
 from baft_torch._state.optimizers import OptimizerTree
 from baft_torch._state.subclasses import FlatTensor, check_rebuildable, flatten_if_wrapper, inner_spec
+from baft_torch._state.watch import PLAIN_READS, Identities, TensorWatch
 from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.errors import UsageError
 from baftd.formats.tensor_subclasses import AUX_FORMAT, Description, encode_subclasses
@@ -47,10 +51,8 @@ steps without a snapshot.
 """
 LARGE_BUFFER = 16 << 20
 """Buffer size in bytes above which the user is warned that copying it stalls training."""
-
-_UNCHANGING = torch.empty(0)
-_PLAIN_READS = torch._C.DisableTorchFunctionSubclass
-"""Without it, each read of the metadata of a subclass such as bitsandbytes' `Params4bit` is a Python call."""
+_UNKNOWN = 2**64 - 1
+"""An address that no tensor has."""
 
 
 class TrainingState:
@@ -248,28 +250,19 @@ class TrainingState:
             lock_storage(storage)
 
     def _index(self, stable: int) -> None:
-        """Cache the accessors used at every step boundary: pointers, sizes, shapes, and versions of stable tensors."""
+        """Set up the watches and everything else that step boundaries reuse."""
         locals_ = [item.local for item in self.items]
-        self._sources = [item.source for item in self.items]
         self._stable_count = stable
-        self._stable_locals = locals_[:stable]
-        self._index_storages()
-        self._pointer_of = [t.data_ptr for t in locals_]
-        # An inference tensor has no version counter, and cannot be written outside of inference mode.
-        self._versioned = [_UNCHANGING if t.is_inference() else t for t in self._stable_locals]
+        self._index_sources()
+        self._tensors = TensorWatch(locals_, stable)
+        self._pointers = self._tensors.pointers()
         counters = [i for i in range(stable, len(locals_)) if not locals_[i].is_floating_point()]
         self._fingerprint_indices = [
             *range(0, len(locals_), -(-len(locals_) // FINGERPRINT_TENSORS) or 1),
             *counters[:FINGERPRINT_TENSORS],
         ]
-        self._numel_of = [t.numel for t in self._stable_locals]
-        self._stride_of = [t.stride for t in locals_]
-        with _PLAIN_READS():
-            self._pointers = [read() for read in self._pointer_of]
-            self._strides = [read() for read in self._stride_of]
-            self._shapes = [t.shape for t in locals_]
-        self._locals = locals_
-        self._dtensors = [(item.live, item.local) for item in self.items if is_dtensor(item.live)]
+        self._dtensors = [item.live for item in self.items if is_dtensor(item.live)]
+        self._dtensor_locals = [item.local for item in self.items if is_dtensor(item.live)]
         self.accelerator = next((t.device for t in locals_ if not t.is_cpu), None)
         """The device of the first tensor outside host memory, if any."""
         self.copied_devices = {item.local.device for item in self.items if item.source.device and item.entry.nbytes}
@@ -278,11 +271,13 @@ class TrainingState:
         self._staged = [item for item in self.items if item.staging is not None and item is item.siblings[0]]
         self._alias_pointers = [(a.data_ptr, b.data_ptr) for a, b in self._aliases]
         self._buffers = list(self.models.buffers())
+        self._buffer_slots = SlotWatch(self.models.buffer_slots())
         indices = {id(item): i for i, item in enumerate(self.items)}
         self._item_indices = {item.entry.name: indices[id(item)] for item in self.items}
         self._layout_metadata = self._build_layout_metadata()
 
-    def _index_storages(self) -> None:
+    def _index_sources(self) -> None:
+        self._sources = SourceTable([item.source for item in self.items])
         self._storages = {id(source.keep) for source in self._sources[: self._stable_count]}
 
     def reads(self, storage: torch.UntypedStorage) -> bool:
@@ -291,7 +286,7 @@ class TrainingState:
 
     def forget_addresses(self) -> None:
         """Make `refresh()` check every tensor. After a storage is freed, an equal address proves nothing."""
-        self._pointers = [-1] * len(self._pointers)
+        self._pointers = np.full_like(self._pointers, _UNKNOWN)
 
     def _find_freezable(self, stable: Sequence[TensorItem]) -> list[tuple[Source, torch.Tensor]]:
         """Return the device tensors that are frozen unless they require gradients: weights without optimizer state."""
@@ -305,28 +300,27 @@ class TrainingState:
 
     # ------------------------------------------------------------ at every step boundary
 
-    def refresh(self) -> list[Source]:
+    def refresh(self) -> SourceTable:
         """Return the current sources, stable ones first.
 
-        The list and its sources are reused at the next step boundary. Volatile and staged contents are valid only until
-        training continues. Raises UnsupportedTensor if a new tensor cannot be saved, or FreedStorage.
+        The result is the same object until an entry or an address changes. Volatile and staged contents are valid only
+        until training continues. Raises UnsupportedTensor if a new tensor cannot be saved, or FreedStorage.
         """
         self.track_changes()
-        with _PLAIN_READS():
-            pointers = [read() for read in self._pointer_of]
-        if pointers != self._pointers:
-            moved = [item for item, new, old in zip(self.items, pointers, self._pointers, strict=True) if new != old]
+        pointers = self._tensors.pointers()
+        if pointers.tobytes() != self._pointers.tobytes():
+            indices = np.flatnonzero(pointers != self._pointers)
+            self._pointers[indices] = _UNKNOWN  # in case an update below raises
+            moved = [self.items[i] for i in indices.tolist()]
             if any(item.was_converted() for item in moved):
                 self._incomplete = True
                 return self.refresh()
             for item in moved:
                 self._update_address(item)
-            if moved[0].entry.kind == "stable":
-                self._index_storages()
-            self._pointers = pointers
-        for source, identity in zip(self._sources, self.identities(pointers), strict=False):
-            source.identity = identity
-        with _PLAIN_READS():
+            self._index_sources()
+            self._pointers = pointers.copy()
+        self._sources.identities = self._tensors.identities(pointers)
+        with PLAIN_READS():
             for source, live in self._freezable:
                 # Writing a DTensor increments its own version, but not that of its local tensor.
                 source.frozen, source.revision = not live.requires_grad, live._version
@@ -343,7 +337,7 @@ class TrainingState:
         The result changes when weights are averaged, loaded or replaced, and after a forward pass in training mode. It
         does not reflect writes through `.data`, or optimizer updates, which the hooks report.
         """
-        marked = [self._locals[i] for i in self._fingerprint_indices]
+        marked = [self._tensors.tensors[i] for i in self._fingerprint_indices]
         return tuple([(t.data_ptr(), 0 if t.is_inference() else t._version) for t in marked])
 
     def stable_fingerprint(self) -> list[tuple[int, int]]:
@@ -360,14 +354,9 @@ class TrainingState:
             for name, tensor in plain_tensors(each.tensor, each.name)
         }
 
-    def identities(self, pointers: Iterable[int] | None = None) -> Iterator[tuple[int, ...]]:
+    def identities(self) -> Identities:
         """Return (pointer, element count, version counter) of each stable tensor in order, for the mutation check."""
-        with _PLAIN_READS():
-            if pointers is None:
-                pointers = [read() for read in self._pointer_of[: self._stable_count]]
-            numels = [read() for read in self._numel_of]
-            versions = [t._version for t in self._versioned]
-        return zip(pointers, numels, versions, strict=False)
+        return self._tensors.identities()
 
     def track_changes(self) -> None:
         """Rescan whatever has changed since the last step boundary."""
@@ -377,10 +366,9 @@ class TrainingState:
         if models_changed:
             self.models.walk()
             self._index_param_names()
-        changed = [tree for tree in self.optimizers if models_changed or tree.changed()]
-        for tree in changed:
-            tree.walk()
-        if models_changed or changed or not self._same_tensors():
+        if models_changed or any(tree.changed() for tree in self.optimizers) or not self._same_tensors():
+            for tree in self.optimizers:
+                tree.walk()
             self.rebuild()
         self._incomplete = False
 
@@ -391,16 +379,17 @@ class TrainingState:
         """
         if not self._track_replaced_buffers() or any(map(FlatTensor.changed, self.subclasses.values())):
             return False
-        with _PLAIN_READS():
+        with PLAIN_READS():
             return (
-                all(live._local_tensor is local for live, local in self._dtensors)
+                all(map(is_, map(attrgetter("_local_tensor"), self._dtensors), self._dtensor_locals))
                 and all(a() == b() for a, b in self._alias_pointers)
-                and [t.shape for t in self._locals] == self._shapes
-                and [read() for read in self._stride_of] == self._strides
+                and not self._tensors.changed()
             )
 
     def _track_replaced_buffers(self) -> bool:
         """Update the items of buffers that the forward pass replaced. Return False if a full rescan is needed."""
+        if not self._buffer_slots.changed():
+            return True
         buffers = list(self.models.buffers())
         if len(buffers) != len(self._buffers):
             return False
@@ -413,10 +402,10 @@ class TrainingState:
             item = self.items[index]
             if item.entry.aliases or item.staging is not None or not _same_metadata(item.local, new.tensor):
                 return False
-            item.live = item.local = self._locals[index] = new.tensor
-            self._pointer_of[index], self._stride_of[index] = new.tensor.data_ptr, new.tensor.stride
-            self._pointers[index] = -1  # makes refresh() read the new address
+            item.live = item.local = self._tensors.tensors[index] = new.tensor
+            self._pointers[index] = _UNKNOWN  # makes refresh() read the new address
             self._buffers[i] = new
+        self._buffer_slots = SlotWatch(self.models.buffer_slots())
         return True
 
     # ------------------------------------------------------------ auxiliary state and warnings

@@ -1,4 +1,4 @@
-/* Declarations shared by the files that use the Python API: _engine.c and _recorder.c. */
+/* Declarations shared by the files that use the Python API. */
 #ifndef BAFT_PYTHON_H
 #define BAFT_PYTHON_H
 
@@ -11,5 +11,7 @@
 baft_engine *baft_engine_of(PyObject *object);
 /* Create the type `_engine.Recorder`. On failure, return NULL with an exception set. */
 PyObject *baft_recorder_type(void);
+/* The module functions of _watch.c. */
+extern PyMethodDef baft_watch_functions[];
 
 #endif

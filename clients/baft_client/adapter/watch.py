@@ -1,0 +1,45 @@
+"""Detect in bulk that containers have changed. `csrc/_watch.c` does the work if the extension was built."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sized
+from operator import is_
+from typing import Any
+
+__all__ = ["SlotWatch", "prefetch"]
+
+
+def _get(holder: Any, key: Any) -> object:
+    """Return `holder[key]`, or Ellipsis if a dict lacks the key. This adds nothing to a defaultdict."""
+    return dict.get(holder, key, ...) if isinstance(holder, dict) else holder[key]
+
+
+def _same_slots(sized: Any, lengths: Any, holders: Any, keys: Any, values: Any, /) -> bool:
+    return tuple(map(len, sized)) == lengths and all(map(is_, map(_get, holders, keys), values))
+
+
+def _prefetch(addresses: bytes, /) -> None:
+    """Start loading the memory at these 64-bit addresses into the CPU cache. It is only a hint."""
+
+
+try:
+    from baft_client._engine import prefetch, same_slots
+except ImportError:  # `engine.native` records the reason
+    prefetch, same_slots = _prefetch, _same_slots
+
+
+class SlotWatch:
+    """Remembers the object in each `(holder, key)` slot, and the length of each container in `sized`."""
+
+    def __init__(self, slots: Iterable[tuple[Any, Any]] = (), sized: Iterable[Sized] = ()) -> None:
+        unique = {(id(holder), id(key)): (holder, key) for holder, key in slots}.values()
+        holders, keys = (tuple(slot[i] for slot in unique) for i in range(2))
+        sized = tuple(sized)
+        self._columns = sized, tuple(map(len, sized)), holders, keys, tuple(map(_get, holders, keys))
+
+    def changed(self) -> bool:
+        """Return True if a container has another length, or a slot was assigned another object or deleted."""
+        try:
+            return not same_slots(*self._columns)
+        except LookupError:
+            return True
