@@ -123,10 +123,11 @@ class ExplicitSession(Session):
         """
         self._check_usable()
         self._handshake.close()
-        self._await_checked_commit()
-        self._step, self._reserved_at = step, self._clock()
+        if self._check is not None:
+            self._check.await_commit()
+        self._state.steps.current, self._reserved_at = step, self._clock()
         self._state.record_boundary(step)
-        self._report_problems()
+        self._runner.report_problems()
         self._skips.raise_pending()
         sources = [Source(entry, 0, None) for entry in entries]
         deadline = self._reserved_at + timeout
@@ -199,14 +200,14 @@ class ExplicitSession(Session):
         writer, grant, identity = self._writer, self._grant, self._identity
         if grant is None:
             raise UsageError("seal() must be called after reserve().")
-        token = self._saver.require_token(None)
+        token, step = self._saver.require_token(None), self._state.steps.current
         header, digests = writer.seal_filled(
-            grant.slot, grant.generation, FencingToken(token.epoch, token.incarnation), step=self._step,
+            grant.slot, grant.generation, FencingToken(token.epoch, token.incarnation), step=step,
             small=aux_state, writer=(identity.pid, identity.pid_start),
         )  # fmt: skip
-        self._grant, self._snapshots.results.last_sealed = None, self._step
-        if self._probe is not None and self._probe.claim():
-            self._probe.sealed(self._step, *writer.contents(grant.slot, len(aux_state)), self.run_specific)
+        self._grant, self._state.steps.last_sealed = None, step
+        if self._check is not None and self._check.probe.claim():
+            self._check.probe.sealed(step, *writer.contents(grant.slot, len(aux_state)), self.run_specific)
         self._counters.sealed += 1
         self._counters.bytes_copied += writer.nbytes
         self._state.outbox.post(
@@ -220,5 +221,5 @@ class ExplicitSession(Session):
     def abort(self, step: int, reason: str) -> None:
         """Release the reserved slot and abort `step` on all ranks. Does nothing if this rank has sealed it."""
         grant, self._grant = self._grant, None
-        if self._phase == "training" and self._snapshots.last_sealed != step:
+        if self._state.phase == "training" and self._snapshots.last_sealed != step:
             self._skips.skip(step, "aborted", reason, slot_owner=grant, expected=True, warn=False)

@@ -58,8 +58,6 @@ class OnDemandSaver:
         snapshots: SnapshotController,
         clock: Callable[[], float],
     ) -> None:
-        self.training = False
-        """Whether the session has resumed and not yet ended."""
         self.enabled = True
         """Whether this rank may collect its state at a step that the other ranks might not snapshot."""
         self.lost_at = -1
@@ -71,17 +69,13 @@ class OnDemandSaver:
         self._clock = clock
         self._daemon_request: _Request | None = None
         self._sigterm_request: _Request | None = None
-        self._resumed_step = 0
+        self._steps = state.steps
         self._leaving = False
         self._secured_step: int | None = None
         """The step of the last `TerminationRequest` or its reply, if this process has received SIGTERM."""
         self._awaited_step = -1
         self._decision = (-1, False)
         self._log = get_logger("client").bind(job=state.identity.job, rank=state.identity.rank)
-
-    def start(self, resumed_step: int) -> None:
-        """Start taking snapshots, now that the state of `resumed_step` is loaded."""
-        self._resumed_step, self.training = resumed_step, True
 
     def disable(self, why: str) -> None:
         """Take only scheduled and explicit snapshots from now on, and log `why`."""
@@ -92,12 +86,16 @@ class OnDemandSaver:
             self._log.warning("on_demand_off", why=why, note=note)
 
     @property
+    def _training(self) -> bool:
+        return self._state.phase == "training"
+
+    @property
     def _step(self) -> int:
-        return max(self._resumed_step, self._state.current_step)
+        return max(self._steps.resumed, self._steps.entered)
 
     def is_committed(self, step: int) -> bool:
         """Return whether `step` or a later one can be restored from memory."""
-        return max(self._resumed_step, self._state.committed.get("memory", 0)) >= step
+        return max(self._steps.resumed, self._state.committed.get("memory", 0)) >= step
 
     # ------------------------------------------------------------ requests
 
@@ -107,6 +105,8 @@ class OnDemandSaver:
 
     def _target(self) -> int | None:
         """Return the step that the open requests need, or None if there are none."""
+        if self._daemon_request is None and self._sigterm_request is None:
+            return None
         steps = [
             request.step
             for request in (self._daemon_request, self._sigterm_request)
@@ -114,7 +114,7 @@ class OnDemandSaver:
             and not self.is_committed(request.step)
             and (self._clock() < request.expires_at or self._state.boundaries.count < request.last_boundary)
         ]
-        return max(steps) if steps and self.enabled and self.training and not self._state.fenced else None
+        return max(steps) if steps and self.enabled and self._training and not self._state.fenced else None
 
     def on_message(self, message: RankLost | SnapshotRequest) -> None:
         """Handle a message from the daemon. Runs in the I/O thread."""
@@ -132,7 +132,7 @@ class OnDemandSaver:
         snapshots = self._snapshots
         if not snapshots.has_device_tensors:
             return True
-        return snapshots.standby.current is not None and not snapshots.has_device_copies
+        return self._steps.standby is not None and not snapshots.has_device_copies
 
     def is_requested(self, step: int) -> bool:
         """Return whether `step` needs a snapshot whatever the schedule. Call it from the training thread.
@@ -152,12 +152,12 @@ class OnDemandSaver:
 
         Otherwise only some ranks might snapshot the next step, which would occupy their slots without being committed.
         """
-        state, step, target = self._state, self._snapshots.results.last_started, self._target()
+        state, step, target = self._state, self._steps.last_started, self._target()
         if target is None or step < target or step == self._awaited_step:
             return
         self._awaited_step, until = step, self._clock() + COMMIT_WAIT
         while self._target() is not None and self._can_commit() and self._clock() < until:
-            if (state.aborted is not None and state.aborted[0] >= step) or self._snapshots.results.last_started != step:
+            if (state.aborted is not None and state.aborted[0] >= step) or self._steps.last_started != step:
                 return
             self._link.send_best_effort(state.make_ping, now=True)
             state.wait_for(lambda: self._target() is None, POLL_INTERVAL)
@@ -184,8 +184,8 @@ class OnDemandSaver:
 
     def seal(self, timeout: float, *, promote: bool = True) -> None:
         """Promote the standby snapshot, and complete and seal all snapshots within `timeout` seconds."""
-        if self.training:
-            self._snapshots.guard(self._step, lambda: self._snapshots.hurry(timeout, promote=promote))
+        if self._training:
+            self._snapshots.guard(self._step, self._snapshots.hurry, timeout, promote=promote)
 
     def _seal_in_background(self, timeout: float, *, promote: bool = True) -> None:
         thread = threading.Thread(target=lambda: self.seal(timeout, promote=promote), name="baft-hurry", daemon=True)
@@ -202,17 +202,17 @@ class OnDemandSaver:
     def on_save_signal(self) -> None:
         """Ask the daemon to save the job, which it does with a `SnapshotRequest` to every rank."""
         token = self._state.token
-        if self.training and token is not None and self._link.state is LinkState.UP:
+        if self._training and token is not None and self._link.state is LinkState.UP:
             self._log.info("save_signal", step=self._step)
             self._link.post(SaveSignalNotice(token=token, rank=self._state.identity.rank, step=self._step))
         else:
-            why = "the daemon is unreachable" if self.training else "training is not running"
+            why = "the daemon is unreachable" if self._training else "training is not running"
             self._log.warning("save_signal_ignored", step=self._step, why=why)
 
     def on_sigterm(self) -> None:
         """Request the last finished step, and notify the daemon, which passes the request on to the other ranks."""
         token, rank = self._state.token, self._state.identity.rank
-        if self.training and token is not None:
+        if self._training and token is not None:
             self._sigterm_request = self._make_request(self._step)
             self._link.send_best_effort(lambda: TerminationNotice(token=token, rank=rank), now=True)
 
@@ -227,7 +227,7 @@ class OnDemandSaver:
         target = self._target()
         if target is None or self._leaving or self._link.state is not LinkState.UP:
             return False
-        return self.lost_at < 0 or self._snapshots.last_sealed < target
+        return self.lost_at < 0 or self._steps.last_sealed < target
 
     def wait_until_safe(self, timeout: float) -> None:
         """Wait up to `timeout` seconds until the daemon has secured the step that SIGTERM requested, or given up."""
@@ -240,14 +240,14 @@ class OnDemandSaver:
 
     def secure_later_step(self) -> None:
         """Secure a step that was sealed after SIGTERM, because the program's own handler let training continue."""
-        if self._secured_step is not None and self._snapshots.last_sealed > self._secured_step:
+        if self._secured_step is not None and self._steps.last_sealed > self._secured_step:
             self._secure(self._settings.exit_wait)
 
     def _secure(self, timeout: float) -> None:
         """Send a `TerminationRequest`. Without a daemon, the slot headers already record what was sealed."""
-        token, step = self._state.token, self._snapshots.last_sealed
+        token, step = self._state.token, self._steps.last_sealed
         self._secured_step = step
-        if not self.training or token is None or self._link.state is not LinkState.UP or self._state.fenced:
+        if not self._training or token is None or self._link.state is not LinkState.UP or self._state.fenced:
             return
         message = TerminationRequest(token=token, rank=self._state.identity.rank, step=step)
         try:

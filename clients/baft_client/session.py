@@ -14,25 +14,27 @@
 By default, `boundary` and `fence` never raise because of the daemon, a full disk or a torn snapshot. They skip the
 snapshot, count it, and warn once per kind of reason. With `strict=True`, the next call raises the error. A job that
 stays unprotected is reported repeatedly (see `baft_client.connection.health`).
+
+`Session` is a facade. `baft_client._step` has a whole step in order, and `baft_client._shutdown` the end of a session.
 """
 
 from __future__ import annotations
 
-import contextlib
 import os
 import secrets
-import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import replace
-from typing import Literal, TypeVar, cast
+from typing import Generic, Literal, TypeVar, cast
 
-from baft_client.connection.auto_attach_report import record_no_checkpoint
+from baft_client._check import CheckedRun
+from baft_client._shutdown import Shutdown
+from baft_client._step import StepRunner
+from baft_client.connection._step_state import StepPhase
 from baft_client.connection.boundaries import Boundaries
 from baft_client.connection.handshake import Handshake
 from baft_client.connection.health import ProblemReporter
-from baft_client.connection.io_thread import IoThread, LinkState
+from baft_client.connection.io_thread import IoThread
 from baft_client.connection.pins import check_pin
 from baft_client.connection.state import Identity, SessionState
 from baft_client.device.blocking import DeviceCopier
@@ -47,10 +49,9 @@ from baft_client.process.run_reporter import RunReporter
 from baft_client.saving import SAVE_TIMEOUT, StepSaver
 from baft_client.snapshot.clock_windows import ClockWindows
 from baft_client.snapshot.controller import SnapshotController
-from baft_client.snapshot.records import Snapshot
+from baft_client.snapshot.records import Capture
 from baft_client.snapshot.registrar import RankDescription
 from baft_client.snapshot.registration import RegisteredLayout
-from baft_client.snapshot.save_log import log_finished
 from baft_client.snapshot.shard_writer import ALL_MUTATION_CHECKS
 from baft_client.snapshot.skips import SkipReporter
 from baft_client.snapshot.standby import Standby
@@ -60,23 +61,32 @@ from baft_client.windows.recorder import Recorder
 from baft_client.windows.step_timings import StepTimings
 from baft_client.windows.tracker import Windows
 from baftd.checkpoint.model.ids import check_job_name
-from baftd.errors import BaftError, Degraded, Fenced, UsageError
+from baftd.errors import BaftError, UsageError
 from baftd.settings import Settings, load_settings
 from baftd.settings.isolation import isolate
 from baftd.supervision.rank_file import RankIdentity
 from baftd.supervision.rank_state import Phase
 from baftd.system.procfs import start_time
 from baftd.telemetry import get_logger
-from baftd.wire.messages import Leave, Saved, ScheduleInfo
+from baftd.wire.messages import Saved, ScheduleInfo
 
 __all__ = ["SAVE_TIMEOUT", "Session", "check_pin"]
 
-LEAVE_TIMEOUT = 2.0
-
-_retained: list[object] = []
-"""Objects that outlive their session, because freeing them would call a stuck device, or the parent's device."""
-
 _SessionT = TypeVar("_SessionT", bound="Session")
+_T = TypeVar("_T")
+
+
+class _RankField(Generic[_T]):
+    """An attribute of a session that is stored in its `RankDescription`."""
+
+    def __set_name__(self, owner: type, name: str) -> None:
+        self._name = name
+
+    def __get__(self, session: Session | None, owner: type | None = None) -> _T:
+        return cast(_T, self if session is None else getattr(session._rank_info, self._name))
+
+    def __set__(self, session: Session, value: _T) -> None:
+        setattr(session._rank_info, self._name, value)
 
 
 class Session:
@@ -88,6 +98,26 @@ class Session:
     `collectives_ok`. During training it opens copy windows through `windows` or `clock_windows` and records events
     with `recorder`.
     """
+
+    device = _RankField[StreamCopier | DeviceCopier | None]()
+    """Copier for tensors in accelerator memory, or None if all tensors are in host memory."""
+    stages = _RankField[tuple[int, ...]]()
+    """Pipeline stages that this rank holds."""
+    coordinates = _RankField[dict[str, int]]()
+    """Coordinate of this rank on each named mesh axis."""
+    schedule = _RankField[ScheduleInfo | None]()
+    """Pipeline schedule that this rank runs, if known."""
+    updates = _RankField[Callable[[], int] | None]()
+    """Function that returns the number of optimizer updates so far. It may be called from any thread."""
+    collectives_ok = _RankField[Callable[[], bool] | None]()
+    """Function that returns False if a collective on the device may have been aborted. Any thread may call it.
+
+    A device continues with wrong values after an abort, so device tensors have no standby snapshots without it.
+    """
+    run_specific = _RankField[list[str]]()
+    """Glob patterns for auxiliary state that differs even after an exact resume. `baftd check` skips it."""
+    fences_updates = _RankField[bool]()
+    """Whether the adapter relies on `fence` alone to protect a snapshot. `baftd check` then verifies that."""
 
     def __init__(
         self,
@@ -127,8 +157,7 @@ class Session:
         )
         self._state.link = self._link
         self._handshake = Handshake(settings, self._state, self._link, prefer=self._prefer, clock=clock)
-        self._skips = SkipReporter(self._state, self._counters, strict=strict, post=self._state.outbox.post)
-        self._phase: Literal["attached", "restoring", "training", "over", "forked"] = "attached"
+        self._skips = SkipReporter(self._state, self._counters, strict=strict)
         self.recorder = Recorder()
         """Records the events of each step."""
         self.windows = Windows(self.recorder)
@@ -145,33 +174,23 @@ class Session:
         self._saver = StepSaver(
             settings, self._state, self._link, self._snapshots, self._skips, self._on_demand.is_committed, clock
         )
-        self._reporter = ProblemReporter(self._log)
-        self._step = self._resumed_step = 0
         self.run_reporter = RunReporter(
             RankIdentity(self.job, self.incarnation, self.rank, self.world, identity.pid, identity.pid_start)
         )
         """Reports this rank's progress to `baftd run`."""
         self._state.is_waiting = self.run_reporter.is_waiting
-        self.run_specific = ["extra.baftd.training.record"]  # auto-attach's record has the ID of the run
-        """Glob patterns for auxiliary state that differs even after an exact resume. `baftd check` skips it."""
-        self.fences_updates = False
-        """Whether the adapter relies on `fence` alone to protect a snapshot. `baftd check` then verifies that."""
-        self._probe = CheckProbe.create(self.job, self.rank, self.world)
-        """Reports every snapshot to `baftd check`, if that started this process."""
-        self._sealed_early: Snapshot | None = None
-        """The check's last snapshot, until the point at which a run without the check would have sealed it."""
-        self._torn_in_a_row = 0
+        probe = CheckProbe.create(self.job, self.rank, self.world)
+        self._check = CheckedRun(probe, self._rank_info, self._layout, self._saver, self._log) if probe else None
+        self._runner = StepRunner(
+            self, self._state, self._link, self._layout, self._snapshots, self._skips, self._on_demand,
+            self.clock_windows, self._timings, self._counters, self.run_reporter, ProblemReporter(self._log),
+            self._check, clock,
+        )  # fmt: skip
+        self._shutdown = Shutdown(
+            self, self._runner, self._saver, self._handshake, self.windows, self._rank_info, self._log
+        )
 
     # ------------------------------------------------------------------------------------ set by adapters
-
-    @property
-    def device(self) -> StreamCopier | DeviceCopier | None:
-        """Copier for tensors in accelerator memory, or None if all tensors are in host memory."""
-        return self._rank_info.device
-
-    @device.setter
-    def device(self, value: StreamCopier | DeviceCopier | None) -> None:
-        self._rank_info.device = value
 
     @property
     def gate(self) -> str:
@@ -181,54 +200,6 @@ class Session:
     @gate.setter
     def gate(self, value: str) -> None:
         self._timings.gate = value
-
-    @property
-    def stages(self) -> tuple[int, ...]:
-        """Pipeline stages that this rank holds."""
-        return self._rank_info.stages
-
-    @stages.setter
-    def stages(self, value: tuple[int, ...]) -> None:
-        self._rank_info.stages = value
-
-    @property
-    def coordinates(self) -> dict[str, int]:
-        """Coordinate of this rank on each named mesh axis."""
-        return self._rank_info.coordinates
-
-    @coordinates.setter
-    def coordinates(self, value: dict[str, int]) -> None:
-        self._rank_info.coordinates = value
-
-    @property
-    def schedule(self) -> ScheduleInfo | None:
-        """Pipeline schedule that this rank runs, if known."""
-        return self._rank_info.schedule
-
-    @schedule.setter
-    def schedule(self, value: ScheduleInfo | None) -> None:
-        self._rank_info.schedule = value
-
-    @property
-    def updates(self) -> Callable[[], int] | None:
-        """Function that returns the number of optimizer updates so far. It may be called from any thread."""
-        return self._rank_info.updates
-
-    @updates.setter
-    def updates(self, value: Callable[[], int] | None) -> None:
-        self._rank_info.updates = value
-
-    @property
-    def collectives_ok(self) -> Callable[[], bool] | None:
-        """Function that returns False if a collective on the device may have been aborted. Any thread may call it.
-
-        A device continues with wrong values after an abort, so device tensors have no standby snapshots without it.
-        """
-        return self._rank_info.collectives_ok
-
-    @collectives_ok.setter
-    def collectives_ok(self, value: Callable[[], bool] | None) -> None:
-        self._rank_info.collectives_ok = value
 
     # ------------------------------------------------------------------------------------ startup
 
@@ -333,25 +304,24 @@ class Session:
             RankError: The daemon has registered another world size, or another process with this rank.
         """
         self._check_usable()
-        if self._phase != "attached":
+        if self._state.phase != "attached":
             raise UsageError("resume() was called twice; a session resumes once.")
         resumed = self._handshake.resume(fresh=fresh, takeover=takeover, reshard=reshard, timeout=timeout)
-        self._step = self._resumed_step = resumed.step
+        self._state.steps.current = self._state.steps.resumed = resumed.step
         self.run_reporter.resumed(resumed.step, resumed.epoch)
-        if self._probe is not None:
-            self._probe.resumed(resumed.step)
+        if self._check is not None:
+            self._check.probe.resumed(resumed.step)
         with self._state.changed:
             self._state.boundaries = Boundaries(resumed.step)
             self._state.progress.record_commit(resumed.step)
-        self._phase = "restoring"
+        self._state.phase = "restoring"
         if self._handshake.plan is None:
             self._start_training()
         return resumed
 
     def _start_training(self) -> None:
-        self._phase = "training"
+        self._state.phase = "training"
         self.run_reporter.set_phase(Phase.TRAINING)
-        self._on_demand.start(self._resumed_step)
 
     def restored(self, ok: bool = True, reason: str = "") -> None:
         """Report the result of loading the checkpoint. On success, wait until all ranks have loaded it.
@@ -367,19 +337,15 @@ class Session:
             Unreachable: The daemon did not respond in time.
             BaftError: Another rank failed to load. The message names the rank.
         """
-        if self._phase == "training" and self._state.started_without_daemon:
+        if self._state.phase == "training" and self._state.started_without_daemon:
             return
-        if self._phase != "restoring":
+        if self._state.phase != "restoring":
             raise UsageError("restored() must be called after resume().")
         self._handshake.restored(ok, reason)
         if ok:
             self._start_training()
 
     # ------------------------------------------------------------------------------------ every step
-
-    @property
-    def _is_active(self) -> bool:
-        return self._phase == "training" and not self._state.pause_depth and not self.fenced
 
     def due(self, step: int, *, ended: bool = False) -> bool:
         """Return whether the snapshot schedule includes the boundary of `step`. See also `needs_state`.
@@ -390,23 +356,25 @@ class Session:
             step: A past or future step. For a future one, boundaries are assumed to be as far apart as they have been.
             ended: `step` has just ended, so it is the next boundary, however far it is from the last.
         """
-        return self._is_active and self._state.due(step, ended=ended)
+        return self._state.is_active and self._state.due(step, ended=ended)
 
     def requested(self, step: int) -> bool:
         """Return whether a signal or the daemon has asked for a snapshot of `step`, which has just ended."""
-        return self._is_active and self._on_demand.is_requested(step)
+        return self._state.is_active and self._on_demand.is_requested(step)
 
     @property
     def undeclared(self) -> bool:
         """Whether the layout is still unregistered, so that `boundary` needs the sources even if no snapshot is due."""
-        return self._is_active and self._snapshots.registrar.needs_registration
+        return self._state.is_active and self._snapshots.registrar.needs_registration
 
     def needs_state(self, step: int) -> bool:
         """Return whether to end `step` with `boundary`. If not, `pass_by` spares the adapter collecting its state."""
-        staged = self._is_active and self._snapshots.standby.enabled
+        if not self._state.is_active:
+            return False
+        if self._on_demand.is_requested(step) or self._snapshots.standby.enabled or self._state.due(step, ended=True):
+            return True
         # Registration is retried on only some ranks, so a retry must not run collectives.
-        registers = self.undeclared and self._on_demand.enabled
-        return self.requested(step) or staged or self.due(step, ended=True) or registers
+        return self._snapshots.registrar.needs_registration and self._on_demand.enabled
 
     def record_collective(self) -> None:
         """Record that collecting the state ran a collective, so that no rank may collect it at a step of its own."""
@@ -415,18 +383,18 @@ class Session:
     @property
     def standby(self) -> Standby | None:
         """The standby snapshot that the next `fence` will withdraw, if any. See `pass_by`."""
-        return self._snapshots.standby.current
+        return self._state.steps.standby
 
     def taken(self, step: int) -> bool:
         """Return whether a snapshot of `step` was started and has not been dropped.
 
         If not, `boundary(force=True)` can still take it, as long as the state has not changed.
         """
-        return self._snapshots.results.last_started == step
+        return self._state.steps.phase(step) in (StepPhase.COPYING, StepPhase.PENDING, StepPhase.SEALED)
 
     def gone(self, step: int) -> bool:
         """Return whether this rank has reported `step` as skipped, after which it can no longer be saved."""
-        return self._state.last_skipped_step >= step
+        return self._state.steps.last_skipped >= step
 
     @property
     def fenced(self) -> bool:
@@ -486,92 +454,12 @@ class Session:
             UsageError: Called before `restored` or after the session ended.
             BaftError: In strict mode, an earlier snapshot failed.
         """
-        if self._phase == "forked":
+        if self._state.phase == "training":
+            return self._runner.boundary(Capture(step, updates, sources, small, recheck, stopwatch), force, gathered)
+        if self._state.phase == "forked":
             return Outcome(OutcomeKind.SKIPPED, step, "forked: this is a child of the training process", code="forked")
         self._check_usable()
-        if self._phase != "training":
-            raise UsageError("a step ended before resume() and restored() were called, or after finish().")
-        standby, timer = self._snapshots.standby, stopwatch or Stopwatch()
-        self._check_barrier()
-        self._withdraw_standby()
-        if force:
-            if step == self._step and self.taken(step):  # promoted since the caller checked
-                return Outcome(OutcomeKind.BEGAN, step)
-            self._skips.withdraw_retryable_skip(step)
-        self._skips.abort_retryable_step()
-        self._raise_pending_at(step)
-
-        def begin(began: float) -> Outcome:
-            if self.fenced:
-                return self._skips.skip(step, "fenced", self._state.fenced, Fenced)
-            if self._state.pause_depth:
-                return self._skips.skip(step, "paused", "training is paused", expected=True)
-            outcome = self._snapshots.begin(step, updates, sources, small, recheck, began=began, force=forced)
-            if outcome.code == "no_slot" and not forced:
-                stage(began)
-            return outcome
-
-        def stage(began: float) -> None:
-            if self.undeclared:
-                self._snapshots.registrar.register_early(step, sources, small)
-                began = self._clock()
-            if self._is_active and standby.enabled:
-                standby.stage(step, updates, sources, small, recheck, began)
-                standby.budget.record_staging(timer.elapsed())
-
-        probe = self._probe if self._probe is not None and self._is_active and self._probe.claim() else None
-        forced = force or self.requested(step) or probe is not None
-        with self.run_reporter.waiting():  # registration and forced snapshots wait for the daemon
-            outcome = self._advance(step, begin, stage, force=forced, gathered=gathered)
-            if probe is None:
-                return outcome
-            deadline = self._clock() + probe.timeout / 2
-            while outcome.code in ("no_slot", "not_divided") and self._clock() < deadline:
-                self._state.wait_for_change(0.05)
-                self._skips.withdraw_retryable_skip(step)
-                outcome = self._advance(step, begin, stage, force=True)
-            self._report_to_check(probe, updates)
-            return outcome
-
-    def _report_to_check(self, probe: CheckProbe, updates: int) -> None:
-        """Seal the snapshot that has just begun, if any, and report its contents and its commit."""
-        snapshot, writer = self._snapshots.snapshot, self._layout.writer
-        self.fence(updates)
-        self.wait_for_copies()
-        if snapshot is not None and writer is not None and self._snapshots.last_sealed == snapshot.step:
-            probe.sealed(
-                snapshot.step, *writer.contents(snapshot.slot, snapshot.header.small_length), self.run_specific
-            )
-            self._sealed_early = replace(snapshot, audited=None) if self.fences_updates else None
-        self._await_checked_commit()
-
-    def _check_barrier(self) -> None:
-        """Under `baftd check`, test whether the snapshot that it sealed at once would have survived until here."""
-        if self._sealed_early is None or (writer := self._layout.writer) is None:
-            return
-        snapshot, self._sealed_early = self._sealed_early, None
-        torn = writer.find_mutation(snapshot, None)
-        self._torn_in_a_row = 0 if torn is None else self._torn_in_a_row + 1
-        if torn is not None and self._torn_in_a_row == 2:
-            note = (
-                f"{torn.name or 'The state'} changes after `ckpt.step()` and before an attached optimizer's step. "
-                "Outside this check, snapshots are copied during that time, so they are dropped and a restart loses "
-                "those steps. Call `ckpt.fence()` before the change, and `ckpt.step()` after it."
-            )
-            self._log.warning("unfenced_update", step=snapshot.step, note=note)
-
-    def _await_checked_commit(self) -> None:
-        """Under `baftd check`, wait until the last snapshot is committed or aborted. The run may end here."""
-        probe = self._probe
-        if probe is None or probe.pending_step is None:
-            return
-        step, probe.pending_step = probe.pending_step, None
-        try:
-            self._saver.save(step, durable=False, timeout=probe.timeout, pin=None)
-        except Degraded as error:  # another rank has skipped the step, and has logged why
-            self._log.info("not_checked", step=step, why=str(error))
-        else:
-            probe.committed(step)
+        raise UsageError("a step ended before resume() and restored() were called, or after finish().")
 
     def pass_by(self, step: int, *, standby: Standby | None = None, error: str = "") -> None:
         """Mark the end of a step that is not `due`, without collecting its state.
@@ -584,94 +472,7 @@ class Session:
         Raises:
             BaftError: In strict mode, an earlier snapshot failed.
         """
-        self._check_barrier()
-        if self._phase == "training":
-            self._withdraw_standby()
-            self._skips.abort_retryable_step()
-            self._raise_pending_at(step)
-            if error:
-                self._snapshots.standby.report("error", error)
-            why = "the snapshot schedule that includes this step arrived too late"
-            self._advance(step, lambda began: self._skips.skip(step, "cadence", why), keep=standby)
-
-    def _raise_pending_at(self, step: int) -> None:
-        """Raise a deferred error. The boundary of `step` still counts, or only this rank would save the next one."""
-        try:
-            self._skips.raise_pending()
-        except BaftError:
-            self._state.record_boundary(step)
-            raise
-
-    def _withdraw_standby(self) -> None:
-        """End the time in which the last step can be promoted. This must precede reporting that step as skipped."""
-        self._snapshots.standby.withdraw()
-
-    def _advance(
-        self,
-        step: int,
-        begin: Callable[[float], Outcome],
-        stage: Callable[[float], None] | None = None,
-        *,
-        force: bool = False,
-        gathered: float = 0.0,
-        expected_skip: bool = False,
-        keep: Standby | None = None,
-    ) -> Outcome:
-        """Process a step boundary: close the current timing period and open the next.
-
-        Calls `begin` if a snapshot is due. Otherwise calls `stage`, or keeps the earlier standby snapshot `keep`.
-        """
-        began, began_ns = self._clock() - gathered, time.monotonic_ns() - int(gathered * 1e9)
-        snapshots = self._snapshots
-        if keep is None:
-            snapshots.standby.discard()
-        self._check_gate()
-        if snapshots.snapshot is not None:
-            snapshots.guard(self._step, lambda: snapshots.seal(None))  # no barrier ran in this step
-        if waited := snapshots.wait_for_audit():  # belongs to the audited period, which is atypical
-            self._counters.held_seconds += waited
-            began, began_ns = began + waited, began_ns + int(waited * 1e9)
-        granted = snapshots.close_period(step)
-        self._step = step
-        self._counters.boundaries += 1
-        self._layout.publish(step=step)
-        self.run_reporter.stepped(step)
-        snapshots.open_period()
-        outcome = Outcome(OutcomeKind.NOT_DUE, step)
-        if self._state.enter_step(step, force=force):
-            outcome = snapshots.guard(step, lambda: begin(began))
-            if not (expected_skip or self._state.pause_depth):
-                with self._state.changed:
-                    self._state.progress.record_due(step, began)
-            self._counters.held_seconds += self._clock() - began
-        elif stage is not None and self._is_active and (self.undeclared or snapshots.standby.enabled):
-            stage(began)
-            self._counters.held_seconds += self._clock() - began
-        elif keep is not None:
-            snapshots.standby.reinstate(keep)
-        if self._state.pause_depth:
-            self._timings.atypical = True
-        connected = self._link.state is LinkState.UP and not self.fenced
-        token = self._state.token if connected else None
-        self._timings.advance(step, began_ns, granted, snapshots.plan, token, self._state.cadence)
-        snapshots.post_begin_message()
-        if self._on_demand.after_boundary(step):
-            self._timings.atypical = True
-        if not force:  # save() and finish() report their own result
-            self._report_problems()
-        sigterm.pause_if_terminating(self)
-        return outcome
-
-    def _report_problems(self) -> None:
-        """Warn if the job is not protected. A strict session raises at its next call."""
-        problems = self._state.problems()
-        if not problems:
-            return
-        for problem in self._reporter.report(problems, self._step, self._clock()):
-            self._link.send_best_effort(self._state.make_ping, now=True)  # keep `baftd status` in step with the log
-            if problem.fatal:
-                error = Fenced if problem.kind == "fenced" else Degraded
-                self._skips.defer_error(error(f"job {self.job}, rank {self.rank}: {problem.message}"))
+        self._runner.pass_by(step, standby, error)
 
     def reach(self, timeout: float | None = None) -> None:
         """Wait for an unreachable daemon to come back before a forced snapshot.
@@ -681,9 +482,9 @@ class Session:
         Args:
             timeout: Maximum wait in seconds. The `connect_timeout` setting always applies.
         """
-        if self._phase == "training":
+        if self._state.phase == "training":
             with self.run_reporter.waiting():
-                self._saver.reach(self._step, timeout)
+                self._saver.reach(self._state.steps.current, timeout)
 
     def fence(self, updates: int | None = None) -> Outcome:
         """Run the staging barrier: finish copying the snapshot in progress, check it for mutations and seal it.
@@ -702,21 +503,14 @@ class Session:
         Raises:
             BaftError: In strict mode, an earlier snapshot failed.
         """
-        sigterm.pause_if_terminating(self)
-        self._check_barrier()
-        self._withdraw_standby()
-        self._skips.abort_retryable_step()
-        self._state.abort_retryable_step()
-        self._skips.raise_pending()
-        self._check_gate()
-        return self._snapshots.guard(self._step, lambda: self._snapshots.fence(updates))
+        return self._runner.fence(updates)
 
     def save_standby(self) -> bool:
         """Seal the standby snapshot, if it is intact, and return whether the last step now has a snapshot."""
-        self._check_gate()
+        self._runner.check_gate()
         if self.standby is not None:
             self._on_demand.seal(COPY_TIMEOUT)
-        return self.taken(self._step)
+        return self.taken(self._state.steps.current)
 
     def wait_for_copies(self, timeout: float | None = None) -> bool:
         """Wait until the snapshots that `fence` left pending on a device are sealed or dropped.
@@ -727,18 +521,13 @@ class Session:
         Returns:
             False if the wait timed out.
         """
-        return self._phase != "training" or self._snapshots.wait_for_copies(timeout)
+        return self._state.phase != "training" or self._snapshots.wait_for_copies(timeout)
 
     def record_stall(self, began_ns: int) -> None:
         """Charge the snapshot for a wait of the adapter that began at `time.monotonic_ns()` = `began_ns`."""
         waited = time.monotonic_ns() - began_ns
         self._timings.record_stall(waited)
         self._counters.held_seconds += waited * 1e-9
-
-    def _check_gate(self) -> None:
-        """Drop a snapshot that overlapped a launch whose update gate did not fire: the update may have changed it."""
-        if self.clock_windows.missed():
-            self.cancel("the gate before the optimizer update did not fire")
 
     def skip(self, step: int, reason: str, *, force: bool = False, expected: bool = False) -> None:
         """Skip the snapshot of `step`, or drop it if it is in progress. This aborts the step for the whole job.
@@ -750,17 +539,8 @@ class Session:
                 regardless and would wait for this rank.
             expected: The skip is normal, for example during gradient accumulation, and does not count toward a stall.
         """
-        if self._phase != "training":
-            return
-        if self._snapshots.snapshot is not None and self._snapshots.snapshot.step == step:
-            self.cancel(reason)
-        else:
-            self._advance(
-                max(self._step, step),
-                lambda began: self._skips.skip(step, "asked", reason, expected=expected),
-                force=force,
-                expected_skip=expected,
-            )
+        if self._state.phase == "training":
+            self._runner.skip(step, reason, force, expected)
 
     def record_unsavable(self, step: int, error: BaftError) -> None:
         """Report that the state of `step` could not be collected. Call it before `skip` or `pass_by`.
@@ -771,9 +551,7 @@ class Session:
 
     def cancel(self, reason: str) -> None:
         """Drop the snapshot in progress, if any, and report it as skipped with `reason`."""
-        self._withdraw_standby()
-        if self._snapshots.snapshot is not None and (snapshot := self._snapshots.drop()) is not None:
-            self._skips.skip(snapshot.step, "cancelled", reason, slot_owner=snapshot)
+        self._runner.cancel(reason)
 
     @contextmanager
     def paused(self) -> Iterator[None]:
@@ -793,8 +571,8 @@ class Session:
             self._timings.atypical = True
 
     def _check_usable(self) -> None:
-        if self._phase in ("over", "forked"):
-            why = "has ended" if self._phase == "over" else "belongs to the parent of this forked process"
+        if self._state.phase in ("over", "forked"):
+            why = "has ended" if self._state.phase == "over" else "belongs to the parent of this forked process"
             raise UsageError(f"the session of job {self.job}, rank {self.rank}, {why}.")
 
     # ------------------------------------------------------------------------------------ saving and shutdown
@@ -836,15 +614,16 @@ class Session:
         self.fence()
         self._timings.atypical = True
         with self.run_reporter.waiting():
-            self._await_checked_commit()
-            return self._saver.save(self._step, durable=durable, timeout=timeout, pin=pin)
+            if self._check is not None:
+                self._check.await_commit()
+            return self._saver.save(self._state.steps.current, durable=durable, timeout=timeout, pin=pin)
 
     def update_small(self, small: object) -> None:
         """Replace the auxiliary state in this step's snapshot, for values that were set between the step and `save`.
 
         If the snapshot can no longer be updated, a pinned `save` of this step warns and adds a backup pin.
         """
-        self._saver.pins.stale_step = -1 if self._snapshots.update_aux_state(small) else self._step
+        self._saver.pins.stale_step = -1 if self._snapshots.update_aux_state(small) else self._state.steps.current
 
     def finish(self, timeout: float | None = None) -> Saved | None:
         """Finish the job: write the last step to the durable tier, if there is one, and free the slots.
@@ -861,48 +640,9 @@ class Session:
         Raises:
             BaftError: In strict mode, finishing failed.
         """
-        if self._phase in ("over", "forked"):
+        if self._state.phase in ("over", "forked"):
             return None
-        self.run_reporter.set_phase(Phase.WAITING)
-        try:
-            if self._probe is not None:
-                self._await_checked_commit()
-                self._probe.finishing()
-            self._withdraw_standby()
-            self._skips.abort_retryable_step()
-            self._state.abort_retryable_step()
-            if self._phase == "training":
-                self._check_gate()
-                self._snapshots.guard(self._step, lambda: self._snapshots.fence(None))
-            saved = self._saver.finish(self._step, timeout)
-        except BaftError as error:
-            self._log.error("finish_failed", step=self._step, why=str(error))
-            self._end()
-            if self.strict:
-                raise
-            return None
-        self.run_reporter.close(Phase.FINISHED)
-        log_finished(self._log, saved, self._step)
-        self._check_finished(saved)
-        self._end()
-        self._skips.raise_pending()
-        return saved
-
-    def _check_finished(self, saved: Saved) -> None:
-        """Report a run that ends unprotected, which a short run can do before any problem is detected."""
-        progress, plan = self._state.progress, self._handshake.plan
-        if saved.step <= self._resumed_step < self._step and progress.failures:
-            note = "the job has finished without a checkpoint" + (f" after step {saved.step}" if saved.step > 0 else "")
-            self._log.error("nothing_saved", step=self._step, why=progress.reason, note=note)
-            if saved.step <= 0:
-                record_no_checkpoint(self.job)
-            with self._state.changed:
-                progress.mark_stalled(self._step)
-            self._report_problems()
-        elif saved.step > self._resumed_step and saved.tier != "durable" and plan is not None and plan.durable:
-            self._skips.defer_error(
-                Degraded(f"job {self.job}: final step {saved.step} is only in memory: {saved.note}")
-            )
+        return self._shutdown.finish(timeout, strict=self.strict)
 
     def leave(self, reason: str = "", *, orderly: bool = False) -> None:
         """End the session without finishing the job. In-memory checkpoints are kept.
@@ -915,74 +655,14 @@ class Session:
             orderly: The job is meant to stop, so monitoring should not report a failure. Implied by Ctrl-C and by
                 `sys.exit(0)` in a `with` block.
         """
-        if self._phase in ("over", "forked"):
-            return
-        orderly = orderly or is_interrupted()
-        try:
-            with contextlib.suppress(BaftError):
-                if self.clock_windows.update_skipped():
-                    self.clock_windows.called_off()
-                self._check_gate()
-                self._on_demand.before_leave()
-                self._withdraw_standby()
-                self._skips.abort_retryable_step()
-                try:
-                    sigterm.wait_if_signaled(self)
-                    self._on_demand.secure_later_step()
-                finally:  # a signal handler may have raised
-                    # Leave would let the daemon reuse slots that a stuck device copy may still write to.
-                    if self._snapshots.close() and self._link.state is LinkState.UP:
-                        message = Leave(token=self._state.token, rank=self.rank, reason=reason[:4096], orderly=orderly)
-                        self._link.request(message, LEAVE_TIMEOUT)
-        finally:
-            self._end()
+        if self._state.phase not in ("over", "forked"):
+            self._shutdown.leave(reason[:4096], orderly=orderly or is_interrupted())
 
     def close(self) -> None:
         """Call `leave` unless the session has already ended. Safe to call twice."""
         error = current_error()
         self.leave(describe_error(error) or "closed", orderly=error is None)
         fork_hooks.unregister(self)  # if another thread ended the session, the signal handlers are still installed
-
-    def _end(self) -> None:
-        self._phase, self._on_demand.training = "over", False
-        self.run_reporter.close(Phase.LEFT)
-        self.windows.end()
-        idle = self._snapshots.close()
-        self._handshake.close()
-        if idle:
-            self._release_layout()
-        else:
-            note = "its slots stay reserved until this process exits"
-            self._log.warning("device_stuck", why="the device has not finished its copies", note=note)
-            self._layout.cancel()
-            _retained.append(self)
-        self._link.close()
-        if idle:
-            self._state.release()
-        fork_hooks.unregister(self)
-
-    def _release_layout(self) -> None:
-        """Unmap the slots and free the copier's resources, waiting at most `exit_wait` for the device."""
-        copier = self.device
-        if not (isinstance(copier, StreamCopier) and copier.in_use):
-            self._layout.close()
-            return
-
-        def release() -> None:
-            self._layout.close()
-            copier.close()
-
-        # CUDA waits for all streams before it unpins or frees memory, even for one that is behind a dead peer.
-        thread = threading.Thread(target=release, name="baft-release", daemon=True)
-        try:
-            thread.start()
-        except RuntimeError:  # the interpreter is exiting, which releases everything
-            _retained.append(self)
-            return
-        thread.join(self.exit_wait)
-        if thread.is_alive():
-            note = "the slots stay mapped until it has finished, or until this process exits"
-            self._log.warning("device_stuck", why="the device is still busy", note=note)
 
     # ------------------------------------------------------------------------------------ termination
 
@@ -1015,13 +695,4 @@ class Session:
 
     def abandon_in_child(self) -> None:
         """Release inherited resources in a forked child, without contacting the daemon or taking any lock."""
-        self._phase, self._on_demand.training = "forked", False
-        writer = self._layout.writer
-        if writer is not None and writer.device is not None:
-            _retained.append((self, writer.device, self._snapshots.snapshot, self.standby))
-        self._snapshots.abandon_in_child()
-        self._link.abandon_in_child()
-        self.run_reporter.abandon_in_child()
-        self._state.abandon_in_child()
-        self._handshake.abandon_in_child()
-        self._layout.abandon_in_child()
+        self._shutdown.abandon_in_child()

@@ -8,7 +8,7 @@ import uuid
 from collections.abc import Sequence
 from typing import Any
 
-from baft_client import session as session_module
+from baft_client import _shutdown
 from baft_client.session import Session
 from baft_client.source import OutcomeKind
 from baftd.wire.messages import CopyPlan, Message, Seal, Skip
@@ -157,9 +157,9 @@ class DeviceJob(DeviceTrainer):
         """End the session, release what a stuck one keeps until the process exits, and check the seals."""
         self.session.close()
         wait_until(lambda: all(each.name != "baft-release" for each in threading.enumerate()), "the slots' release")
-        if self.session in session_module._retained:
+        if self.session in _shutdown._retained:
             self.stuck = True
-            session_module._retained.remove(self.session)
+            _shutdown._retained.remove(self.session)
             self.sim.crash()
             self.session._layout.close()
             self.session._state.release()

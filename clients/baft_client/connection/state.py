@@ -12,7 +12,9 @@ from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any, Literal
 
+from baft_client.connection._step_state import StepState
 from baft_client.connection.auto_attach_report import record_problem
 from baft_client.connection.boundaries import Boundaries
 from baft_client.connection.health import PERMANENT, ProblemReporter, StallDetector
@@ -97,6 +99,8 @@ class SessionState(ConnectionHandler):
         """
         self.identity = identity
         self.changed = threading.Condition()
+        self.phase: Literal["attached", "restoring", "training", "over", "forked"] = "attached"
+        self.steps: StepState[Any, Any] = StepState()
         self.token: WireToken | None = None
         self.fenced: str = ""
         """Why this process was fenced and must not write, or an empty string."""
@@ -147,11 +151,8 @@ class SessionState(ConnectionHandler):
         """The plan that was current when the latest layout registration began."""
         self._plan_generation = 0
         """Generation of the newest plan for this connection and layout. A restarted daemon resets the count."""
-        self._current_step = self._forced_step = self._retryable_step = 0
         self.boundaries = Boundaries()
         """Changed only by the training thread, under `changed`."""
-        self.last_skipped_step = -1
-        """The newest step that this rank has reported as skipped. It can no longer be saved."""
         self.late_cadences = 0
         """Number of times that a schedule arrived after this rank had passed a step that it includes."""
         self._mount = SharedMemoryMount(shm_dir)
@@ -161,6 +162,11 @@ class SessionState(ConnectionHandler):
         self._faults = ProblemReporter(self._log)
 
     # ------------------------------------------------------------ for the training thread
+
+    @property
+    def is_active(self) -> bool:
+        """Whether step boundaries take snapshots."""
+        return self.phase == "training" and not self.pause_depth and not self.fenced
 
     def record_unsavable(self, step: int, error: BaftError) -> None:
         """Count state that could not be read or encoded toward a stall, even if no snapshot is due."""
@@ -195,18 +201,6 @@ class SessionState(ConnectionHandler):
         known = self._cadence
         return (0, 0, 0) if known is None else (known.from_step, known.every, known.probe)
 
-    @property
-    def current_step(self) -> int:
-        """The step of the latest boundary in this run, or 0."""
-        return self._current_step
-
-    def record_unscheduled(self, step: int) -> None:
-        """Record that `step` has a snapshot, so that a late schedule that includes it does not abort it."""
-        with self.changed:
-            self._forced_step = step
-            if self._retryable_step == step:
-                self._retryable_step = 0
-
     def record_boundary(self, step: int) -> None:
         """Record a boundary that `enter_step` does not see."""
         with self.changed:
@@ -218,14 +212,20 @@ class SessionState(ConnectionHandler):
         Unlike with `due`, the decision is final.
         """
         with self.changed:
-            missed = 0 if force and self._retryable_step == step else self._retryable_step
-            self._current_step, self._retryable_step = step, 0
+            missed = self.steps.enter(step, force=force)
             self.boundaries.add(step)
-            if force:
-                self._forced_step = step
-            due = force or self.due(step)
-        self._report_missed(missed or None)
+            due = force or self._cadence is None or self._cadence.is_due(step, self.boundaries.before(step))
+        if missed:
+            self._report_missed(missed)
         return due
+
+    def abort_retryable_step(self, keep: int | None) -> None:
+        """Report what `StepState.close_step` aborts."""
+        with self.changed:
+            skip, missed = self.steps.close_step(keep)
+        if skip is not None:
+            self.outbox.post(skip)
+        self._report_missed(missed)
 
     def take_grant(self, timeout: float = 0.0) -> Grant | None:
         """Take the oldest slot grant, waiting up to `timeout` seconds. It is consumed even if the snapshot fails.
@@ -305,7 +305,7 @@ class SessionState(ConnectionHandler):
         """Store the fencing token from the rendezvous."""
         with self.changed:
             self.token = token
-            self._current_step = self._forced_step = self._retryable_step = 0
+            self.steps.entered = self.steps.forced = self.steps.missed = 0
             self.changed.notify_all()
 
     def _post(self, message: Message) -> None:
@@ -487,28 +487,21 @@ class SessionState(ConnectionHandler):
             tuple(model.SnapshotCadence(*earlier) for earlier in message.earlier),
         )
         previous, self._cadence, boundaries = self._cadence, cadence, self.boundaries
-        missed = None if previous is None else cadence.missed(previous, self._current_step, boundaries.recent)
-        if missed is not None and missed == self._current_step != self._forced_step:
-            self._retryable_step = missed  # the state is still intact, so `save` or `finish` can take it
+        missed = None if previous is None else cadence.missed(previous, self.steps.entered, boundaries.recent)
+        if missed is not None and missed == self.steps.entered != self.steps.forced:
+            self.steps.missed = missed  # the state is still intact, so `save` or `finish` can take it
             assert previous is not None
             missed = cadence.missed(previous, boundaries.before(missed), boundaries.recent)
-        return missed if missed != self._forced_step else None
-
-    def abort_retryable_step(self) -> None:
-        """Abort the step that was missed because of a late schedule, since the state is about to change."""
-        if self._retryable_step:
-            with self.changed:
-                missed, self._retryable_step = self._retryable_step, 0
-            self._report_missed(missed or None)
+        return missed if missed != self.steps.forced else None
 
     def _report_missed(self, step: int | None) -> None:
         """Report a missed step as skipped, so that the other ranks' snapshots of it do not stay pending."""
-        if step is None or self.token is None or self.link is None or self.fenced:
+        if not step or self.token is None or self.link is None or self.fenced:
             return
         self.late_cadences += 1
         why = f"cadence: the snapshot schedule that includes step {step} arrived too late"
         self._log.warning("cadence_heard_late", step=step, note="this step and earlier ones cannot be committed")
-        self.last_skipped_step = max(self.last_skipped_step, step)
+        self.steps.record_skip(step)
         stride = self.boundaries.max_stride
         self.outbox.post(Skip(token=self.token, rank=self.identity.rank, step=step, reason=why, max_stride=stride))
 

@@ -73,17 +73,25 @@ class RunReporter:
         """Return whether the rank is paused or waits for the daemon. Any thread may call this."""
         return self._phase is Phase.WAITING
 
+    def begin_wait(self) -> bool:
+        """Report that no steps are to be expected until `end_wait`, which takes the result."""
+        if began := self._phase is Phase.TRAINING:
+            self.set_phase(Phase.WAITING)
+        return began
+
+    def end_wait(self, began: bool) -> None:
+        """Undo `begin_wait`."""
+        if began:
+            self.set_phase(Phase.TRAINING)
+
     @contextmanager
     def waiting(self) -> Iterator[None]:
         """Report that no steps are to be expected during the block."""
-        if self._phase is not Phase.TRAINING:
-            yield
-            return
-        self.set_phase(Phase.WAITING)
+        began = self.begin_wait()
         try:
             yield
         finally:
-            self.set_phase(Phase.TRAINING)
+            self.end_wait(began)
 
     def close(self, phase: Phase) -> None:
         """Report how the session ended. Later calls have no effect."""

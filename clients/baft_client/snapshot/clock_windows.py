@@ -89,7 +89,7 @@ class ClockWindows:
         snapshots = self._snapshots
         if not self.believed:
             snapshots.standby.withdraw()
-        standby, snapshot = snapshots.standby.current, snapshots.snapshot  # in the order that a promotion requires
+        standby, snapshot = snapshots.steps.standby, snapshots.snapshot  # in the order that a promotion requires
         if snapshot is None:
             self._copy_overlaps = standby is not None
             return False
@@ -98,13 +98,13 @@ class ClockWindows:
                 self._warned = True
                 note = "training waits while each snapshot is copied"
                 self._log.warning("no_gate", why="the start of the optimizer update has not been observed", note=note)
-            snapshots.guard(snapshot.step, lambda: snapshots.seal(snapshot.updates))
+            snapshots.guard(snapshot.step, snapshots.seal, snapshot.updates)
             return False
         self._copy_overlaps = True
         # The plan assumes the typical delay between boundary and launch. Shift it by this step's deviation.
         start = self._periods.started_at + delay - int(median(self._delays))
         if snapshot.device is None:
-            snapshots.guard(self._periods.step, lambda: self._schedule_windows(start))
+            snapshots.guard(self._periods.step, self._schedule_windows, start)
         return snapshots.snapshot is not None
 
     def _schedule_windows(self, start: int) -> Outcome:
@@ -125,7 +125,7 @@ class ClockWindows:
             self.believed = True
         self._launched = self._copy_overlaps = False
         snapshots = self._snapshots
-        return snapshots.guard(self._periods.step, lambda: snapshots.fence(updates))
+        return snapshots.guard(self._periods.step, snapshots.fence, updates)
 
     def gate_failed(self, error: BaseException) -> None:
         """Drop the snapshot in progress, because an error in the gate may have let the update through. Never raises."""

@@ -9,8 +9,10 @@ from __future__ import annotations
 import contextlib
 import threading
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
+from typing import ParamSpec
 
+from baft_client.connection._step_state import StepState
 from baft_client.connection.io_thread import IoThread, LinkState
 from baft_client.connection.state import Identity, SessionState
 from baft_client.device.copier import StreamLayoutCopier
@@ -21,14 +23,14 @@ from baft_client.snapshot.audit import AuditPolicy
 from baft_client.snapshot.aux_state import AuxState
 from baft_client.snapshot.backoff import SlotBackoff
 from baft_client.snapshot.pending import PendingSnapshots, Result
-from baft_client.snapshot.records import Snapshot
+from baft_client.snapshot.records import Capture, Snapshot
 from baft_client.snapshot.registrar import LayoutRegistrar, RankDescription
 from baft_client.snapshot.registration import RegisteredLayout
 from baft_client.snapshot.results import ResultReporter
 from baft_client.snapshot.shard_writer import ShardWriter
 from baft_client.snapshot.skips import SkipReporter
 from baft_client.snapshot.standby import Standby, StandbyStager
-from baft_client.source import Counters, DeviceCounters, Outcome, OutcomeKind, Source
+from baft_client.source import Counters, DeviceCounters, Outcome, OutcomeKind
 from baft_client.windows.step_timings import StepTimings
 from baft_client.windows.tracker import NO_LIMIT, Windows
 from baftd.checkpoint.model.ids import FencingToken
@@ -38,6 +40,8 @@ from baftd.telemetry import get_logger
 from baftd.wire.messages import Begin, CopyPlan, Grant, ScheduleInfo
 
 __all__ = ["ScheduleInfo", "SnapshotController"]
+
+P = ParamSpec("P")
 
 FLUSH_TIMEOUT = 60.0
 """Seconds that the staging barrier waits for the rest of a copy, plus one second per 200 MB."""
@@ -73,8 +77,7 @@ class SnapshotController:
         clock: Callable[[], float],
     ) -> None:
         """Initialize the controller. `audit` configures the `AuditPolicy`, and `clock` returns monotonic seconds."""
-        self.snapshot: Snapshot | None = None
-        """The snapshot in progress."""
+        self.steps: StepState[Snapshot, Standby] = state.steps
         self._aux_state: AuxState | None = None
         """The auxiliary state of the newest snapshot."""
         self.device_counters = DeviceCounters()
@@ -126,9 +129,14 @@ class SnapshotController:
         self._log = get_logger("client").bind(job=identity.job, rank=identity.rank)
 
     @property
+    def snapshot(self) -> Snapshot | None:
+        """The snapshot in progress."""
+        return self.steps.snapshot
+
+    @property
     def last_sealed(self) -> int:
         """Step of the newest sealed snapshot."""
-        return self.results.last_sealed
+        return self.steps.last_sealed
 
     @property
     def is_registered(self) -> bool:
@@ -178,27 +186,19 @@ class SnapshotController:
 
     # ------------------------------------------------------------ begin
 
-    def begin(
-        self,
-        step: int,
-        updates: int,
-        sources: Sequence[Source],
-        small: object,
-        recheck: Callable[[], Iterable[tuple[int, ...]]] | None,
-        *,
-        began: float,
-        force: bool,
-    ) -> Outcome:
-        """Start a snapshot. See `Session.boundary` for the other arguments.
+    def begin(self, capture: Capture, *, began: float, force: bool) -> Outcome:
+        """Start a snapshot.
 
         Args:
+            capture: The state to save.
             began: Start time of the step boundary, on the session's clock.
             force: Wait a few seconds for a slot.
         """
+        step, sources = capture.step, capture.sources
         token, skip = self._state.token, self._skips.skip
         if token is None or (self._link.state is not LinkState.UP and self._state.granted == 0):
             return skip(step, "no_daemon", self._link.last_error, Unreachable, retryable=True)
-        aux_state = AuxState(small)
+        aux_state = AuxState(capture.aux_state)
         if self._state.must_register or not self._layout.fits(sources, len(aux_state.encoded)):
             until = self._clock() + (FORCE_WAIT if force else 0.0)
             while isinstance(problem := self.registrar.register(token, sources, len(aux_state.encoded)), TryAgain):
@@ -210,7 +210,7 @@ class SnapshotController:
                 return skip(step, kind, str(problem), problem)
         writer = self._layout.writer
         assert writer is not None
-        sources, recheck = self._layout.select_saved(sources, recheck)
+        sources, recheck = self._layout.select_saved(sources, capture.recheck)
         interval, committed = self._state.interval_at(step), self._state.committed.get("memory", 0)
         number, previous = step // interval, self._state.boundaries.before(step) // interval
         self._attempts += 1
@@ -252,12 +252,12 @@ class SnapshotController:
             aux_state.complete(wait=True)
         self._armed = True
         with self._lock:
-            snapshot = self.snapshot = writer.begin(
+            snapshot = self.steps.snapshot = writer.begin(
                 grant.slot,
                 grant.generation,
                 FencingToken(token.epoch, token.incarnation),
                 step=step,
-                updates=updates,
+                updates=capture.updates,
                 sources=sources,
                 small=aux_state.encoded,
                 recheck=recheck,
@@ -286,7 +286,7 @@ class SnapshotController:
         """Count a snapshot whose copy has started, and return the message that announces it."""
         step, token, rank = snapshot.step, self._state.token, self._identity.rank
         assert token is not None
-        self.results.last_started, self._aux_state = step, aux_state
+        self.steps.last_started, self._aux_state = step, aux_state
         self._layout.publish(updates=snapshot.updates)
         self._counters.began += 1
         return Begin(
@@ -299,9 +299,10 @@ class SnapshotController:
         writer, snapshot, aux_state = self._layout.writer, standby.snapshot, standby.aux_state
         assert writer is not None
         assert snapshot is not None
-        self.snapshot, self._armed, self._timings.atypical = snapshot, True, True
+        self.steps.snapshot, self._armed, self._timings.atypical = snapshot, True, True
         self._skips.withdraw_retryable_skip(snapshot.step)
-        self._state.record_unscheduled(snapshot.step)
+        with self._state.changed:
+            self.steps.record_promotion(snapshot.step)
         writer.start_copy(snapshot)
         self._link.post(self._record_start(snapshot, aux_state))
         device, boundary = writer.device, standby.boundary
@@ -405,7 +406,7 @@ class SnapshotController:
         began, began_ns = self._clock(), time.monotonic_ns()
         self._windows.end()
         with self._lock:
-            snapshot = self.snapshot
+            snapshot = self.steps.snapshot
             if snapshot is None:  # `hurry` has already sealed it
                 self._order_update()
                 self._timings.record_barrier(began_ns, left=0, waited=0)
@@ -423,8 +424,8 @@ class SnapshotController:
         with self._lock:
             writer = self._layout.writer
             fits = len(newer.encoded) <= self._layout.aux_capacity
-            if self.snapshot is not None and writer is not None and fits and not self._state.fenced:
-                writer.replace_aux_state(self.snapshot, newer.encoded)
+            if self.steps.snapshot is not None and writer is not None and fits and not self._state.fenced:
+                writer.replace_aux_state(self.steps.snapshot, newer.encoded)
                 self._aux_state = newer
         self.wait_for_copies()  # a pending snapshot may still have placeholders
         return self._aux_state is not None and newer.encoded == self._aux_state.encoded
@@ -440,12 +441,12 @@ class SnapshotController:
         locked = self._lock.acquire(timeout=within / 4 if self._pending else within)
         try:
             updates = self._rank_info.updates
-            if locked and promote and self.standby.current is not None:
+            if locked and promote and self.steps.standby is not None:
                 if self._pending:  # earlier steps first, since the device may never finish this one
                     self._pending.rescue(max(0.0, until - self._clock()))
                 count, wait = None if updates is None else updates(), max(0.0, until - self._clock()) / 2
                 self.standby.promote(count, wait, lambda standby: self._start_promoted(standby, until))
-            snapshot = self.snapshot if locked else None
+            snapshot = self.steps.snapshot if locked else None
             if snapshot is not None:
                 self._unordered = snapshot.device
                 if snapshot.device is None and self._layout.writer is not None:
@@ -486,7 +487,7 @@ class SnapshotController:
                 copy.fence(timeout)
                 snapshot.bytes_at_barrier, snapshot.barrier_wait_ns = copy.enqueued()[2], copy.host_wait_ns
             result = writer.check(snapshot, updates=updates, deadline=deadline)
-        self.snapshot = None
+        self.steps.snapshot = None
         if snapshot.audited is not None and self._audit.automatic:
             self._timings.atypical = True  # a rare stall must not lengthen the automatic interval
         held = self._clock() - began
@@ -505,7 +506,7 @@ class SnapshotController:
     def fence(self, updates: int | None) -> Outcome:
         """Run the staging barrier: close the windows, withdraw the standby snapshot and seal the one in progress."""
         self.standby.withdraw()
-        if self.snapshot is not None or self._unordered is not None:
+        if self.steps.snapshot is not None or self._unordered is not None:
             return self.seal(updates)
         began = time.monotonic_ns()
         self._windows.end()
@@ -527,8 +528,8 @@ class SnapshotController:
     def drop(self) -> Snapshot | None:
         """Abort the snapshot in progress, if any, and return it."""
         with self._lock:
-            snapshot, self.snapshot, self._begin_message = self.snapshot, None, None
-            self.results.last_started = -1
+            snapshot, self.steps.snapshot, self._begin_message = self.steps.snapshot, None, None
+            self.steps.last_started = -1
             self._windows.disarm()
             self._layout.cancel()
             if snapshot is not None:
@@ -537,12 +538,12 @@ class SnapshotController:
                 self._layout.writer.invalidate(snapshot)  # skipped when fenced: a fenced attempt must not write at all
         return snapshot
 
-    def guard(self, step: int, work: Callable[[], Outcome]) -> Outcome:
+    def guard(self, step: int, work: Callable[P, Outcome], /, *args: P.args, **kwargs: P.kwargs) -> Outcome:
         """Run `work`, turning any exception into a skipped snapshot so that it does not reach the training loop."""
         try:
-            return work()
+            return work(*args, **kwargs)
         except Exception as error:  # noqa: BLE001 - logged, and raised later in strict mode
-            slot_owner = self.snapshot or self._grant
+            slot_owner = self.steps.snapshot or self._grant
             self._grant = None
             with contextlib.suppress(BaftError):
                 self.drop()
@@ -551,7 +552,7 @@ class SnapshotController:
     def close(self) -> bool:
         """Abandon all unsealed snapshots. Return False if the device may still write to a slot."""
         self.standby.withdraw()
-        snapshot, self.snapshot = self.snapshot, None
+        snapshot, self.steps.snapshot = self.steps.snapshot, None
         if snapshot is not None:
             self._pending.discard(snapshot)
         self._order_update(CLOSE_TIMEOUT)
@@ -561,7 +562,7 @@ class SnapshotController:
 
     def abandon_in_child(self) -> None:
         """Discard the snapshot in a forked child, which has no engine thread. Takes no lock."""
-        self.snapshot = self._grant = self._begin_message = self._unordered = None
+        self.steps.snapshot = self._grant = self._begin_message = self._unordered = None
         self._lock = threading.RLock()
         self.standby.abandon_in_child()
         self._windows.forget()

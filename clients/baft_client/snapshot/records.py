@@ -9,10 +9,23 @@ from dataclasses import dataclass, field
 from baft_client.device.interface import DeviceCopy
 from baft_client.snapshot.aux_state import AuxState
 from baft_client.snapshot.frozen import SkipPlan
+from baft_client.snapshot.standby_budget import Stopwatch
 from baft_client.source import Outcome, Source
 from baftd.memory.header import SlotHeader
 
-__all__ = ["Sealed", "Snapshot", "Torn"]
+__all__ = ["Capture", "Sealed", "Snapshot", "Torn"]
+
+
+@dataclass(slots=True)
+class Capture:
+    """The state that an adapter has collected at the end of a step. See `Session.boundary`."""
+
+    step: int
+    updates: int
+    sources: Sequence[Source]
+    aux_state: object
+    recheck: Callable[[], Iterable[tuple[int, ...]]] | None
+    stopwatch: Stopwatch | None
 
 
 @dataclass

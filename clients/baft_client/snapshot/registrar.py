@@ -28,22 +28,18 @@ REGISTER_RETRY_DELAY = 30.0
 
 @dataclass(eq=False)
 class RankDescription:
-    """Information about a rank that the adapter provides before the first step boundary."""
+    """What the adapter reports about a rank. See the attributes of `Session` with the same names."""
 
     device: StreamCopier | DeviceCopier | None = None
-    """Copier for sources in accelerator memory."""
     stages: tuple[int, ...] = ()
-    """Pipeline stages that this rank holds."""
     coordinates: dict[str, int] = field(default_factory=dict)
-    """Coordinate of the rank on each named mesh axis."""
     schedule: ScheduleInfo | None = None
-    """The pipeline schedule that the rank runs."""
     updates: Callable[[], int] | None = None
-    """Returns the number of optimizer updates so far. May be called from any thread."""
     collectives_ok: Callable[[], bool] | None = None
-    """See `Session.collectives_ok`."""
     caller_copies: bool = False
     """Whether the caller fills the slots itself (`baft_client.explicit`)."""
+    run_specific: list[str] = field(default_factory=lambda: ["extra.baftd.training.record"])  # has the ID of the run
+    fences_updates: bool = False
 
 
 class LayoutRegistrar:
@@ -152,7 +148,7 @@ class LayoutRegistrar:
             self._state.must_register |= not isinstance(error, TryAgain)  # the old slots may have been freed
             return error
         self._error = None
-        self._layout.publish(step=self._state.current_step)
+        self._layout.publish(step=self._state.steps.entered)
         self._state.end_registration(reply)
         self._on_registered()
         return None

@@ -30,9 +30,6 @@ class ResultReporter:
         audit: AuditPolicy,
         clock: Callable[[], float],
     ) -> None:
-        self.last_started = -1
-        """Step of the newest snapshot that was started and not dropped."""
-        self.last_sealed = 0
         self.barrier_blocks = False
         """Whether the host must wait for the device's copy at the staging barrier."""
         self._layout = layout
@@ -59,8 +56,8 @@ class ResultReporter:
         if snapshot.audited is not None and not isinstance(result, Exception):
             self._record_audit(snapshot, result if isinstance(result, Torn) else None)
         if isinstance(result, Torn | Exception):
-            if self.last_started == snapshot.step:
-                self.last_started = -1
+            if self._state.steps.last_started == snapshot.step:
+                self._state.steps.last_started = -1
             if isinstance(result, Exception):
                 snapshot.outcome = self._skips.record_failure(snapshot.step, result, snapshot)
             elif result.check == "frozen":  # the script is correct, so this is never fatal
@@ -74,7 +71,7 @@ class ResultReporter:
         writer, token, stall = self._layout.writer, self._state.token, snapshot.stall_seconds
         assert writer is not None
         assert token is not None
-        self.last_sealed = snapshot.step
+        self._state.steps.last_sealed = snapshot.step
         self._counters.sealed += 1
         self._counters.bytes_copied += writer.nbytes - snapshot.bytes_unchanged
         self._counters.bytes_unchanged += snapshot.bytes_unchanged

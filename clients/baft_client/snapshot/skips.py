@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
 
 from baft_client.connection.auto_attach_report import record_problem
 from baft_client.connection.state import SessionState
@@ -24,18 +23,16 @@ MUTATION_HINT = (
 class SkipReporter:
     """Records snapshot failures instead of raising them into the training loop."""
 
-    def __init__(self, state: SessionState, counters: Counters, *, strict: bool, post: Callable[[Skip], None]) -> None:
-        """Initialize the reporter. If `strict`, errors are kept for `raise_pending`. `post` sends to the daemon."""
+    def __init__(self, state: SessionState, counters: Counters, *, strict: bool) -> None:
+        """Initialize the reporter. If `strict`, errors are kept for `raise_pending`."""
         self._state = state
         self._counters = counters
         self._strict = strict
-        self._post = post
         self._warned: set[str] = set()
         self.last_skip = (-1, "")
         """Step and reason of the latest skipped snapshot."""
         self._outages = 0
         self._pending: BaftError | None = None
-        self._retryable: tuple[Skip, str] | None = None
         self._log = get_logger("client").bind(job=state.identity.job, rank=state.identity.rank)
 
     def skip(
@@ -62,8 +59,7 @@ class SkipReporter:
             state_changed: The training state changed during the copy, so the snapshot is inconsistent.
             slot_owner: The snapshot in progress, or the slot grant taken for it if the copy has not started. The skip
                 message names its slot, so that the daemon can release it.
-            retryable: If True, the step can be retried until the state changes. `abort_retryable_step` then notifies
-                the daemon.
+            retryable: If True, the step can be retried until the state changes. `close_step` then notifies the daemon.
             notify: If False, the daemon infers the skip from this rank's next message.
             expected: The skip is part of normal training and does not count toward a stall.
             warn: If False, log at debug level only. A later skip of this kind still warns.
@@ -102,9 +98,10 @@ class SkipReporter:
             if slot_owner is not None:
                 message.slot, message.generation = slot_owner.slot, slot_owner.generation
             if retryable:
-                self._retryable = (message, kind)
+                self._state.steps.deferred_skip = message
             else:
-                self._send(message)
+                self._state.steps.record_skip(step)
+                self._state.outbox.post(message)
         if self._strict and error is not None and self._pending is None:
             identity = self._state.identity
             if isinstance(error, type):
@@ -129,20 +126,10 @@ class SkipReporter:
         self.skip(step, "torn", reason, TornSnapshot if fatal else None, state_changed=True, slot_owner=snapshot)
         return Outcome(OutcomeKind.TORN, step, reason, failure.name, code="torn")
 
-    def abort_retryable_step(self) -> None:
-        """Report the pending retryable skip to the daemon, because the state is about to change."""
-        if self._retryable is not None:
-            message, self._retryable = self._retryable[0], None
-            self._send(message)
-
-    def _send(self, message: Skip) -> None:
-        self._state.last_skipped_step = max(self._state.last_skipped_step, message.step)
-        self._post(message)
-
     def withdraw_retryable_skip(self, step: int) -> None:
         """Withdraw the skip of `step` for a retry, unless it has already been reported."""
-        if self._retryable is not None and self._retryable[0].step == step:
-            kind, self._retryable = self._retryable[1], None
+        if (skip := self._state.steps.retry(step)) is not None:
+            kind = skip.kind
             self._pending = None
             self._counters.skipped[kind] -= 1
             if not self._counters.skipped[kind]:

@@ -18,12 +18,13 @@ from collections.abc import Callable, Iterable, Sequence
 from copy import copy
 from dataclasses import dataclass
 
+from baft_client.connection._step_state import StepPhase, StepState
 from baft_client.connection.state import SessionState
 from baft_client.device.streams import Marker
 from baft_client.snapshot.audit import AuditPolicy
 from baft_client.snapshot.aux_state import AuxState
 from baft_client.snapshot.device_shard import DeviceShard
-from baft_client.snapshot.records import Snapshot
+from baft_client.snapshot.records import Capture, Snapshot
 from baft_client.snapshot.registrar import RankDescription
 from baft_client.snapshot.registration import RegisteredLayout
 from baft_client.snapshot.shard_writer import ShardWriter
@@ -91,8 +92,7 @@ class StandbyStager:
             counters: Show whether an ordinary snapshot has been audited.
             audited: Check one step for writes that the mutation checks miss, unless an ordinary audit comes first.
         """
-        self.current: Standby | None = None
-        """The standby snapshot that can be promoted now."""
+        self._steps: StepState[Snapshot, Standby] = state.steps
         self.budget = StandbyBudget(settings.overhead_budget)
         self._needs_audit = audited
         self._counters = counters
@@ -148,25 +148,18 @@ class StandbyStager:
 
     # ------------------------------------------------------------ in the training thread
 
-    def stage(
-        self,
-        step: int,
-        updates: int,
-        sources: Sequence[Source],
-        small: object,
-        recheck: Callable[[], Iterable[tuple[int, ...]]] | None,
-        began: float,
-    ) -> None:
-        """Stage the standby snapshot of `step`. See `Session.boundary` for the arguments. Never raises."""
+    def stage(self, capture: Capture, began: float) -> None:
+        """Stage a standby snapshot. Never raises."""
+        step, sources = capture.step, capture.sources
         try:
-            aux_state = AuxState(small)
+            aux_state = AuxState(capture.aux_state)
             if aux_state.deferred is not None and not self._writer.has_device_tensors:
                 self._enabled = False  # reading the state would wait for the device in every step
             elif self._state.must_register or not self._layout.fits(sources, len(aux_state.encoded)):
                 self.report("layout", "the state no longer fits the slots, which are replaced at the next snapshot")
             else:
-                saved, recheck = self._layout.select_saved(sources, recheck)
-                self._stage(Standby(step, updates, saved, aux_state, recheck, began))
+                saved, recheck = self._layout.select_saved(sources, capture.recheck)
+                self._stage(Standby(step, capture.updates, saved, aux_state, recheck, began))
         except Exception as error:  # noqa: BLE001 - the next scheduled snapshot reports a lasting error
             if isinstance(error, StateTreeError):
                 self._state.record_unsavable(step, error)
@@ -189,13 +182,13 @@ class StandbyStager:
                 self._write(standby, grant)
                 if self._needs_audit and not self._counters.audits:
                     standby.reference = self._writer.digest_stable()
-            self.current = standby
+            self._steps.standby = standby
 
     def withdraw(self) -> None:
         """Make the standby snapshot unavailable, because the state may change. Waits for a promotion in progress."""
-        if self.current is not None:
+        if self._steps.standby is not None:
             with self._lock:
-                standby, self.current = self.current, None
+                standby, self._steps.standby = self._steps.standby, None
                 if standby is not None and standby.reference is not None:
                     self._finish_audit(standby)
 
@@ -203,7 +196,7 @@ class StandbyStager:
         """Undo `withdraw` after a step that had no update."""
         with self._lock:
             if self._enabled and not standby.promoted:
-                self.current = standby
+                self._steps.standby = standby
 
     def discard(self) -> None:
         """Withdraw the standby snapshot and clear the salvage mark, so that the daemon does not wait for replicas."""
@@ -233,8 +226,8 @@ class StandbyStager:
             timeout: Seconds to wait for the device, or for a slot if none was granted at the step boundary.
             start: Starts the copy of the stable tensors.
         """
-        standby, state = self.current, self._state
-        if standby is None or state.last_skipped_step >= standby.step:
+        standby, state = self._steps.standby, self._state
+        if standby is None or self._steps.phase(standby.step) is not StepPhase.STAGED:
             return
         if standby.snapshot is None:
             if (grant := state.wait_for_grant(timeout if state.allocating else min(MAX_SLOT_WAIT, timeout))) is None:
@@ -249,7 +242,7 @@ class StandbyStager:
                 snapshot.audited = standby.reference
                 start(standby)
         finally:
-            self.current = None  # last, because the barrier takes no lock once this is None
+            self._steps.standby = None  # last, because the barrier takes no lock once this is None
 
     def _is_computed(self, standby: Standby, timeout: float) -> bool:
         """Wait for the device, if any, and return whether it has finished the step with correct results."""
@@ -317,5 +310,5 @@ class StandbyStager:
 
     def abandon_in_child(self) -> None:
         """Forget the standby snapshot in a forked child, without writing to the slot."""
-        self.current = self._clear_mark = None
+        self._steps.standby = self._clear_mark = None
         self._enabled = False

@@ -1,0 +1,63 @@
+"""What a session does under `baftd check`, which has every step sealed at its boundary and reported."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+
+from baft_client.process.check_probe import CheckProbe
+from baft_client.saving import StepSaver
+from baft_client.snapshot.records import Snapshot
+from baft_client.snapshot.registrar import RankDescription
+from baft_client.snapshot.registration import RegisteredLayout
+from baftd.errors import Degraded
+from baftd.telemetry import Logger
+
+__all__ = ["CheckedRun"]
+
+
+@dataclass(eq=False)
+class CheckedRun:
+    """Reports the snapshots of one session to its `probe`."""
+
+    probe: CheckProbe
+    rank_info: RankDescription
+    layout: RegisteredLayout
+    saver: StepSaver
+    log: Logger
+    _sealed_early: Snapshot | None = None
+    """The last snapshot, until the point at which a run without the check would have sealed it."""
+    _torn_in_a_row: int = 0
+
+    def report(self, snapshot: Snapshot) -> None:
+        """Report the contents of a sealed snapshot."""
+        assert self.layout.writer is not None
+        contents = self.layout.writer.contents(snapshot.slot, snapshot.header.small_length)
+        self.probe.sealed(snapshot.step, *contents, self.rank_info.run_specific)
+        self._sealed_early = replace(snapshot, audited=None) if self.rank_info.fences_updates else None
+
+    def test_barrier(self) -> None:
+        """Test whether the snapshot that was sealed at its boundary would have survived until here."""
+        if self._sealed_early is None or (writer := self.layout.writer) is None:
+            return
+        snapshot, self._sealed_early = self._sealed_early, None
+        torn = writer.find_mutation(snapshot, None)
+        self._torn_in_a_row = 0 if torn is None else self._torn_in_a_row + 1
+        if torn is not None and self._torn_in_a_row == 2:
+            note = (
+                f"{torn.name or 'The state'} changes after `ckpt.step()` and before an attached optimizer's step. "
+                "Outside this check, snapshots are copied during that time, so they are dropped and a restart loses "
+                "those steps. Call `ckpt.fence()` before the change, and `ckpt.step()` after it."
+            )
+            self.log.warning("unfenced_update", step=snapshot.step, note=note)
+
+    def await_commit(self) -> None:
+        """Wait until the last snapshot is committed or aborted. The run may end here."""
+        step, self.probe.pending_step = self.probe.pending_step, None
+        if step is None:
+            return
+        try:
+            self.saver.save(step, durable=False, timeout=self.probe.timeout, pin=None)
+        except Degraded as error:  # another rank has skipped the step, and has logged why
+            self.log.info("not_checked", step=step, why=str(error))
+        else:
+            self.probe.committed(step)

@@ -1,0 +1,156 @@
+"""The three ways in which a session ends: it finishes the job, leaves it, or is inherited by a forked child."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+from dataclasses import dataclass
+
+from baft_client._step import StepRunner
+from baft_client.connection.auto_attach_report import record_no_checkpoint
+from baft_client.connection.handshake import Handshake
+from baft_client.connection.io_thread import LinkState
+from baft_client.device.copier import StreamCopier
+from baft_client.process import fork_hooks, sigterm
+from baft_client.saving import StepSaver
+from baft_client.snapshot.registrar import RankDescription
+from baft_client.snapshot.save_log import log_finished
+from baft_client.windows.tracker import Windows
+from baftd.errors import BaftError, Degraded
+from baftd.supervision.rank_state import Phase
+from baftd.telemetry import Logger
+from baftd.wire.messages import Leave, Saved
+
+__all__ = ["Shutdown"]
+
+LEAVE_TIMEOUT = 2.0
+
+_retained: list[object] = []
+"""Objects that outlive their session, because freeing them would call a stuck device, or the parent's device."""
+
+
+@dataclass(eq=False)
+class Shutdown:
+    """Implements the `Session` methods of the same names, which document them."""
+
+    session: fork_hooks.ManagedSession
+    runner: StepRunner
+    saver: StepSaver
+    handshake: Handshake
+    windows: Windows
+    rank_info: RankDescription
+    log: Logger
+
+    def finish(self, timeout: float | None, *, strict: bool) -> Saved | None:
+        """Seal the last step, wait for the job's final checkpoint and end the session."""
+        runner, state = self.runner, self.runner.state
+        runner.run_reporter.set_phase(Phase.WAITING)
+        try:
+            if runner.check is not None:
+                runner.check.await_commit()
+                runner.check.probe.finishing()
+            runner.close_step()
+            if state.phase == "training":
+                runner.seal(None)
+            saved = self.saver.finish(state.steps.current, timeout)
+        except BaftError as error:
+            self.log.error("finish_failed", step=state.steps.current, why=str(error))
+            self._end()
+            if strict:
+                raise
+            return None
+        runner.run_reporter.close(Phase.FINISHED)
+        log_finished(self.log, saved, state.steps.current)
+        self._check_finished(saved)
+        self._end()
+        runner.skips.raise_pending()
+        return saved
+
+    def _check_finished(self, saved: Saved) -> None:
+        """Report a run that ends unprotected, which a short run can do before any problem is detected."""
+        state, plan = self.runner.state, self.handshake.plan
+        job, progress, resumed, step = state.identity.job, state.progress, state.steps.resumed, state.steps.current
+        if saved.step <= resumed < step and progress.failures:
+            note = "the job has finished without a checkpoint" + (f" after step {saved.step}" if saved.step > 0 else "")
+            self.log.error("nothing_saved", step=step, why=progress.reason, note=note)
+            if saved.step <= 0:
+                record_no_checkpoint(job)
+            with state.changed:
+                progress.mark_stalled(step)
+            self.runner.report_problems()
+        elif saved.step > resumed and saved.tier != "durable" and plan is not None and plan.durable:
+            error = Degraded(f"job {job}: final step {saved.step} is only in memory: {saved.note}")
+            self.runner.skips.defer_error(error)
+
+    def leave(self, reason: str, *, orderly: bool) -> None:
+        """Save the last step if it is intact, notify the daemon and end the session."""
+        runner, state = self.runner, self.runner.state
+        try:
+            with contextlib.suppress(BaftError):
+                if runner.clock_windows.update_skipped():
+                    runner.clock_windows.called_off()
+                runner.check_gate()
+                runner.on_demand.before_leave()
+                runner.close_step()
+                try:
+                    sigterm.wait_if_signaled(self.session)
+                    runner.on_demand.secure_later_step()
+                finally:  # a signal handler may have raised
+                    # Leave would let the daemon reuse slots that a stuck device copy may still write to.
+                    if runner.snapshots.close() and runner.link.state is LinkState.UP:
+                        message = Leave(token=state.token, rank=state.identity.rank, reason=reason, orderly=orderly)
+                        runner.link.request(message, LEAVE_TIMEOUT)
+        finally:
+            self._end()
+
+    def _end(self) -> None:
+        runner = self.runner
+        runner.state.phase = "over"
+        runner.run_reporter.close(Phase.LEFT)
+        self.windows.end()
+        idle = runner.snapshots.close()
+        self.handshake.close()
+        if idle:
+            self._release_layout()
+        else:
+            note = "its slots stay reserved until this process exits"
+            self.log.warning("device_stuck", why="the device has not finished its copies", note=note)
+            runner.layout.cancel()
+            _retained.append(self.session)
+        runner.link.close()
+        if idle:
+            runner.state.release()
+        fork_hooks.unregister(self.session)
+
+    def _release_layout(self) -> None:
+        """Unmap the slots and free the copier's resources, waiting at most `exit_wait` for the device."""
+        copier = self.rank_info.device
+        if not (isinstance(copier, StreamCopier) and copier.in_use):
+            self.runner.layout.close()
+            return
+
+        def release() -> None:
+            self.runner.layout.close()
+            copier.close()
+
+        # CUDA waits for all streams before it unpins or frees memory, even for one that is behind a dead peer.
+        thread = threading.Thread(target=release, name="baft-release", daemon=True)
+        try:
+            thread.start()
+        except RuntimeError:  # the interpreter is exiting, which releases everything
+            _retained.append(self.session)
+            return
+        thread.join(self.session.exit_wait)
+        if thread.is_alive():
+            note = "the slots stay mapped until it has finished, or until this process exits"
+            self.log.warning("device_stuck", why="the device is still busy", note=note)
+
+    def abandon_in_child(self) -> None:
+        """Release inherited resources, without contacting the daemon or taking any lock."""
+        runner, state = self.runner, self.runner.state
+        state.phase = "forked"
+        writer = runner.layout.writer
+        if writer is not None and writer.device is not None:
+            _retained.append((self.session, writer.device, state.steps.snapshot, state.steps.standby))
+        for part in (runner.snapshots, runner.link, runner.run_reporter, state, self.handshake, runner.layout):
+            part.abandon_in_child()
