@@ -7,6 +7,8 @@ from dataclasses import dataclass, field
 
 __all__ = ["MAX_DELAY", "AttemptResult", "Restart", "RestartPolicy", "Stop"]
 
+FIRST_DELAY = 1.0
+"""Seconds at which the back-off starts by default."""
 MAX_DELAY = 60.0
 """Upper limit of the back-off in seconds, unless the first delay is longer."""
 
@@ -54,16 +56,18 @@ class RestartPolicy:
     Args:
         max_restarts: Total number of restarts, or None for no limit.
         crash_loop_limit: Number of consecutive failures without progress after which to stop.
-        first_delay: Seconds before a restart. It doubles with each further failure without progress.
+        first_delay: Seconds before a restart. It doubles with each further failure without progress. If None,
+            there is no delay after an attempt that made progress, and otherwise it starts at `FIRST_DELAY`.
     """
 
-    def __init__(self, max_restarts: int | None, crash_loop_limit: int, first_delay: float) -> None:
+    def __init__(self, max_restarts: int | None, crash_loop_limit: int, first_delay: float | None) -> None:
         self._max_restarts = max_restarts
         self._crash_loop_limit = crash_loop_limit
-        self._first_delay = first_delay
+        self._first_delay = FIRST_DELAY if first_delay is None else first_delay
+        self._delay_after_progress = first_delay or 0.0
         self._restarts = 0
         self._failures = 0
-        self._delay = first_delay
+        self._delay = self._first_delay
         self._newest: dict[tuple[str, int], int] = {}
         """The newest committed step, by job and the step from which it resumed."""
         self._latest: dict[str, int] = {}
@@ -85,7 +89,7 @@ class RestartPolicy:
         self._restarts += 1
         longer = min(2 * self._delay, max(MAX_DELAY, self._first_delay))
         self._delay = longer if self._failures > 1 else self._first_delay
-        return Restart(self._restarts, self._delay)
+        return Restart(self._restarts, self._delay if self._failures else self._delay_after_progress)
 
     def _record_progress(self, result: AttemptResult) -> bool:
         # On a new node, auto-attach needs one attempt for each finished job that the script skips.

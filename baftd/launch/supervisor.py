@@ -42,7 +42,7 @@ class RunOptions:
     job: str | None
     max_restarts: int | None
     crash_loop_limit: int
-    restart_delay: float
+    restart_delay: float | None
     hang_timeout: float | None
     auto_attach: bool
 
@@ -134,7 +134,8 @@ class Supervisor:
                 return outcome.status
             restarts = decision.number
             limit = "" if options.max_restarts is None else f" of {options.max_restarts}"
-            self._report(f"{outcome.description}. Restart {restarts}{limit} in {format_duration(decision.delay)}.")
+            when = f"in {format_duration(decision.delay)}" if decision.delay else "now"
+            self._report(f"{outcome.description}. Restart {restarts}{limit} {when}.")
             restart_at = time.monotonic() + decision.delay
             while self._signals.termination is None and time.monotonic() < restart_at:
                 time.sleep(0.05)

@@ -14,11 +14,11 @@ from scripts.harness.zygote import Zygote
 from tests.compat.documents import DOCUMENTS, collect_documents
 from tests.compat.interfaces import INTERFACES, describe_interface
 from tests.compat.node import Node
-from tests.compat.release import RELEASES, V010, Release, releases_since
+from tests.compat.release import RELEASES, V010, V020, Release, releases_since
 
 pytestmark = pytest.mark.timeout(600)
 
-CHANGED_DEFAULTS = {(V010, "setting audit")}
+CHANGED_DEFAULTS = {(V010, "setting audit"), (V020, "baftd run --restart-delay")}
 VARYING_KEYS = {"message", "hint", "reason", "lines", "notes", "passed_over", "seconds", "estimate_seconds"}
 REPRODUCIBLE_KINDS = {"checkpoints", "checkpoint", "verification", "restore_plan", "export", "error"}
 

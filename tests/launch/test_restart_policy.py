@@ -40,6 +40,12 @@ def test_the_delay_doubles_up_to_a_limit_and_progress_resets_it() -> None:
     assert policy.decide(failure(5, 6)) == Restart(2001, 1.0)
 
 
+def test_by_default_only_failures_without_progress_are_delayed() -> None:
+    policy = RestartPolicy(None, 5, None)
+    decisions = [policy.decide(failure(*steps)) for steps in [(0, 5), (5, 5), (5, 5), (5, 6), (6, 6)]]
+    assert decisions == [Restart(number, delay) for number, delay in enumerate([0, 1, 2, 0, 1], start=1)]
+
+
 def test_the_step_of_an_earlier_run_is_not_progress() -> None:
     policy = RestartPolicy(None, 2, 1.0)
     assert isinstance(policy.decide(failure(40, 40)), Restart)

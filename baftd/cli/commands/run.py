@@ -46,9 +46,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--restart-delay",
         type=duration_argument,
-        default="1 s",
         metavar="DURATION",
-        help="wait before a restart; doubles with each failure without progress, up to 1 min [1 s]",
+        help="wait before a restart; doubles with each failure without progress, up to 1 min "
+        "[none after progress, otherwise 1 s]",
     )
     parser.add_argument(
         "--hang-timeout",
