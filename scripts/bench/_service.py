@@ -14,19 +14,11 @@ from types import TracebackType
 
 from baftd.errors import Unreachable
 from baftd.wire.client import Connection
-from baftd.wire.messages import PacingStatus, StatusRequest
+from baftd.wire.messages import StatusRequest
 
-__all__ = ["Service", "daemon_overhead"]
+__all__ = ["Service"]
 
 ROOT = Path(__file__).resolve().parents[2]
-
-
-def daemon_overhead(pacing: PacingStatus) -> tuple[float, float]:
-    """Return the daemon's estimate of the overhead and its error, in percent.
-
-    This leaves out the stall that every step has, which a comparison of steps with and without a snapshot cannot see.
-    """
-    return 100 * (pacing.expected - pacing.base_overhead), 100 * pacing.expected_error
 
 
 class Service:

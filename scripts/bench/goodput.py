@@ -13,6 +13,7 @@ import statistics
 import sys
 import time
 from dataclasses import dataclass, field, replace
+from itertools import pairwise
 from pathlib import Path
 
 sys.path.append(str(Path(__file__).resolve().parents[2]))
@@ -21,7 +22,7 @@ from _goodput_analysis import Attempt, Cost, Failure, Waste, failure_schedule, m
 from _goodput_model import DEVICE_MTBF, MethodModel
 from _goodput_run import Launcher, launcher, start_fork_server
 from _report import Report, make_parser, median
-from _service import Service, daemon_overhead
+from _service import Service
 
 from baftd.wire.client import Connection
 from baftd.wire.messages import PacingStatus, StatusReply, StatusRequest
@@ -43,7 +44,7 @@ MEMORY_STEPS = 16
 class Scale:
     """How long the runs are, in steps."""
 
-    warm_up: int = 24
+    warm_up: int = 30
     """Steps in which baftd's planner settles."""
     steady: int = 96
     peer_steady: int = 30
@@ -146,17 +147,23 @@ class Bench:
         steps = attempt.steps[window]
         cost = measure_cost(steps, attempt.stalls[self.scale.warm_up :])
         self.add_cost("baftd", cost)
-        interval = 1 if pacing is None else pacing.interval
-        how = f"chosen by the daemon; {sum(step.saved for step in steps)} snapshots in {len(steps)} timed steps"
-        self.add("interval_steps", (interval, 0), "steps", how, goal=4)
-        how = "cost per snapshot, divided by the interval"
-        self.add("overhead_percent", median(cost.totals), "%", how, goal=1, scale=100 / (interval * cost.step))
+        # The daemon's status is from the end of the run, and the interval can have changed since the timed steps.
+        gaps = [b - a for a, b in pairwise(index for index, step in enumerate(steps) if step.saved)]
+        interval = statistics.median_low(gaps)
+        how = f"{len(gaps) + 1} snapshots in {len(steps)} timed steps, {min(gaps)} to {max(gaps)} steps apart"
+        self.add("interval_steps", (interval, 0), "steps", how, goal=3)
         plain = [stall for stall, step in zip(attempt.stalls[window], steps, strict=True) if not step.saved]
-        self.add("standby_stall_ms", median(plain), "ms", "stall of a step without a snapshot", scale=1e3)
+        self.add("standby_stall_ms", median(plain), "ms", "stall of a step without a snapshot", goal=1, scale=1e3)
+        (total, error), standby = median(cost.totals), statistics.median(plain)
+        how = "cost per snapshot divided by the interval, plus the stall of every step; relative to a step without both"
+        overhead = (total / interval + standby, error / interval)
+        self.add("overhead_percent", overhead, "%", how, goal=1, scale=100 / (cost.step - standby))
         if pacing is not None:
-            self.add(
-                "daemon_overhead_percent", daemon_overhead(pacing), "%", "the daemon's estimate of overhead_percent"
-            )
+            how = f"the daemon's estimate of overhead_percent, at its final interval of {pacing.interval}"
+            self.add("daemon_overhead_percent", (pacing.expected, pacing.expected_error), "%", how, scale=100)
+            if copying := max((rank.bytes / rank.copy_rate for rank in pacing.ranks if rank.copy_rate), default=0):
+                how = f"cost beyond the stall, per second of a {copying * 1e3:.0f} ms copy"
+                self.add("slowdown_factor", median(cost.slowdowns), "", how, scale=1 / copying)
             self.report.note(f"{self.job}: the daemon reports: {pacing.why}")
         first, normal = attempt.first_step_seconds, without.first_step_seconds
         how = f"first step relative to a normal one; {normal / cost.step:.2f} without checkpoints"

@@ -7,6 +7,7 @@ _overhead_analysis.py.
 
 from __future__ import annotations
 
+import statistics
 import sys
 import tempfile
 from importlib import metadata
@@ -83,8 +84,14 @@ def bench_pipeline(
         return
     where = "simulated accelerator" if device else "both cores busy"
     how = f"2 stages 1F1B, {where}, {state:.0f} MB per stage, interval {pacing.interval}, n={overhead.samples}"
-    report.add(f"overhead_{name}_percent", (overhead.value, overhead.error), unit="%", goal=1.0, better="lower",
-               how=how)  # fmt: skip
+    # The comparison cannot see the time that steps without a snapshot spend in baftd.
+    standby = max(
+        statistics.median(one["call_seconds"] for one in rank["steps"][settle:] if one["mode"] == "none")
+        for rank in record.ranks
+    )
+    total = (overhead.value * step + 100 * standby) / (step - standby), overhead.error
+    how += f"; includes {standby * 1e3:.2f} ms at every step"
+    report.add(f"overhead_{name}_percent", total, unit="%", goal=1.0, better="lower", how=how)
 
 
 def main() -> None:

@@ -95,12 +95,13 @@ class Rank:
         began, skipped = counters.began, sum(counters.skipped.values())
         begin = time.perf_counter()
         self.ckpt.step()
+        call_seconds = time.perf_counter() - begin
         self.train()
         end = time.perf_counter()
         counters = self.ckpt.counters
         ours = counters.began > began
         record: dict[str, Any] = {
-            "number": number, "begin": begin, "end": end, "boundary": self.ckpt.steps,
+            "number": number, "begin": begin, "end": end, "boundary": self.ckpt.steps, "call_seconds": call_seconds,
             "mode": "ours" if ours else "skipped" if sum(counters.skipped.values()) > skipped else "none",
             "cpu": time.process_time() - cpu, "busy": machine_cpu_seconds() - machine,
         }  # fmt: skip
