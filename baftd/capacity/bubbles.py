@@ -1,8 +1,8 @@
 """Estimate the length of pipeline bubbles, how much of a snapshot fits into them, and the resulting overhead.
 
 Schedules are simulated by `baftd.pipeline` from the time that each rank takes for one micro-batch. The estimate
-matches what the daemon assumes before its first measurement: the same copy strategies, usable share of a window and
-copy costs.
+matches what the daemon assumes before its first measurement: the same copy strategies and usable share of a window.
+Host copy costs are between those that it uses for spare and for busy cores.
 """
 
 from __future__ import annotations

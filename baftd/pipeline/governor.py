@@ -6,7 +6,7 @@
     governor.add(record)            record one step of one rank
     governor.decide()               return a Decision (plans and a proposed interval), or None if nothing changed
 
-A rank's windows determine how it copies (`rank_planner.py`). The governor keeps the resulting cost (`job_costs.py`)
+A rank's windows determine how it copies (`rank_planner.py`). The governor keeps the resulting cost (`_cost/`)
 within the budget by spacing out snapshots and replication. It backs off immediately when costs rise, and recovers only
 after a delay when they fall (`steady.py`), so that noise does not make decisions oscillate.
 
@@ -20,14 +20,15 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from math import hypot
 
+from baftd.pipeline._cost.job import JobCostEstimator
+from baftd.pipeline._cost.slowdown import MIN_PAIRS_TO_LOWER
 from baftd.pipeline.device_planner import DeviceRankPlanner
 from baftd.pipeline.events import unpack_events
 from baftd.pipeline.host_planner import HostRankPlanner
 from baftd.pipeline.interval import Interval, steps_for
-from baftd.pipeline.job_costs import JobCostEstimator
 from baftd.pipeline.ladder import HEADROOM, Budget, Choice, SecondCosts, choose, job_step
 from baftd.pipeline.overhead import Estimate
-from baftd.pipeline.pacing import NO_LIMIT, RankStats
+from baftd.pipeline.pacing import ASSUMED_RATE, NO_LIMIT, RankStats
 from baftd.pipeline.profile import Profile
 from baftd.pipeline.rank_planner import RankPlanner
 from baftd.pipeline.reasons import job_reason
@@ -41,7 +42,7 @@ __all__ = ["Decision", "Governor", "RankSetup", "RankSummary", "StepRecord"]
 
 SETTLING_PROBE, SETTLING_STEPS = 8, 2048
 """Probe one step in the first value, for at most the second value of steps, while the overhead is within two standard
-errors of the budget.
+errors of the budget, or there are too few pairs to show that an interval of 1 would do.
 """
 MAX_PROBED_INTERVAL = 2
 """Largest interval at which every step takes a snapshot or directly follows one, so that probes are needed."""
@@ -54,8 +55,8 @@ MAX_GROWTH, MIN_SNAPSHOTS = 4, 4
 slow snapshots could make the interval so long that it takes hours to recover.
 """
 WARMUP_SNAPSHOTS, SHORT_WARMUP_SNAPSHOTS = 7, 3
-"""Snapshots before an interval of 1, or a longer one, changes. The first use of each slot is slow, and these snapshots
-must not be the majority.
+"""Snapshots before the interval grows, and before an inherited one shrinks. The first use of each slot is slow, also
+after a restart, and these snapshots must not be the majority.
 """
 LARGE_LINK_WAIT = 0.25
 """If the measured link rate makes a snapshot stall for more than this fraction of a step, the interval grows at once to
@@ -98,6 +99,8 @@ class Governor:
         self._step_seconds = 0.0
         self._cost_error = 0.0
         """Standard error of the snapshot cost, in seconds."""
+        self._durable_bytes = self._trained_seconds = 0.0
+        """Totals over all ranks."""
         self.refused = 0
         """Number of out-of-range values that were clipped."""
 
@@ -189,14 +192,15 @@ class Governor:
             return OverheadBreakdown()
         snapshots = max((rank.cost_at(int(periods)) for rank in self._ranks.values()), default=0.0) / (periods * step)
         base, error = self._base_overhead(step), self._cost_error / (periods * step)
+        # A durable write counts as another copy of its bytes during computation.
+        durable = self._costs.factors.outside * self._durable_bytes / ASSUMED_RATE / max(step, self._trained_seconds)
         cost = self.replication.round_cost(now)
-        if not cost.error and not cost.value:
-            return OverheadBreakdown(snapshots, base, error=error)
         # Replication may use what snapshots leave, and at least the share that is reserved for it.
         share = max(self._budget.planned - base - snapshots, self._budget.planned / 4)
         spacing = min(cost.value / share, MAX_REPLICATION_PERIOD) if self._fixed.auto and share > 0 else 0.0
         period = max(spacing, self._min_replication_period, periods * step)
-        return OverheadBreakdown(snapshots, base, cost.value / period, hypot(error, cost.error / period), spacing)
+        error = hypot(error, cost.error / period, durable)
+        return OverheadBreakdown(snapshots, base, cost.value / period, error, spacing, durable)
 
     def _base_overhead(self, step: float) -> float:
         """Return the stall that every step has, with or without a snapshot, as a fraction of `step` seconds."""
@@ -261,6 +265,14 @@ class Governor:
         if self._fixed.auto and not any(rank.profile.taken for rank in self._ranks.values()):
             self._interval = Hysteresis(round(self._strides.periods(self._every)))
 
+    def inherit(self, previous: Governor) -> None:
+        """Keep the slowdown that the previous attempt measured, without which its interval would look too long."""
+        self._costs.slowdown.correction = previous._costs.slowdown.correction
+
+    def add_durable_write(self, nbytes: int) -> None:
+        """Record that one rank's snapshot of `nbytes` was written to the durable tier."""
+        self._durable_bytes += nbytes
+
     def add(self, record: StepRecord) -> None:
         """Record one step of one rank.
 
@@ -281,6 +293,7 @@ class Governor:
             rank = self._ranks[record.rank] = DeviceRankPlanner(rank.setup)
         self._latest_steps[record.rank], before = record.step, self.stride
         self._strides.add(record.step, record.stride)
+        self._trained_seconds += record.period * 1e-9
         stride = rank.profile.stride = self.stride
         if stride != before:
             self._rescale(before)
@@ -335,14 +348,10 @@ class Governor:
         stats = {number: rank.stats(ranks.values()) for number, rank in measured.items()}
         all_stats = list(stats.values())
         estimate = self._costs.estimate(list(measured.values()), on_device=self._on_device)
-        # Pairs measure the sum of the components. Clamping each one at zero would bias it.
         costs = SecondCosts(estimate.inside, estimate.outside, estimate.fixed)
         self._step_seconds = job_step([one.step for one in all_stats])
         budget = self._snapshot_budget(self._step_seconds)
-        # On the host, noisy steps can make copying during computation look free, so the interval allows for one error.
-        margin = 0.0 if self._on_device else estimate.outside_error
-        cautious = SecondCosts(estimate.inside, estimate.outside + margin, estimate.fixed)
-        choice = choose(all_stats, budget, cautious, self._fixed, self._interval.level)
+        choice = choose(all_stats, budget, costs, self._fixed, self._interval.level)
         if not self._fixed.auto:
             self._interval.to(choice.interval, step)
         elif not self.is_warming_up:
@@ -355,9 +364,7 @@ class Governor:
         self._cost_error = self._costs.error(
             estimate, choice.ranks[choice.slowest], choice.step, on_device=self._on_device
         )
-        self._costs.restart_if_changed(
-            {number: (stats[number].bytes, option) for number, option in choice.ranks.items()}, estimate
-        )
+        self._costs.restart_if_changed({number: (stats[number].bytes, one) for number, one in choice.ranks.items()})
         return self._make_decision(choice, stats, changed)
 
     def _link_interval(self) -> int:
@@ -378,7 +385,9 @@ class Governor:
         noise = 2 * max(rank.stall_error for rank in self._ranks.values())
         overhead = (choice.least - noise) / (current.level * choice.step) if choice.step > 0 else 0.0
         if choice.interval > current.level:
-            may_grow = current.level == 1 or self._snapshots_at_interval >= MIN_SNAPSHOTS
+            may_grow = self._snapshots >= WARMUP_SNAPSHOTS and (
+                current.level == 1 or self._snapshots_at_interval >= MIN_SNAPSHOTS
+            )
             limit = max(MAX_GROWTH * current.level if may_grow else current.level, self._link_interval())
             if overhead > BUDGET_TOLERANCE * budget.part and limit > current.level:
                 self._set_interval(min(choice.interval, limit), step)
@@ -396,10 +405,12 @@ class Governor:
         """Return N such that one snapshot in N is skipped to measure the overhead, or 0 for no probes."""
         if not self._fixed.auto or not self._probe or interval > MAX_PROBED_INTERVAL:
             return 0
-        if self._on_device and not self._costs.device.contradicted:
+        if self._on_device and not self._costs.slowdown.contradicted:
             return self._probe
         max_error = max(self._budget.part / 20, abs(self._budget.part - overhead.total) / 2)
-        settling = self._costs.paired_steps < SETTLING_STEPS and (not self._step_seconds or overhead.error > max_error)
+        may_shrink = interval > 1 and self._costs.pairs.pairs < MIN_PAIRS_TO_LOWER
+        is_unclear = not self._step_seconds or overhead.error > max_error or may_shrink
+        settling = is_unclear and self._costs.paired_steps < SETTLING_STEPS
         return min(self._probe, SETTLING_PROBE) if settling else self._probe
 
     def _make_decision(self, choice: Choice, stats: Mapping[int, RankStats], changed: Sequence[int]) -> Decision | None:

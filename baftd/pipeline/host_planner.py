@@ -66,6 +66,9 @@ class HostRankPlanner(RankPlanner):
             if trace.windows and usable and usable[-1] >= 0.9 * median(usable):
                 self._fraction = min(self._max_fraction, self._fraction + FRACTION_INCREMENT)
                 self._max_fraction = min(MAX_WINDOW_FRACTION, self._max_fraction + FRACTION_INCREMENT / 16)
+        if record.cores and (trace is not None or not record.copied):
+            copying = sum(span.end - span.begin for span in trace.copying) if trace is not None else 0.0
+            self._cpu_loads.append((record.cpu_ns * 1e-9 - copying) / (seconds * record.cores))
         if record.copied and (size := record.in_windows + record.outside + record.at_fence):
             self._sizes.add(record.step, size)
         if record.copied and self._plan_active and self.plan is not None:

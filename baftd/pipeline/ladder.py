@@ -14,8 +14,8 @@ A snapshot lengthens a rank's step by this many seconds:
     held + fixed + inside * t_inside + outside * t_outside + t_fence
 
 `held` is the training thread's stall. `t_inside` and `t_outside` are the seconds of copying inside windows and during
-computation. `inside` and `outside` are their costs per second, and `fixed` is the cost per snapshot (all estimated in
-`costs.py`). `t_fence` is the wait at the staging barrier, planned plus measured unplanned.
+computation. `inside` and `outside` are their costs per second, and `fixed` is the cost per snapshot (all from
+`_cost/`). `t_fence` is the wait at the staging barrier, planned plus measured unplanned.
 
 The job waits for its slowest rank once per interval, so overhead = cost / (interval * step). The interval is the
 smallest that meets the budget with each rank's cheapest strategy. Each rank then takes the first strategy that is

@@ -89,6 +89,7 @@ class RankPlanner(ABC):
         self._sizes: Recent[int] = Recent(17)
         """Bytes that recent snapshots had to process."""
         self._early_trace: Step | None = None
+        self._cpu_loads: deque[float] = deque(maxlen=17)
 
     # ------------------------------------------------------------ inputs
 
@@ -146,6 +147,11 @@ class RankPlanner(ABC):
     def snapshot_bytes(self) -> int:
         """Return the bytes that a snapshot processes. Unchanged tensors make this less than the registered size."""
         return min(self.setup.nbytes, int(median(self._sizes))) if self._sizes else self.setup.nbytes
+
+    @property
+    def cpu_load(self) -> float:
+        """Return the fraction of its cores that the rank uses for training. It is 1 until the rank reports it."""
+        return median(self._cpu_loads) if self._cpu_loads else 1.0
 
     @property
     def report_delay(self) -> int:

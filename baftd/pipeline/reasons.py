@@ -100,11 +100,12 @@ def job_reason(
             f"; a snapshot costs {_format_percent(choice.overhead(1))} of a {unit}, or "
             f"{_format_percent(expected)} every {round(interval * stride)} steps"
         )
-    error = overhead.error if overhead is not None else 0.0
-    other = overhead.base + overhead.replication if overhead is not None else 0.0
+    overhead = overhead or OverheadBreakdown()
+    error, other = overhead.error, overhead.total - overhead.snapshots
     expected += other
-    if overhead is not None and other > budget.part / 20:
-        cause = "replication" if overhead.replication > overhead.base else f"the stall at every {unit}"
+    if other > budget.part / 20:
+        causes = {f"the stall at every {unit}": overhead.base, "replication": overhead.replication}
+        cause = "durable writes" if overhead.durable > max(causes.values()) else max(causes, key=causes.__getitem__)
         text += f" ({_format_percent(expected)} in total with {cause})"
     if fixed.auto and interval >= LONGEST:
         return f"{text}: no interval is long enough for the budget of {_format_percent(budget.part)}."

@@ -15,9 +15,8 @@ __all__ = ["Decision", "OverheadBreakdown", "RankSetup", "RankSummary", "StepRec
 class StepRecord(NamedTuple):
     """One step of one rank, from `wire.messages.Timings`. Times are in ns and sizes in bytes.
 
-    `events` may be empty to save time, but then it must be empty for all ranks of the step, because interference
-    between ranks can be measured only with the events of both. `plan` is the plan generation in use, `fence_ns` the
-    wait at the staging barrier, and `held_ns` the total stall of the training thread.
+    `events` may be empty to save time. `plan` is the plan generation in use, `fence_ns` the wait at the staging
+    barrier, and `held_ns` the total stall of the training thread.
     """
 
     rank: int
@@ -45,6 +44,10 @@ class StepRecord(NamedTuple):
     """The end of `period` that the next step's boundary took."""
     stride: int = 1
     """Number of steps in the period."""
+    cpu_ns: int = 0
+    """CPU time of the rank's process in the period."""
+    cores: float = 0.0
+    """The rank's share of the node's cores, or 0 if it reports no CPU time."""
 
 
 @dataclass(frozen=True)
@@ -103,11 +106,12 @@ class OverheadBreakdown:
     """Standard error of `total`."""
     replication_spacing: float = 0.0
     """Seconds between replications that the budget requires."""
+    durable: float = 0.0
 
     @property
     def total(self) -> float:
         """Return the sum of all parts."""
-        return self.snapshots + self.base + self.replication
+        return self.snapshots + self.base + self.replication + self.durable
 
 
 @dataclass(frozen=True)

@@ -43,7 +43,7 @@ def cost(run: Run, last: int) -> float:
 
 @pytest.mark.parametrize("nbytes", [218 * MB, 537 * MB])
 def test_a_device_that_computes_elsewhere_has_a_snapshot_at_every_step_inside_windows(nbytes: int) -> None:
-    job = Job(4, nbytes, 0.08, 0.08, machine=Machine(rate=5e9))
+    job = Job(4, nbytes, 0.08, 0.08, machine=Machine(rate=5e9, load=0.1))
     run = trained(job, 200)
     assert run.intervals == [1]
     assert run.governor.decision is not None
@@ -116,7 +116,7 @@ def test_windows_that_vanish_are_answered_and_their_return_is_too() -> None:
     def change(number: int, job: Job) -> None:
         job.window = 0.0 if 60 <= number < 200 else 0.05
 
-    job = Job(2, 500 * MB, 0.08, 0.05, machine=Machine(outside=0.05), change=change)
+    job = Job(2, 500 * MB, 0.08, 0.05, machine=Machine(outside=0.05, load=0.5), change=change)
     run = trained(job, 60)
     assert run.governor.decision is not None
     assert run.governor.decision.rung == "windows"
@@ -190,7 +190,7 @@ def test_intervals_of_the_user_hold_and_the_reason_says_what_they_cost() -> None
 
 
 def test_probes_are_rare_and_denser_while_the_side_of_the_budget_is_unclear() -> None:
-    run = trained(Job(2, 218 * MB, 0.08, 0.08, machine=Machine(rate=5e9)), 200)
+    run = trained(Job(2, 218 * MB, 0.08, 0.08, machine=Machine(rate=5e9, load=0.1)), 200)
     probes = [decision.probe for _, decision in run.decisions]
     assert probes[0] == 8
     assert probes[-1] == 64

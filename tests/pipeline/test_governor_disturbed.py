@@ -64,6 +64,7 @@ def test_a_stall_of_seconds_is_forgotten_after_some_hundred_steps() -> None:
         job.machine.held = 2.0 if 100 <= number < 140 else 0.2e-3
 
     run = disturbed(3 * GB // 10, stall, 0.05, 0.2)
+    run.job.machine.load = 0.5
     run.steps(100)
     assert run.every == 1
     run.steps(40)
@@ -118,7 +119,7 @@ def test_windows_that_scatter_make_no_plan_at_every_other_step(nbytes: int, scat
 
     run = disturbed(nbytes, scattering, 0.1, 0.4)
     run.steps(1500)
-    assert sum(len(decision.changed) for _, decision in run.decisions) < 100
+    assert sum(len(decision.changed) for _, decision in run.decisions) < 120
     assert run.overhead(800) < 0.01
     if scatter < 0.3:  # otherwise the share that fits in windows really changes
         assert run.governor.estimate is not None
@@ -128,7 +129,7 @@ def test_windows_that_scatter_make_no_plan_at_every_other_step(nbytes: int, scat
 @pytest.mark.slow
 def test_many_windows_too_short_for_a_share_are_not_taken_for_room() -> None:
     """All together they last for a quarter of the step, and hold nothing."""
-    machine = Machine(inside=0.02, outside=0.05, rate=5e9)
+    machine = Machine(inside=0.02, outside=0.05, rate=5e9, load=0.5)
     run = Delayed(Job(2, 100_000_000, 0.3e-3, 0.13e-3, turns=600, machine=machine), Governor(Interval(), 0.01, 64))
     run.steps(60)
     assert run.governor.capacity(0) == 0
@@ -146,6 +147,7 @@ def test_a_plan_follows_windows_that_trade_their_lengths() -> None:
         job.shape = (3.4, 0.2, 0.2, 0.2) if number < 40 else (0.2, 0.2, 3.4, 0.2)
 
     run = disturbed(3 * GB // 10, trade, 0.02, 0.1)
+    run.job.machine.load = 0.5
     run.steps(40)
     assert run.job.fence_bytes[-1] == 0
     run.steps(80)

@@ -38,6 +38,8 @@ class Machine:
     """Factor by which the first three snapshots copy more slowly, because their slots are not paged in."""
     standby: float | None = None
     """Stall of a step without a snapshot. The default is a quarter of `held`."""
+    load: float | None = None
+    """Fraction of its two cores that a rank uses for training. By default it reports no CPU time."""
 
 
 @dataclass
@@ -155,6 +157,8 @@ class Job:
                 at_fence=waits[rank][0],
                 fence_ns=int(waits[rank][1] * 1e9),
                 held_ns=int((held + waits[rank][1]) * 1e9),
+                cpu_ns=int(2 * (machine.load or 0.0) * period + copied * self.nbytes / self.rate * 1e9),
+                cores=0 if machine.load is None else 2,
             )
             for rank in range(self.ranks)
         ]

@@ -172,6 +172,8 @@ def _format_overhead(pacing: PacingStatus) -> str:
     if pacing.replication_overhead > 0:
         spacing = f" (at most every {seconds(pacing.replication_spacing)})" if pacing.replication_spacing else ""
         parts.append(f"{percent(pacing.replication_overhead)} of that for replication{spacing}")
+    if pacing.durable_overhead >= 1e-4:
+        parts.append(f"{percent(pacing.durable_overhead)} of that for durable writes")
     if pacing.budget > 0:
         parts.append(f"budget {percent(pacing.budget)}")
     return "overhead: " + ", ".join(parts)

@@ -223,6 +223,7 @@ class DurableWriter:
         if job.closed:
             return
         job.counters.add("durable_bytes", record.nbytes if record.written is None else record.written)
+        job.planner.governor.add_durable_write(record.nbytes)
         job.journal.open_manifest().write_hints()
         job.apply(job.machine.persisted(command.rank, shard.checkpoint, record.to_fields()))
 

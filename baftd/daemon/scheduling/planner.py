@@ -13,6 +13,7 @@ because the daemon competes with training for CPU. All ranks are sampled at the 
 from __future__ import annotations
 
 import asyncio
+import os
 import time
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
@@ -140,6 +141,7 @@ class SnapshotPlanner:
         self._fixed = Interval() if interval is None else Interval(interval.steps, interval.seconds)
         self._probe = settings.overhead_probe if interval is None else 0
         self._min_replication_period = settings.copies_every
+        self._cores = len(os.sched_getaffinity(0))
         self.traces = TraceStore()
         self.failures = FailureStats(job)
         self.governor = self._new_governor()
@@ -254,7 +256,8 @@ class SnapshotPlanner:
         self._token = token
         self._ranks.clear()
         self.traces = TraceStore()
-        self.governor = self._new_governor()
+        previous, self.governor = self.governor, self._new_governor()
+        self.governor.inherit(previous)
         self._sampler = EventSampler()
         self._latest_step = self._previous_boundary = -1
         self._proposed = None
@@ -373,6 +376,8 @@ class SnapshotPlanner:
                 unchanged=message.unchanged,
                 boundary_ns=message.boundary_ns,
                 stride=message.stride,
+                cpu_ns=message.cpu_ns,
+                cores=min(message.cores, self._cores / len(self._ranks)),
             )
         )
         rank.latest_step, rank.reported_at, rank.copy_mode = reached - 1, now, mode

@@ -70,6 +70,7 @@ def pacing_status(job: LocalJob, timings: AttemptTimings | None = None) -> Pacin
         expected_error=overhead.error,
         base_overhead=overhead.base,
         replication_overhead=overhead.replication,
+        durable_overhead=overhead.durable,
         replication_spacing=overhead.replication_spacing,
         overhead=measured.value / interval if measured is not None else None,
         overhead_error=measured.error / interval if measured is not None else None,

@@ -104,6 +104,10 @@ class Timings(Message, tag="timings"):
     """Duration of the boundary that ended the period. It is part of `period`, and of the next report's `held_ns`."""
     stride: Annotated[int, Meta(ge=1)] = 1
     """Number of steps in the period. It ended at the boundary of `step + stride`."""
+    cpu_ns: Count = 0
+    """CPU time of the rank's process in the period."""
+    cores: Count = 0
+    """Number of cores on which the rank may run, or 0 if it reports no CPU time."""
 
 
 class CopyPlan(Message, tag="copy_plan"):
@@ -181,13 +185,15 @@ class PacingStatus(Struct, frozen=True, kw_only=True):
     budget: float = 0.0
     """Fraction of the step time that snapshots may cost, such as 0.01."""
     expected: float = 0.0
-    """Best estimate of the total overhead at `interval`. It combines `overhead` with all other measurements."""
+    """Best estimate of the total overhead at `interval`. It follows `overhead` once that is precise enough."""
     expected_error: float = 0.0
     """Standard error of `expected`."""
     base_overhead: float = 0.0
     """The part of `expected` that is the stall of every step, with or without a snapshot."""
     replication_overhead: float = 0.0
     """The part of `expected` that is caused by peer replication."""
+    durable_overhead: float = 0.0
+    """The part of `expected` that is caused by durable writes."""
     replication_spacing: float = 0.0
     """Seconds between replications that the budget requires. `copies_every` applies if it is longer."""
     overhead: float | None = None

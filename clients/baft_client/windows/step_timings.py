@@ -6,6 +6,7 @@ plans are based on many steps, so a lost report does not matter.
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -120,6 +121,7 @@ class StepTimings:
         self._stall_ns = 0
         self._barrier_wait_ns = 0
         self._fenced = False
+        self._cpu_ns, self._cores = 0, len(os.sched_getaffinity(0))
 
     def record_barrier(self, began: int, *, left: int, waited: int) -> None:
         """Record a staging barrier that started at `began` and waited `waited` ns for the `left` remaining bytes."""
@@ -161,6 +163,7 @@ class StepTimings:
             self._plan = plan
             return
         events, lost = self._recorder.take()
+        cpu_before, self._cpu_ns = self._cpu_ns, time.process_time_ns()
         report = None
         if self.step >= 0 and token is not None:
             message = Timings(
@@ -179,6 +182,8 @@ class StepTimings:
                 gate=self.gate,
                 boundary_ns=now - began,
                 stride=max(1, step - self.step),
+                cpu_ns=max(0, self._cpu_ns - cpu_before),
+                cores=self._cores,
             )
             report = partial(_add_copy_stats, message, self.copied, granted, self._plan)
         if self.relay is not None:

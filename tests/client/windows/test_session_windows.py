@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import threading
+import time
 from itertools import pairwise
 from typing import Any
 
@@ -11,8 +12,9 @@ import numpy as np
 import pytest
 
 from baft_client.source import OutcomeKind
-from baft_client.windows.step_timings import CopyStats, count_overruns
-from baft_client.windows.tracker import NO_LIMIT
+from baft_client.windows.recorder import Recorder
+from baft_client.windows.step_timings import CopyStats, StepTimings, count_overruns
+from baft_client.windows.tracker import NO_LIMIT, Windows
 from baftd.memory.control import Gate
 from baftd.pipeline.events import Event, EventKind, pack_event, unpack_events
 from baftd.wire.messages import Begin, CopyPlan, Declare, Declared, Fence, ScheduleInfo, Seal, Timings, WireToken
@@ -551,3 +553,15 @@ def test_overruns(granted: list[int], copied: bytes, planned: list[int] | None, 
     in_force = None if planned is None else CopyPlan(token=token, rank=0, generation=1, rung="windows", windows=planned)
     at_fence = sum(event.amount for event in unpack_events(copied) if event.kind is FENCE)
     assert count_overruns(granted, CopyStats(20, 0, 0, at_fence, copied), in_force) == expected
+
+
+def test_timings_report_the_cpu_time_of_their_period() -> None:
+    reports: list[Timings] = []
+    recorder = Recorder()
+    steps = StepTimings(0, recorder, Windows(recorder), send=lambda report: reports.append(report()))
+    before = time.process_time_ns()
+    for step in (1, 2):
+        steps.advance(step, time.monotonic_ns(), (), None, WireToken(1, INCARNATION))
+    (report,) = reports
+    assert 0 < report.cpu_ns <= time.process_time_ns() - before
+    assert report.cores == len(os.sched_getaffinity(0))

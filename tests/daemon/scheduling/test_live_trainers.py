@@ -82,6 +82,7 @@ def test_failures_are_counted_once_each_and_kept_and_give_youngs_and_dalys_inter
             pacing = job_of(daemon).pacing
             assert pacing is not None
             assert (pacing.failures, pacing.young_daly) == (0, None)
+            assert 0 < pacing.durable_overhead <= pacing.expected
             trainer.kill()
         wait_until(lambda: "event=failure" in daemon.log, "the failure")
         with TrainerProcess(run_dirs, steps=10_000, pause=0.01) as trainer:

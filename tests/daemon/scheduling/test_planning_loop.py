@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import time
+
 import pytest
 
 from baftd.errors import FormatError, ProtocolError
@@ -86,6 +88,27 @@ def test_a_rank_that_breaks_the_budget_makes_the_interval_longer_and_is_named(ru
         assert job.counters["intervals_lengthened"] >= 1
         assert job.counters["left_out"] > 0
         assert "level=info room=daemon event=interval job=gpt every=" in daemon.log
+
+
+def test_status_reports_the_interval_in_effect_through_changes_and_a_restart(run_dirs: RunDirs) -> None:
+    with Daemon(run_dirs, **AUTO) as daemon:
+        with paced(run_dirs, 1, machine=SLOW) as (rank,):
+            reported: dict[int, int] = {}
+            deadline = time.monotonic() + 30
+            while len(set(reported.values())) < 2:
+                assert time.monotonic() < deadline, set(reported.values())
+                step = len(reported) + 1
+                train([rank], step, step + 1)
+                rank.request(Ping(), Pong)  # the timings have been processed
+                pacing = job_of(daemon).pacing
+                reported[step + 1] = 1 if pacing is None else pacing.interval
+                assert reported[step + 1] == rank.schedule.at(step + 1).every
+        with paced(run_dirs, 1, B, machine=SLOW) as (restarted,):
+            every = restarted.schedule.at(1).every
+            assert every >= reported[step + 1]
+            train([restarted], 1, 3)
+            wait_until(lambda: job_of(daemon).pacing is not None, lambda: f"{job_of(daemon)}")
+            assert pacing_of(daemon).interval == every
 
 
 def test_an_interval_in_seconds_becomes_steps_of_the_measured_length(run_dirs: RunDirs) -> None:

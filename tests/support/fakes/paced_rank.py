@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from math import ceil
 
 from baft_client.snapshot.registration import wire_entry
+from baftd.checkpoint.model.cadence import SnapshotCadence
 from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.pipeline.events import Event, EventKind, pack_event
 from baftd.wire.messages import Cadence, CopyPlan, Declare, Declared, Message, ScheduleInfo, Timings
@@ -92,13 +93,16 @@ class PacedRank(WireRank):
         self.grants += self.declared.grants
         return self.declared
 
+    @property
+    def schedule(self) -> SnapshotCadence:
+        """The newest snapshot schedule."""
+        newest = self.cadences[-1]
+        earlier = tuple(SnapshotCadence(*one) for one in newest.earlier)
+        return SnapshotCadence(newest.from_step, newest.every, newest.probe, earlier)
+
     def due(self, step: int) -> bool:
         """Whether the cadence takes a step."""
-        from baftd.checkpoint.model.cadence import SnapshotCadence as Known
-
-        newest = self.cadences[-1]
-        earlier = tuple(Known(*one) for one in newest.earlier)
-        return Known(newest.from_step, newest.every, newest.probe, earlier).is_due(step)
+        return self.schedule.is_due(step)
 
     def _goes_by(self) -> tuple[int, int, int]:
         newest = self.cadences[-1]
@@ -155,4 +159,5 @@ class PacedRank(WireRank):
             token=self.token, rank=self.rank, step=step, begun=begun, period=at - begun,
             events=b"".join(map(pack_event, events)), plan=plan.generation if plan is not None else 0, copied=copied,
             in_windows=inside, outside=outside, at_fence=left, fence_ns=held, held_ns=held, cadence=self._goes_by(),
+            cores=1,
         )  # fmt: skip

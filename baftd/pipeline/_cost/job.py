@@ -1,0 +1,122 @@
+"""Estimate what copying costs a job, from the steps of all its ranks on this node."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Mapping, Sequence
+from math import hypot
+from statistics import fmean
+
+from baftd.pipeline._cost.slowdown import DEVICE_FACTORS, PAIRS, SlowdownEstimator, host_factors
+from baftd.pipeline.costs import CostEstimate
+from baftd.pipeline.events import EventKind
+from baftd.pipeline.ladder import Option, job_step
+from baftd.pipeline.overhead import OverheadEstimator
+from baftd.pipeline.rank_planner import RankPlanner, TimedStep
+from baftd.pipeline.replication_cost import ReplicationCostEstimator
+
+__all__ = ["JobCostEstimator"]
+
+MAX_PENDING_STEPS = 8
+"""Maximum number of steps that wait for records from their remaining ranks."""
+MAX_SHIFT = 0.25
+"""Fraction of a snapshot that can change, or move to another copy phase, before paired steps are discarded."""
+MAX_PAIRED_STALL = 0.1
+"""A device's step that stalls for more than this fraction is not paired, since other ranks can pay a step later."""
+UNMEASURED_ERROR = 0.01
+"""Minimum error of a host snapshot's cost before there are pairs, as a fraction of the step time."""
+
+
+class JobCostEstimator:
+    """Combines the ranks' records into job-wide steps and feeds them to the estimators."""
+
+    def __init__(self) -> None:
+        self.pairs = OverheadEstimator(PAIRS)
+        self.slowdown = self.device = SlowdownEstimator()  # `device` is the name from release 0.2.0
+        self.factors = CostEstimate()
+        """The constant factors at the last estimate."""
+        self.replication = ReplicationCostEstimator()
+        self.paired_steps = 0
+        """Steps since pairing last restarted."""
+        self._pending: dict[int, dict[int, TimedStep]] = {}
+        self._newest = -1
+        self._paired_for: dict[int, tuple[int, Option]] = {}
+        """Each rank's snapshot size and copy option when pairing started."""
+        self._interval_changes: deque[int] = deque(maxlen=MAX_PENDING_STEPS)
+
+    def forget_rank(self, rank: int) -> None:
+        """Discard what is known about a rank that left or was reconfigured."""
+        self._pending.clear()
+
+    def record_interval_change(self, from_step: int) -> None:
+        """Record that another interval applies from `from_step` on."""
+        self._interval_changes.append(from_step)
+
+    def add(self, rank: int, timed: TimedStep, world: int, *, on_device: bool, stride: int = 1) -> bool:
+        """Record one rank's step. Return True if that completes a step with a snapshot for all `world` ranks.
+
+        Times are compared only between periods of the typical `stride`.
+        """
+        step = timed.step
+        if step <= self._newest:
+            return False
+        reported = self._pending.setdefault(step, {})
+        reported[rank] = timed
+        if len(reported) < world:
+            if len(self._pending) > MAX_PENDING_STEPS:
+                del self._pending[min(self._pending)]
+            return False
+        self._newest = step
+        self._pending = {later: ranks for later, ranks in self._pending.items() if later > step}
+        self.paired_steps += 1
+        while on_device and self._interval_changes and step >= self._interval_changes[0]:
+            self._interval_changes.popleft()
+            self.pairs.forget()  # They include waits for the previous transfer, which depend on the interval.
+        steps = reported.values()
+        copied = any(one.copied for one in steps)
+        if timed.stride == stride and all(one.copied == copied for one in steps):
+            seconds = self.replication.add(step, timed.begun, fmean([one.seconds for one in steps]), copied)
+            self.pairs.add(step, seconds, copied)
+            stall = max(one.stall for one in steps)
+            if not on_device or stall <= MAX_PAIRED_STALL * seconds:
+                self.slowdown.add(step, seconds, stall, copied)
+        return copied
+
+    def estimate(self, ranks: Sequence[RankPlanner], *, on_device: bool) -> CostEstimate:
+        """Return the cost of one second of copying."""
+        self.replication.update(on_device=on_device)
+        factors = self.factors = DEVICE_FACTORS if on_device else host_factors(fmean(rank.cpu_load for rank in ranks))
+        inside, outside = (
+            max(rank.profile.copying(kind) for rank in ranks)
+            for kind in (EventKind.COPY_INSIDE, EventKind.COPY_OUTSIDE)
+        )
+        return self.slowdown.estimate(factors, job_step([rank.profile.step_seconds for rank in ranks]), inside, outside)
+
+    def error(self, estimate: CostEstimate, option: Option, step: float, *, on_device: bool) -> float:
+        """Return the standard error of an option's cost, in seconds.
+
+        Only pairs see every cost of a host rank, so the model cannot make the error smaller than theirs.
+        """
+        error = hypot(
+            estimate.inside_error * option.inside, estimate.outside_error * option.outside, estimate.fixed_error
+        )
+        if on_device:
+            return error
+        measured = self.pairs.estimate()
+        return max(error, UNMEASURED_ERROR * step) if measured is None else measured.error * step
+
+    def restart_if_changed(self, copying: Mapping[int, tuple[int, Option]], estimate: object = None) -> None:
+        """Restart pairing if a rank's snapshot size or option changed significantly. `estimate` is ignored."""
+        before = self._paired_for
+        if copying.keys() == before.keys() and not any(
+            abs(nbytes - before[rank][0]) > MAX_SHIFT * nbytes or option.elsewhere(before[rank][1]) > MAX_SHIFT
+            for rank, (nbytes, option) in copying.items()
+        ):
+            return
+        self._paired_for, self.paired_steps = dict(copying), 0
+        self.forget_pairs()
+
+    def forget_pairs(self) -> None:
+        """Discard the paired steps, which no longer describe the job."""
+        self.pairs.forget()
+        self.slowdown.forget()

@@ -1,0 +1,87 @@
+"""Estimate how much copying slows down training, beyond the stall that ranks measure.
+
+The slowdown is the copy time multiplied by a constant, which depends on what does the copying. Step times vary by more
+than the overhead budget, so paired steps (`overhead.py`) replace that product only if they clearly contradict it.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from dataclasses import replace
+from math import sqrt
+
+from baftd.pipeline.costs import CostEstimate
+from baftd.pipeline.overhead import OverheadEstimator, median_and_error
+
+__all__ = ["DEVICE_FACTORS", "MIN_PAIRS_TO_LOWER", "PAIRS", "SlowdownEstimator", "host_factors"]
+
+DEVICE_FACTORS = CostEstimate(inside=0.001, inside_error=0.002, outside=0.003, outside_error=0.004, fixed_error=2e-4)
+"""A copy engine uses none of a device's cores and about 1% of its memory bandwidth."""
+SPARE_FACTORS = CostEstimate(inside=0.01, outside=0.1)
+"""A copy thread with a core of its own competes only for caches and memory bandwidth."""
+BUSY_FACTORS = CostEstimate(inside=0.13, outside=0.4)
+"""Measured with two ranks that compute on two cores and copy 1 GB each."""
+SPARE_LOAD, BUSY_LOAD = 0.6, 0.75
+"""The fractions of their cores that ranks use for training, up to and from which those factors apply."""
+PAIRS = 1024
+MIN_PAIRS_TO_LOWER = 16
+"""Pairs needed to lower the factors. By then, the slow first copies no longer affect the measured copy time."""
+MIN_ERROR = 5e-4
+"""Minimum error of paired steps, as a fraction of the step time."""
+
+
+def host_factors(load: float) -> CostEstimate:
+    """Return the factors for ranks whose training uses the fraction `load` of their cores."""
+    busy = min(1.0, max(0.0, (load - SPARE_LOAD) / (BUSY_LOAD - SPARE_LOAD)))
+    return CostEstimate(
+        inside=SPARE_FACTORS.inside + busy * (BUSY_FACTORS.inside - SPARE_FACTORS.inside),
+        outside=SPARE_FACTORS.outside + busy * (BUSY_FACTORS.outside - SPARE_FACTORS.outside),
+    )
+
+
+class SlowdownEstimator:
+    """Checks constant factors against pairs of step times from which the measured stalls are removed."""
+
+    def __init__(self) -> None:
+        self.correction = (1.0, 0.0)
+        """What pairs have shown: a multiplier that lowers the factors, and seconds that are added per snapshot."""
+        self.contradicted = False
+        """Whether `correction` follows the current pairs."""
+        self._pairs = OverheadEstimator(PAIRS)
+        self._seconds: deque[float] = deque(maxlen=128)
+
+    def add(self, step: int, seconds: float, stall: float, copied: bool) -> None:
+        """Record a step that took `seconds`, and the longest `stall` of any rank in it."""
+        self._pairs.add(step, seconds - stall, copied)
+        self._seconds.append(seconds - stall)
+
+    def forget(self) -> None:
+        """Discard all pairs, after a change in what is copied or when. `correction` holds until new ones differ."""
+        self._pairs.forget()
+        self.contradicted = False
+
+    def estimate(self, prior: CostEstimate, step: float, inside: float, outside: float) -> CostEstimate:
+        """Return the factors `prior`, with `correction` applied.
+
+        Args:
+            prior: The constant factors.
+            step: The step time in seconds.
+            inside: Seconds per snapshot of copying inside windows.
+            outside: Seconds per snapshot of copying during computation.
+        """
+        if (measured := self._pairs.estimate()) is not None:
+            # A few pairs can agree by chance. Each sums four steps, so it varies twice as much as one step.
+            expected_error = 2 * median_and_error(self._seconds)[1] * sqrt(len(self._seconds) / measured.pairs)
+            error = max(measured.error * step, expected_error, MIN_ERROR * step)
+            seconds, predicted = measured.value * step, prior.fixed + prior.inside * inside + prior.outside * outside
+            excess = seconds - self.correction[0] * predicted - self.correction[1]
+            # The comparison is repeated as long as the job runs, and a false alarm costs most while the error is large.
+            is_clear = abs(excess) > (2 + 8 / sqrt(measured.pairs)) * error
+            if (self.contradicted or is_clear) and (seconds > predicted or measured.pairs >= MIN_PAIRS_TO_LOWER):
+                self.contradicted = abs(seconds - predicted) > error
+                seconds = max(0.0, seconds) if self.contradicted else predicted
+                self.correction = (seconds / predicted, 0.0) if seconds < predicted else (1.0, seconds - predicted)
+            if self.contradicted:
+                prior = replace(prior, fixed_error=error)
+        scale, added = self.correction
+        return replace(prior, inside=scale * prior.inside, outside=scale * prior.outside, fixed=prior.fixed + added)
