@@ -490,12 +490,12 @@ static void choose_isa(void) {
     for (size_t i = 0; i < n; i++) {
         memset(to, 0, sizeof to);
         list[i]->hash_reset(&state);
-        list[i]->hash_copy(&state, to + 7, from + 3, 3001);
-        list[i]->hash_copy(&state, to + 3008, from + 3004, sizeof from - 3004 - 8);
+        list[i]->hash_copy(&state, to + 7, from + 3, 3008);
+        list[i]->hash_copy(&state, to + 3015, from + 3011, sizeof from - 3011 - 8);
         list[i]->hash_update(&state, from + sizeof from - 8, 8);
         list[i]->fence();
         list[i]->hash_finish(&state, found);
-        if (memcmp(found, expected, BAFT_DIGEST) == 0 && memcmp(to + 7, from + 3, 3001) == 0) {
+        if (memcmp(found, expected, BAFT_DIGEST) == 0 && memcmp(to + 7, from + 3, sizeof from - 3 - 8) == 0) {
             baft_cpu = list[i];
             return;
         }

@@ -69,7 +69,45 @@ static void isa_update(baft_hash *state, const uint8_t *from, size_t n) {
     XXH3_128bits_update((XXH3_state_t *)(void *)state, from, n);
 }
 
+/* The fused loop uses xxh3's internals, so the baseline, against which choose_isa() checks it, does without. */
+#if defined(BAFT_FUSED) && XXH_VERSION_NUMBER < 900
+#define BAFT_PREFETCH 1536 /* bytes ahead; 1 to 2 KiB measured best */
+
+static inline void hash_stripe(uint64_t *lanes, size_t *number, const uint8_t *stripe) {
+    XXH3_accumulate_512(lanes, stripe, XXH3_kSecret + *number * XXH_SECRET_CONSUME_RATE);
+    if (++*number == (sizeof XXH3_kSecret - XXH_STRIPE_LEN) / XXH_SECRET_CONSUME_RATE) {
+        XXH3_scrambleAcc(lanes, XXH3_kSecret + sizeof XXH3_kSecret - XXH_STRIPE_LEN);
+        *number = 0;
+    }
+}
+
+/* Hash and copy 64 bytes at a time, which keeps loads and stores in flight together. Return false, having done nothing,
+ * if the range is short or does not begin at a stripe of the hashed stream. */
+static bool hash_copy_fused(XXH3_state_t *state, uint8_t *to, const uint8_t *from, size_t n) {
+    if (n < 1024 || state->bufferedSize % XXH_STRIPE_LEN) return false;
+    _Alignas(64) uint64_t lanes[8];
+    size_t number = state->nbStripesSoFar, head = (size_t)(-(uintptr_t)to) & 63;
+    size_t body = (n / 64 - 1) * 64; /* xxh3 finishes on a full stripe in its buffer */
+    memcpy(lanes, state->acc, sizeof lanes);
+    for (size_t at = 0; at < state->bufferedSize; at += 64) hash_stripe(lanes, &number, state->buffer + at);
+    memcpy(to, from, head);
+    for (size_t at = 0, i = head; at < body; at += 64, i += 64) {
+        __builtin_prefetch((const void *)((uintptr_t)from + at + BAFT_PREFETCH));
+        hash_stripe(lanes, &number, from + at);
+        for (size_t k = 0; k < 64 / BAFT_VECTOR; k++) BAFT_MOVE(k);
+    }
+    memcpy(to + head + body, from + head + body, n - head - body);
+    memcpy(state->acc, lanes, sizeof lanes);
+    state->nbStripesSoFar = number, state->bufferedSize = 0, state->totalLen += body;
+    XXH3_128bits_update(state, from + body, n - body);
+    return true;
+}
+#else
+#define hash_copy_fused(state, to, from, n) false
+#endif
+
 static void isa_hash_copy(baft_hash *state, uint8_t *to, const uint8_t *from, size_t n) {
+    if (hash_copy_fused((XXH3_state_t *)(void *)state, to, from, n)) return;
     /* Work in 2 KiB steps, so that the hash's loads overlap with the copy's streaming stores. This measured 15-16
      * GB/s, compared with 13-14 for 256 KiB steps and 13 for memcpy without a digest. Every step after the first
      * starts on a destination cache line, because a line split across steps is fetched and written twice (5 GB/s). */

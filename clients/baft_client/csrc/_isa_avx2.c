@@ -8,6 +8,7 @@
 #pragma GCC target("avx2")
 #endif
 #define BAFT_VECTOR 32
+#define BAFT_FUSED
 #define BAFT_ISA_NAME "avx2"
 #define BAFT_ISA baft_isa_avx2
 #include "_isa.h"

@@ -8,6 +8,7 @@
 #pragma GCC target("avx2,avx512f")
 #endif
 #define BAFT_VECTOR 64
+#define BAFT_FUSED
 #define BAFT_ISA_NAME "avx512"
 #define BAFT_ISA baft_isa_avx512
 #include "_isa.h"
