@@ -13,7 +13,7 @@ generation's fields. The other fields have their own checksum, and a partly upda
 from __future__ import annotations
 
 import struct
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 import xxhash
@@ -97,7 +97,9 @@ class SlotHeader:
 
     def with_state(self, state: SlotState, **changes: object) -> SlotHeader:
         """Return a copy with a new state and any other `changes`."""
-        return replace(self, state=state, **changes)  # type: ignore[arg-type]
+        changed = object.__new__(SlotHeader)  # `dataclasses.replace` would stall every snapshot by another 0.1 ms
+        changed.__dict__.update(self.__dict__, state=state, **changes)
+        return changed
 
     def encode(self) -> bytes:
         """Encode the header as `HEADER_BYTES` bytes. Raise `UsageError` if a field is out of range."""

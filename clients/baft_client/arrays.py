@@ -36,7 +36,7 @@ from baft_client.restore.checkpoint_reader import SavedShards, split_aux_state
 from baft_client.restore.dedup_reader import DedupShardReader
 from baft_client.restore.shard_reader import ShardReader
 from baft_client.session import Session, check_pin
-from baft_client.source import Counters, Outcome, Source
+from baft_client.source import Counters, Outcome, Source, SourceTable
 from baft_client.windows.tracker import Windows
 from baftd.checkpoint.serialization.shard import TensorEntry, check_entries
 from baftd.errors import LayoutError, UnsupportedTensor, UsageError
@@ -194,7 +194,7 @@ class ArrayCheckpointer:
         self.not_carried: tuple[str, ...] = ()
         """Names of auxiliary-state items that resharding could not restore, because they differed between ranks."""
         self._log = get_logger("client").bind(job=session.job, rank=session.rank)
-        # Sort stable arrays first: `_recheck` returns the identities of that prefix.
+        # Sort stable arrays first: `_read_identities` returns the identities of that prefix.
         by_name = sorted(zip(arrays.items(), sources, strict=True), key=lambda one: one[1].entry.kind)
         sources = [source for _, source in by_name]
         self._in_order = [array for (_, array), _ in by_name]
@@ -204,7 +204,7 @@ class ArrayCheckpointer:
         self._addresses: list[int] = []
         self._sizes: list[int] = []
         self._identities: list[tuple[int, ...]] = []
-        self._sources = sources
+        self._sources = SourceTable(sources)
         self._extra = extra
         self._load_extra = load_extra
         self._step = self._resumed_step = 0
@@ -340,27 +340,25 @@ class ArrayCheckpointer:
         return self._boundary(force=False)
 
     def _boundary(self, *, force: bool) -> Outcome:
-        if self._refresh_identities():
-            for source, identity in zip(self._sources, self._identities, strict=True):
-                source.identity, source.address = identity, identity[0]
+        identities = self._read_identities()
+        if self._addresses != self._sources.addresses:
+            for source, address in zip(self._sources, self._addresses, strict=True):
+                source.address = address
+            self._sources = SourceTable(self._sources)
+        self._sources.identities = identities
         outcome = self.session.boundary(
-            self._step, self._updates, self._sources, self._aux_state(), recheck=self._recheck, force=force
+            self._step, self._updates, self._sources, self._aux_state(), recheck=self._read_identities, force=force
         )
         self._changed = False
         return outcome
 
-    def _refresh_identities(self) -> bool:
-        """Re-read each array's address and size, and return whether any changed. NumPy has no version counters."""
+    def _read_identities(self) -> list[tuple[int, ...]]:
+        """Re-read all addresses, and return each stable array's with its size. NumPy has no version counters."""
         addresses, sizes = [cell.value for cell in self._pointers], [array.nbytes for array in self._in_order]
-        if addresses == self._addresses and sizes == self._sizes:
-            return False
-        self._addresses, self._sizes = addresses, sizes
-        self._identities = list(zip(addresses, sizes, strict=True))
-        return True
-
-    def _recheck(self) -> list[tuple[int, ...]]:
-        self._refresh_identities()
-        return self._identities[: self._stable]
+        if addresses != self._addresses or sizes != self._sizes:
+            self._addresses, self._sizes = addresses, sizes
+            self._identities = list(zip(addresses[: self._stable], sizes, strict=False))
+        return self._identities
 
     def _aux_state(self) -> object:
         extra = self._extra

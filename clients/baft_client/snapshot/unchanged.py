@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Sequence
 
 import numpy as np
@@ -30,7 +31,7 @@ class UnchangedChunks:
         sizes = np.array([min(CHUNK, size - start) for size in segments for start in range(0, size, CHUNK)], float)
         self._shares = sizes / max(1.0, sizes.sum())
         """Each chunk's fraction of all bytes."""
-        self._ends = np.cumsum(sizes) / max(1.0, sizes.sum())
+        self._ends: list[float] = (np.cumsum(sizes) / max(1.0, sizes.sum())).tolist()
         self._engine = engine
         self._held: dict[int, bytes] = {}
         """Per slot, the digest of each chunk, or zeros where it is unknown."""
@@ -48,11 +49,11 @@ class UnchangedChunks:
         if self._unfinished is not None:
             self._held[self._unfinished], self._unfinished = self._engine.retained(), None
         expected = self._engine.common_digests(self._held.pop(slot, b""), self._steady)
-        if not expected:
-            return expected
-        position = self._rewritten.get(slot, 0.0)
-        bounds = self._ends.searchsorted((position, position + self._turn, position + self._turn - 1), side="right")
-        start, stop, wrapped = (DIGEST_BYTES * int(each) for each in bounds)
+        if expected == bytes(len(expected)):
+            return b""
+        begin = self._rewritten.get(slot, 0.0)
+        end = begin + self._turn
+        start, stop, wrapped = (DIGEST_BYTES * bisect_right(self._ends, each) for each in (begin, end, end - 1))
         return bytes(wrapped) + expected[wrapped:start] + bytes(stop - start) + expected[stop:]
 
     @property
@@ -71,9 +72,9 @@ class UnchangedChunks:
         Without the checks, a write between hashing and copying could have left other bytes than the digests describe.
         """
         digests = self._held[slot] = self._engine.chunk_digests()
-        self._steady = self._engine.common_digests(digests, self._latest)
+        before, self._steady = self._steady, self._engine.common_digests(digests, self._latest)
         self._latest, self._unfinished = digests, None
-        if self._steady:
+        if self._steady and self._steady != before:
             changed = np.frombuffer(self._steady, f"S{DIGEST_BYTES}") == b""
             self._rate = min(REWRITE_SHARE * float(self._shares[changed].sum()), 1 / MIN_REWRITE_PERIOD)
 
