@@ -514,10 +514,13 @@ class ShardWriter:
 
     def invalidate(self, snapshot: Snapshot) -> None:
         """Clear the slot's salvage mark, so that the daemon does not complete a dropped snapshot."""
-        target = self._slots.get(snapshot.slot)
-        if target is not None:
+        self.clear_mark(snapshot.slot, snapshot.header)
+
+    def clear_mark(self, slot: int, header: SlotHeader) -> None:
+        """Like `invalidate`, for a caller that must not keep the snapshot's tensors alive."""
+        if (target := self._slots.get(slot)) is not None:
             with contextlib.suppress(OSError):
-                target.file.write_header(snapshot.header)
+                target.file.write_header(header)
 
     def close(self) -> None:
         """Cancel the engine's copy, and unpin and unmap the slots. No device copy may be in flight."""

@@ -15,8 +15,8 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterable, Sequence
-from copy import copy
 from dataclasses import dataclass
+from functools import partial
 
 from baft_client.connection._step_state import StepPhase, StepState
 from baft_client.connection.state import SessionState
@@ -303,9 +303,7 @@ class StandbyStager:
         )
         if standby.canary is not None:
             snapshot.canary = standby.canary
-        header_only = copy(snapshot)
-        header_only.keep, header_only.sources = [], ()  # an update may free the tensors
-        self._clear_mark = lambda: writer.invalidate(header_only)
+        self._clear_mark = partial(writer.clear_mark, snapshot.slot, snapshot.header)
         return snapshot
 
     def abandon_in_child(self) -> None:
