@@ -96,7 +96,7 @@ class LoopCheckpointer(LegacyHooks, ABC):
         self._fingerprint: object = None
         """Fingerprint of the tensors at the last step boundary. While it is unchanged, that step can still be saved."""
         self._fenced_manually = False
-        self._versions_at_fence: list[tuple[int, ...]] | None = None
+        self._versions_at_fence: Sequence[tuple[int, ...]] | None = None
         self._pending: BaftError | None = None
         self._state_was_read = False
         self._is_unsavable = False
@@ -252,7 +252,7 @@ class LoopCheckpointer(LegacyHooks, ABC):
         if blocking:
             self._session.wait_for_copies()
         if 0 < self._since_resume <= FENCE_CHECK_STEPS and not self._hooks.hooked:
-            self._versions_at_fence = list(self._identities())
+            self._versions_at_fence = self._read_identities()
         self._fenced_manually = True
         self._raise_pending()
 
@@ -491,17 +491,16 @@ class LoopCheckpointer(LegacyHooks, ABC):
             return
         if due:
             self._accumulation.record_snapshot()
-        on_standby = not (due or session.requested(self._step) or session.undeclared)
-        stopwatch = Stopwatch()
+        stopwatch = None if due else Stopwatch()  # a due step collects its state even if it is only staged
         try:
             sources, small = self._collect_state(scheduled=due)
         except Exception as error:  # noqa: BLE001  raised by a user's state_dict()
             problem = error if isinstance(error, BaftError) else UsageError(_describe_failure(error))
             self._on_unreadable(problem)
-            if on_standby:
-                session.pass_by(self._step, error=str(problem))
-            else:
+            if due or session.requested(self._step) or session.undeclared:
                 self._skip(str(problem), problem, force=force)
+            else:
+                session.pass_by(self._step, error=str(problem))
             return
         outcome = session.boundary(
             self._step, hooks.updates, sources, small,
@@ -540,12 +539,16 @@ class LoopCheckpointer(LegacyHooks, ABC):
         """Run the staging barrier before an update. Called from hooks in the user's loop, so it never raises."""
         self._fence_nothrow()
         before, self._versions_at_fence = self._versions_at_fence, None
-        if before is not None and before != list(self._identities()):
+        if before is not None and before != self._read_identities():
             self._warn_once(
                 "write_after_fence",
                 "weights changed between ckpt.fence() and the optimizer update. If that code follows ckpt.step() in "
                 "the loop body (an EMA update, for example), a resumed run omits it once: move it before ckpt.step()",
             )
+
+    def _read_identities(self) -> Sequence[tuple[int, ...]]:
+        identities = self._identities()  # an adapter may reuse a list, but not a sequence class of its own
+        return identities if isinstance(identities, Sequence) and not isinstance(identities, list) else list(identities)
 
     def _fence_nothrow(self) -> None:
         """Complete the snapshot in progress and close this step's windows. Never raises."""

@@ -99,14 +99,16 @@ class OnDemandSaver:
 
     # ------------------------------------------------------------ requests
 
+    @property
+    def _is_idle(self) -> bool:
+        return self._daemon_request is None and self._sigterm_request is None and self.lost_at < 0
+
     def _make_request(self, step: int) -> _Request:
         last_boundary = self._state.boundaries.count + MIN_REQUEST_STEPS
         return _Request(step, self._clock() + self._settings.exit_wait, last_boundary)
 
     def _target(self) -> int | None:
         """Return the step that the open requests need, or None if there are none."""
-        if self._daemon_request is None and self._sigterm_request is None:
-            return None
         steps = [
             request.step
             for request in (self._daemon_request, self._sigterm_request)
@@ -140,8 +142,11 @@ class OnDemandSaver:
         The answer for a step does not change. The first call may wait for the result of the previous snapshot.
         """
         if self._decision[0] != step:
-            self._await_last_snapshot()
-            self._decision = (step, self._follows_rank_loss(step) or self._target() is not None)
+            if self._is_idle:
+                self._decision = (step, False)
+            else:
+                self._await_last_snapshot()
+                self._decision = (step, self._follows_rank_loss(step) or self._target() is not None)
         return self._decision[1]
 
     def _follows_rank_loss(self, step: int) -> bool:
@@ -172,6 +177,8 @@ class OnDemandSaver:
         Returns:
             Whether the step was requested.
         """
+        if self._is_idle and not self._decision[1]:
+            return False
         lost = self._follows_rank_loss(step)
         requested = lost or self._decision == (step, True) or self._target() is not None
         if requested and not self._snapshots.has_device_tensors:

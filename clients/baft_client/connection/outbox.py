@@ -38,6 +38,9 @@ class Outbox:
     def post(self, message: Seal | Skip) -> None:
         """Send the message, now or when it is no longer held back."""
         with self._lock:
+            if not (self._holds or self._held):
+                self._post(message)
+                return
             if message.slot is None:  # the daemon infers earlier skips, so a stuck device cannot grow the list
                 self._held = [held for held in self._held if held.slot is not None or held.step > message.step]
             self._held.append(message)

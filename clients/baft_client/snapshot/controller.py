@@ -30,7 +30,7 @@ from baft_client.snapshot.results import ResultReporter
 from baft_client.snapshot.shard_writer import ShardWriter
 from baft_client.snapshot.skips import SkipReporter
 from baft_client.snapshot.standby import Standby, StandbyStager
-from baft_client.source import Counters, DeviceCounters, Outcome, OutcomeKind
+from baft_client.source import Counters, DeviceCounters, Outcome, OutcomeKind, SourceTable
 from baft_client.windows.step_timings import StepTimings
 from baft_client.windows.tracker import NO_LIMIT, Windows
 from baftd.checkpoint.model.ids import FencingToken
@@ -194,7 +194,7 @@ class SnapshotController:
             began: Start time of the step boundary, on the session's clock.
             force: Wait a few seconds for a slot.
         """
-        step, sources = capture.step, capture.sources
+        step, sources = capture.step, SourceTable.of(capture.sources)
         token, skip = self._state.token, self._skips.skip
         if token is None or (self._link.state is not LinkState.UP and self._state.granted == 0):
             return skip(step, "no_daemon", self._link.last_error, Unreachable, retryable=True)
@@ -210,7 +210,7 @@ class SnapshotController:
                 return skip(step, kind, str(problem), problem)
         writer = self._layout.writer
         assert writer is not None
-        sources, recheck = self._layout.select_saved(sources, capture.recheck)
+        saved, recheck = self._layout.select_saved(sources, capture.recheck)
         interval, committed = self._state.interval_at(step), self._state.committed.get("memory", 0)
         number, previous = step // interval, self._state.boundaries.before(step) // interval
         self._attempts += 1
@@ -258,7 +258,7 @@ class SnapshotController:
                 FencingToken(token.epoch, token.incarnation),
                 step=step,
                 updates=capture.updates,
-                sources=sources,
+                sources=saved,
                 small=aux_state.encoded,
                 recheck=recheck,
                 writer=(self._identity.pid, self._identity.pid_start),

@@ -150,8 +150,9 @@ class StandbyStager:
 
     def stage(self, capture: Capture, began: float) -> None:
         """Stage a standby snapshot. Never raises."""
-        step, sources = capture.step, capture.sources
+        step = capture.step
         try:
+            sources = SourceTable.of(capture.sources)
             aux_state = AuxState(capture.aux_state)
             if aux_state.deferred is not None and not self._writer.has_device_tensors:
                 self._enabled = False  # reading the state would wait for the device in every step

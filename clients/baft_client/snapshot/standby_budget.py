@@ -69,6 +69,9 @@ class StandbyBudget:
     def record_step(self, seconds: float, *, fixed_interval: bool = False) -> None:
         """Record the duration of a step, and decide whether to stage the following ones."""
         self._step_times.append(seconds)
+        if not self.exceeded and (not self._costs or self._costs[-1] <= self._share * seconds):
+            self._unused = 0.0
+            return  # only a step that is over the budget itself can turn staging off
         self._unused = self._unused + self._share * seconds if self.exceeded else 0.0
         if self._unused > RETRY_FACTOR * SAMPLES * self.cost:
             self._costs.clear()
