@@ -95,7 +95,8 @@ def restore(state: dict[str, Any], generators: dict[str, torch.Generator]) -> li
     missed: list[str] = []
     try:
         rng.restore(state)
-        torch.set_rng_state(_tensor(state["torch"]))
+        if capture_cpu() != state["torch"]:
+            torch.set_rng_state(_tensor(state["torch"]))
     except (KeyError, TypeError, ValueError, RuntimeError) as error:
         raise FormatError(f"cannot restore the saved RNG state: {error}.") from error
     for kind, saved in state.items():

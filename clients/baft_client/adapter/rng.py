@@ -1,10 +1,16 @@
-"""Capture and restore the random number generators of Python and NumPy."""
+"""Capture and restore the random number generators of Python and NumPy.
+
+Their `get_state` and `set_state` convert 624 words one by one, and a step calls both. The conversion is skipped while
+the memory of the generator objects is unchanged.
+"""
 
 from __future__ import annotations
 
+import ctypes
 import random
 from array import array
 from collections.abc import Mapping
+from functools import cache
 from typing import Any
 
 import numpy as np
@@ -14,23 +20,66 @@ __all__ = ["capture", "global_generators", "is_generator", "restore", "set_state
 _GENERATORS = (random.Random, np.random.Generator, np.random.RandomState, np.random.BitGenerator)
 _MAX_DRAWS = 1 << 23
 """Number of 32-bit words that `was_reseeded` follows a Mersenne Twister for."""
+_latest: tuple[object, dict[str, Any]] = (None, {})
+"""The `_fingerprint` and the result of the latest `capture`."""
 
 
 def capture() -> dict[str, Any]:
-    """Return both generator states as plain data, without advancing them."""
-    version, words, gauss = random.getstate()
-    return {
+    """Return both generator states as plain data, without advancing them. The values must not be modified."""
+    global _latest
+    fingerprint, (known, state) = _fingerprint(), _latest
+    if fingerprint is None or fingerprint != known:
+        version, words, gauss = random.getstate()
         # 625 32-bit words: as bytes they cost a tenth of a tuple of ints.
-        "python": (version, array("I", words).tobytes(), gauss),
-        "numpy": np.random.get_state(legacy=False),
-    }
+        state = {"python": (version, array("I", words).tobytes(), gauss), "numpy": np.random.get_state(legacy=False)}
+        if fingerprint == _fingerprint():  # another thread may have drawn a number
+            _latest = (fingerprint, state)
+    return dict(state)
 
 
 def restore(state: Mapping[str, Any]) -> None:
     """Restore the states returned by `capture`. Raises KeyError, TypeError or ValueError for a malformed state."""
+    known, latest = _latest
+    is_latest = known is not None and state["python"] is latest["python"] and state["numpy"] is latest["numpy"]
+    if is_latest and known == _fingerprint():
+        return
     version, words, gauss = state["python"]
     random.setstate((version, tuple(np.frombuffer(words, dtype=np.uint32).tolist()), gauss))
     np.random.set_state(state["numpy"])
+
+
+def _fingerprint() -> object:
+    """Return a value that differs whenever the state of the global generators does, or None for unusual ones."""
+    python: Any = getattr(random.getstate, "__self__", None)
+    legacy = getattr(np.random.get_state, "__self__", None)
+    twister = getattr(legacy, "_bit_generator", None)
+    is_stock = (type(python), type(legacy), type(twister)) == (random.Random, np.random.RandomState, np.random.MT19937)
+    if not (is_stock and _is_state_inline()):
+        return None
+    return _memory(python), python.gauss_next, _memory(legacy), _memory(twister)
+
+
+def _memory(value: object) -> bytes:
+    """Return the fields of an object, without its reference count."""
+    header = object.__basicsize__
+    return ctypes.string_at(id(value) + header, type(value).__basicsize__ - header)
+
+
+@cache
+def _is_state_inline() -> bool:
+    """Return whether this Python and NumPy store the words, positions and cached normal value in the objects."""
+    python, twister = random.Random(0), np.random.MT19937(0)
+    legacy: Any = np.random.RandomState(twister)
+    python.random()
+    legacy.standard_normal()
+    *words, position = python.getstate()[1]
+    _, key, index, has_gauss, gauss = legacy.get_state()
+    return (
+        array("I", [position, *words]).tobytes() in _memory(python)
+        and array("I", [*key, index]).tobytes() in _memory(twister)
+        and array("i", [has_gauss]).tobytes() in _memory(legacy)
+        and array("d", [gauss]).tobytes() in _memory(legacy)
+    )
 
 
 def global_generators() -> list[object]:
