@@ -265,9 +265,8 @@ class LoopCheckpointer(LegacyHooks, ABC):
         Raises:
             BaftError: In strict mode, a snapshot failed.
         """
-        self._before_update()
-        same = self._state_fingerprint() == self._fingerprint
-        with self._session.paused():
+        with self._session.paused(self._before_update):
+            same = self._state_fingerprint() == self._fingerprint
             yield
         if same:  # the block has restored the swapped weights
             self._fingerprint = self._state_fingerprint()

@@ -554,12 +554,22 @@ class Session:
         self._runner.cancel(reason)
 
     @contextmanager
-    def paused(self) -> Iterator[None]:
+    def paused(self, barrier: Callable[[], None] | None = None) -> Iterator[None]:
         """Suspend snapshots while weights are temporarily changed, for example for EMA evaluation.
 
-        The snapshot in progress is completed first. Steps that end inside the block are skipped.
+        The snapshot in progress is completed first. Steps that end inside the block are skipped. A step that could
+        be forced before the block can still be forced after it.
+
+        Args:
+            barrier: The adapter's own staging barrier, which runs before `fence`.
         """
-        self.fence()
+        self._state.steps.pausing = True
+        try:
+            if barrier is not None:
+                barrier()
+            self.fence()
+        finally:
+            self._state.steps.pausing = False
         self.wait_for_copies()
         self._timings.atypical = True
         self._state.pause_depth += 1

@@ -76,6 +76,29 @@ def test_a_boundary_that_found_no_slot(daemon: Daemon, monkeypatch: pytest.Monke
         assert all(a.equal(b) for a, b in zip(again.weights(), saved, strict=True))
 
 
+def test_a_pause_leaves_a_step_without_a_slot_savable(daemon: Daemon, monkeypatch: pytest.MonkeyPatch) -> None:
+    loop = Loop()
+    with attached(daemon, loop) as ckpt:
+        ckpt.resume()
+        without_slots(ckpt, monkeypatch)
+        fast(ckpt, loop, 1)
+        with ckpt.paused():
+            pass
+        loop.update()
+        ckpt.step()
+        assert (ckpt._session.gone(1), ckpt.counters.skipped) == (True, {"no_slot": 2})
+        saved = loop.weights()
+        with ckpt.paused(), torch.no_grad():
+            average(loop)
+            for parameter in loop.model.parameters():
+                parameter.mul_(2)
+        assert ckpt.save(pin="best").endswith("step-2.e1")
+    again = Loop(seed=7)
+    with attached(daemon, again) as ckpt:
+        assert ckpt.resume() == 2
+        assert all(a.equal(b) for a, b in zip(again.weights(), saved, strict=True))
+
+
 def test_a_loop_that_outruns_its_slots_loses_nothing_at_its_end(daemon: Daemon) -> None:
     for end in (60, 120, 180):
         loop = Loop()
@@ -154,16 +177,15 @@ def test_a_loop_that_clears_gradients_at_its_beginning_loses_no_last_step(seldom
         assert ckpt.resume() == 13
 
 
-def test_a_boundary_without_a_slot_is_gone_behind_a_pause(daemon: Daemon, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The pause has said so to all ranks. The end waits for nothing, and keeps the step before."""
+def test_a_boundary_without_a_slot_is_gone_behind_a_fence(daemon: Daemon, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The barrier has said so to all ranks. The end waits for nothing, and keeps the step before."""
     loop = Loop()
     with attached(daemon, loop) as ckpt:
         ckpt.resume()
         train(ckpt, loop, 4)
         without_slots(ckpt, monkeypatch)
         fast(ckpt, loop, 1)
-        with ckpt.paused():
-            pass
+        ckpt.fence()
         with pytest.raises(Degraded):
             ckpt.save(timeout=20)
     with attached(daemon, Loop(seed=7)) as ckpt:

@@ -58,6 +58,8 @@ class StepState(Generic[SnapshotT, StandbyT]):
         """`entered`, if a schedule that includes it arrived after its boundary. Otherwise 0."""
         self.deferred_skip: Skip | None = None
         """The message for a due step that had no slot or no daemon."""
+        self.pausing = False
+        """Whether the barrier is that of `paused()`, which restores the training state afterward."""
         self.standby: StandbyT | None = None
         """The standby snapshot that can be promoted now."""
         self.snapshot: SnapshotT | None = None
@@ -107,11 +109,13 @@ class StepState(Generic[SnapshotT, StandbyT]):
         return skip
 
     def close_step(self, keep: int | None = None) -> tuple[Skip | None, int]:
-        """Abort a RETRYABLE step other than `keep`. The standby snapshot must have been withdrawn.
+        """Abort a RETRYABLE step other than `keep`, unless `pausing`. Withdraw the standby snapshot first.
 
         Returns:
             What to report: the deferred skip or None, and the missed step or 0.
         """
+        if self.pausing:
+            return None, 0
         skip, missed = self.deferred_skip, 0
         if skip is not None and skip.step != keep:
             self.deferred_skip = None

@@ -50,6 +50,8 @@ def test_a_late_cadence_is_answered_with_the_newest_step_that_was_left_out(where
 def test_the_step_that_the_rank_is_at_stays_open_until_its_state_changes(where: Places) -> None:
     with where.daemon(every=10) as daemon, started(where, daemon) as trainer:
         push(trainer, daemon, 11, 7)
+        with trainer.session.paused():
+            pass
         trainer.step -= 1
         assert trainer.boundary(force=True).kind is OutcomeKind.BEGAN, "14 is taken by it, and may still be"
         assert trainer.fence().kind is OutcomeKind.SEALED

@@ -229,7 +229,7 @@ class TrainingRun:
     def _evaluate_paused(self, original: Method, *args: Any, **kwargs: Any) -> Any:
         assert self.checkpointer is not None
         if self._last_step >= self._trainer.state.max_steps:
-            try:  # after the pause, finish() could no longer retry a snapshot that found no free slot
+            try:  # no training step follows that would switch the weights back before finish() saves them
                 self.checkpointer.save(durable=False)
             except BaftError as error:
                 self._warn("last_step_not_saved", str(error))
