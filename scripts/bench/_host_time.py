@@ -9,6 +9,8 @@ from _report import Report, median, ratio
 from _service import Service
 from _training import Trainer
 
+from baft_client.loop import FENCE_CHECK_STEPS
+
 __all__ = ["bench_host_time"]
 
 STEP_SECONDS = 0.47
@@ -21,8 +23,10 @@ def bench_host_time(report: Report, *, rounds: int, quick: bool, disk: Path) -> 
 
     def measure(settings: dict[str, str]) -> dict[str, list[float]]:
         with Service(durable=disk, settings=settings) as service:
-            work = 0.01 if quick else STEP_SECONDS
-            with contextlib.closing(Trainer(service, script="ranks/many_tensors.py", rounds=rounds, work=work)) as job:
+            # The first steps also check for writes after a manual fence(), which reads every tensor once more.
+            work, warmup = (0.01, 6) if quick else (STEP_SECONDS, FENCE_CHECK_STEPS)
+            job = Trainer(service, script="ranks/many_tensors.py", warmup=warmup, rounds=rounds, work=work)
+            with contextlib.closing(job):
                 (seconds,) = job.lines()
                 return seconds
 
@@ -33,5 +37,7 @@ def bench_host_time(report: Report, *, rounds: int, quick: bool, disk: Path) -> 
     seconds = measure({"interval": "1000000 steps", "overhead_budget": "50%"})
     report.add("standby_state_dict_ratio", ratio(seconds["baftd"], seconds["state_dict"]), unit="", goal=0.5,
                better="lower", how="the same for a step that only stages a standby snapshot")  # fmt: skip
+    report.add("read_state_dict_ratio", ratio(seconds["reads"], seconds["state_dict"]), unit="", goal=None,
+               better="lower", how="the same for only reading addresses, version counters and RNG states")  # fmt: skip
     report.add("standby_ms", median([1e3 * one for one in seconds["baftd"]]), unit="ms", goal=STANDBY_MS,
                better="lower", how=f"that time; the goal keeps standby on with {STEP_SECONDS} s steps")  # fmt: skip

@@ -1,25 +1,35 @@
 """A trainer of snapshot.py: a GPT-2 with 24 layers and tiny tensors, so that only the cost per tensor counts.
 
-It takes a JSON spec with `rounds` and `work`, the seconds of a step, and prints one JSON line.
+It takes a JSON spec with `warmup`, `rounds` and `work`, the seconds of a step, and prints one JSON line.
 """
 
 from __future__ import annotations
 
 import json
 import os
+import random
 import sys
 import time
+from operator import attrgetter
 
+import numpy as np
 import torch
 from transformers import GPT2Config, GPT2LMHeadModel
 
 import baft_torch
 
-WARMUP_STEPS = 6
+
+def read_state(tensors: list[torch.Tensor]) -> None:
+    """Make the calls that no step boundary can avoid: each tensor's address and version counter, and the RNG states."""
+    list(map(torch.Tensor.data_ptr, tensors))
+    list(map(attrgetter("_version"), tensors))
+    random.getstate()
+    np.random.get_state(legacy=False)
+    torch.get_rng_state()
 
 
 def main() -> None:
-    """Time baftd and `state_dict()` after alternate updates, so that neither warms the CPU cache for the other."""
+    """Time each method after a different update, so that none warms the CPU cache for another."""
     os.setpgid(0, 0)
     spec = json.loads(sys.argv[1])
     config = GPT2Config(n_layer=24, n_embd=16, n_head=2, vocab_size=64, n_positions=8)  # type: ignore[no-untyped-call]
@@ -28,19 +38,23 @@ def main() -> None:
     ckpt = baft_torch.attach(model, optimizer, job="many-tensors", strict=True)
     ckpt.resume()
     tokens = torch.randint(64, (1, 8))
-    seconds: dict[str, list[float]] = {"state_dict": [], "baftd": []}
-    for number in range(WARMUP_STEPS + 2 * spec["rounds"]):
-        name = "baftd" if number % 2 else "state_dict"
+    seconds: dict[str, list[float]] = {"state_dict": [], "reads": [], "baftd": []}
+    tensors: list[torch.Tensor] = []
+    for number in range(-spec["warmup"], len(seconds) * spec["rounds"]):
+        name = list(seconds)[number % len(seconds)]
         began = time.perf_counter()
         if name == "state_dict":
             model.state_dict()
             optimizer.state_dict()
-            elapsed = time.perf_counter() - began
-            ckpt.step()
+        elif name == "reads":
+            read_state(tensors)
         else:
             ckpt.step()
-            elapsed = time.perf_counter() - began
-        time.sleep(spec["work"])
+        elapsed = time.perf_counter() - began
+        if name != "baftd":
+            ckpt.step()
+        if number >= 0:
+            time.sleep(spec["work"])
         model(tokens, labels=tokens).loss.backward()
         fenced = time.perf_counter()
         ckpt.fence()
@@ -48,7 +62,8 @@ def main() -> None:
             elapsed += time.perf_counter() - fenced
         optimizer.step()
         optimizer.zero_grad()
-        if number >= WARMUP_STEPS:
+        tensors = tensors or [each for p, state in optimizer.state.items() for each in (p, *state.values())]
+        if number >= 0:
             seconds[name].append(elapsed)
     ckpt.close()
     print(json.dumps(seconds))
