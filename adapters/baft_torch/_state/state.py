@@ -338,7 +338,8 @@ class TrainingState:
         does not reflect writes through `.data`, or optimizer updates, which the hooks report.
         """
         marked = [self._tensors.tensors[i] for i in self._fingerprint_indices]
-        return tuple([(t.data_ptr(), 0 if t.is_inference() else t._version) for t in marked])
+        with PLAIN_READS():
+            return tuple([(t.data_ptr(), 0 if t.is_inference() else t._version) for t in marked])
 
     def stable_fingerprint(self) -> list[tuple[int, int]]:
         """Return the part of `fingerprint()` that a forward pass does not change."""
@@ -400,9 +401,11 @@ class TrainingState:
             if old.name != new.name or index < self._stable_count or type(new.tensor) is not torch.Tensor:
                 return False
             item = self.items[index]
-            if item.entry.aliases or item.staging is not None or not _same_metadata(item.local, new.tensor):
+            is_simple = not item.entry.aliases and item.staging is None and item.chunk is None
+            if not is_simple or not _same_metadata(item.local, new.tensor):
                 return False
-            item.live = item.local = self._tensors.tensors[index] = new.tensor
+            item.live = item.local = new.tensor
+            self._tensors.replace(index, new.tensor)
             self._pointers[index] = _UNKNOWN  # makes refresh() read the new address
             self._buffers[i] = new
         self._buffer_slots = SlotWatch(self.models.buffer_slots())

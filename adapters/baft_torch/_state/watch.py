@@ -15,8 +15,10 @@ from baft_client.adapter.watch import prefetch
 
 __all__ = ["PLAIN_READS", "Identities", "TensorWatch"]
 
-PLAIN_READS = torch._C.DisableTorchFunctionSubclass
-"""Without it, each read of the metadata of a subclass such as bitsandbytes' `Params4bit` is a Python call."""
+PLAIN_READS = torch._C.DisableTorchFunction
+"""Without it, each read of metadata is a Python call for a subclass such as bitsandbytes' `Params4bit`, and for every
+tensor after `torch.set_default_device()`.
+"""
 
 _Column = npt.NDArray[np.uint64]
 _UNCHANGING = torch.empty(0)
@@ -52,7 +54,7 @@ class TensorWatch:
 
     def __init__(self, tensors: list[torch.Tensor], stable: int) -> None:
         self.tensors = tensors
-        """A volatile tensor may be replaced by one with the same geometry."""
+        self._distinct = tensors
         self._stable = tensors[:stable]
         with PLAIN_READS():
             # An inference tensor has no version counter, and cannot be written outside of inference mode.
@@ -64,16 +66,24 @@ class TensorWatch:
         """The addresses of the objects that a read visits."""
         self._is_known: Callable[..., bool] | None = None
 
+    def replace(self, index: int, tensor: torch.Tensor) -> None:
+        """Watch `tensor` in place of a volatile one with the same shape, strides and dtype."""
+        self.tensors[index] = tensor
+        if self._distinct is not self.tensors:
+            self._is_known = None
+
     def changed(self) -> bool:
         """Return True if a tensor has another shape, strides or dtype."""
         prefetch(self._lines)
-        if self._is_known is not None and self._is_known(*self.tensors):
+        if self._is_known is not None and self._is_known(*self._distinct):
             return False
         with PLAIN_READS():
             if list(map(_geometry, self.tensors)) != self._geometry:
                 return True
         if _GUARDS is not None:  # they also fail for harmless reasons, such as autocast or `requires_grad_()`
-            self._is_known = _GUARDS(*self.tensors, dynamic_dims_sizes=None, dynamic_dims_strides=None).check
+            distinct = list({id(t): t for t in self.tensors}.values())  # they reject a repeated tensor
+            self._distinct = self.tensors if len(distinct) == len(self.tensors) else distinct
+            self._is_known = _GUARDS(*distinct, dynamic_dims_sizes=None, dynamic_dims_strides=None).check
         return False
 
     def pointers(self) -> _Column:

@@ -44,8 +44,12 @@ def restore(state: Mapping[str, Any]) -> None:
     if is_latest and known == _fingerprint():
         return
     version, words, gauss = state["python"]
-    random.setstate((version, tuple(np.frombuffer(words, dtype=np.uint32).tolist()), gauss))
-    np.random.set_state(state["numpy"])
+    random.setstate((version, tuple(memoryview(words).cast("I")), gauss))
+    # NumPy reads the key one element at a time, which is several times faster from a list.
+    saved = state["numpy"]
+    if saved["bit_generator"] == "MT19937":
+        saved = {**saved, "state": {**saved["state"], "key": np.asarray(saved["state"]["key"]).tolist()}}
+    np.random.set_state(saved)
 
 
 def _fingerprint() -> object:

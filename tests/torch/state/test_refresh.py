@@ -118,14 +118,20 @@ def test_refresh_equals_a_new_scan(shortcuts: bool, monkeypatch: pytest.MonkeyPa
             assert described(state) == described(scanned), f"seed {seed}, {change.__name__}"
 
 
-def test_a_step_that_changes_only_values_keeps_the_source_table() -> None:
+def test_a_step_that_changes_only_values_keeps_the_source_table(monkeypatch: pytest.MonkeyPatch) -> None:
     job = Job(0)
+    job.model[0].empty = job.model[2].empty = nn.Parameter(torch.empty(0))  # one tensor with two entries
     state = TrainingState(ModelTree(job.model), [job.optimizer])
     sources = state.refresh()
     before = sources.identities
     job.model[0].weight.detach().add_(1)
-    job.model[2].requires_grad_(False)
     job._state()["step"] += 1
+    with monkeypatch.context() as patch:
+        patch.delattr(tensor_watch, "_geometry")  # the bulk check must suffice
+        assert state.refresh() is sources
+    job.model[2].requires_grad_(False)
     with torch.autocast("cpu"):
         assert state.refresh() is sources
-    assert [old != new for old, new in zip(before, sources.identities, strict=True)] == [True] + [False] * 19
+    assert [old != new for old, new in zip(before, sources.identities, strict=True)] == [True] + [False] * (
+        len(before) - 1
+    )
