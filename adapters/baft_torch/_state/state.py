@@ -172,7 +172,8 @@ class TrainingState:
     def _check_placeholders(self) -> None:
         """Raise FreedStorage if an offloader has left an empty tensor in place of a weight or of optimizer state."""
         states = [each for tree in self.optimizers for each in tree.tensors if each.tensor.dim()]
-        tensors = {each.name: each.tensor for each in (*self.models.parameters(), *states) if not is_lazy(each.tensor)}
+        tensors = {named.name: named.tensor for named in self.models.parameters() if not is_lazy(named.tensor)}
+        tensors.update((each.name, each.tensor) for each in states if not is_lazy(each.tensor))
         # Other state, such as a history, may really be empty. Before its first registration, only all of it counts.
         history = {each.name for each in states if each.tensor.shape != each.param.shape}
         has_state = any(each.tensor.numel() for each in states)

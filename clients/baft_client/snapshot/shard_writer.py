@@ -495,13 +495,13 @@ class ShardWriter:
 
     def _compare_identities(self, snapshot: Snapshot) -> Torn | None:
         if snapshot.recheck is not None:
-            now = snapshot.recheck()
+            found = snapshot.recheck()
         else:
-            now = [
+            found = [
                 before if (witness := snapshot.sources[i].witness) is None else witness()
                 for i, before in zip(self._all_stable, snapshot.identities, strict=True)
             ]
-        if now == snapshot.identities or (now := list(now)) == (then := list(snapshot.identities)):
+        if found == snapshot.identities or (now := list(found)) == (then := list(snapshot.identities)):
             return None
         if len(now) != len(then):
             return Torn("identity", "", f"{len(now)} stable tensors, {len(then)} at the boundary")
