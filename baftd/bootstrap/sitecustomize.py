@@ -1,6 +1,6 @@
-"""Install the auto-attach hooks at interpreter startup, then run the `sitecustomize` that this module shadows.
+"""Install the auto-attach hooks at interpreter startup, run the `sitecustomize` that this one shadows, and start warm.
 
-`baftd run --auto-attach` puts this directory first on PYTHONPATH.
+`baftd run` puts this directory first on PYTHONPATH for `--auto-attach` and `--warm-restart`.
 """
 
 import os
@@ -9,6 +9,7 @@ import sys
 
 def _main() -> None:
     here = os.path.dirname(os.path.abspath(__file__))
+    warm = __import__("_baftd_warm") if "BAFT_WARM_SOCKET" in os.environ else None
     try:
         __import__("_baftd_hooks").install()
     finally:
@@ -21,6 +22,8 @@ def _main() -> None:
                 raise
         finally:
             sys.modules.setdefault("sitecustomize", this)
+            if warm is not None:
+                warm.start()
 
 
 if __name__ == "sitecustomize":

@@ -10,6 +10,7 @@ import select
 import signal
 import socket
 import sys
+import threading
 import time
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
@@ -21,7 +22,7 @@ from baftd.launch import shim
 from baftd.system import syscalls
 from baftd.system.processes import Process, descendants, find_process
 
-__all__ = ["Attempt", "CannotExecute", "check_command"]
+__all__ = ["Attempt", "CannotExecute", "Shims", "check_command"]
 
 _SHIM_PROGRAM = (
     "import sys; sys.path = [*filter(None, sys.path), sys.argv[1]]; "  # the working directory must not shadow imports
@@ -29,6 +30,8 @@ _SHIM_PROGRAM = (
 )
 _START_TIMEOUT = 120.0
 _REPLY_TIMEOUT = 2.0
+_SPAWN_LOCK = threading.Lock()
+"""Held while descriptors are inheritable, so that they do not leak into another thread's shims."""
 
 
 class CannotExecute(Exception):
@@ -61,6 +64,7 @@ class Attempt:
 
     Attributes:
         pid: PID of the command.
+        shim_pid: PID of the session shim, from which all processes of the attempt descend.
         exits: Return codes by PID, negative for a signal, of the command and of the orphans that it left.
         shim_died: Whether the session shim was killed, after which exits are no longer reported.
     """
@@ -70,11 +74,13 @@ class Attempt:
         command: Sequence[str],
         environment: Mapping[str, str],
         *,
-        directory: Path,
+        directory: Path | None,
         grace: float,
         ignored_signals: Iterable[int] = (),
         output: int | None = None,
         shim_variables: Mapping[str, str] | None = None,
+        shims: Shims | None = None,
+        context: Mapping[str, object] | None = None,
     ) -> None:
         """Start the command.
 
@@ -86,6 +92,8 @@ class Attempt:
             ignored_signals: Signals that the command ignores until it installs a handler.
             output: A descriptor for its stdout and stderr. If one is given, its stdin is empty.
             shim_variables: Additions to the environment of the shims, which the command cannot change.
+            shims: Shims that were started earlier, in place of `output` and `shim_variables`.
+            context: Process attributes for a command that gets its own session. See `shim._enter`.
 
         Raises:
             CannotExecute: The program is missing or not executable.
@@ -98,11 +106,14 @@ class Attempt:
         specification = {
             "command": list(command),
             "environment": dict(environment),
-            "directory": str(directory),
+            "directory": directory and str(directory),
             "grace": grace,
             "ignored_signals": list(ignored_signals),
+            "context": context,
         }
-        self._group, self._session = _spawn_shims(specification, output, shim_variables or {})
+        shims = shims or Shims(output, shim_variables)
+        shims.start(specification)
+        self._group, self._session = shims.group, shims.session
         ready = select.select([self._session], [], [], _START_TIMEOUT)[0]
         report = shim.receive(self._session) if ready else None
         if report is None or report[0] != "started":
@@ -110,8 +121,12 @@ class Attempt:
             if report is not None:
                 raise CannotExecute(command[0], report[1])
             raise BaftError(f"the helper process that runs the command did not start with {sys.executable}.")
-        self._shim_pid: int = report[1]
+        self.shim_pid: int = report[1]
         self.pid: int = report[2]
+
+    def fileno(self) -> int:
+        """Return a descriptor that is readable when `poll` has something to read."""
+        return self._session.fileno()
 
     def poll(self) -> None:
         """Update `exits` without blocking."""
@@ -122,7 +137,7 @@ class Attempt:
         """Return the running processes of the attempt, parents first."""
         if self._empty:
             return []
-        found = [] if self.shim_died else descendants([self._shim_pid])
+        found = [] if self.shim_died else descendants([self.shim_pid])
         self.poll()
         if self.shim_died:  # its children went to init, so follow the processes that were seen before
             alive = [now for one in self._known if (now := find_process(one.pid)) is not None and now == one]
@@ -166,27 +181,44 @@ class Attempt:
         return message
 
 
-def _spawn_shims(
-    specification: Mapping[str, object], output: int | None, variables: Mapping[str, str]
-) -> tuple[socket.socket, socket.socket]:
-    """Start the shims and return the sockets to the group shim and to the session shim."""
-    group, group_end = socket.socketpair(type=socket.SOCK_SEQPACKET)
-    session, session_end = socket.socketpair(type=socket.SOCK_SEQPACKET)
-    with contextlib.ExitStack() as stack, group_end, session_end, open(syscalls.memfd_create("command"), "w+") as file:
-        stack.enter_context(group)
-        stack.enter_context(session)
-        json.dump(specification, file)
-        file.seek(0)
-        descriptors = [group_end.fileno(), session_end.fileno(), file.fileno()]
-        for descriptor in descriptors:
-            os.set_inheritable(descriptor, True)
-        root = str(Path(baftd.__file__).parent.parent)
-        arguments = [sys.executable, "-S", "-c", _SHIM_PROGRAM, root, *map(str, descriptors)]
-        streams: list[tuple[Any, ...]] = []
-        if output is not None:
-            streams = [(os.POSIX_SPAWN_DUP2, output, 1), (os.POSIX_SPAWN_DUP2, output, 2)]
-            streams.append((os.POSIX_SPAWN_OPEN, 0, os.devnull, os.O_RDONLY, 0))
-        environment = {**os.environ, **variables}
-        os.posix_spawn(sys.executable, arguments, environment, file_actions=streams, setsigmask=signal.valid_signals())
-        stack.pop_all()
-    return group, session
+class Shims:
+    """The shims of one attempt, which wait for their command. Starting them early takes them off a restart's path.
+
+    Args:
+        output: A descriptor for the command's stdout and stderr. If one is given, its stdin is empty.
+        variables: Additions to the environment of the shims, which the command cannot change.
+    """
+
+    def __init__(self, output: int | None = None, variables: Mapping[str, str] | None = None) -> None:
+        self.group, group_end = socket.socketpair(type=socket.SOCK_SEQPACKET)
+        self.session, session_end = socket.socketpair(type=socket.SOCK_SEQPACKET)
+        with contextlib.ExitStack() as stack, _SPAWN_LOCK, group_end, session_end:
+            stack.enter_context(self.group)
+            stack.enter_context(self.session)
+            self._file = stack.enter_context(open(syscalls.memfd_create("command"), "w+"))
+            descriptors = [group_end.fileno(), session_end.fileno(), self._file.fileno()]
+            for descriptor in descriptors:
+                os.set_inheritable(descriptor, True)
+            root = str(Path(baftd.__file__).parent.parent)
+            arguments = [sys.executable, "-S", "-c", _SHIM_PROGRAM, root, *map(str, descriptors)]
+            streams: list[tuple[Any, ...]] = []
+            if output is not None:
+                streams = [(os.POSIX_SPAWN_DUP2, output, 1), (os.POSIX_SPAWN_DUP2, output, 2)]
+                streams.append((os.POSIX_SPAWN_OPEN, 0, os.devnull, os.O_RDONLY, 0))
+            environment, blocked = {**os.environ, **(variables or {})}, signal.valid_signals()
+            self.pid = os.posix_spawn(sys.executable, arguments, environment, file_actions=streams, setsigmask=blocked)
+            os.set_inheritable(self._file.fileno(), False)
+            stack.pop_all()
+
+    def start(self, specification: Mapping[str, object]) -> None:
+        """Make the shims run a command."""
+        with self._file:
+            json.dump(specification, self._file)
+            self._file.seek(0)
+        shim.send(self.session, "start")
+
+    def close(self) -> None:
+        """Release the shims."""
+        self._file.close()
+        self.group.close()
+        self.session.close()

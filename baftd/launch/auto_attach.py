@@ -13,9 +13,17 @@ from baftd.bootstrap import _baftd_hooks as hooks
 from baftd.checkpoint.model.ids import check_job_name
 from baftd.deadline import call_with_deadline
 
-__all__ = ["AttachReport", "AutoAttach"]
+__all__ = ["AttachReport", "AutoAttach", "with_bootstrap"]
 
 BOOTSTRAP_DIRECTORY = Path(hooks.__file__).resolve().parent
+
+
+def with_bootstrap(base: Mapping[str, str]) -> dict[str, str]:
+    """Return a copy of the environment `base` in which Python runs baftd's `sitecustomize`."""
+    path = base.get("PYTHONPATH", "")
+    if path.partition(os.pathsep)[0] != str(BOOTSTRAP_DIRECTORY):
+        path = os.pathsep.join(filter(None, [str(BOOTSTRAP_DIRECTORY), path]))
+    return {**base, "PYTHONPATH": path}
 
 
 @dataclass(frozen=True)
@@ -101,8 +109,7 @@ class AutoAttach:
     def environment(self, base: Mapping[str, str]) -> dict[str, str]:
         """Return a copy of `base` in which Python loads the hooks at startup. Call it again for each restart."""
         return {
-            **base,
-            "PYTHONPATH": os.pathsep.join(filter(None, [str(BOOTSTRAP_DIRECTORY), base.get("PYTHONPATH")])),
+            **with_bootstrap(base),
             hooks.JOB_VARIABLE: self._job,
             hooks.DIRECTORY_VARIABLE: str(self._directory),
             hooks.RUN_VARIABLE: self._run_id,

@@ -73,6 +73,11 @@ class RestartPolicy:
         self._latest: dict[str, int] = {}
         """The step of each job after its last attempt."""
 
+    @property
+    def failures(self) -> int:
+        """The number of attempts in a row that have failed without progress."""
+        return self._failures
+
     def decide(self, result: AttemptResult) -> Restart | Stop:
         """Record the result of an attempt and return what to do next."""
         if result.status == 0:

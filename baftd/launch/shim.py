@@ -16,8 +16,10 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import errno
 import json
 import os
+import resource
 import select
 import shutil
 import signal
@@ -59,11 +61,16 @@ def main(arguments: list[str]) -> None:
 
     Args:
         arguments: The descriptors of the two sockets, and of a file with the JSON specification of the command.
+            The file is read when the first message arrives, so the shims can be started ahead of time.
     """
     group, session = (socket.socket(fileno=int(descriptor)) for descriptor in arguments[:2])
+    _set_title()
+    if receive(session) is None:
+        return
     with open(int(arguments[2]), "rb") as file:
         specification = json.load(file)
-    _set_title()
+    while signal.sigtimedwait(signal.valid_signals(), 0) is not None:  # these did not reach the command
+        pass
     if os.fork():
         session.close()
         while (request := receive(group)) is not None:
@@ -97,6 +104,8 @@ def _prctl(option: int, value: int) -> None:
 def _run_command(channel: socket.socket, specification: dict[str, Any]) -> None:
     def prepare() -> None:
         _prctl(_PR_SET_PDEATHSIG, signal.SIGTERM)
+        if specification["context"] is not None:
+            _enter(**specification["context"])
         for number in specification["ignored_signals"]:
             signal.signal(number, signal.SIG_IGN)
         signal.pthread_sigmask(signal.SIG_SETMASK, ())
@@ -110,11 +119,18 @@ def _run_command(channel: socket.socket, specification: dict[str, Any]) -> None:
     except OSError as error:
         send(channel, "failed", error.errno)
         return
+    except subprocess.SubprocessError:  # `prepare` has failed
+        send(channel, "failed", errno.EPERM)
+        return
     command.returncode = 0  # `_reap` collects the status
     os.setsid()
     send(channel, "started", os.getpid(), command.pid)
+    exits = _watch_exits()
     while _reap(channel):
-        if select.select([channel], [], [], _POLL_INTERVAL)[0]:
+        ready = select.select([channel, exits], [], [])[0]
+        if exits in ready:
+            os.read(exits, 4096)
+        if channel in ready:
             request = receive(channel)
             if request is None:
                 _terminate_orphans(channel, specification)
@@ -123,6 +139,34 @@ def _run_command(channel: socket.socket, specification: dict[str, Any]) -> None:
     send(channel, "empty")
     while (request := receive(channel)) is not None:  # closing with a request unread would discard the reports
         send(channel, "signal", _take_signal(request[1]))
+
+
+def _enter(
+    descriptors: list[int], directory: str, umask: int, nice: int, cpus: list[int], limits: list[tuple[int, int]]
+) -> None:
+    """Start a new session with the given attributes of another process."""
+    os.setsid()
+    for descriptor in set(map(int, os.listdir("/proc/self/fd"))) - {0, 1, 2, *descriptors}:
+        with contextlib.suppress(OSError):  # the one that listed the directory
+            os.set_inheritable(descriptor, False)
+    for ignored in signal.valid_signals():
+        if signal.getsignal(ignored) == signal.SIG_IGN:
+            signal.signal(ignored, signal.SIG_DFL)
+    os.chdir(directory)
+    os.umask(umask)
+    os.setpriority(os.PRIO_PROCESS, 0, nice)
+    os.sched_setaffinity(0, cpus)
+    for number, limit in enumerate(limits):
+        resource.setrlimit(number, limit)
+
+
+def _watch_exits() -> int:
+    """Return a descriptor that becomes readable when a child exits."""
+    reader, writer = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+    signal.set_wakeup_fd(writer, warn_on_full_buffer=False)
+    signal.signal(signal.SIGCHLD, lambda number, frame: None)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGCHLD])
+    return reader
 
 
 def _reap(channel: socket.socket) -> bool:
@@ -145,4 +189,5 @@ def _terminate_orphans(channel: socket.socket, specification: dict[str, Any]) ->
     while _reap(channel) and time.monotonic() < terminator.deadline + _KILL_TIMEOUT:
         terminator.advance(descendants([os.getpid()]), time.monotonic())
         time.sleep(_POLL_INTERVAL)
-    shutil.rmtree(specification["directory"], ignore_errors=True)
+    if specification["directory"]:
+        shutil.rmtree(specification["directory"], ignore_errors=True)

@@ -17,6 +17,7 @@ from baftd.launch.monitor import HANG_STATUS, AttemptMonitor, Outcome
 from baftd.launch.private_directory import PrivateDirectory
 from baftd.launch.restart_policy import AttemptResult, RestartPolicy, Stop
 from baftd.launch.signals import SignalInbox, signal_name
+from baftd.launch.warm.pool import WarmPool
 from baftd.settings import Settings, format_duration
 from baftd.supervision.rank_file import DIRECTORY_VARIABLE, RankDirectory
 from baftd.supervision.rank_state import Phase, RankState
@@ -58,6 +59,7 @@ class Supervisor:
         signals: The signals that this process receives.
         daemon: The started watch over the daemon.
         report: Prints a message.
+        warm: The pool of `--warm-restart`, or None. The caller closes it.
     """
 
     def __init__(
@@ -69,7 +71,9 @@ class Supervisor:
         signals: SignalInbox,
         daemon: DaemonWatch,
         report: Callable[[str], None],
+        warm: WarmPool | None = None,
     ) -> None:
+        self._warm = warm
         self._options = options
         self._settings = settings
         self._environment = environment
@@ -133,6 +137,8 @@ class Supervisor:
                     self._report(f"{outcome.description}. Not restarting: {decision.reason}.")
                 return outcome.status
             restarts = decision.number
+            if self._warm is not None:
+                self._warm.note_failures(policy.failures, options.crash_loop_limit, attached=bool(self._attached))
             limit = "" if options.max_restarts is None else f" of {options.max_restarts}"
             when = f"in {format_duration(decision.delay)}" if decision.delay else "now"
             self._report(f"{outcome.description}. Restart {restarts}{limit} {when}.")
@@ -158,7 +164,8 @@ class Supervisor:
             environment[_INCARNATION_VARIABLE] = hashlib.sha256(f"{first_id}:{restarts}".encode()).hexdigest()[:32]
         self._signals.discard()
         ignored = [] if save_signal is None else [save_signal]  # it would kill launchers and spawned data loaders
-        attempt = Attempt(options.command, environment, directory=directory, grace=grace, ignored_signals=ignored)
+        start = Attempt if self._warm is None else self._warm.start
+        attempt = start(options.command, environment, directory=directory, grace=grace, ignored_signals=ignored)
         with contextlib.closing(attempt), contextlib.closing(ranks):
             return AttemptMonitor(
                 attempt, ranks, self._signals, settings=self._settings, hang_timeout=options.hang_timeout,

@@ -62,6 +62,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         help="checkpoint an unmodified Transformers, Lightning or MindSpore script; requires --job",
     )
     parser.add_argument(
+        "--warm-restart",
+        action="store_true",
+        help="restart in parked processes that have already imported the script's libraries",
+    )
+    parser.add_argument(
         "--no-start-daemon", action="store_true", help="never start a daemon; wait for the node's own instead"
     )
     add_settings(parser, SETTINGS)
@@ -75,6 +80,7 @@ def run(arguments: argparse.Namespace) -> int:
     from baftd.launch.private_directory import PrivateDirectory
     from baftd.launch.signals import SignalInbox
     from baftd.launch.supervisor import RunOptions, Supervisor
+    from baftd.launch.warm.pool import WarmPool
 
     command = arguments.command[1:] if arguments.command[:1] == ["--"] else arguments.command
     _check_usage(arguments, command)
@@ -98,8 +104,9 @@ def run(arguments: argparse.Namespace) -> int:
             return 128 + (signals.termination or 0)
         _describe_daemon(settings, *found)
         environment = _command_environment(settings)
-        with contextlib.closing(PrivateDirectory(settings)) as directory:
-            return Supervisor(options, settings, environment, directory, signals, daemon, _report).run()
+        with contextlib.closing(PrivateDirectory(settings)) as directory, contextlib.ExitStack() as stack:
+            warm = stack.enter_context(contextlib.closing(WarmPool(_report))) if arguments.warm_restart else None
+            return Supervisor(options, settings, environment, directory, signals, daemon, _report, warm).run()
 
 
 def _check_usage(arguments: argparse.Namespace, command: list[str]) -> None:

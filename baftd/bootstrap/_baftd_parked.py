@@ -1,0 +1,260 @@
+"""A parked process: repeat the imports of a journal, wait, and then take the place of a process that is starting.
+
+It has the command line of that process and waits inside `sitecustomize`. After the handover it simply returns, and the
+interpreter runs the script as it always does.
+"""
+
+from __future__ import annotations
+
+import gc
+import os
+import select
+import sys
+import time
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    import socket
+    from collections.abc import Sequence
+    from types import FrameType
+    from typing import Any, NoReturn
+
+if TYPE_CHECKING or __package__:
+    from baftd.bootstrap import _baftd_imports as imports
+    from baftd.bootstrap import _baftd_warm as warm
+else:
+    import _baftd_imports as imports
+    import _baftd_warm as warm
+
+DEVICES = ("/dev/nvidia", "/dev/davinci", "/dev/devmm_svm", "/dev/kfd", "/dev/dri/", "/dev/accel", "/dev/dxg")
+FOLLOW_INTERVAL = 0.5
+"""Seconds between reads of the journal, which grows while the recorded process runs."""
+SETTLE_TIME = 1.0
+"""Seconds without new entries after which the process counts as ready."""
+CPU_SLICE = 0.05
+BUSY_SHARE = 1 / 3
+"""The share of one core that imports take while other processes compete for it."""
+
+
+def park(channel: socket.socket, journal: str, limit: str, limit_reason: str) -> None:
+    """Preload the journal up to the module `limit`, and return after the handover. Exit if there is none."""
+    _Parked(channel, journal, limit, limit_reason).run()
+
+
+class _Parked(imports.ImportWatcher):
+    def __init__(self, channel: socket.socket, journal: str, limit: str, limit_reason: str) -> None:
+        super().__init__()
+        self._channel = channel
+        self._journal = journal
+        self._limit, self._limit_reason = limit, limit_reason
+        self._position = 0
+        self._stopped = ""
+        """Why nothing more is preloaded."""
+        self._omitted = False
+        self._importing = ""
+        self._path = list(sys.path)
+        self._restore: dict[str, str | None] = {}
+        """The previous values of the variables that the script's calls will set again."""
+        self._read: set[str] = set()
+        self._stamps: dict[str, str] = {}
+        self._stamped: set[str] = set()
+        self._distributions: dict[str, list[str]] = {}
+        self._slice = (time.monotonic(), time.process_time())
+
+    def run(self) -> None:
+        title = warm.set_title(b"baft-parked")
+        warm.set_name("baft-parked")
+        environ_class = self._watch_reads()
+        sys.meta_path.insert(0, self)
+        settled_at = time.monotonic()
+        while not self._is_wanted(0):
+            if self._follow():
+                settled_at = time.monotonic() + SETTLE_TIME
+            elif time.monotonic() >= settled_at:
+                settled_at = float("inf")
+                gc.collect()  # or the first step would pay for it
+                warm.send(self._channel, "ready", self._stopped if self._omitted else "")
+            self._is_wanted(FOLLOW_INTERVAL)
+        sys.meta_path.remove(self)
+        os.environ.__class__ = environ_class
+        (kind, *fields), streams = warm.receive(self._channel)
+        if kind != "run":
+            os._exit(0)
+        name, *variables = fields
+        self._take_environment(variables)
+        self._check_files()
+        warm.set_title(title)
+        warm.set_name(name)
+        warm.send(self._channel, "running")
+        _take_streams(streams)
+        imports.Recorder(self._journal).install()
+
+    def _is_wanted(self, timeout: float) -> bool:
+        poller = select.poll()
+        poller.register(self._channel, select.POLLIN)
+        return bool(poller.poll(1000 * timeout))
+
+    def _follow(self) -> bool:
+        """Process the new entries of the journal, and return whether there were any."""
+        with open(self._journal, "rb") as file:
+            file.seek(self._position)
+            entries = file.read().split(imports.END_OF_ENTRY)[:-1]
+        for entry in entries:
+            self._position += len(entry) + len(imports.END_OF_ENTRY)
+            kind, *fields = warm.decode(entry)
+            if kind == "import" and fields[0] == self._limit:
+                self._stopped = self._stopped or self._limit_reason
+            if self._is_wanted(0):
+                break
+            if self._stopped:
+                self._omitted |= kind == "import" and fields[0] not in sys.modules
+            elif kind == "import":
+                self._preload(fields[0])
+            elif kind == "path":
+                self._path = fields
+            elif kind == "set":
+                self._restore.setdefault(fields[0], os.environ.get(fields[0]))
+                _set_variable(*fields)
+            elif kind == "source":
+                self._stamps.setdefault(fields[0], fields[1])
+            elif kind == "stop":
+                self._stopped = fields[0]
+        return bool(entries)
+
+    def _preload(self, name: str) -> None:
+        if name in sys.modules:
+            return
+        for directory in set(self._path) - self._distributions.keys():
+            self._distributions[directory] = imports.distributions(directory)
+        base, sys.path[:] = list(sys.path), self._path
+        self._importing, generators = name, _generator_states()
+        try:
+            __import__(name)
+        except BaseException as error:  # noqa: BLE001  the script gets the error when it imports the module itself
+            if not isinstance(error, ModuleNotFoundError) or error.name != name:
+                self._give_up(f"importing {name} raises {type(error).__name__}")
+        if device := _open_device():
+            self._give_up(f"importing {name} opens {device}")
+        if not generators.items() <= _generator_states().items():
+            self._give_up(f"importing {name} uses a global random number generator")
+        self._importing = ""
+        known = [index for index, entry in enumerate(sys.path) if entry in self._path] or [0]
+        appended = [entry for entry in sys.path[known[0] :] if entry not in self._path]
+        sys.path[:] = [*sys.path[: known[0]], *base, *appended]  # keep what the library has added
+        for module in sys.modules.keys() - self._stamped:
+            self._stamped.add(module)
+            if path := _file_of(sys.modules.get(module)):
+                self._stamps[path] = imports.stamp(path)
+
+    def on_import(self, name: str, path: Sequence[str] | None, frame: FrameType) -> None:
+        """Keep the user's modules out, and yield the CPU to the training."""
+        if self._importing and path is None and self.is_own(name) and imports.is_on_path(name, self._path):
+            self._give_up(f"importing {self._importing} imports {name}, which is not an installed library")
+        elapsed, used = time.monotonic() - self._slice[0], time.process_time() - self._slice[1]
+        if used >= CPU_SLICE:
+            # A lower priority would be simpler, but an unprivileged process cannot raise it again.
+            if elapsed > 1.25 * used:
+                self._is_wanted(max(0.0, used / BUSY_SHARE - elapsed))
+            self._slice = (time.monotonic(), time.process_time())
+
+    def _give_up(self, reason: str) -> NoReturn:
+        """Ask for a replacement that stops before the current import."""
+        warm.send(self._channel, "limit", self._importing, reason)
+        os._exit(0)
+
+    def _watch_reads(self) -> Any:
+        """Note which per-attempt variables the imports look up, and return the original class of `os.environ`."""
+        original: Any = type(os.environ)
+        read = self._read
+
+        class Watched(original):  # type: ignore[misc]
+            def __getitem__(self, name: str) -> Any:
+                # Copies of the whole environment iterate over it, and are passed to child processes.
+                if name in imports.PER_ATTEMPT_VARIABLES and not isinstance(name, Listed):
+                    read.add(name)
+                return super().__getitem__(name)
+
+            def __iter__(self) -> Any:
+                return (Listed(name) if name in imports.PER_ATTEMPT_VARIABLES else name for name in super().__iter__())
+
+        class Listed(str):
+            pass
+
+        os.environ.__class__ = Watched
+        return original
+
+    def _take_environment(self, variables: Sequence[str]) -> None:
+        """Apply the differences, each NAME=VALUE or NAME, so that what the imports have set is kept."""
+        for name, value in self._restore.items():
+            _set_variable(name, value)
+        for variable in variables:
+            name, is_set, text = variable.partition("=")
+            if name in self._read:
+                self._refuse(f"{name} has changed, and a library reads it when it is imported")
+            _set_variable(name, text if is_set else None)
+
+    def _check_files(self) -> None:
+        for directory, installed in self._distributions.items():
+            if imports.distributions(directory) != installed:
+                self._refuse(f"packages were installed or removed in {directory}")
+        for path, stamp in self._stamps.items():
+            if imports.stamp(path) != stamp:
+                self._refuse(f"{path} has changed")
+
+    def _refuse(self, reason: str) -> NoReturn:
+        warm.send(self._channel, "refused", reason)
+        os._exit(0)
+
+
+def _set_variable(name: str, value: str | None = None) -> None:
+    if value is None:
+        os.environ.pop(name, None)
+    else:
+        os.environ[name] = value
+
+
+def _file_of(module: object) -> str | None:
+    try:
+        path = object.__getattribute__(module, "__dict__").get("__file__")  # lazy modules load on attribute access
+    except AttributeError:
+        return None
+    return path if isinstance(path, str) else None
+
+
+def _open_device() -> str | None:
+    for descriptor in os.listdir("/proc/self/fd"):
+        try:
+            target = os.readlink(f"/proc/self/fd/{descriptor}")
+        except FileNotFoundError:
+            continue
+        if target.startswith(DEVICES):
+            return target
+    return None
+
+
+def _generator_states() -> dict[str, object]:
+    """Return the states of the global generators, which an import after the script's seed must not touch."""
+    states: dict[str, object] = {}
+    if hasattr(module := sys.modules.get("random"), "getstate"):
+        states["random"] = module.getstate()  # type: ignore[union-attr]
+    if module := sys.modules.get("numpy.random"):
+        _, keys, *rest = module.get_state()
+        states["numpy"] = (keys.tobytes(), *rest)
+    if module := sys.modules.get("torch.random"):
+        states["torch"] = module.get_rng_state().tolist()
+    return states
+
+
+def _take_streams(streams: Sequence[int]) -> None:
+    """Switch to the standard streams of the stand-in, and print what the imports have printed."""
+    for stream in (sys.stdout, sys.stderr):
+        stream.flush()
+    printed = [os.pread(number, os.fstat(number).st_size, 0) for number in (1, 2)]
+    for number, descriptor in enumerate(streams):
+        os.dup2(descriptor, number)
+        os.close(descriptor)
+    standard: Any = sys.__stdout__
+    standard.reconfigure(line_buffering=os.isatty(1) and not standard.write_through)
+    for number, data in enumerate(printed, 1):
+        with open(number, "wb", closefd=False) as file:
+            file.write(data)

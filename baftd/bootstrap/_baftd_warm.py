@@ -1,0 +1,183 @@
+"""What a Python process does at startup under `baftd run --warm-restart`. See `baftd.launch.warm`.
+
+It asks `baftd run`, and then either starts cold and records its imports, or stands in for a parked process. Like
+`_baftd_hooks`, this module runs in the command's interpreter. It is on the path of every restart, so it imports little.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    import signal
+    import socket
+    from collections.abc import Sequence
+    from typing import Any, NoReturn
+else:  # the public modules take 10 ms to import
+    import _signal as signal
+    import _socket as socket
+
+SOCKET_VARIABLE = "BAFT_WARM_SOCKET"
+"""The abstract socket of `baftd run`."""
+PARKED_VARIABLE = "BAFT_WARM_PARKED"
+"""Set in a process that must park instead of running its script."""
+
+MAX_PACKET = 1 << 17
+REPLY_TIMEOUT = 300.0
+_SI_KERNEL = 0x80
+
+
+def encode(*fields: object) -> bytes:
+    """Encode a message or a journal entry."""
+    return os.fsencode("\0".join(map(str, fields)))
+
+
+def decode(data: bytes) -> list[str]:
+    """Decode the result of `encode`. A closed socket yields `[""]`."""
+    return os.fsdecode(data).split("\0")
+
+
+def send(channel: socket.socket, *fields: object, descriptors: Sequence[int] = ()) -> None:
+    """Send one message. If the other end is closed, the next `receive` reports that."""
+    rights = b"".join(descriptor.to_bytes(4, sys.byteorder) for descriptor in descriptors)
+    attached = [(socket.SOL_SOCKET, socket.SCM_RIGHTS, rights)] if rights else []
+    try:
+        channel.sendmsg([encode(*fields)], attached, socket.MSG_NOSIGNAL)
+    except ConnectionError:
+        return
+
+
+def receive(channel: socket.socket) -> tuple[list[str], list[int]]:
+    """Receive one message with its descriptors."""
+    try:
+        data, attached, _, _ = channel.recvmsg(MAX_PACKET, socket.CMSG_SPACE(12), socket.MSG_CMSG_CLOEXEC)
+    except ConnectionError:
+        return [""], []
+    return decode(data), [descriptor for _, _, rights in attached for descriptor in memoryview(rights).cast("i")]
+
+
+def peer(channel: socket.socket) -> tuple[int, int]:
+    """Return the PID and the user ID of the other end."""
+    credentials = memoryview(channel.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12)).cast("I")
+    return credentials[0], credentials[1]
+
+
+def set_title(title: bytes) -> bytes:
+    """Replace the command line that `ps` and `pkill -f` see, and return the previous one."""
+    with open("/proc/self/stat", "rb") as file:
+        start, end = map(int, file.read().rpartition(b")")[2].split()[45:47])
+    try:
+        with open("/proc/self/mem", "r+b", buffering=0) as memory:
+            previous = os.pread(memory.fileno(), end - start, start)
+            os.pwrite(memory.fileno(), title[: end - start - 1].ljust(end - start, b"\0"), start)
+    except OSError:  # a hardened kernel; the title is only a convenience
+        return b""
+    return previous
+
+
+def set_name(name: str) -> None:
+    """Replace the name that `top` and `pkill` see."""
+    try:
+        with open("/proc/self/comm", "wb") as file:
+            file.write(os.fsencode(name))
+    except OSError:
+        return
+
+
+def start() -> None:
+    """Return if this process is to run its script."""
+    parked = os.environ.pop(PARKED_VARIABLE, None)
+    channel = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    try:
+        try:
+            channel.settimeout(REPLY_TIMEOUT)
+            channel.connect("\0" + os.environ[SOCKET_VARIABLE])
+            supervisor, user = peer(channel)
+            if user != os.geteuid():
+                raise ConnectionRefusedError
+            send(channel, "hello", descriptors=() if parked else (0, 1, 2))
+            (kind, *fields), outputs = receive(channel)
+            channel.settimeout(None)
+        except OSError:  # another host or container, a closed stream, or `baftd run` has ended
+            kind = ""
+        if parked:
+            if kind != "park":
+                os._exit(1)
+            for number, descriptor in enumerate(outputs, 1):  # files that keep what the imports print
+                os.dup2(descriptor, number)
+                os.close(descriptor)
+            _load("_baftd_parked").park(channel, *fields)
+        elif kind == "record":
+            _load("_baftd_imports").Recorder(fields[0]).install()
+        elif kind == "running":
+            _stand_in(channel, int(fields[0]), supervisor)
+    except BaseException:
+        if parked:  # `site` would print the error and run the script
+            sys.excepthook(*sys.exc_info())
+            os._exit(1)
+        raise
+    finally:
+        channel.close()
+
+
+def _load(name: str) -> Any:
+    """Import a module of this directory, which `sitecustomize` has removed from the path."""
+    sys.path.insert(0, os.path.dirname(__file__))
+    try:
+        return __import__(name)
+    finally:
+        del sys.path[0]
+
+
+def _stand_in(channel: socket.socket, worker: int, supervisor: int) -> NoReturn:
+    """Forward signals to the process that runs the script, and exit as it does. It is killed if this process dies."""
+    numbers = signal.valid_signals()
+    signal.pthread_sigmask(signal.SIG_BLOCK, numbers)
+    import fcntl
+
+    set_title(b"baft-stand-in")
+    set_name("baft-stand-in")
+    fcntl.fcntl(channel, fcntl.F_SETOWN, os.getpid())
+    fcntl.fcntl(channel, fcntl.F_SETFL, os.O_ASYNC | os.O_NONBLOCK)
+    while True:
+        try:
+            kind, *fields = receive(channel)[0]
+        except BlockingIOError:
+            info = signal.sigwaitinfo(numbers)
+        else:
+            _exit_with(int(fields[0]) if kind == "exited" else -signal.SIGKILL)
+        number, from_parent = info.si_signo, info.si_pid == os.getppid()
+        # The terminal signals a whole group, and so does a launcher that gave this process its own.
+        to_group = info.si_code == _SI_KERNEL or (from_parent and os.getpgrp() == os.getpid())
+        if number in (signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU):
+            _kill(-worker, signal.SIGSTOP)
+            os.kill(os.getpid(), signal.SIGSTOP)
+        elif number == signal.SIGCONT:
+            _kill(-worker, number)
+        elif number in (signal.SIGIO, signal.SIGCHLD):
+            continue
+        elif to_group or from_parent or info.si_pid == supervisor:
+            _kill(-worker if to_group else worker, number)
+        else:  # the sender may be signaling every process, which `baftd run` can tell
+            send(channel, "signal", int(number))
+
+
+def _kill(pid: int, number: int) -> None:
+    try:
+        os.kill(pid, number)
+    except ProcessLookupError:  # its exit status is on the way
+        return
+
+
+def _exit_with(returncode: int) -> NoReturn:
+    if returncode < 0:
+        if returncode != -signal.SIGKILL:
+            import resource
+
+            resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # this process's core would replace the real one
+            signal.signal(-returncode, signal.SIG_DFL)
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, [-returncode])
+        os.kill(os.getpid(), -returncode)
+    os._exit(returncode)

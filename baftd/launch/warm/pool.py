@@ -1,0 +1,443 @@
+"""Keep one parked process for each long-running Python process of the command, and hand them over."""
+
+from __future__ import annotations
+
+import contextlib
+import getpass
+import os
+import re
+import secrets
+import select
+import signal
+import socket
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+
+from baftd.bootstrap._baftd_warm import SOCKET_VARIABLE, peer, receive, send
+from baftd.errors import BaftError
+from baftd.launch.attempt import Attempt, CannotExecute, Shims
+from baftd.launch.auto_attach import BOOTSTRAP_DIRECTORY, with_bootstrap
+from baftd.launch.signals import SETTLE_TIME
+from baftd.launch.warm.profile import Profile
+from baftd.launch.warm.worker import WarmAttempt, Worker
+from baftd.system import syscalls
+from baftd.system.processes import Process, find_process
+
+__all__ = ["WarmPool"]
+
+PARK_DELAY = 3.0
+"""Seconds that a process must have run before one is parked for it. This skips helpers and spares the first steps."""
+HANDOVER_TIMEOUT = 120.0
+"""Seconds that a parked process may take to finish its current import."""
+MAX_LOSSES = 2
+"""The number of parked processes that may die before their role waits for the next attempt."""
+MAX_FAILURES = 2
+"""The number of attempts without progress after which a warm attempt is followed by a cold one."""
+TICK = 0.1
+
+
+@dataclass(eq=False)
+class _Role:
+    """A launcher or a rank, across attempts."""
+
+    profile: Profile
+    process: Process
+    """The process that has had this role last."""
+    attempt: int
+    park_at: float
+    journal: int = field(default_factory=lambda: syscalls.memfd_create("imports"))
+    established: bool = False
+    """Whether it has run for `PARK_DELAY`."""
+    worker: Worker | None = None
+    limit: Sequence[str] = ("", "")
+    """The first module that must not be preloaded, and why."""
+    losses: int = 0
+    problem: str = ""
+    """Why no process is parked."""
+    request: tuple[Profile, Process, float] | None = None
+    """The stand-in that waits for `worker`, and the deadline."""
+
+    @property
+    def journal_path(self) -> str:
+        return f"/proc/{os.getpid()}/fd/{self.journal}"
+
+    @property
+    def is_taken(self) -> bool:
+        return self.request is not None or find_process(self.process.pid) == self.process
+
+
+class WarmPool:
+    """Starts the attempts of a command, and serves their Python processes from a thread.
+
+    Args:
+        report: Prints a message.
+        park_delay: See `PARK_DELAY`.
+    """
+
+    def __init__(self, report: Callable[[str], None], park_delay: float = PARK_DELAY) -> None:
+        self._print = report
+        self._park_delay = park_delay
+        self._lock = threading.RLock()
+        self._name = f"baftd-warm-{secrets.token_hex(16)}"
+        self._listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        self._listener.bind(f"\0{self._name}")
+        self._listener.listen(socket.SOMAXCONN)
+        self._callers: set[socket.socket] = set()
+        self._roles: list[_Role] = []
+        self._attempt: WarmAttempt | None = None
+        self._number = 0
+        self._grace = 0.0
+        self._base_rank: tuple[str | None, ...] = ()
+        self._was_warm = False
+        self._spare: Shims | None = None
+        self._children: list[int] = []
+        self._reported: set[str] = set()
+        self._closing = False
+        self._thread = threading.Thread(target=self._serve, name="baftd-warm", daemon=True)
+        self._thread.start()
+
+    def start(
+        self, command: Sequence[str], environment: Mapping[str, str], *, directory: Path, grace: float,
+        ignored_signals: Iterable[int],
+    ) -> Attempt:  # fmt: skip
+        """Start the next attempt. The arguments and errors are those of `Attempt`."""
+        if not self._thread.is_alive():
+            return Attempt(command, environment, directory=directory, grace=grace, ignored_signals=ignored_signals)
+        environment = {**_compile_cache(), **with_bootstrap(environment), SOCKET_VARIABLE: self._name}
+        with self._lock:
+            self._number += 1
+            self._grace, self._base_rank = grace, Profile.rank_in(environment)
+            self._reported.clear()
+            for role in list(self._roles):
+                role.park_at = 0.0  # after a second failure, the ranks can at least import while their launcher does
+                if not role.established or role.attempt < self._number - 2:
+                    self._drop(role)
+            if self._number > 1 and not self._roles and not self._was_warm:
+                self._report(
+                    f"starting cold: no Python process of the command ran for {self._park_delay:g} s with PYTHONPATH "
+                    "intact and without -I, -E or -S"
+                )
+            self._was_warm = False
+            shims, self._spare = self._spare, None
+            self._attempt = WarmAttempt(
+                self._lock, command, environment, directory=directory, grace=grace, ignored_signals=ignored_signals,
+                shims=shims if shims is not None and find_process(shims.pid) else self._new_shims(instead_of=shims),
+            )  # fmt: skip
+            return self._attempt
+
+    def note_failures(self, failures: int, limit: int, *, attached: bool) -> None:
+        """Make the next attempt cold if warm starts may be the cause of a crash loop.
+
+        Args:
+            failures: The number of attempts in a row that have failed without progress.
+            limit: The number at which the run stops. The last attempt before it is always cold.
+            attached: Whether the command uses baftd. If not, its progress is unknown and every failure counts.
+        """
+        with self._lock:
+            if self._was_warm and failures and (failures >= limit - 1 or (attached and failures >= MAX_FAILURES)):
+                self._report("starting cold: the last attempt was warm and committed no newer step")
+                for role in list(self._roles):
+                    self._drop(role)
+
+    def close(self) -> None:
+        """End the parked processes."""
+        self._closing = True
+        self._thread.join(HANDOVER_TIMEOUT)
+        deadline = time.monotonic() + 5.0
+        while self._reap() and time.monotonic() < deadline:
+            time.sleep(0.01)
+
+    def _report(self, message: str) -> None:
+        if message not in self._reported:
+            self._reported.add(message)
+            self._print(f"warm restart: {message}.")
+
+    def _serve(self) -> None:
+        try:
+            while not self._closing:
+                with self._lock:
+                    descriptors = list(self._handlers())
+                _readable(descriptors, TICK)
+                with self._lock:  # the main thread may have closed descriptors, and so may each handler
+                    while ready := _readable(handlers := self._handlers(), 0.0):
+                        handlers[ready[0]]()
+                    due = self._maintain(time.monotonic())
+                if due is not None:
+                    self._park(due)
+        except (OSError, BaftError) as error:
+            self._report(f"further attempts start cold: {error}")
+        finally:
+            with self._lock:
+                for role in list(self._roles):
+                    self._drop(role)
+                for closable in (self._listener, *self._callers, *filter(None, [self._spare])):
+                    closable.close()
+
+    def _handlers(self) -> dict[int, Callable[[], None]]:
+        handlers: dict[int, Callable[[], None]] = {self._listener.fileno(): self._accept}
+        handlers |= {caller.fileno(): partial(self._greet, caller) for caller in self._callers}
+        for role in self._roles:
+            if (worker := role.worker) is not None:
+                if worker.channel is not None:
+                    handlers[worker.channel.fileno()] = partial(self._on_parked, role, worker, worker.channel)
+                else:
+                    handlers[worker.tree.fileno()] = partial(self._on_early_exit, role, worker)
+        for worker in self._attempt.workers if self._attempt is not None else ():
+            if worker.stand_in is not None:
+                handlers[worker.stand_in[1].fileno()] = partial(self._on_stand_in, worker, worker.stand_in[1])
+                handlers[worker.tree.fileno()] = worker.poll
+        return handlers
+
+    def _accept(self) -> None:
+        caller, _ = self._listener.accept()
+        if peer(caller)[1] == os.geteuid():
+            self._callers.add(caller)
+        else:
+            caller.close()
+
+    def _greet(self, caller: socket.socket) -> None:
+        """Handle a Python process that is starting. Closing the connection makes it start cold."""
+        self._callers.remove(caller)
+        with contextlib.ExitStack() as unused, contextlib.ExitStack() as stack:
+            unused.enter_context(caller)
+            (kind, *_), streams = receive(caller)
+            for descriptor in streams:
+                stack.callback(os.close, descriptor)
+            process = find_process(peer(caller)[0])
+            if kind != "hello" or process is None:
+                return
+            try:
+                profile = Profile.read(process.pid)
+            except OSError:  # it has exited, or /proc hides it
+                return
+            parked = next((one for one in self._roles if one.worker and one.worker.tree.pid == process.pid), None)
+            if parked is not None:
+                keep = self._instruct(parked, profile, caller)
+            else:
+                keep = len(streams) == 3 and self._serves(process, profile)
+                keep = keep and self._assign(process, profile, caller, streams)
+            if keep:
+                unused.pop_all()
+
+    def _serves(self, process: Process, profile: Profile) -> bool:
+        """Return whether a process may be a launcher or a rank of the current attempt."""
+        if self._attempt is None or os.path.basename(profile.program) in ("", "baftd", "baftd.cli.main"):
+            return False
+        if profile.program == "-c" and any("multiprocessing" in argument for argument in profile.arguments):
+            return False  # it depends on pipes from its parent
+        shims = {self._attempt.shim_pid, *(worker.tree.shim_pid for worker in self._attempt.workers)}
+        ranks = {role.process for role in self._roles if role.profile.rank == profile.rank != self._base_rank}
+        ancestor: Process | None = process
+        while ancestor is not None and ancestor.parent not in shims:
+            if (ancestor := find_process(ancestor.parent)) in ranks:
+                return False  # a helper of a rank
+        return ancestor is not None
+
+    def _assign(self, process: Process, profile: Profile, caller: socket.socket, streams: Sequence[int]) -> bool:
+        """Offer a process's place to its parked process, and return whether there is one."""
+        similar = [
+            role
+            for role in self._roles
+            if (role.profile.program, role.profile.rank) == (profile.program, profile.rank) and not role.is_taken
+        ]
+        role = min(similar, key=lambda role: role.profile.difference(profile) is not None, default=None)
+        if role is not None and role.established:
+            worker, difference = role.worker, role.profile.difference(profile)
+            if difference is None and worker is not None and worker.channel is not None:
+                environment = profile.environment
+                changed = role.profile.changed_variables(profile)
+                variables = [f"{name}={environment[name]}" if name in environment else name for name in changed]
+                send(worker.channel, "run", profile.name, *variables, descriptors=streams)
+                worker.stand_in = (process.pid, caller)
+                role.request = (profile, process, time.monotonic() + HANDOVER_TIMEOUT)
+                return True
+            reason = f"changed since the last start: {difference}" if difference else role.problem
+            self._report(f"{profile.label} starts cold: {reason or 'no process was parked yet'}")
+        elif self._number > 1 and profile.rank != self._base_rank and any(one.established for one in self._roles):
+            self._report(f"{profile.label} starts cold: it did not run on this node before")
+        self._start_cold(role, process, profile, caller)
+        return False
+
+    def _start_cold(self, previous: _Role | None, process: Process, profile: Profile, caller: socket.socket) -> None:
+        role = _Role(profile, process, self._number, time.monotonic() + self._park_delay)
+        self._roles.append(role)
+        send(caller, "record", role.journal_path)
+        if previous is not None:
+            role.established = previous.established
+            self._drop(previous)
+
+    def _park(self, role: _Role) -> None:
+        """Start a parked process. This takes a while, so it does not hold the lock."""
+        try:
+            (BOOTSTRAP_DIRECTORY / "sitecustomize.py").stat()  # without it, the process would run the script
+            with open(os.devnull, "wb") as null:
+                worker = Worker(role.profile, self._new_shims(null.fileno()), self._grace)
+        except (CannotExecute, BaftError, OSError) as error:
+            with self._lock:
+                self._give_up(role, f"a parked process could not be started: {str(error).rstrip('.')}")
+            return
+        with self._lock:
+            if role in self._roles:
+                role.worker = worker
+            else:
+                worker.close()
+
+    def _instruct(self, role: _Role, profile: Profile, caller: socket.socket) -> bool:
+        """Tell a new parked process what to import, and return whether it is usable."""
+        assert role.worker is not None
+        if (difference := role.profile.difference(profile)) is not None:
+            self._give_up(role, f"a parked process cannot have the same {difference}")
+            return False
+        with open(syscalls.memfd_create("stdout")) as stdout, open(syscalls.memfd_create("stderr")) as stderr:
+            send(caller, "park", role.journal_path, *role.limit, descriptors=(stdout.fileno(), stderr.fileno()))
+        role.worker.channel = caller
+        return True
+
+    def _on_early_exit(self, role: _Role, worker: Worker) -> None:
+        worker.poll()
+        if worker.returncode is not None:
+            self._give_up(role, "a parked process exited at startup")
+
+    def _on_parked(self, role: _Role, worker: Worker, channel: socket.socket) -> None:
+        kind, *fields = receive(channel)[0]
+        if kind == "ready":
+            if fields[0]:
+                self._report(f"{role.profile.label} preloads only a part of its imports: {fields[0]}")
+            was_ready, worker.ready = worker.ready, True
+            ready = [one.worker is not None and one.worker.ready for one in self._roles if not one.problem]
+            if all(ready) and not was_ready:
+                self._print(f"warm restart: ready, with {len(ready)} parked process{'es' * (len(ready) > 1)}.")
+        elif kind == "running":
+            self._hand_over(role, worker, channel)
+        elif role.request is not None:
+            self._refuse(role, fields[-1] if fields else "its parked process has died")
+        else:
+            self._discard_worker(role)
+            if kind == "limit":
+                role.limit = fields
+            elif (losses := role.losses + 1) < MAX_LOSSES:
+                role.losses = losses
+            else:
+                self._give_up(role, f"its parked process has died {losses} times")
+
+    def _hand_over(self, role: _Role, worker: Worker, channel: socket.socket) -> None:
+        assert role.request is not None
+        assert worker.stand_in is not None
+        assert self._attempt is not None
+        if find_process(role.request[1].pid) != role.request[1]:  # its attempt may be over
+            self._discard_worker(role)
+            return
+        channel.close()
+        worker.channel, worker.running = None, True
+        send(worker.stand_in[1], "running", worker.tree.pid)
+        self._attempt.workers.append(worker)
+        self._was_warm = True
+        role.profile, role.process = role.request[0], find_process(worker.tree.pid) or role.request[1]
+        role.request, role.worker, role.attempt, role.losses = None, None, self._number, 0
+        role.park_at = time.monotonic() + self._park_delay
+        self._report(f"{os.path.basename(role.profile.program)} starts in a parked process")
+
+    def _refuse(self, role: _Role, reason: str) -> None:
+        """Let the stand-in that waits for a parked process start cold."""
+        assert role.request is not None
+        assert role.worker is not None
+        assert role.worker.stand_in is not None
+        profile, process, _ = role.request
+        self._report(f"{profile.label} starts cold: {reason}")
+        role.worker.send(signal.SIGKILL)
+        self._start_cold(role, process, profile, role.worker.stand_in[1])
+
+    def _on_stand_in(self, worker: Worker, channel: socket.socket) -> None:
+        kind, *fields = receive(channel)[0]
+        if kind == "signal":
+            worker.signals.setdefault(int(fields[0]), time.monotonic() + SETTLE_TIME)
+        else:
+            worker.send(signal.SIGKILL)
+            worker.release_stand_in()
+
+    def _maintain(self, now: float) -> _Role | None:
+        """Do what has become due, and return a role that needs a parked process."""
+        self._reap()
+        for worker in self._attempt.workers if self._attempt is not None else ():
+            for number in [number for number, due in worker.signals.items() if now >= due]:
+                del worker.signals[number]
+                worker.forward(number)
+        for role in list(self._roles):
+            if role.request is not None:
+                if find_process(role.request[1].pid) != role.request[1]:
+                    self._discard_worker(role)
+                elif now >= role.request[2]:
+                    self._refuse(role, f"its parked process did not respond within {HANDOVER_TIMEOUT:g} s")
+            elif not role.established and not role.is_taken:
+                self._drop(role)
+            elif not role.established and now >= role.park_at:
+                self._establish(role)
+        due = [one for one in self._roles if one.established and not (one.worker or one.problem) and now >= one.park_at]
+        if self._spare is None and any(role.worker and role.worker.ready for role in self._roles):
+            self._spare = self._new_shims()
+        return due[0] if due else None
+
+    def _establish(self, role: _Role) -> None:
+        """Keep a role. It replaces the earlier stages of a script, so that their number stays bounded."""
+        role.established = True
+        for other in list(self._roles):
+            is_launcher = other.profile.rank == self._base_rank != role.profile.rank  # msrun returns early
+            if other.established and other.attempt == self._number and not other.is_taken and not is_launcher:
+                self._drop(other)
+
+    def _give_up(self, role: _Role, problem: str) -> None:
+        self._discard_worker(role)
+        role.problem = problem
+        self._report(f"{role.profile.label} will start cold: {problem}")
+
+    def _discard_worker(self, role: _Role) -> None:
+        if role.worker is not None:
+            role.worker.close()
+        role.worker = role.request = None
+
+    def _drop(self, role: _Role) -> None:
+        if role in self._roles:
+            self._roles.remove(role)
+            self._discard_worker(role)
+            os.close(role.journal)
+
+    def _new_shims(self, output: int | None = None, *, instead_of: Shims | None = None) -> Shims:
+        if instead_of is not None:
+            instead_of.close()
+        shims = Shims(output)
+        with self._lock:
+            self._children.append(shims.pid)
+        return shims
+
+    def _reap(self) -> bool:
+        """Collect the shims that have exited, and return whether any are left."""
+        for pid in list(self._children):
+            with contextlib.suppress(ChildProcessError):  # as PID 1, `baftd run` reaps all children
+                if not os.waitpid(pid, os.WNOHANG)[0]:
+                    continue
+            self._children.remove(pid)
+        return bool(self._children)
+
+
+def _readable(descriptors: Iterable[int], timeout: float) -> list[int]:
+    poller = select.poll()
+    for descriptor in descriptors:
+        poller.register(descriptor, select.POLLIN)
+    return [descriptor for descriptor, _ in poller.poll(1000 * timeout)]
+
+
+def _compile_cache() -> dict[str, str]:
+    """Pin torch.compile's default cache directory, which a TMPDIR that changes between attempts would move."""
+    try:
+        user = re.sub(r'[\\/:*?"<>|]', "_", getpass.getuser())
+    except (KeyError, OSError):  # a container user without a name
+        user = f"uid_{os.getuid()}"
+    try:
+        return {"TORCHINDUCTOR_CACHE_DIR": os.path.join(tempfile.gettempdir(), f"torchinductor_{user}")}
+    except FileNotFoundError:  # no writable temporary directory
+        return {}

@@ -1,0 +1,153 @@
+"""Everything that a process inherits at startup, and in which a warm start could therefore differ from a cold one."""
+
+from __future__ import annotations
+
+import os
+import re
+import resource
+import signal
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from baftd.bootstrap._baftd_imports import PER_ATTEMPT_VARIABLES, stamp
+from baftd.bootstrap._baftd_warm import PARKED_VARIABLE
+from baftd.display import join_limited
+from baftd.system.procfs import file_id
+
+__all__ = ["Profile"]
+
+_RANK_VARIABLES = ("LOCAL_RANK", "MS_ROLE", "MS_NODE_ID", "OMPI_COMM_WORLD_LOCAL_RANK", "SLURM_LOCALID", "RANK")
+_STATUS_FIELDS = {
+    "user": ("Uid", "Gid", "Groups"),
+    "privileges": ("CapEff", "NoNewPrivs", "Seccomp"),
+    "blocked signals": ("SigBlk",),
+    "memory nodes": ("Mems_allowed",),
+    "CPU affinity": ("Cpus_allowed",),
+    "umask": ("Umask",),
+}
+_LIMITS = 16
+
+
+@dataclass(frozen=True)
+class Profile:
+    """A Python process that has not yet run its script.
+
+    Attributes:
+        name: The name that `top` shows.
+        arguments: Its command line.
+        environment: The variables with which it was started.
+        ignored_signals: The signals that it ignores.
+        context: The `context` of an `Attempt` that is to resemble it.
+        attributes: The other properties that must match, by their names in messages.
+    """
+
+    name: str
+    arguments: Sequence[str]
+    environment: Mapping[str, str]
+    ignored_signals: Sequence[int]
+    context: Mapping[str, Any]
+    attributes: Mapping[str, object]
+
+    @classmethod
+    def read(cls, pid: int) -> Profile:
+        """Inspect a process. Raises `OSError` if it has exited or is hidden."""
+        root = Path(f"/proc/{pid}")
+        lines = (line.partition(":") for line in os.fsdecode((root / "status").read_bytes()).splitlines())
+        status = {name: value.strip() for name, _, value in lines}
+        variables = (entry.partition("=") for entry in _read_list(root / "environ"))
+        ignored = sorted(int(one) for one in signal.valid_signals() if int(status["SigIgn"], 16) >> (one - 1) & 1)
+        descriptors = _inherited_descriptors(root)
+        context: dict[str, Any] = {
+            "descriptors": list(descriptors),
+            "directory": os.readlink(root / "cwd"),
+            "umask": int(status.get("Umask", "22"), 8),
+            "nice": os.getpriority(os.PRIO_PROCESS, pid),
+            "cpus": sorted(os.sched_getaffinity(pid)),
+            "limits": [resource.prlimit(pid, number) for number in range(_LIMITS)],
+        }
+        attributes = {
+            "interpreter": stamp(str(root / "exe")),
+            "working directory": (context["directory"], file_id(root / "cwd")),
+            "resource limits": context["limits"],
+            "priority": (context["nice"], os.sched_getscheduler(pid)),
+            "cgroup": (root / "cgroup").read_bytes(),
+            "namespaces": [file_id(root / name) for name in ("root", "ns/mnt", "ns/pid", "ns/ipc", "ns/uts")],
+            "NUMA policy": _numa_policy(root),
+            "inherited file descriptors": descriptors,
+            "ignored signals": ignored,
+            **{label: [status.get(name) for name in names] for label, names in _STATUS_FIELDS.items()},
+        }
+        return cls(
+            status["Name"],
+            _read_list(root / "cmdline"),
+            {name: value for name, _, value in variables if name and name != PARKED_VARIABLE},
+            ignored,
+            context,
+            attributes,
+        )
+
+    @property
+    def program(self) -> str:
+        """The script or module that the interpreter runs, "-c" for a command, or "" if it reads standard input."""
+        arguments = iter(self.arguments[1:])
+        for argument in arguments:
+            if not argument.startswith("-") or argument == "-":
+                return "" if argument == "-" else argument
+            if match := re.fullmatch(r"-[a-zA-Z]*?([cmWX])(.*)", argument, re.DOTALL):
+                value = match[2] or next(arguments, "")
+                if match[1] in "cm":
+                    return value if match[1] == "m" else "-c"
+        return ""
+
+    @property
+    def rank(self) -> tuple[str | None, ...]:
+        """The launcher's variables that distinguish the processes of one program."""
+        return self.rank_in(self.environment)
+
+    @staticmethod
+    def rank_in(environment: Mapping[str, str]) -> tuple[str | None, ...]:
+        """Return the `rank` of a process with this environment."""
+        return tuple(environment.get(name) for name in _RANK_VARIABLES)
+
+    @property
+    def label(self) -> str:
+        """A short description, such as "train.py (RANK=1)"."""
+        name = next((name for name in ("RANK", *_RANK_VARIABLES[2:], "LOCAL_RANK") if name in self.environment), None)
+        program = "python -c" if self.program == "-c" else os.path.basename(self.program)
+        return program + (f" ({name}={self.environment[name]})" if name else "")
+
+    def changed_variables(self, other: Profile) -> list[str]:
+        """Return the names of the variables that differ."""
+        return sorted({name for name, _ in self.environment.items() ^ other.environment.items()})
+
+    def difference(self, other: Profile) -> str | None:
+        """Return what keeps one process from taking the other's place, or None. Values may be secret."""
+        found = [label for label, value in self.attributes.items() if other.attributes[label] != value]
+        if self.arguments != other.arguments:
+            found.append("command line")
+        found += [name for name in self.changed_variables(other) if name not in PER_ATTEMPT_VARIABLES]
+        return join_limited(found) if found else None
+
+
+def _read_list(path: Path) -> list[str]:
+    return os.fsdecode(path.read_bytes()).split("\0")[:-1]
+
+
+def _numa_policy(root: Path) -> list[bytes]:
+    try:
+        with open(root / "numa_maps", "rb", buffering=0) as file:
+            return file.read(128).split()[1:2]
+    except FileNotFoundError:  # a kernel without NUMA
+        return []
+
+
+def _inherited_descriptors(root: Path) -> dict[int, str]:
+    """Return the files other than the standard streams that have survived exec, such as a connection to mpirun."""
+    found = {}
+    for number in map(int, os.listdir(root / "fd")):
+        flags = re.search(rb"flags:\s*(\d+)", (root / f"fdinfo/{number}").read_bytes())
+        if number > 2 and not (flags and int(flags[1], 8) & os.O_CLOEXEC):
+            found[number] = file_id(root / f"fd/{number}")
+    return found

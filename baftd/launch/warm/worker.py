@@ -1,0 +1,142 @@
+"""A parked process, from its start until the script that it runs has ended, and an attempt that includes such ones."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import socket
+import threading
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+from baftd.bootstrap._baftd_warm import PARKED_VARIABLE, send
+from baftd.launch.attempt import Attempt, Shims
+from baftd.launch.warm.profile import Profile
+from baftd.system.processes import Process
+
+__all__ = ["WarmAttempt", "Worker"]
+
+
+class Worker:
+    """A process that resembles `profile` and parks. It has its own shims, which end it if `baftd run` dies.
+
+    Attributes:
+        tree: The process and its descendants.
+        channel: The connection from it, until it runs the script.
+        ready: Whether it has preloaded the whole journal at least once.
+        stand_in: The PID of the process whose place it takes, and the connection from that process.
+        running: Whether it has taken that place.
+        signals: The signals that the stand-in has received, with the times at which to forward them.
+    """
+
+    def __init__(self, profile: Profile, shims: Shims, grace: float) -> None:
+        self.tree = Attempt(
+            profile.arguments, {**profile.environment, PARKED_VARIABLE: "1"}, directory=None, grace=grace,
+            ignored_signals=profile.ignored_signals, shims=shims, context=profile.context,
+        )  # fmt: skip
+        self.channel: socket.socket | None = None
+        self.ready = False
+        self.stand_in: tuple[int, socket.socket] | None = None
+        self.running = False
+        self.signals: dict[int, float] = {}
+
+    @property
+    def returncode(self) -> int | None:
+        """The exit status at the last `poll`, negative for a signal."""
+        return self.tree.exits.get(self.tree.pid, -signal.SIGKILL if self.tree.shim_died else None)
+
+    def poll(self) -> None:
+        """Collect exits, and let the stand-in exit in the same way."""
+        self.tree.poll()
+        if self.running and self.stand_in is not None and self.returncode is not None:
+            send(self.stand_in[1], "exited", self.returncode)
+            self.release_stand_in()
+
+    def release_stand_in(self) -> None:
+        """Close the connection from the stand-in."""
+        if self.stand_in is not None:
+            self.stand_in[1].close()
+            self.stand_in = None
+
+    def forward(self, number: int) -> None:
+        """Send a signal to the process, unless its sender has signaled every process."""
+        process = Process(self.tree.pid, 0)
+        if not self.tree.take_recipients(number, [process]):
+            self.send(number)
+        self.poll()
+
+    def send(self, number: int) -> None:
+        """Send a signal to the process, if it is still running."""
+        self.tree.poll()
+        if self.returncode is None:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(self.tree.pid, number)
+
+    def close(self) -> None:
+        """Kill the process if it is still parked, and release the shims, which terminate what is left."""
+        if not self.running:
+            self.send(signal.SIGKILL)
+        if self.channel is not None:
+            self.channel.close()
+        self.release_stand_in()
+        self.tree.close()
+
+
+class WarmAttempt(Attempt):
+    """An attempt in which each worker appears as the child of its stand-in.
+
+    Attributes:
+        workers: The workers that the pool has added. They are shared with its thread and guarded by `lock`.
+    """
+
+    def __init__(
+        self, lock: threading.RLock, command: Sequence[str], environment: Mapping[str, str], **options: Any
+    ) -> None:
+        self._lock = lock
+        self._workers_over = True
+        self.workers: list[Worker] = []
+        super().__init__(command, environment, **options)
+
+    def poll(self) -> None:
+        """Update `exits` without blocking."""
+        with self._lock:
+            super().poll()
+            for worker in self.workers:
+                worker.poll()
+                self.exits.update(worker.tree.exits)
+            self._workers_over = all(worker.tree.is_over for worker in self.workers)
+
+    def processes(self) -> list[Process]:
+        """Return the running processes of the attempt, parents first."""
+        with self._lock:
+            found = list(super().processes())
+            for worker in self.workers:
+                for process in worker.tree.processes():
+                    if process.pid == worker.tree.pid:
+                        process = replace(process, parent=worker.stand_in[0] if worker.stand_in else process.parent)
+                    found.append(process)
+            self.poll()
+            return list(dict.fromkeys(found))
+
+    @property
+    def is_over(self) -> bool:
+        """Whether all processes had exited, and their exits were reported, at the last `poll`."""
+        return super().is_over and self._workers_over
+
+    def take_recipients(self, number: int, processes: Collection[Process]) -> list[Process]:
+        """Return which of `processes` a signal has reached, directly or through a stand-in."""
+        reached = super().take_recipients(number, processes)
+        pids = {process.pid for process in reached}
+        with self._lock:
+            pids |= {worker.tree.pid for worker in self.workers if worker.stand_in and worker.stand_in[0] in pids}
+        return [process for process in processes if process.pid in pids]
+
+    def close(self) -> None:
+        """Release the shims of the command and of its workers."""
+        with self._lock:
+            for worker in self.workers:
+                worker.close()
+            self.workers.clear()
+            super().close()
