@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import ctypes
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 import numpy as np
@@ -23,11 +23,12 @@ class MemoryImage:
         self.data = data
         self.small = small
 
-    def copy_into(self, name: str, address: int, nbytes: int) -> None:
-        """Copy a tensor's bytes to `address`."""
-        if nbytes != len(self.data[name]):
-            raise ModelMismatch(f"{name}: {nbytes} bytes wanted, {len(self.data[name])} saved")
-        ctypes.memmove(address, self.data[name], nbytes)
+    def copy_all(self, copies: Iterable[tuple[str, int, int]]) -> None:
+        """Copy the bytes of each (name, address, nbytes)."""
+        for name, address, nbytes in copies:
+            if nbytes != len(self.data[name]):
+                raise ModelMismatch(f"{name}: {nbytes} bytes wanted, {len(self.data[name])} saved")
+            ctypes.memmove(address, self.data[name], nbytes)
 
     def array(self, name: str) -> npt.NDArray[np.uint8]:
         """Return a new copy of a tensor's bytes."""

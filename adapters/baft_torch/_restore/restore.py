@@ -7,9 +7,9 @@ saved bytes. This needs no dummy update and leaves no reference to the shard's m
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Protocol
 
@@ -67,8 +67,8 @@ class ShardSource(Protocol):
     def small(self) -> Any:
         """Return the decoded auxiliary state."""
 
-    def copy_into(self, name: str, address: int, nbytes: int) -> None:
-        """Copy a tensor's bytes to `address`, verifying them during the copy."""
+    def copy_all(self, copies: Iterable[tuple[str, int, int]]) -> None:
+        """Copy the bytes of each (name, address, nbytes), verifying them during the copy."""
 
     def array(self, name: str) -> npt.NDArray[np.uint8]:
         """Return a new, verified copy of a tensor's bytes."""
@@ -97,6 +97,23 @@ class _SavedChunks:
             return self.first.shape
         return (sum(entry.shape[0] for _, entry in self.entries), *self.first.shape[1:])
 
+    @property
+    def strides(self) -> tuple[int, ...]:
+        """Return the strides with which the local tensor's bytes are stored."""
+        saved = self.first.strides if len(self.entries) == 1 else None
+        return row_major_strides(self.shape) if saved is None else saved
+
+    @property
+    def dtype(self) -> torch.dtype:
+        """Return the dtype. Raises FormatError if this version of PyTorch lacks it."""
+        first = self.first
+        dtype = dtype_of(first.dtype)
+        if dtype is None:
+            raise FormatError(
+                f"tensor {first.name!r} has dtype {first.dtype}, which torch {torch.__version__} does not support."
+            )
+        return dtype
+
     def entry_for(self, row: TensorItem) -> tuple[str, TensorEntry]:
         """Return the stored name and entry for one chunk of a live tensor that has the same chunks."""
         if len(self.entries) == 1:
@@ -111,7 +128,7 @@ class _SavedChunks:
         return _SavedChunks(tuple(sorted(self.entries, key=lambda each: order.index(each[1].ranges))))
 
 
-@dataclass(frozen=True)
+@dataclass
 class _SavedTensors:
     """The saved model and optimizer tensors, by name and by alias."""
 
@@ -119,6 +136,8 @@ class _SavedTensors:
     tensors: dict[str, _SavedChunks]
     subclasses: dict[str, Description]
     """The tensors that were saved as their inner tensors."""
+    _queued: list[tuple[_SavedChunks, torch.Tensor]] = field(default_factory=list)
+    _staging: torch.Tensor | None = None
 
     @classmethod
     def from_shard(cls, image: ShardSource, aux_state: Mapping[str, Any]) -> _SavedTensors:
@@ -136,6 +155,36 @@ class _SavedTensors:
         """Return the saved names, with each wrapper subclass in place of its inner tensors."""
         outer = {inner: name for name, each in self.subclasses.items() for inner in inner_names(name, each)}
         return list(dict.fromkeys([*(outer.get(name, name) for name in self.tensors), *self.subclasses]))
+
+    def queue(self, rows: _SavedChunks, target: torch.Tensor) -> torch.Tensor:
+        """Have the next `flush` fill a host tensor that has the saved strides, and return that tensor."""
+        self._queued.append((rows, target))
+        return target
+
+    def flush(self) -> None:
+        """Fill the queued tensors. Threads share them all, which also keeps the cores busy with small ones."""
+        copies: list[tuple[str, int, int]] = []
+        for rows, target in self._queued:
+            address = target.data_ptr()
+            for stored, entry in rows.entries:
+                if entry.nbytes:
+                    copies.append((stored, address, entry.nbytes))
+                    address += entry.nbytes
+        self.image.copy_all(copies)
+        self._queued.clear()
+
+    def stage(self, rows: _SavedChunks) -> torch.Tensor:
+        """Return the saved tensor in a host buffer that the next call overwrites.
+
+        New memory for each tensor would cost more in page faults than the copy itself.
+        """
+        dtype, nbytes = rows.dtype, sum(entry.nbytes for _, entry in rows.entries)
+        if self._staging is None or len(self._staging) < nbytes:
+            self._staging = None  # free it first
+            self._staging = torch.empty(nbytes, dtype=torch.uint8, device="cpu")
+        staged = self.queue(rows, self._staging[:nbytes].view(dtype).as_strided(rows.shape, rows.strides))
+        self.flush()
+        return staged
 
 
 def load(image: ShardSource, state: TrainingState, aux_state: Mapping[str, Any]) -> None:
@@ -166,6 +215,7 @@ def load(image: ShardSource, state: TrainingState, aux_state: Mapping[str, Any])
             for row in item.siblings:
                 _write(saved, *saved.tensors[name].entry_for(row), row.target(), name)
             _bump_versions(item.live, item.local, *([item.outer.tensor] if item.outer else []))
+    saved.flush()
     for name, flat in model_subclasses(state).items():
         if name in saved.subclasses:
             load_context(flat, saved.subclasses[name])
@@ -349,16 +399,17 @@ def _moved_between_groups(what: str, now: Sequence[Sequence[str]], was: Sequence
 
 
 def _write(saved: _SavedTensors, stored: str, entry: TensorEntry, target: torch.Tensor, name: str) -> None:
-    """Copy saved bytes into `target`, which may have any strides and be on any device."""
+    """Copy saved bytes into `target`, which may have any strides and be on any device, by the next `saved.flush()`."""
     target = collapse_expanded(target, name)
     if entry.nbytes == 0:
         return
     direct = target.device.type == "cpu" and not target.is_conj() and not target.is_neg()
-    if direct and tuple(target.stride()) == _strides(entry):
-        saved.image.copy_into(stored, target.data_ptr(), entry.nbytes)
+    rows = _SavedChunks(((stored, entry),))
+    if direct and tuple(target.stride()) == rows.strides:
+        saved.queue(rows, target)
     else:
         with torch.no_grad():
-            target.copy_(_read_tensor(saved, _SavedChunks(((stored, entry),)), torch.device("cpu")))
+            target.copy_(saved.stage(rows))
 
 
 def _bump_versions(*tensors: torch.Tensor) -> None:
@@ -368,26 +419,18 @@ def _bump_versions(*tensors: torch.Tensor) -> None:
             increment_version(tensor)
 
 
-def _strides(entry: TensorEntry) -> tuple[int, ...]:
-    return entry.strides if entry.strides is not None else row_major_strides(entry.shape)
+def _allocate(rows: _SavedChunks) -> torch.Tensor:
+    """Return an uninitialized host tensor with the saved shape and strides."""
+    return torch.empty_strided(rows.shape, rows.strides, dtype=rows.dtype, device="cpu")
 
 
 def _read_tensor(saved: _SavedTensors, rows: _SavedChunks, device: torch.device) -> torch.Tensor:
     """Return a new tensor with the saved elements and strides."""
-    first = rows.first
-    dtype = dtype_of(first.dtype)
-    if dtype is None:
-        raise FormatError(
-            f"tensor {first.name!r} has dtype {first.dtype}, which torch {torch.__version__} does not support."
-        )
-    strides = _strides(first) if len(rows.entries) == 1 else row_major_strides(rows.shape)
-    tensor = torch.empty_strided(rows.shape, strides, dtype=dtype, device="cpu")
-    address = tensor.data_ptr()
-    for stored, entry in rows.entries:
-        if entry.nbytes:
-            saved.image.copy_into(stored, address, entry.nbytes)
-            address += entry.nbytes
-    return tensor.to(device)
+    if device.type != "cpu":
+        return saved.stage(rows).to(device, copy=True)
+    tensor = saved.queue(rows, _allocate(rows))
+    saved.flush()
+    return tensor
 
 
 # ---------------------------------------------------------------- optimizers
@@ -427,6 +470,7 @@ def _load_optimizer(
     for owner, others in saved_optimizer.get("other", {}).items():
         for key, value in others.items():
             values.setdefault(owner, {})[key] = with_tensors(value, partial(tensor, owner))
+    saved.flush()
     install(
         tree, values, [from_tree(options) for options in saved_optimizer["groups"]], saved_optimizer.get("free", {})
     )
@@ -541,7 +585,10 @@ def _tensor(
     existing: object,
     name: str,
 ) -> torch.Tensor:
-    """Load a state tensor into `existing` if it is compatible, or else into a new tensor with the saved placement."""
+    """Load a state tensor into `existing` if it is compatible, or else into a new tensor with the saved placement.
+
+    The result has its values after the next `saved.flush()`.
+    """
     distributed = _was_dtensor(rows.shape, param, override)
     if isinstance(existing, torch.Tensor) and is_dtensor(existing) == distributed and not is_wrapper_subclass(existing):
         local = collapse_expanded(local_tensor(existing, name), name)
@@ -549,7 +596,10 @@ def _tensor(
             _write(saved, *rows.entries[0], local, name)
             _bump_versions(existing, unwrap_dtensor(existing))
             return existing
-    fresh = _read_tensor(saved, rows, state_device(param, override))
+    device = state_device(param, override)
+    if device.type == "cpu" and not distributed:
+        return saved.queue(rows, _allocate(rows))
+    fresh = _read_tensor(saved, rows, device)
     return _distribute(fresh, param, override) if distributed else fresh
 
 

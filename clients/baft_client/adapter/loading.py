@@ -49,9 +49,12 @@ def load_own_shard(
     """
     saved = {name: entry for name, entry in image.entries.items() if name in sources or not allow_unexpected}
     check_entries_match({name: source.entry for name, source in sources.items()}, saved, image.step)
-    for name, source in sources.items():
-        if nbytes := source.entry.nbytes:
-            put(source.address, nbytes, partial(copy_tensor, image, name, nbytes))
+    copies = [(name, source.address, source.entry.nbytes) for name, source in sources.items() if source.entry.nbytes]
+    if put is in_host_memory:
+        image.copy_all(copies)
+    else:
+        for name, address, nbytes in copies:
+            put(address, nbytes, partial(copy_tensor, image, name, nbytes))
     image.verify_rest()
 
 

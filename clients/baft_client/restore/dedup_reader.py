@@ -7,7 +7,7 @@ shard. Everything else is read from the shards of the ranks that saved it.
 from __future__ import annotations
 
 import ctypes
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from functools import cached_property
 from math import prod
@@ -130,6 +130,17 @@ class DedupShardReader:
             strides = None if entry.strides is None else [stride * itemsize for stride in entry.strides]
             item = np.dtype((np.void, itemsize))
             self._shards.read_array(fill, np.ndarray(entry.shape, item, memory, strides=strides))
+
+    def copy_all(self, copies: Iterable[tuple[str, int, int]]) -> None:
+        """Run `copy_into` for each (name, address, nbytes)."""
+        own: list[tuple[str, int, int]] = []
+        for name, address, nbytes in copies:
+            entry = self.entries.get(name)
+            if entry is not None and entry in self._stored:
+                own.append((self._stored[entry], address, nbytes))
+            else:
+                self.copy_into(name, address, nbytes)
+        self._own.copy_all(own)
 
     def array(self, name: str) -> npt.NDArray[np.uint8]:
         """Return a verified copy of a tensor as a flat uint8 array. Raises the same errors as `copy_into`."""

@@ -7,16 +7,17 @@ chunks are fetched by the daemon before their first use.
 from __future__ import annotations
 
 import ctypes
-import os
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import product
 from types import TracebackType
-from typing import Any, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 import numpy as np
 import numpy.typing as npt
 
+from baft_client._parallel import map_parallel, split_range
 from baft_client.engine.base import CopyEngine
+from baft_client.restore import pages
 from baftd.checkpoint.planning.reshard import ReadGeometry
 from baftd.checkpoint.serialization import state_tree
 from baftd.checkpoint.serialization.header import ShardHeader, header_length, parse_shard_header
@@ -35,6 +36,17 @@ MAX_VERIFY_RATIO = 8
 
 _UNITS = {1: "u1", 2: "u2", 4: "u4", 8: "u8", 16: "c16"}
 """The NumPy type used to copy elements of each size."""
+
+
+class _Run(NamedTuple):
+    """Consecutive chunks of a tensor."""
+
+    placement: TensorPlacement
+    start: int
+    """Byte offset in the tensor, a multiple of the chunk size."""
+    nbytes: int
+    destination: int | None
+    """Where to copy them, or None to only verify them."""
 
 
 class ShardReader:
@@ -61,7 +73,7 @@ class ShardReader:
             engine: Engine that copies and hashes the data.
             job: Expected job name.
             rank: Expected rank.
-            threads: Number of threads for large tensors. 0 uses one per available CPU, up to 4.
+            threads: Number of threads that copy and verify. 0 uses one per available CPU, up to 8.
             fetch: Requests missing chunks. Required if the shard is partial.
 
         Raises:
@@ -74,7 +86,7 @@ class ShardReader:
         """Whether tensor data must be fetched before it is read."""
         self._fetch = fetch
         self._engine = engine
-        self._threads = threads or min(4, len(os.sched_getaffinity(0)))
+        self._threads = threads
         self._root_digest = source.digest
         self._slot = SlotFile.open_ro(source.path)
         try:
@@ -184,15 +196,42 @@ class ShardReader:
             ModelMismatch: The tensor does not exist or has another size.
             VerificationFailed: The data does not match its digest. The destination already contains it.
         """
-        placement = self._placement(name)
-        if placement.nbytes != nbytes:
-            raise ModelMismatch(f"tensor {name!r} has {nbytes} bytes here and {placement.nbytes} in step {self.step}.")
+        self.copy_all([(name, address, nbytes)])
+
+    def copy_all(self, copies: Iterable[tuple[str, int, int]]) -> None:
+        """Run `copy_into` for each (name, address, nbytes). This is faster, because threads share all the tensors."""
+        runs: list[_Run] = []
+        for name, address, nbytes in copies:
+            placement = self._placement(name)
+            if placement.nbytes != nbytes:
+                saved = placement.nbytes
+                raise ModelMismatch(f"tensor {name!r} has {nbytes} bytes here and {saved} in step {self.step}.")
+            runs.append(_Run(placement, 0, nbytes, address))
         self._check_open()
-        if nbytes:
-            self._require(placement)
-            threads = self._threads if nbytes >= 4 * CHUNK else 1
-            digests = self._engine.copy_digest(self._address + placement.offset, address, nbytes, threads=threads)
-            self._record(f"tensor {name!r}", placement.first_chunk, digests)
+        if self.is_partial:
+            self._fetch_chunks(sorted({n for run in runs for n in self.missing_chunks(run.placement.stored_name)}))
+        self._read(runs)
+
+    def _read(self, runs: Iterable[_Run]) -> None:
+        """Verify runs of chunks, and copy those that have a destination."""
+        pieces = [
+            _Run(placement, start + offset, length, None if destination is None else destination + offset)
+            for placement, start, nbytes, destination in runs
+            for offset, length in split_range(nbytes)
+        ]
+        found = map_parallel(self._read_piece, pieces, sum(piece.nbytes for piece in pieces), self._threads)
+        for (placement, start, _, _), digests in zip(pieces, found, strict=True):
+            self._record(f"tensor {placement.stored_name!r}", placement.first_chunk + start // CHUNK, digests)
+
+    def _read_piece(self, piece: _Run) -> bytes:
+        """Copy a piece, if it has a destination, and return its digests. Any thread."""
+        source = self._address + piece.placement.offset + piece.start
+        if piece.destination is None:
+            return self._engine.digest(source, piece.nbytes)
+        pages.populate(piece.destination, piece.nbytes)
+        digests = self._engine.copy_digest(source, piece.destination, piece.nbytes)
+        pages.unmap_shared(source, piece.nbytes)  # `close` would do it in one thread
+        return digests
 
     def array(self, name: str) -> npt.NDArray[np.uint8]:
         """Return a verified copy of a tensor as a flat uint8 array. Raises the same errors as `copy_into`."""
@@ -276,8 +315,8 @@ class ShardReader:
         """Record that the daemon has fetched these chunks."""
         self._present[list(chunks)] = True
 
-    def _require(self, placement: TensorPlacement, region: ReadGeometry | None = None, itemsize: int = 1) -> None:
-        """Fetch the missing chunks of a tensor, or of a region of it."""
+    def _require(self, placement: TensorPlacement, region: ReadGeometry, itemsize: int) -> None:
+        """Fetch the missing chunks of a region of a tensor."""
         if self.is_partial:
             self._fetch_chunks(self.missing_chunks(placement.stored_name, region, itemsize))
 
@@ -298,21 +337,16 @@ class ShardReader:
                 self._verify(placement, at // CHUNK, -(-end // CHUNK))
                 ctypes.memmove(address + at - start, base + at, end - at)
         if head < tail:
-            threads = self._threads if tail - head >= 4 * CHUNK else 1
-            digests = self._engine.copy_digest(base + head, address + head - start, tail - head, threads=threads)
-            self._record(f"tensor {placement.stored_name!r}", placement.first_chunk + first, digests)
+            self._read([_Run(placement, head, tail - head, address + head - start)])
 
     def _verify(self, placement: TensorPlacement, first: int, last: int) -> None:
         """Verify the chunks in [first, last) of a tensor that have not been verified yet."""
         done = self._verified[placement.first_chunk + first : placement.first_chunk + last]
         if done.all():
             return
-        what = f"tensor {placement.stored_name!r}"
         for start, stop in _gaps(done):
             at, end = (first + start) * CHUNK, min((first + stop) * CHUNK, placement.nbytes)
-            threads = self._threads if end - at >= 4 * CHUNK else 1
-            digests = self._engine.digest(self._address + placement.offset + at, end - at, threads=threads)
-            self._record(what, placement.first_chunk + first + start, digests)
+            self._read([_Run(placement, at, end - at, None)])
 
     def _placement(self, name: str) -> TensorPlacement:
         placement = self._by_name.get(name)

@@ -1,12 +1,15 @@
-"""Choose the snapshots that are compared byte by byte with the training state."""
+"""Audits: choose the snapshots that are compared byte by byte with the training state, and compare them."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from math import ceil, log2
 
+from baft_client._parallel import map_parallel, split_range
+from baft_client.engine.base import CopyEngine, Segment
 from baftd.checkpoint.model.cadence import is_probe
 
-__all__ = ["AuditPolicy"]
+__all__ = ["AuditPolicy", "digest_segments", "find_difference"]
 
 BUDGET_SHARE = 0.1
 """Part of `overhead_budget` that automatic audits after the first may use, on average."""
@@ -67,3 +70,33 @@ class AuditPolicy:
             self._early = 0
         if mutated and self.automatic:
             self.blocking = True
+
+
+def digest_segments(engine: CopyEngine, segments: Sequence[Segment]) -> list[bytes]:
+    """Return the chunk digests of each segment's source. Training waits, so several threads share the work."""
+    pieces = _split(segments)
+    found = map_parallel(lambda each: engine.digest(each[2].source, each[2].nbytes), pieces, _size(segments))
+    digests: list[list[bytes]] = [[] for _ in segments]
+    for (index, _, _), part in zip(pieces, found, strict=True):
+        digests[index].append(part)
+    return [b"".join(parts) for parts in digests]
+
+
+def find_difference(engine: CopyEngine, segments: Sequence[Segment], destination: int) -> tuple[int, int] | None:
+    """Return the first (segment, byte offset) at which a source differs from its copy at `destination`, or None."""
+    pieces = _split(segments)
+    found = map_parallel(lambda each: engine.compare(engine.prepare(each[2:]), destination), pieces, _size(segments))
+    return next(((index, start + at[1]) for (index, start, _), at in zip(pieces, found, strict=True) if at), None)
+
+
+def _split(segments: Sequence[Segment]) -> list[tuple[int, int, Segment]]:
+    """Return the pieces of all segments, each with its segment's index and its offset in that segment."""
+    return [
+        (index, start, Segment(segment.source + start, segment.offset + start, nbytes, 1))
+        for index, segment in enumerate(segments)
+        for start, nbytes in split_range(segment.nbytes)
+    ]
+
+
+def _size(segments: Sequence[Segment]) -> int:
+    return sum(segment.nbytes for segment in segments)

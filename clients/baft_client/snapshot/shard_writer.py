@@ -19,6 +19,7 @@ from baft_client.device.blocking import DeviceCopier
 from baft_client.device.copier import StreamCopier
 from baft_client.device.interface import SlotMemory
 from baft_client.engine.base import CopyEngine, Segment, first_difference
+from baft_client.snapshot.audit import digest_segments, find_difference
 from baft_client.snapshot.device_shard import DeviceShard
 from baft_client.snapshot.mapped_slot import MappedSlot
 from baft_client.snapshot.records import Sealed, Snapshot, Torn
@@ -219,7 +220,11 @@ class ShardWriter:
 
     def digest_stable(self) -> list[bytes]:
         """Hash every byte of the stable tensors that were sampled last."""
-        return [self._engine.digest(self._addresses[i], self.entries[i].nbytes) for i in self._stable]
+        return digest_segments(self._engine, self._stable_segments())
+
+    def _stable_segments(self) -> list[Segment]:
+        placements = self.layout.by_index
+        return [Segment(self._addresses[i], placements[i].offset, placements[i].nbytes, 1) for i in self._stable]
 
     def start_copy(self, snapshot: Snapshot, *, pace: int | None = None, audit: bool = False) -> None:
         """Arm the engine for the stable tensors of the snapshot that was staged last. Any thread.
@@ -473,7 +478,7 @@ class ShardWriter:
         detected through the digests taken at the step boundary.
         """
         target = self._slots[snapshot.slot]
-        found = self._engine.compare(self._table, target.address)
+        found = find_difference(self._engine, self._stable_segments(), target.address)
         changed = self._first_changed_before_copy(snapshot)
         if found is not None:
             detail = f"byte {found[1]} differs from the copy"
