@@ -46,6 +46,8 @@ __all__ = ["IMAGE_OFFSET", "SlotFile", "file_size"]
 IMAGE_OFFSET = HEADER_BYTES
 RESERVE_STEP = 256 << 20
 PREFAULT_STEP = 64 << 20
+DIGEST_STEP = 256 << 10
+"""Bytes read and hashed at a time, few enough to stay in the CPU cache."""
 _MADV_POPULATE_WRITE = 23  # Linux 5.14
 _PUNCH_HOLE = 0x03  # FALLOC_FL_KEEP_SIZE | FALLOC_FL_PUNCH_HOLE
 _MPOL_DEFAULT, _MPOL_PREFERRED = 0, 1
@@ -401,16 +403,19 @@ class SlotFile:
         `FormatError` if the file is truncated.
         """
         # malloc would keep a freed buffer of this size resident, once for each thread that has used one.
-        view = memoryview(mmap.mmap(-1, CHUNK, flags=mmap.MAP_PRIVATE))
+        view = memoryview(mmap.mmap(-1, DIGEST_STEP, flags=mmap.MAP_PRIVATE))
         found = bytearray()
         for offset, length in chunks:
             if pace is not None:
                 pace(length)
             if cancel is not None and cancel():
                 break
-            part = view[:length]
-            self.pread_into(part, offset)
-            found += xxhash.xxh3_128_digest(part)
+            hasher = xxhash.xxh3_128()
+            for done in range(0, length, DIGEST_STEP):
+                part = view[: length - done]
+                self.pread_into(part, offset + done)
+                hasher.update(part)
+            found += hasher.digest()
         assert len(found) % DIGEST_BYTES == 0
         return bytes(found)
 
