@@ -15,6 +15,7 @@ from baftd.launch.daemon_watch import DaemonWatch
 from baftd.launch.jobs import committed_step, query_job, save_last_step
 from baftd.launch.monitor import HANG_STATUS, AttemptMonitor, Outcome
 from baftd.launch.private_directory import PrivateDirectory
+from baftd.launch.restart_costs import RestartCostReporter
 from baftd.launch.restart_policy import AttemptResult, RestartPolicy, Stop
 from baftd.launch.signals import SignalInbox, signal_name
 from baftd.launch.warm.pool import WarmPool
@@ -92,6 +93,7 @@ class Supervisor:
         self._finished: dict[str, int] = {}
         """The last step of each job that the current attempt has trained to the end."""
         self._reported: set[str] = set()
+        self._restart_costs = RestartCostReporter(settings, report)
         self._notice_at = time.monotonic() + ATTACH_NOTICE_DELAY
 
     def run(self) -> int:
@@ -106,6 +108,7 @@ class Supervisor:
         except (BaftError, OSError) as error:
             self._report(f"cannot continue to run the command: {error}")
             status = BaftError.exit_code
+        self._restart_costs.flush()
         if self._auto_attach is not None:
             for line in (
                 self._auto_attach.report().summary(resumed=bool(self._epochs) or not self._attached).splitlines()
@@ -173,6 +176,7 @@ class Supervisor:
             ).run()  # fmt: skip
 
     def _on_ranks(self, ranks: Sequence[RankState]) -> None:
+        self._restart_costs.observe(ranks)
         expected = self._options.job
         is_first = not self._attached
         self._attached.update(rank.job for rank in ranks)

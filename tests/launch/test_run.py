@@ -5,6 +5,7 @@ from __future__ import annotations
 import fcntl
 import os
 import pty
+import re
 import shlex
 import signal
 import subprocess
@@ -47,6 +48,7 @@ def test_a_killed_job_is_restarted_and_ends_with_the_right_weights(launch: Launc
     assert [event["step"] for event in run.events("resumed")] == [0, 4, 8]
     assert run.events("finished")[0]["digest"] == state_digest(12)
     assert "the command was killed by SIGKILL. Restart 1 in" in run.output
+    assert len(re.findall(r"job demo has caught up. The restart cost .*, redo .* and 0 steps redone", run.output)) == 2
     assert "--job is typo, but the command attached as demo" in run.output
     assert f"step 12 of job demo is durable in {run_dirs.durable}/demo/step-12" in run.output
     assert not is_gone(daemon_pid(run_dirs))

@@ -25,6 +25,7 @@ from baftd.daemon.runtime.activity import JOB_STATES, SKIP_REASONS, STALL_BUCKET
 from baftd.daemon.runtime.faults import DEPENDENCIES, FAULT_KINDS
 from baftd.daemon.status.summary import private_rss_bytes
 from baftd.daemon.status.tracker import PROBLEM_KINDS, ActivityTracker
+from baftd.wire.messages.progress import RESTART_PHASES
 
 __all__ = ["METRICS", "MetricSpec", "MetricsExporter"]
 
@@ -84,6 +85,11 @@ METRICS = (
     MetricSpec("baftd_job_restore_duration_seconds", "gauge", "Duration of the last resume, with the rendezvous"),
     MetricSpec("baftd_job_failures_total", "counter", "Attempts that failed, however many ranks were affected"),
     MetricSpec("baftd_job_rank_deaths_total", "counter", "Ranks that crashed or were killed before they could save"),
+    MetricSpec("baftd_job_goodput_ratio", "gauge", "Share of the job's time that was not lost to restarts"),
+    MetricSpec("baftd_job_lost_seconds_total", "counter", "Time lost to restarts", ("phase",)),
+    MetricSpec("baftd_job_redone_steps_total", "counter", "Steps that ran again after restarts"),
+    MetricSpec("baftd_job_last_restart_seconds", "gauge", "Time lost to the last restart", ("phase",)),
+    MetricSpec("baftd_job_last_restart_redone_steps", "gauge", "Steps that ran again after the last restart"),
 )  # fmt: skip
 
 
@@ -207,6 +213,11 @@ class MetricsExporter(Collector):
         samples.add("baftd_job_commit_wait_seconds", record.commit_wait)
         samples.add("baftd_job_overhead_ratio", record.overhead)
         samples.add("baftd_job_restore_duration_seconds", record.resumes[-1].seconds if record.resumes else None)
+        samples.add("baftd_job_goodput_ratio", record.ledger.goodput)
+        for cost in record.ledger.restarts[-1:]:
+            samples.add("baftd_job_last_restart_redone_steps", cost.steps_redone)
+            for phase, seconds in cost.seconds.items():
+                samples.add("baftd_job_last_restart_seconds", seconds, phase)
 
         samples.add("baftd_job_interval_steps", record.interval_steps or None)
         # An interval in seconds is converted to steps only after a warm-up.
@@ -241,6 +252,9 @@ class MetricsExporter(Collector):
             samples.add("baftd_job_resumes_total", counts.resumes[source], source)
         samples.add("baftd_job_failures_total", counts.failures)
         samples.add("baftd_job_rank_deaths_total", counts.rank_deaths)
+        samples.add("baftd_job_redone_steps_total", counts.steps_redone)
+        for phase in RESTART_PHASES:
+            samples.add("baftd_job_lost_seconds_total", counts.lost_seconds.get(phase, 0.0), phase)
         samples.add_histogram("baftd_job_stall_seconds", STALL_BUCKETS, counts.stalls, counts.stall_seconds)
 
     @property

@@ -136,6 +136,8 @@ def _job_view(record: JobActivity, status: StatusReply, redact: Redactor) -> Jso
         "interval_steps": record.interval_steps,
         "step_seconds": progress.step_seconds,
         "restarts": max(0, (job.epoch if job is not None else record.epoch or len(record.resumes)) - 1),
+        "goodput": progress.goodput,
+        "lost_seconds": record.ledger.lost_seconds,
         "events": _events_view(record, redact),
         "ranks": _ranks_view(job, record) if job is not None else [],
     }
@@ -159,7 +161,7 @@ def _job_issues(job: JobStatus) -> Iterator[_Issue]:
 
 
 def _events_view(record: JobActivity, redact: Redactor) -> list[Json]:
-    """List starts, resumes and failures, newest first. Ranks that die between two resumes are one failure."""
+    """List starts, resumes, failures and their costs, newest first. Deaths between two resumes are one failure."""
     events: list[Json] = [
         {"kind": "death", "at": death.at, "step": death.step, "ranks": [death.rank], "error": redact(death.error)}
         for death in record.deaths
@@ -169,6 +171,10 @@ def _events_view(record: JobActivity, redact: Redactor) -> list[Json]:
         events.append(
             {"kind": kind, "at": resume.at, "step": resume.step, "tier": resume.tier, "seconds": resume.seconds}
         )
+    events += [
+        {"kind": "cost", "at": cost.at, "steps_redone": cost.steps_redone, "seconds": cost.seconds}
+        for cost in record.ledger.restarts
+    ]
     merged: list[Json] = []
     for event in sorted(events, key=lambda event: event["at"]):
         if merged and event["kind"] == merged[-1]["kind"] == "death":

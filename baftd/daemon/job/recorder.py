@@ -25,6 +25,7 @@ from baftd.daemon.runtime.activity import (
 )
 from baftd.daemon.runtime.clients import Client, ClientState, ClientTable
 from baftd.daemon.runtime.context import DaemonContext
+from baftd.daemon.runtime.goodput import GoodputLedger
 from baftd.daemon.slots.files import SlotFiles
 from baftd.errors import FormatError
 from baftd.wire.messages import Ping, Timings
@@ -117,9 +118,12 @@ class ActivityRecorder:
         farthest = next((tier for tier in reversed(TIERS) if tier in tiers), None)
         event = ResumeEvent(time.time(), step, farthest or "none", seconds)
         if farthest is None:  # a removed job's name may be reused, and with it the IDs of its checkpoints
+            if record.last_commit is not None:  # otherwise the last attempt failed before its first commit
+                record.ledger = GoodputLedger()
             record.checkpoints, record.snapshots, record.last_commit = {}, [], None
         record.resumes = [*record.resumes, event][-MAX_EVENTS:]
         self._counts.resumes[event.tier] += 1
+        record.ledger.on_resume(self._machine.history.epoch, step, event.at, seconds)
 
     def on_step(self, client: Client, step: int) -> None:
         """Record that a rank has finished `step`."""
@@ -129,6 +133,13 @@ class ActivityRecorder:
         record.longest_gap = max(record.longest_gap, self._watch(client).on_step(step, self._context.clock()))
         if step > record.step:
             record.step, record.step_wait, record.stepped_at = step, 0.0, time.time()
+        self._account_step(record, step)
+
+    def _account_step(self, record: JobActivity, step: int) -> None:
+        counts, ledger = self._counts, record.ledger
+        step_seconds = (counts.mean_step or record.step_seconds) if ledger.has_resumed else 0.0
+        if (cost := ledger.on_step(step, time.time(), step_seconds)) is not None:
+            counts.record_restart(cost)
 
     def on_timings(self, client: Client, message: Timings) -> None:
         """Record a rank's step time and stall."""
@@ -167,6 +178,7 @@ class ActivityRecorder:
             record.commit_wait, record.last_commit = 0.0, (checkpoint.epoch, checkpoint.step)
         if checkpoint.epoch == record.epoch and checkpoint.step > record.step:
             record.step, record.stepped_at = checkpoint.step, time.time()
+            self._account_step(record, checkpoint.step)
         saved_at = self.describe(checkpoint).saved_at
         if saved_at is None and checkpoint.epoch == record.epoch:  # trainers of 0.1.0 do not record the time
             saved_at = time.time()
@@ -244,6 +256,8 @@ class ActivityRecorder:
             self._fail(client.attempt_id)
         else:
             record.outcome = record.outcome or "stopped"
+        if client.token is not None:
+            record.ledger.on_exit(time.time(), failed=record.outcome == "failed")
 
     def on_hang(self, epoch: int) -> None:
         """Record that the ranks of `epoch` were terminated because they hung, however orderly their exit was."""
@@ -252,7 +266,7 @@ class ActivityRecorder:
             self._fail(token.incarnation)
 
     def _fail(self, attempt_id: str) -> None:
-        self.record.outcome = "failed"
+        self.record.outcome, self.record.ledger.has_stopped = "failed", False
         if attempt_id != self._failed_attempt:
             self._failed_attempt = attempt_id
             self._counts.failures += 1
@@ -262,3 +276,4 @@ class ActivityRecorder:
         record = self.record
         if record.epoch == self._machine.history.epoch:
             record.outcome = "finished"
+            record.ledger.on_finish()

@@ -12,10 +12,13 @@ from collections import Counter, deque
 from dataclasses import dataclass, field
 from typing import Literal, get_args
 
+import msgspec
 from msgspec import Struct
 
 from baftd.checkpoint.model.ids import CheckpointId
 from baftd.checkpoint.model.metadata import TierName
+from baftd.daemon.runtime.goodput import GoodputLedger
+from baftd.wire.messages.progress import RestartCost
 
 __all__ = [
     "JOB_STATES",
@@ -123,6 +126,7 @@ class JobActivity(Struct, kw_only=True):
     """Times of recent snapshots whose slots may be reused before they appear in `checkpoints`."""
     resumes: list[ResumeEvent] = []
     deaths: list[RankDeath] = []
+    ledger: GoodputLedger = msgspec.field(default_factory=GoodputLedger)
 
     def advance(self, state: JobState, now: float) -> None:
         """Account for the time since the last call, and enter `state`."""
@@ -174,6 +178,9 @@ class JobCounts:
     """Attempts that failed."""
     rank_deaths: int = 0
     """Ranks that died without a report. Ranks that then fail in a collective do report."""
+    lost_seconds: dict[str, float] = field(default_factory=dict)
+    """The cost of restarts, by phase."""
+    steps_redone: int = 0
     stalls: list[int] = field(default_factory=lambda: [0] * (len(STALL_BUCKETS) + 1))
     """Steps of single ranks in each of `STALL_BUCKETS`, and above the last."""
     stall_seconds: float = 0.0
@@ -184,6 +191,12 @@ class JobCounts:
         """Count the stall of one rank in one step."""
         self.stalls[bisect.bisect_left(STALL_BUCKETS, seconds)] += 1
         self.stall_seconds += seconds
+
+    def record_restart(self, cost: RestartCost) -> None:
+        """Count the cost of a restart."""
+        self.steps_redone += cost.steps_redone
+        for phase, seconds in cost.seconds.items():
+            self.lost_seconds[phase] = self.lost_seconds.get(phase, 0.0) + seconds
 
     @property
     def mean_step(self) -> float:

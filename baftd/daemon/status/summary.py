@@ -8,6 +8,8 @@ import statistics
 from collections.abc import Coroutine, Mapping, Sequence
 from typing import Any, TypeVar
 
+from msgspec.structs import replace
+
 from baftd import __version__
 from baftd.checkpoint.model.membership import NodeLease, describe_settings_mismatch
 from baftd.daemon.durable.writer import DurableWriter
@@ -163,6 +165,9 @@ class StatusReporter:
                     by_job.setdefault(report.job, {})[node] = report
         is_complete = self._activity.peers.is_complete
         found = {name: summarize_job(by_job[name], here, is_complete=is_complete) for name in sorted(by_job)}
+        for name, record in self._context.activity.records.items():
+            if name in found:
+                found[name] = replace(found[name], goodput=record.ledger.goodput, restarts=record.ledger.restarts)
         remote = [name for name in found if here not in by_job[name] and found[name].state in RUNNING_STATES]
         remote += [name for name in found if here not in by_job[name] and found[name].state == "failed"]
         return {name: one for name, one in found.items() if here in by_job[name] or name in remote[:MAX_JOBS]}

@@ -6,7 +6,12 @@ from msgspec import Struct
 
 from baftd.wire.messages.common import Count, Job, Name, Rank, Text
 
-__all__ = ["AttemptFailure", "JobProgress", "JobReport", "RankReport"]
+__all__ = ["RESTART_PHASES", "AttemptFailure", "JobProgress", "JobReport", "RankReport", "RestartCost"]
+
+RESTART_PHASES = ("stop", "start", "load", "redo")
+"""From the last step until the ranks have exited; until a new rank calls `resume()`; until all ranks have loaded the
+checkpoint; and until the first new step, less its usual duration.
+"""
 
 
 class RankReport(Struct, frozen=True, kw_only=True):
@@ -36,6 +41,23 @@ class AttemptFailure(Struct, frozen=True, kw_only=True):
     """Seconds since it failed."""
     error: Text = ""
     """Its exception, or its own explanation. Empty if it crashed or was killed. This is the user's text."""
+
+
+class RestartCost(Struct, frozen=True, kw_only=True):
+    """The time that a job lost between the last step before a restart and the first new one."""
+
+    epoch: Count
+    """The attempt that caught up."""
+    at: float
+    """The Unix time at which it did."""
+    steps_redone: Count
+    seconds: dict[Name, float]
+    """The seconds of each of `RESTART_PHASES`."""
+
+    @property
+    def total(self) -> float:
+        """Return the seconds of all phases."""
+        return sum(self.seconds.values())
 
 
 class JobReport(Struct, frozen=True, kw_only=True):
@@ -75,3 +97,7 @@ class JobProgress(Struct, frozen=True, kw_only=True):
     warnings: list[Text] = []
     """What is unusual but may be intended, and the job's problems on other nodes."""
     failure: AttemptFailure | None = None
+    goodput: float | None = None
+    """The share of the job's time on this node that was not lost to restarts."""
+    restarts: list[RestartCost] = []
+    """The costs of the most recent restarts on this node, oldest first."""

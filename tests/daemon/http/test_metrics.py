@@ -56,6 +56,13 @@ def test_a_job_that_was_killed_twice_is_reported_after_it_has_finished(daemon):
     assert metrics.value("job_rank_deaths_total") == metrics.value("job_failures_total") == 2
     assert [metrics.value("job_resumes_total", tier=tier) for tier in ("none", "memory", "durable")] == [1, 2, 0]
     assert metrics.value("job_restore_duration_seconds") > 0
+    costs = daemon.status().progress["gpt"].restarts
+    assert [cost.epoch for cost in costs] == [2, 3]
+    for phase, seconds in costs[-1].seconds.items():
+        assert metrics.value("job_last_restart_seconds", phase=phase) == seconds
+        assert metrics.value("job_lost_seconds_total", phase=phase) == costs[0].seconds[phase] + seconds
+    assert metrics.value("job_redone_steps_total") == sum(cost.steps_redone for cost in costs)
+    assert 0 < metrics.value("job_goodput_ratio") < 1
     assert metrics.value("job_skips_total", reason="asked") == 1
     assert metrics.value("job_stall_seconds_sum") > 0
     assert metrics.value("job_step") == metrics.value("job_checkpoint_step", tier="durable") == 20

@@ -109,7 +109,8 @@ export function renderJob(job, { daemon, now }) {
   update(byId("job-head"), html("h2", {}, job.name), stateBadge(job.state), muted(facts.filter(Boolean).join(" · ")));
   update(byId("job-issues"), job.failure && failure(job.failure), job.issues.map(issue));
   const tiers = TIERS.map((tier) => tierTile(job, tier, daemon, now));
-  update(byId("tiles"), tiers, overheadTile(job, daemon), !isRemote(job, daemon) && restartsTile(job, now));
+  const local = isRemote(job, daemon) ? [] : [restartsTile(job, now), goodputTile(job)];
+  update(byId("tiles"), tiers, overheadTile(job, daemon), local);
   renderEvents(job, now);
   renderRanks(job);
 }
@@ -158,7 +159,18 @@ function restartsTile(job, now) {
   return tile("Restarts", integer(job.restarts), note);
 }
 
+function goodputTile(job) {
+  if (job.goodput === null) return tile("Goodput", "Unknown", "No step recorded", { absent: true });
+  const note = job.lost_seconds ? `${duration(job.lost_seconds)} lost to restarts` : "No time lost to restarts";
+  return tile("Goodput", percent(job.goodput, 1), note);
+}
+
 function describeEvent(event) {
+  if (event.kind === "cost") {
+    const total = Object.values(event.seconds).reduce((sum, seconds) => sum + seconds, 0);
+    const phases = Object.entries(event.seconds).map(([phase, seconds]) => `${phase} ${seconds.toFixed(1)}\u00a0s`);
+    return `The restart cost ${duration(total)} (${phases.join(", ")}) and ${plural(event.steps_redone, "step")} redone`;
+  }
   if (event.kind === "death") {
     const [first, ...others] = event.ranks;
     const followers = others.length === 1 ? `rank ${others[0]}` : `${others.length} more ranks`;
@@ -170,7 +182,7 @@ function describeEvent(event) {
 }
 
 function renderEvents(job, now) {
-  const kinds = { death: ["Failure", "bad"], resume: ["Resume", "good"], start: ["Start"] };
+  const kinds = { death: ["Failure", "bad"], resume: ["Resume", "good"], start: ["Start"], cost: ["Caught up"] };
   const columns = [
     ["Time", (event) => html("span", { title: ago(now - event.at) }, dateTime(event.at))],
     ["Event", (event) => badge(...kinds[event.kind])],

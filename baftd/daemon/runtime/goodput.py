@@ -1,0 +1,106 @@
+"""The accounting of a job's time: what each restart cost, and the share that was spent on new steps. No I/O.
+
+Every second from the job's first resume belongs either to training or to one phase of a restart. A restart lasts from
+the last step before it until the job finishes a step that it has not finished before.
+"""
+
+from __future__ import annotations
+
+from msgspec import Struct
+
+from baftd.wire.messages.progress import RESTART_PHASES, RestartCost
+
+__all__ = ["GoodputLedger"]
+
+MAX_RESTARTS = 16
+"""Restarts whose costs are kept."""
+MAX_STOP = 300.0
+"""Seconds within which a resume after an orderly exit is a restart. Launchers terminate the survivors of a failure."""
+
+
+class GoodputLedger(Struct, kw_only=True):
+    """Accounts for the time of one job on this node. Times are Unix times."""
+
+    accounted_until: float | None = None
+    """None before the first resume and after the job has finished."""
+    epoch: int = 0
+    step: int = 0
+    """The newest step of the current attempt."""
+    reached: int = 0
+    """The newest step of any attempt."""
+    training_seconds: float = 0.0
+    lost_seconds: float = 0.0
+    restarts: list[RestartCost] = []
+
+    # The time since `reached` was finished:
+    phases: dict[str, float] = {}
+    steps_redone: int = 0
+    has_resumed: bool = False
+    has_stopped: bool = False
+    """Whether the last attempt exited in order, and no failure is being recovered from."""
+
+    @property
+    def goodput(self) -> float | None:
+        """Return the share of the time that was not lost to restarts, or None before the first step."""
+        lost = self.lost_seconds + (sum(self.phases.values()) if self.has_resumed else 0.0)
+        return self.training_seconds / (self.training_seconds + lost) if self.training_seconds else None
+
+    def on_exit(self, now: float, *, failed: bool) -> None:
+        """Record that a rank that was training has exited. `failed` applies to the whole attempt."""
+        self._charge("stop", now)
+        self.has_stopped = not failed and not self.has_resumed
+
+    def on_resume(self, epoch: int, step: int, now: float, load_seconds: float) -> None:
+        """Record that the attempt `epoch` has loaded `step`."""
+        ran_elsewhere = epoch > self.epoch + 1 and step > self.reached
+        since = self.accounted_until
+        if since is None or ran_elsewhere or (self.has_stopped and now - load_seconds - since > MAX_STOP):
+            self.accounted_until, self.reached = now, step
+            self._clear()
+        else:
+            self._charge("start", now - load_seconds)
+            self._charge("load", now)
+            self.steps_redone += max(0, self.step - step)
+            self.reached, self.has_resumed, self.has_stopped = max(self.reached, step), True, False
+        self.epoch, self.step = epoch, step
+
+    def on_step(self, step: int, now: float, step_seconds: float) -> RestartCost | None:
+        """Record a finished step, and return the cost of the restart that it ends, if any.
+
+        Args:
+            step: The step. The ones before it need not have been recorded.
+            now: The time.
+            step_seconds: The usual duration of a step, which is not part of the cost.
+        """
+        if self.accounted_until is None or step <= self.step:
+            return None
+        self._charge("redo", now)
+        self.step = step
+        if step <= self.reached:
+            return None
+        cost = None
+        if self.has_resumed:
+            usual = min(self.phases["redo"], (step - self.reached) * step_seconds)
+            self.phases["redo"] -= usual
+            seconds = {phase: self.phases.get(phase, 0.0) for phase in RESTART_PHASES}
+            cost = RestartCost(epoch=self.epoch, at=now, steps_redone=self.steps_redone, seconds=seconds)
+            self.restarts = [*self.restarts, cost][-MAX_RESTARTS:]
+            self.training_seconds += usual
+            self.lost_seconds += cost.total
+        else:
+            self.training_seconds += sum(self.phases.values())
+        self.reached = step
+        self._clear()
+        return cost
+
+    def on_finish(self) -> None:
+        """Record that the job has finished, so that continuing it later is not a restart."""
+        self.accounted_until = None
+
+    def _charge(self, phase: str, until: float) -> None:
+        if self.accounted_until is not None:  # the clock can be set back
+            self.phases[phase] = self.phases.get(phase, 0.0) + max(0.0, until - self.accounted_until)
+            self.accounted_until = until if phase != "start" else max(until, self.accounted_until)
+
+    def _clear(self) -> None:
+        self.phases, self.steps_redone, self.has_resumed, self.has_stopped = {}, 0, False, False

@@ -1,0 +1,82 @@
+"""The accounting of restarts, for a job with 1 s steps."""
+
+import msgspec
+import pytest
+
+from baftd.daemon.runtime.goodput import MAX_STOP, GoodputLedger
+from baftd.launch.restart_costs import format_cost
+
+
+def train(ledger, first, last, began):
+    """Finish the steps from `first` to `last`, and return the costs that they complete."""
+    costs = [ledger.on_step(step, began + step - first + 1, 1.0) for step in range(first, last + 1)]
+    return [cost for cost in costs if cost is not None]
+
+
+@pytest.fixture
+def ledger():
+    """Return the ledger of a job that started at time 100 and finished step 10 at time 110."""
+    ledger = GoodputLedger()
+    ledger.on_resume(1, 0, 100.0, 0.5)
+    assert ledger.goodput is None
+    assert not train(ledger, 1, 10, 100.0)
+    assert ledger.goodput == 1
+    return ledger
+
+
+def test_the_phases_add_up_to_the_delay_of_the_next_new_step(ledger):
+    ledger.on_exit(110.25, failed=True)
+    ledger.on_exit(110.5, failed=True)
+    ledger = msgspec.json.decode(msgspec.json.encode(ledger), type=GoodputLedger)  # the daemon restarts
+    ledger.on_resume(2, 7, 118.0, 2.0)
+    assert ledger.goodput == 10 / 18
+    (cost,) = train(ledger, 8, 12, 119.0)  # the first step takes 2 s
+    assert cost.seconds == {"stop": 0.5, "start": 5.5, "load": 2.0, "redo": 4.0}
+    assert cost.total == cost.at - 111
+    assert ledger.goodput == 12 / 24
+    phases = "stop 0.5 s, start 5.5 s, load 2.0 s, redo 4.0 s"
+    assert format_cost("a", cost) == f"job a has caught up. The restart cost 12.0 s ({phases}) and 3 steps redone."
+
+
+def test_a_failure_while_catching_up_extends_the_restart(ledger):
+    ledger.on_exit(110.0, failed=True)
+    ledger.on_resume(2, 5, 113.0, 1.0)
+    assert not train(ledger, 6, 7, 113.0)
+    ledger.on_exit(115.5, failed=True)
+    ledger.on_resume(3, 5, 118.5, 1.0)
+    (cost,) = train(ledger, 6, 11, 118.5)
+    assert (cost.epoch, cost.steps_redone) == (3, 7)
+    assert cost.seconds == {"stop": 0.5, "start": 4.0, "load": 2.0, "redo": 7.0}
+
+
+def test_an_exit_and_steps_that_were_not_seen(ledger):
+    ledger.on_resume(2, 11, 120.0, 1.0)
+    cost = ledger.on_step(14, 123.5, 1.0)
+    assert (cost.steps_redone, cost.seconds) == (0, {"stop": 0.0, "start": 9.0, "load": 1.0, "redo": 0.5})
+
+
+@pytest.mark.parametrize(
+    ("failed", "downtime", "counts"), [(False, 5, True), (False, MAX_STOP + 5, False), (True, MAX_STOP + 5, True)]
+)
+def test_a_long_orderly_stop_is_not_a_restart(ledger, failed, downtime, counts):
+    ledger.on_exit(110.0, failed=failed)
+    ledger.on_resume(2, 10, 110.0 + downtime, 1.0)
+    assert len(train(ledger, 11, 12, 110.0 + downtime)) == counts
+    assert ledger.goodput == 12 / (12 + downtime * counts)
+
+
+def test_a_job_that_finished_or_ran_elsewhere_has_lost_nothing(ledger):
+    ledger.on_exit(110.0, failed=True)
+    ledger.on_resume(3, 500, 700.0, 1.0)
+    assert not train(ledger, 501, 502, 700.0)
+    ledger.on_finish()
+    ledger.on_resume(4, 502, 710.0, 1.0)
+    assert not train(ledger, 503, 504, 710.0)
+    assert ledger.goodput == 1
+
+
+def test_a_clock_that_is_set_back_makes_no_phase_negative(ledger):
+    ledger.on_exit(50.0, failed=True)
+    ledger.on_resume(2, 10, 40.0, 1.0)
+    (cost,) = train(ledger, 11, 11, 40.0)
+    assert cost.total == 0
