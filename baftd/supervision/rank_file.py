@@ -11,6 +11,7 @@ This works without a daemon and in any container that holds both processes, and 
 from __future__ import annotations
 
 import contextlib
+import enum
 import json
 import mmap
 import os
@@ -22,7 +23,7 @@ from baftd.deadline import call_with_deadline
 from baftd.supervision.rank_state import Phase, Probe, RankState
 from baftd.system.processes import Process, find_process
 
-__all__ = ["DIRECTORY_VARIABLE", "PROBES_MARKER", "RankDirectory", "RankFile", "RankIdentity"]
+__all__ = ["DIRECTORY_VARIABLE", "PROBES_MARKER", "RankDirectory", "RankFile", "RankFlag", "RankIdentity"]
 
 DIRECTORY_VARIABLE = "BAFT_RUN_DIR"
 _SCAN_TIMEOUT = 1.0
@@ -31,6 +32,14 @@ PROBES_MARKER = "probes"
 _STEP, _PHASE, _RESUMED_STEP, _EPOCH, _PROBE_REQUESTED = range(5)
 _HEADER_BYTES = 64
 _WORD_MASK = (1 << 64) - 1
+
+
+class RankFlag(enum.IntEnum):
+    """The offset of a byte in the last word. Each is set once, by any thread. `RankState` has their meanings."""
+
+    RESTARTABLE = 56
+    SIGNALED = 57
+    CRASHED = 58
 
 
 @dataclass(frozen=True)
@@ -76,6 +85,11 @@ class RankFile:
         """Record what the rank is doing."""
         self._words[_PHASE] = phase
 
+    def set_flag(self, flag: RankFlag) -> None:
+        """Set a flag, even after `close`. Raises `OSError`."""
+        with self._path.open("r+b", buffering=0) as file:
+            os.pwrite(file.fileno(), b"\1", flag)
+
     @property
     def process(self) -> Process | None:
         """The rank's process, or None if it has exited."""
@@ -89,6 +103,7 @@ class RankFile:
         return RankState(
             who.job, who.attempt_id, who.rank, who.world, who.pid, Phase(words[_PHASE]), words[_STEP],
             words[_RESUMED_STEP], epoch, process.state if process is not None else "",
+            *(bool(self._map[flag]) for flag in RankFlag),
         )  # fmt: skip
 
     @property

@@ -36,6 +36,9 @@ class RankState:
         resumed_step: The step from which it resumed.
         epoch: Its fencing epoch, or None if it has not resumed.
         process_state: The state letter in /proc, or "" if the process has exited.
+        is_restartable: Whether its launcher restarts failed workers by itself.
+        is_signaled: Whether it has received SIGTERM.
+        has_crashed: Whether an uncaught exception has ended its script.
     """
 
     job: str
@@ -48,6 +51,16 @@ class RankState:
     resumed_step: int = 0
     epoch: int | None = None
     process_state: str = "S"
+    is_restartable: bool = False
+    is_signaled: bool = False
+    has_crashed: bool = False
+
+    @property
+    def has_died(self) -> bool:
+        """Whether the process has exited in the middle of its session, or with an exception before it had finished."""
+        if self.process_state or self.phase is Phase.FINISHED:
+            return False
+        return self.phase is not Phase.LEFT or self.has_crashed
 
     @property
     def is_attached(self) -> bool:

@@ -684,6 +684,7 @@ class Session:
     def tell(self) -> None:
         """Handle SIGTERM: request the last finished step from all ranks. Safe from any thread, and never raises."""
         self._on_demand.on_sigterm()
+        self.run_reporter.signaled()
 
     def hurry(self) -> None:
         """Seal the last finished step within `exit_wait`, if it is intact. Safe from any thread, and never raises."""

@@ -9,6 +9,8 @@ from __future__ import annotations
 
 import atexit
 import os
+import sys
+import threading
 import weakref
 from typing import Protocol
 
@@ -30,6 +32,7 @@ class ManagedSession(sigterm.Terminable, Protocol):
 
 _sessions: weakref.WeakSet[ManagedSession] = weakref.WeakSet()
 _hooked = False
+_finalized_pid = 0
 
 
 def active_sessions() -> list[ManagedSession]:
@@ -39,8 +42,12 @@ def active_sessions() -> list[ManagedSession]:
 
 def register(session: ManagedSession) -> None:
     """Apply the fork and exit hooks to `session` until it is unregistered."""
-    global _hooked
+    global _hooked, _finalized_pid
     _sessions.add(session)
+    # A process that `multiprocessing` has forked skips `atexit`, so its normal exit would look like a death.
+    if (util := sys.modules.get("multiprocessing.util")) is not None and _finalized_pid != os.getpid():
+        _finalized_pid = os.getpid()
+        util.Finalize(None, _after_process_target, exitpriority=0)
     if not _hooked:
         _hooked = True
         os.register_at_fork(after_in_child=_in_child)
@@ -59,6 +66,11 @@ def _in_child() -> None:
     for session in list(_sessions):
         session.abandon_in_child()
     _sessions.clear()
+
+
+def _after_process_target() -> None:
+    if sum(not thread.daemon for thread in threading.enumerate()) == 1:  # otherwise one of them may still train
+        _at_exit()
 
 
 def _at_exit() -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import os
 import signal
 import sys
@@ -9,16 +10,21 @@ import threading
 import traceback
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 
-from baftd.supervision.rank_file import DIRECTORY_VARIABLE, PROBES_MARKER, RankFile, RankIdentity
+from baftd.deadline import call_with_deadline
+from baftd.supervision.rank_file import DIRECTORY_VARIABLE, PROBES_MARKER, RankFile, RankFlag, RankIdentity
 from baftd.supervision.rank_state import Phase, Probe
-from baftd.telemetry import get_logger
+from baftd.system.fast_exit import exit_after_handlers, has_crashed
+from baftd.telemetry import Logger, get_logger
 
 __all__ = ["RunReporter"]
 
 PROBE_INTERVAL = 0.5
 """Seconds between checks for a probe."""
+FLAG_TIMEOUT = 1.0
+"""Seconds for which a hung run directory may delay the process."""
 INNER_FRAMES, OUTER_FRAMES = 4, 2
 """Frames to report from each end of a long stack. The outer ones are usually the training script."""
 
@@ -34,6 +40,7 @@ class RunReporter:
         self.collective_counts: Callable[[], Mapping[str, int]] = dict
         self._counts_at_boundary: Mapping[str, int] = {}
         self._file: RankFile | None = None
+        self._set_flag: Callable[[RankFlag], None] = lambda flag: None
         self._phase = Phase.STARTING
         self._training_thread = threading.get_ident()
         self._closed = threading.Event()
@@ -46,6 +53,11 @@ class RunReporter:
         except OSError as error:  # for example on another host, to which a launcher copied the environment
             self._log.warning("run_unreachable", why=str(error), note="`baftd run` cannot watch this rank")
             return
+        self._set_flag = partial(_set_flag, self._file, self._log)
+        if os.environ.get("TORCHELASTIC_MAX_RESTARTS", "0") != "0":
+            self._set_flag(RankFlag.RESTARTABLE)
+        atexit.register(_report_crash, self._file, self._log)
+        exit_after_handlers()
         if Path(directory, PROBES_MARKER).exists():
             self._thread = threading.Thread(target=self._serve, args=(self._file,), name="baft-probe", daemon=True)
             self._thread.start()
@@ -68,6 +80,10 @@ class RunReporter:
         self._phase = phase
         if self._file is not None:
             self._file.set_phase(phase)
+
+    def signaled(self) -> None:
+        """Report that the process has received SIGTERM. Any thread may call this."""
+        self._set_flag(RankFlag.SIGNALED)
 
     def is_waiting(self) -> bool:
         """Return whether the rank is paused or waits for the daemon. Any thread may call this."""
@@ -127,3 +143,16 @@ class RunReporter:
         if len(frames) > INNER_FRAMES + OUTER_FRAMES + 1:
             frames[INNER_FRAMES:-OUTER_FRAMES] = ["..."]
         return frames
+
+
+def _set_flag(file: RankFile, log: Logger, flag: RankFlag) -> None:
+    try:
+        if file.identity.pid == os.getpid():  # not in a forked child
+            call_with_deadline(f"flag {flag}", partial(file.set_flag, flag), FLAG_TIMEOUT)
+    except OSError as error:
+        log.warning("run_unreachable", why=str(error), note=f"`baftd run` cannot see the flag {flag.name.lower()}")
+
+
+def _report_crash(file: RankFile, log: Logger) -> None:
+    if has_crashed():
+        _set_flag(file, log, RankFlag.CRASHED)
