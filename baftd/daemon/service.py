@@ -30,6 +30,7 @@ from baftd.daemon.durable.writer import DurableWriter
 from baftd.daemon.gc import GarbageCollector
 from baftd.daemon.handlers.coordinator import CoordinatorHandler
 from baftd.daemon.handlers.peer import PeerHandler
+from baftd.daemon.handlers.supervisor import SupervisorHandler
 from baftd.daemon.handlers.termination import NOTICE_GRACE
 from baftd.daemon.handlers.trainer import TrainerHandler
 from baftd.daemon.host.arena import ArenaRescue, check_still_mounted, record_mount
@@ -86,7 +87,6 @@ from baftd.wire.messages import (
     BubblesRequest,
     ErrorReply,
     GcRequest,
-    HangReport,
     Hello,
     LayoutRequest,
     Leave,
@@ -100,6 +100,7 @@ from baftd.wire.messages import (
     Skip,
     StatusRequest,
     StopRequest,
+    SupervisorRequest,
     TerminationNotice,
     Timings,
     TraceRequest,
@@ -264,6 +265,7 @@ class Service:
             context, self.clients, self.trainers.shards, self.leader, rank_failures, self.job,
             lambda job: job in self.jobs, self.durable, self.manager,
         ).handle  # fmt: skip
+        self.supervisors = SupervisorHandler(context, self.jobs, rank_failures)
         self.garbage_collector = GarbageCollector(context, self.clients, self.jobs, self.release)
         http_url = self.http.url if self.http is not None else ""
         self.queries = QueryHandler(
@@ -548,7 +550,7 @@ class Service:
         while True:
             incoming = await self.context.server.recv()
             peer, message = incoming.peer, incoming.message
-            if isinstance(message, _QUERIES | StopRequest):
+            if isinstance(message, _QUERIES | SupervisorRequest | StopRequest):
                 await self._dispatch(incoming)
             elif not isinstance(message, Begin | Seal | Skip | Timings | TerminationNotice | SaveSignalNotice):
                 error = TryAgain(
@@ -588,8 +590,8 @@ class Service:
             return lambda: self.manager.handle(peer, message, self.clients.of_peer(peer))
         if isinstance(message, GcRequest):
             return lambda: self.garbage_collector.gc(peer, message)
-        if isinstance(message, HangReport):
-            return lambda: self._handle_hang_report(peer, message)
+        if isinstance(message, SupervisorRequest):
+            return lambda: self.supervisors.handle(peer, message)
         if isinstance(message, StopRequest):
             return lambda: self._handle_stop(peer, message)
         return lambda: self._handle_trainer_message(peer, message)
@@ -626,11 +628,6 @@ class Service:
             return  # queued before the trainer died; its sealed snapshots were read from the slots
         job = self.jobs.get(client.job) or await self.job(client.job)
         await self.trainers.handle(job, client, message)
-
-    async def _handle_hang_report(self, peer: Peer, message: HangReport) -> None:
-        if (job := self.jobs.get(message.job)) is not None:
-            job.recorder.on_hang(message.epoch)
-        self.context.server.send(peer, Ack(id=message.id))
 
     async def _handle_stop(self, peer: Peer, message: StopRequest) -> None:
         # An earlier SIGTERM must be handled first, or the daemon would stop without waiting for its trainers.

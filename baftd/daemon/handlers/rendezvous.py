@@ -255,7 +255,7 @@ class RendezvousClient:
             self._fail(job, attempt, Fenced(f"job {job.name}: another run has taken over."))
             return
         job.progress.touch(self._context.clock())
-        job.rank_lost_in = None  # any rank that died while loading has been replaced
+        job.rank_lost_in = job.failure = None  # any rank that died while loading has been replaced
         for client in job.clients.of_attempt(job.name, attempt.attempt_id):
             client.token, client.state, client.resume.loaded = token, ClientState.TRAINING, True
             request_id, client.resume.restored_id = client.resume.restored_id, None

@@ -11,7 +11,7 @@ import contextlib
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from functools import partial
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from baftd.checkpoint.health.node_loss import ReplicationMonitor
 from baftd.checkpoint.health.stalls import CommitStallTracker
@@ -88,6 +88,15 @@ class ReplicationBackend(Protocol):
         ...
 
 
+class RankFailure(NamedTuple):
+    """A rank that is gone. It is final if `baftd run` has ended the attempt on that node."""
+
+    token: FencingToken
+    rank: int
+    node: str
+    is_final: bool
+
+
 class LocalJob:
     """Owns one job's state on this node and routes its state machine's commands. Use only on the event loop."""
 
@@ -124,6 +133,8 @@ class LocalJob:
         """The latest attempt in which a rank died, on any node, and for which all nodes were notified."""
         self.lost_rank = 0
         """The rank that died."""
+        self.failure: RankFailure | None = None
+        """The strongest evidence, from any node, that an attempt cannot continue."""
         self.withdrawn_in: FencingToken | None = None
         """The attempt, if any, that has not committed since the loss of a node that its last committed step needs."""
         self.log = context.log.bind(job=name)

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 
 from baftd.checkpoint.model.ids import FencingToken
-from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.job.local_job import LocalJob, RankFailure
 from baftd.daemon.runtime.clients import Client, ClientState
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.wire_convert import read_token, wire_token
@@ -39,10 +39,19 @@ class RankFailureNotifier:
 
     def on_rank_death(self, job: LocalJob, token: FencingToken, rank: int) -> None:
         """Handle the death of a local rank, also of one that never connected to this daemon process."""
-        self._notify_trainers(job, token, rank)
-        if job.token == token != job.rank_lost_in:
-            job.rank_lost_in, job.lost_rank = token, rank
-            self._start_broadcast(job, token, rank)
+        self._on_failure(job, RankFailure(token, rank, self._context.node, is_final=False))
+
+    def on_attempt_ended(self, job: LocalJob, token: FencingToken, rank: int) -> None:
+        """Handle the end of the attempt on this node. Its ranks then exit without waiting for a durable write."""
+        self._on_failure(job, RankFailure(token, rank, self._context.node, is_final=True))
+
+    def _on_failure(self, job: LocalJob, failure: RankFailure) -> None:
+        self._notify_trainers(job, failure.token, failure.rank)
+        if job.token == failure.token:
+            if job.rank_lost_in != failure.token:
+                job.rank_lost_in, job.lost_rank = failure.token, failure.rank
+            if _record(job, failure):
+                self._start_broadcast(job, failure.token, failure.rank, failure)
 
     def on_leave(self, job: LocalJob, client: Client) -> None:
         """Handle a local trainer that exits without finishing, as it does after an exception."""
@@ -62,6 +71,8 @@ class RankFailureNotifier:
         if token == job.token:
             # All nodes are notified of the first death, so later ones in this attempt need no broadcast.
             job.rank_lost_in, job.lost_rank = token, message.rank
+            if message.failed:
+                _record(job, RankFailure(token, message.rank, message.node, message.final))
             job.log.info("rank_died_elsewhere", rank=message.rank, on=message.node)
             self._notify_trainers(job, token, message.rank)
         return Ack()
@@ -85,21 +96,24 @@ class RankFailureNotifier:
             if client.is_present and client.token == token:
                 self._context.server.send(client.peer, RankLost(token=wire_token(token), rank=rank))
 
-    def _start_broadcast(self, job: LocalJob, token: FencingToken, rank: int) -> None:
+    def _start_broadcast(
+        self, job: LocalJob, token: FencingToken, rank: int, failure: RankFailure | None = None
+    ) -> None:
         if self._context.coordinator.is_multi_node:
-            self._context.tasks.start(self._broadcast(job, token, rank), f"death of {job.name} rank {rank}")
+            message = RankDied(node=self._context.node, job=job.name, token=wire_token(token), rank=rank)
+            message.failed, message.final = failure is not None, failure is not None and failure.is_final
+            self._context.tasks.start(self._broadcast(job, message), f"death of {job.name} rank {rank}")
 
-    async def _broadcast(self, job: LocalJob, token: FencingToken, rank: int) -> None:
+    async def _broadcast(self, job: LocalJob, message: RankDied) -> None:
         """Notify all other nodes concurrently, so that an unresponsive node delays no other.
 
         Each is retried: its daemon may be restarting while its ranks hang in a collective with a half-finished copy.
         """
         context = self._context
-        message = RankDied(node=context.node, job=job.name, token=wire_token(token), rank=rank)
         try:
             names = [lease.info.name for lease in await context.coordinator.nodes() if lease.alive]
         except BaftError as error:
-            job.log.warning("death_not_said_on", rank=rank, why=error.message)
+            job.log.warning("death_not_said_on", rank=message.rank, why=error.message)
             return
         await asyncio.gather(*(self._notify_node(job, name, message) for name in names if name != context.node))
 
@@ -121,3 +135,12 @@ class RankFailureNotifier:
             if context.clock() >= until:
                 return
             await asyncio.sleep(RETRY_DELAY)
+
+
+def _record(job: LocalJob, failure: RankFailure) -> bool:
+    """Keep `failure` and return True if it says more about its attempt than what is known."""
+    known = job.failure
+    if known is not None and known.token == failure.token and known.is_final >= failure.is_final:
+        return False
+    job.failure = failure
+    return True

@@ -96,6 +96,7 @@ from baftd.wire.messages.pipeline import (
 )
 from baftd.wire.messages.restoring import FetchChunks
 from baftd.wire.messages.saving import SaveReply, SaveRequest, SaveSignalNotice, SnapshotRequest
+from baftd.wire.messages.supervision import AttemptEnded, FailuresReply, FailuresRequest, HeadReply, HeadRequest
 from baftd.wire.messages.training import (
     Begin,
     Declare,
@@ -202,6 +203,7 @@ __all__ = [
     "StatusReply",
     "StatusRequest",
     "StopRequest",
+    "SupervisorRequest",
     "TerminationNotice",
     "TerminationRequest",
     "Tier",
@@ -218,12 +220,13 @@ __all__ = [
 ]
 
 ManagementRequest: TypeAlias = PinRequest | UnpinRequest | ForkRequest | RemoveRequest | SaveRequest
+SupervisorRequest: TypeAlias = HangReport | AttemptEnded | FailuresRequest | HeadRequest
 
 Request: TypeAlias = (
     Hello | Resume | FetchChunks | Restored | Declare | Begin | Seal | Skip | Save | Finish
     | TerminationNotice | TerminationRequest | SaveSignalNotice | Leave | Ping | Pong
     | Timings | StatusRequest | ListRequest | LayoutRequest | BubblesRequest | TraceRequest | VerifyRequest
-    | RestoreRequest | GcRequest | HangReport | StopRequest | ManagementRequest
+    | RestoreRequest | GcRequest | SupervisorRequest | StopRequest | ManagementRequest
 )  # fmt: skip
 """Messages that a daemon accepts from clients."""
 
@@ -231,7 +234,7 @@ Reply: TypeAlias = (
     Ack | ErrorReply | Welcome | ResumeProgress | ResumePlan | Declared | Grant | NoGrant | Cadence | Committed
     | CopyPlan | Fence | RankLost | Saved | Ping | Pong | StatusReply | ListReply | LayoutReply | BubblesReply
     | TraceReply | Progress | VerifyReply | RestoreReply | GcReply | PinReply | UnpinReply | ForkReply | RemoveReply
-    | SnapshotRequest | SaveReply
+    | SnapshotRequest | SaveReply | FailuresReply | HeadReply
 )  # fmt: skip
 """Messages that a daemon sends to clients."""
 

@@ -142,12 +142,16 @@ class RendezvousReply(Message, tag="start_phase"):
 class RankDied(NodeMessage, tag="rank_died"):
     """A rank of the running attempt died on the sending node, and the receiver should notify its trainers.
 
-    Only the first death of an attempt is reported. Reply: `Ack`.
+    Only the first death of an attempt is reported, and the first of each flag below. Reply: `Ack`.
     """
 
     job: Job
     token: WireToken
     rank: Rank
+    failed: bool = False
+    """The process is gone and had not left its session. A rank that leaves may just have finished its work."""
+    final: bool = False
+    """`baftd run` has ended the attempt on the sending node, so no launcher will restart the rank."""
 
 
 # ---------------------------------------------------------------- inventory and restore

@@ -1,0 +1,92 @@
+"""Answer `baftd run`, which asks why a job's steps have stopped and reports the attempts that it ends."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Mapping
+
+from baftd.checkpoint.model.ids import FencingToken, check_job_name
+from baftd.coordination.redis_nodes import HEARTBEATS_PER_LEASE
+from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.recovery.rank_failures import RankFailureNotifier
+from baftd.daemon.runtime.context import DaemonContext
+from baftd.daemon.runtime.wire_convert import wire_token
+from baftd.errors import Unreachable
+from baftd.wire.messages import Ack, HangReport, SupervisorRequest
+from baftd.wire.messages.nodes import NodeSnapshotReply, NodeSnapshotRequest
+from baftd.wire.messages.supervision import AttemptEnded, FailuresReply, FailuresRequest, HeadReply, HeadRequest
+from baftd.wire.server import Peer
+
+__all__ = ["SupervisorHandler"]
+
+REQUEST_TIMEOUT = 1.0
+"""Seconds for Redis, and then for the other nodes, to answer."""
+
+
+class SupervisorHandler:
+    """Handles `SupervisorRequest`."""
+
+    def __init__(self, context: DaemonContext, jobs: Mapping[str, LocalJob], notifier: RankFailureNotifier) -> None:
+        self._context = context
+        self._jobs = jobs
+        self._notifier = notifier
+
+    async def handle(self, peer: Peer, message: SupervisorRequest) -> None:
+        """Answer one request."""
+        reply: Ack | FailuresReply | HeadReply = Ack()
+        job = self._jobs.get(message.job)
+        if isinstance(message, HeadRequest):
+            reply = await self._head(message.job)
+        elif isinstance(message, HangReport):
+            if job is not None:
+                job.recorder.on_hang(message.epoch)
+        elif job is None or job.token is None or job.token.epoch != message.epoch:
+            reply = FailuresReply() if isinstance(message, FailuresRequest) else reply
+        elif isinstance(message, AttemptEnded):
+            self._notifier.on_attempt_ended(job, job.token, message.rank)
+        else:
+            reply = await self._failures(job, job.token, message.max_downtime)
+        reply.id = message.id
+        self._context.server.send(peer, reply)
+
+    async def _head(self, name: str) -> HeadReply:
+        if not self._context.coordinator.is_multi_node:
+            return HeadReply()
+        view = await self._context.coordinator.view(check_job_name(name))
+        newest = max(filter(None, (view.committed, view.durable)), default=None)
+        return HeadReply(committed=(newest.epoch, newest.step) if newest else (0, 0), finished=view.finished)
+
+    async def _failures(self, job: LocalJob, token: FencingToken, max_downtime: float) -> FailuresReply:
+        context, reply = self._context, FailuresReply()
+        if (failure := job.failure) is not None and failure.token == token:
+            reply.died, reply.ended_on = (failure.rank, failure.node), failure.node if failure.is_final else ""
+        if reply.ended_on or not context.coordinator.is_multi_node or not context.coordinator.health().reachable:
+            return reply
+        # While Redis is down, and until every node has had time to return to it, leases prove nothing.
+        with contextlib.suppress(Unreachable, asyncio.TimeoutError):
+            leases = await asyncio.wait_for(context.coordinator.nodes(sure=True), REQUEST_TIMEOUT)
+            period = context.settings.node_lease / HEARTBEATS_PER_LEASE
+            down = {
+                one.info.name: (one.silent - period, one.silent) for one in leases if not (one.alive or one.stopped)
+            }
+            if down := {node: bounds for node, bounds in down.items() if bounds[0] <= max_downtime}:
+                # A node that has only lost Redis still answers.
+                answers = await self._ask_ranks(job, token, {one.info.name for one in leases if one.alive} | set(down))
+                ranks = [rank for answer in answers.values() for rank in answer.ranks]
+                head = job.machine.history.head
+                reply.lost = {node: bounds for node, bounds in down.items() if node not in answers}
+                reply.missing = sorted(set(range(head.world if head else 0)) - {rank.rank for rank in ranks})
+                reply.waiting = any(rank.waiting for rank in ranks)
+        return reply
+
+    async def _ask_ranks(self, job: LocalJob, token: FencingToken, nodes: set[str]) -> dict[str, NodeSnapshotReply]:
+        request = NodeSnapshotRequest(node=self._context.node, job=job.name, token=wire_token(token))
+        asked = [self._context.ask(node, request, timeout=REQUEST_TIMEOUT) for node in nodes]
+        answers = zip(nodes, await asyncio.gather(*asked, return_exceptions=True), strict=True)
+        # An error other than silence, as from a daemon of 0.1.0, also shows that the node is up.
+        return {
+            node: answer if isinstance(answer, NodeSnapshotReply) else NodeSnapshotReply()
+            for node, answer in answers
+            if not isinstance(answer, Unreachable)
+        }
