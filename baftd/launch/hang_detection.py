@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from math import inf
 
 from baftd.checkpoint.recovery.planner import format_ranks
 from baftd.display import join_limited
@@ -31,14 +32,23 @@ class RemoteRank:
 class HangDetector:
     """Measures for how long each trainer process has been expected to finish a step, and has not.
 
-    That time starts after a job's first step, which may include compilation. It does not advance while any rank of the
-    job is starting or waiting, because the others then wait for it. A stopped process has no such excuse.
+    Until a job's first step, which may include compilation, that time counts from the start of the command and has its
+    own timeout. It does not advance while any rank of the job is waiting, because the others then wait for it. A
+    stopped process has no such excuse.
+
+    Attributes:
+        has_attached: Whether any rank has attached.
+        unattached: Seconds that have passed before that.
     """
 
-    def __init__(self, timeout: float) -> None:
-        self._timeout = timeout
+    def __init__(self, timeout: float | None, start_timeout: float | None = None) -> None:
+        self.has_attached = False
+        self.unattached = 0.0
+        self._timeout = timeout or inf
+        self._start_timeout = start_timeout or inf
         self._observed_at: float | None = None
         self._steps: dict[tuple[int, str, str], int] = {}
+        self._started: set[tuple[str, str]] = set()
         self._overdue: dict[int, list[RankState]] = {}
         self._idle: dict[int, float] = {}
         """Seconds by PID. A process with several jobs is alive as long as one of them advances."""
@@ -46,17 +56,27 @@ class HangDetector:
     def observe(self, now: float, ranks: Sequence[RankState]) -> None:
         """Record the state of all local ranks."""
         elapsed = 0.0 if self._observed_at is None else min(now - self._observed_at, MAX_TICK)
-        steps = {(rank.pid, rank.job, rank.attempt_id): rank.step for rank in ranks}
+        if not self.has_attached:
+            self.unattached += elapsed
+            self.has_attached = bool(ranks)
+            if self._start_timeout < inf:
+                self._idle = {rank.pid: self.unattached - elapsed for rank in ranks}
+        steps = {(r.pid, r.job, r.attempt_id): r.step for r in ranks if r.step > r.resumed_step}
         advanced = {key[0] for key, step in steps.items() if self._steps.get(key) != step}
-        self._observed_at, self._steps = now, steps
+        started = {key[1:] for key in steps}
+        advanced |= {rank.pid for rank in ranks if (rank.job, rank.attempt_id) in started - self._started}
+        self._observed_at, self._steps, self._started = now, steps, started
         jobs: dict[tuple[str, str], list[RankState]] = {}
         for rank in ranks:
             jobs.setdefault((rank.job, rank.attempt_id), []).append(rank)
+        waiting = {rank.pid for rank in ranks if rank.is_attached and rank.phase is Phase.WAITING}
         busy = {rank.pid for rank in ranks if rank.is_attached and rank.phase is not Phase.TRAINING}
+        stepping = {rank.pid for rank in ranks if rank.is_attached and (rank.job, rank.attempt_id) in started}
         overdue: dict[int, list[RankState]] = {}
-        for members in jobs.values():
-            expects_steps = any(rank.step > rank.resumed_step for rank in members) and not any(
-                rank.pid in busy or rank.phase is Phase.FINISHED for rank in members
+        for key, members in jobs.items():
+            excused = busy if key in started else waiting | stepping
+            expects_steps = self.timeout(members) < inf and not any(
+                rank.pid in excused or rank.phase is Phase.FINISHED for rank in members
             )
             overdue.update({r.pid: members for r in members if r.is_attached and (expects_steps or r.is_stopped)})
         self._idle = {
@@ -64,6 +84,13 @@ class HangDetector:
             for pid in {rank.pid for rank in ranks if rank.is_attached}
         }
         self._overdue = overdue
+
+    def timeout(self, members: Sequence[RankState]) -> float:
+        """Return the timeout that applies to the local ranks of a job, which is infinite if it is off."""
+        if (members[0].job, members[0].attempt_id) in self._started:
+            return self._timeout
+        is_stopped = self._start_timeout == inf and any(rank.is_stopped for rank in members)
+        return self._timeout if is_stopped else self._start_timeout
 
     def observe_remote(self, members: Sequence[RankState], remote: Sequence[RemoteRank] | None) -> None:
         """Restart the timeout of a job's local ranks if they may be held up by a waiting rank on another node.
@@ -75,8 +102,8 @@ class HangDetector:
 
     def stalled(self, fraction: float = 1.0) -> list[RankState]:
         """Return the local ranks of a job that has used up this fraction of the timeout, or an empty list."""
-        limit = fraction * self._timeout
-        return next((members for pid, members in self._overdue.items() if self._idle[pid] >= limit), [])
+        overdue = self._overdue.items()
+        return next((members for pid, members in overdue if self._idle[pid] >= fraction * self.timeout(members)), [])
 
 
 def diagnose(

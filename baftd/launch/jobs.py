@@ -2,21 +2,33 @@
 
 from __future__ import annotations
 
+import contextlib
 import time
 from collections.abc import Callable, Sequence
 
 from baftd.errors import BaftError, NothingRestorable, TryAgain, Unreachable, UsageError
 from baftd.launch.hang_detection import RemoteRank
+from baftd.launch.liveness import AskFailures, Failures
 from baftd.settings import Settings
 from baftd.supervision.rank_state import RankState
 from baftd.wire.client import Connection
-from baftd.wire.messages import JobStatus, SaveReply, SaveRequest, StatusReply, StatusRequest
+from baftd.wire.messages import JobStatus, Message, Reply, SaveReply, SaveRequest, StatusReply, StatusRequest
+from baftd.wire.messages.supervision import AttemptEnded, FailuresReply, FailuresRequest, HeadReply, HeadRequest
 
-__all__ = ["committed_step", "query_job", "query_remote_ranks", "save_last_step"]
+__all__ = [
+    "announce_end",
+    "committed_step",
+    "query_failures",
+    "query_head",
+    "query_job",
+    "query_remote_ranks",
+    "save_last_step",
+]
 
 SNAPSHOT_TIMEOUT = 3.0
 """Seconds that one save request waits for ranks on other nodes, which cannot commit a step without this node's."""
 RETRY_INTERVAL = 0.2
+QUERY_TIMEOUT = 3.0
 
 
 def query_job(settings: Settings, job: str) -> JobStatus | None:
@@ -28,15 +40,38 @@ def query_job(settings: Settings, job: str) -> JobStatus | None:
 
 def query_remote_ranks(settings: Settings, local: Sequence[RankState]) -> list[RemoteRank] | None:
     """Return the live ranks of the same job other than `local`, or None if the daemon cannot tell."""
-    try:
-        with Connection(settings.socket, connect_timeout=1.0) as connection:
-            reply = connection.request(StatusRequest(job=local[0].job, ranks=True), 10.0)
-    except BaftError:  # the daemon or Redis is down, which is reported elsewhere
-        return None
+    reply = _ask(settings, StatusRequest(job=local[0].job, ranks=True), 10.0)
     if not isinstance(reply, StatusReply) or reply.ranks is None:
         return None
     known = {rank.rank for rank in local}
     return [RemoteRank(r.rank, r.node, r.step, r.waiting, r.silent) for r in reply.ranks if r.rank not in known]
+
+
+def query_failures(settings: Settings, question: AskFailures) -> Failures | None:
+    """Return what the other nodes report about an attempt, or None if the daemon cannot tell."""
+    reply = _ask(settings, FailuresRequest(question.job, question.epoch, question.max_downtime))
+    if not isinstance(reply, FailuresReply):
+        return None
+    return Failures(reply.ended_on, reply.died, reply.lost, reply.missing, reply.waiting)
+
+
+def query_head(settings: Settings, job: str) -> HeadReply | None:
+    """Return how far a job has come in the cluster, or None if the daemon cannot tell."""
+    reply = _ask(settings, HeadRequest(job))
+    return reply if isinstance(reply, HeadReply) else None
+
+
+def announce_end(settings: Settings, members: Sequence[RankState], rank: int) -> None:
+    """Tell all nodes that the attempt of `members` is over. Without a daemon, they notice only that ranks are gone."""
+    if epoch := max(member.epoch or 0 for member in members):
+        _ask(settings, AttemptEnded(members[0].job, epoch, rank))
+
+
+def _ask(settings: Settings, message: Message, timeout: float = QUERY_TIMEOUT) -> Reply | None:
+    # An outage of the daemon or of Redis is reported elsewhere, and an older daemon may not know the request.
+    with contextlib.suppress(BaftError), Connection(settings.socket, connect_timeout=1.0) as connection:
+        return connection.request(message, timeout)
+    return None
 
 
 def committed_step(status: JobStatus | None) -> int:

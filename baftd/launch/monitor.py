@@ -1,34 +1,34 @@
-"""Watch one attempt until none of its processes is left: forward signals, detect hangs and clean up."""
+"""Watch one attempt until none of its processes is left: forward signals, end it if it is stuck, and clean up."""
 
 from __future__ import annotations
 
+import select
 import signal
 import time
 from collections.abc import Callable, Collection, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from baftd.display import join_limited
 from baftd.errors import BaftError
 from baftd.launch.attempt import Attempt
-from baftd.launch.hang_detection import HangDetector, RemoteRank, diagnose
-from baftd.launch.jobs import query_remote_ranks
+from baftd.launch.hang_detection import diagnose
+from baftd.launch.jobs import announce_end, query_failures, query_remote_ranks
+from baftd.launch.liveness import AskFailures, AskProgress, AskRanks, Broken, Hung, LivenessMonitor, NotStarted
 from baftd.launch.signals import SignalInbox, signal_name
 from baftd.settings import Settings, format_duration
 from baftd.supervision.rank_file import RankDirectory
-from baftd.supervision.rank_state import Probe, RankState
+from baftd.supervision.rank_state import Phase, Probe, RankState
 from baftd.system.processes import Process, Terminator, top_level
 
 __all__ = ["HANG_STATUS", "AttemptMonitor", "Outcome"]
 
 HANG_STATUS = 124
-"""The status of an attempt that hung, as for timeout(1)."""
+"""The status of an attempt that hung or lost a rank, as for timeout(1)."""
 
 POLL_INTERVAL = 0.05
 OBSERVE_INTERVAL = 0.25
 SCAN_INTERVAL = 10.0
 """Seconds between scans of /proc for the attempt's processes. The list is needed if the shim is killed."""
-REMOTE_FRACTION = 0.25
-"""The fraction of the hang timeout after which, and at which interval, other nodes are asked for paused ranks."""
 PROBE_TIMEOUT = 5.0
 NOTICE_DELAY = 1.0
 """Seconds before processes that outlive the command are mentioned. Most are helpers that exit by themselves."""
@@ -59,10 +59,11 @@ class AttemptMonitor:
         ranks: The directory in which its trainers report.
         signals: The signals to forward.
         settings: Selects the daemon.
-        hang_timeout: Seconds without a step after which the attempt is terminated, or None.
+        liveness: Decides when the attempt is terminated.
         grace: Seconds between SIGTERM and SIGKILL.
         report: Prints a message.
         on_ranks: Called regularly with the state of all ranks, and once after the last process has exited.
+        has_progressed: Returns whether the job has made progress on other nodes since the previous call.
     """
 
     def __init__(
@@ -72,23 +73,24 @@ class AttemptMonitor:
         signals: SignalInbox,
         *,
         settings: Settings,
-        hang_timeout: float | None,
+        liveness: LivenessMonitor,
         grace: float,
         report: Callable[[str], None],
         on_ranks: Callable[[Sequence[RankState]], None],
+        has_progressed: Callable[[], bool],
     ) -> None:
         self._attempt = attempt
         self._ranks = ranks
         self._signals = signals
         self._settings = settings
-        self._hang_timeout = hang_timeout or 0.0
-        self._detector = HangDetector(hang_timeout) if hang_timeout else None
+        self._liveness = liveness
+        self._has_progressed = has_progressed
         self._grace = grace
         self._report = report
         self._on_ranks = on_ranks
-        self._observe_at = self._scan_at = self._query_at = 0.0
+        self._observe_at = self._scan_at = 0.0
         self._states: Sequence[RankState] = ()
-        self._hang: Outcome | None = None
+        self._verdict: Outcome | None = None
         self._asked_to_exit: set[Process] = set()
 
     def run(self) -> Outcome:
@@ -100,17 +102,20 @@ class AttemptMonitor:
         attempt = self._attempt
         for number in self._signals.pending:  # these arrived before the command existed, so it cannot have them
             attempt.take_recipients(number, ())
-        while attempt.pid not in attempt.exits and not attempt.shim_died and self._hang is None:
+        while attempt.pid not in attempt.exits and not attempt.shim_died and self._verdict is None:
             self._tick()
-        outcome = self._hang or Outcome.of_exit("the command", attempt.exits.get(attempt.pid, -signal.SIGKILL))
+        outcome = self._verdict or Outcome.of_exit("the command", attempt.exits.get(attempt.pid, -signal.SIGKILL))
         if outcome.status == 0:
             outcome = self._wait_for_workers() or outcome
         self._terminate()
-        self._on_ranks(self._ranks.read())
+        self._on_ranks(ranks := self._ranks.read())
+        if outcome.status or self._signals.termination is not None:
+            self._announce_end(ranks)
         return outcome
 
-    def _tick(self, *, detect_hangs: bool = True) -> None:
-        time.sleep(POLL_INTERVAL)
+    def _tick(self, *, judge: bool = True) -> None:
+        """Wait briefly, or until a process exits, then do what is due."""
+        select.select([] if self._attempt.shim_died else [self._attempt], [], [], POLL_INTERVAL)
         self._attempt.poll()
         for number in self._signals.take():
             self._forward(number)
@@ -118,23 +123,56 @@ class AttemptMonitor:
         if now < self._observe_at:
             return
         self._observe_at = now + OBSERVE_INTERVAL
-        known, self._states = len(self._states), self._ranks.read()
+        known, self._states = len(self._states), self._read_ranks()
         self._on_ranks(self._states)
         if now >= self._scan_at or len(self._states) != known:
             self._scan_at = now + SCAN_INTERVAL
             self._attempt.processes()
-        if self._detector is not None and detect_hangs and self._signals.termination is None:
-            self._detect_hang(self._detector, now)
+        if judge and self._signals.termination is None and not self._attempt.exits.get(self._attempt.pid):
+            self._judge()
 
-    def _detect_hang(self, detector: HangDetector, now: float) -> None:
-        detector.observe(now, self._states)
-        members, remote = detector.stalled() or detector.stalled(REMOTE_FRACTION), None
-        if members and len(members) < members[0].world and (now >= self._query_at or detector.stalled()):
-            self._query_at = now + REMOTE_FRACTION * self._hang_timeout
-            remote = query_remote_ranks(self._settings, members)
-            detector.observe_remote(members, remote)
-        if members and detector.stalled() == members:
-            self._hang = self._explain_hang(members, remote)
+    def _read_ranks(self) -> list[RankState]:
+        """Return the state of the ranks. One that is known to have exited with 0 has not died, whatever it skipped."""
+        exits = self._attempt.exits
+        return [
+            replace(rank, phase=Phase.LEFT, has_crashed=False) if rank.has_died and exits.get(rank.pid) == 0 else rank
+            for rank in self._ranks.read()
+        ]
+
+    def _judge(self) -> None:
+        """Answer the questions of the state machine, and record its verdict."""
+        liveness, settings = self._liveness, self._settings
+        result = liveness.observe(time.monotonic(), self._states)
+        if isinstance(result, AskFailures | AskRanks | AskProgress):
+            if isinstance(result, AskFailures):
+                failures = query_failures(settings, result)
+                liveness.on_failures(time.monotonic(), result, failures)
+            elif isinstance(result, AskRanks):
+                liveness.on_ranks(result, query_remote_ranks(settings, result.members))
+            else:
+                liveness.on_progress(self._has_progressed())
+            result = liveness.observe(time.monotonic(), self._read_ranks())  # a step may have finished meanwhile
+        if self._signals.termination is not None:
+            return
+        if isinstance(result, Broken):
+            job = result.members[0].job
+            self._report(f"job {job} has stopped making steps, and {result.reason}.")
+            announce_end(settings, result.members, result.rank)
+            self._verdict = Outcome(HANG_STATUS, f"job {job} could not continue and was terminated")
+        elif isinstance(result, Hung):
+            self._verdict = self._explain_hang(result)
+        elif isinstance(result, NotStarted):
+            description = f"no trainer attached within {format_duration(result.timeout)}, so the command was terminated"
+            self._verdict = Outcome(HANG_STATUS, description)
+
+    def _announce_end(self, ranks: Sequence[RankState]) -> None:
+        """Release the other nodes from the unfinished jobs that they share with this one."""
+        for job in {rank.job for rank in ranks}:
+            newest = max(rank.epoch or 0 for rank in ranks if rank.job == job)
+            members = [rank for rank in ranks if (rank.job, rank.epoch) == (job, newest)]
+            unfinished = [rank.rank for rank in members if rank.phase is not Phase.FINISHED]
+            if unfinished and len(members) < members[0].world:
+                announce_end(self._settings, members, unfinished[0])
 
     def _forward(self, number: int) -> None:
         """Send a signal to the processes that need it, unless its sender has reached them too."""
@@ -158,8 +196,9 @@ class AttemptMonitor:
                 if process.state == "T":
                     process.send(signal.SIGCONT)
 
-    def _explain_hang(self, hung: Sequence[RankState], remote: Sequence[RemoteRank] | None) -> Outcome:
-        job, timeout = hung[0].job, format_duration(self._hang_timeout)
+    def _explain_hang(self, verdict: Hung) -> Outcome:
+        hung = verdict.members
+        job, timeout = hung[0].job, format_duration(verdict.timeout)
         wanted = {(rank.job, rank.attempt_id, rank.rank) for rank in hung if rank.is_attached and not rank.is_stopped}
         files = [f for f in self._ranks.files() if (f.identity.job, f.identity.attempt_id, f.identity.rank) in wanted]
         for file in files:
@@ -169,8 +208,9 @@ class AttemptMonitor:
         while len(probes) < len(files) and time.monotonic() < deadline:
             time.sleep(POLL_INTERVAL)
             probes = {file.identity.rank: probe for file in files if (probe := file.read_probe()) is not None}
-        conclusion, *places = diagnose(hung, probes, remote)
-        self._report(f"job {job} has not finished a step for {timeout}; {conclusion}")
+        conclusion, *places = diagnose(hung, probes, verdict.remote)
+        step = "a step for" if any(rank.step > rank.resumed_step for rank in hung) else "its first step within"
+        self._report(f"job {job} has not finished {step} {timeout}; {conclusion}")
         for line in places:
             self._report(line)
         return Outcome(HANG_STATUS, f"job {job} hung and was terminated")
@@ -207,15 +247,15 @@ class AttemptMonitor:
                 notice_at = float("inf")
                 self._report(f"the command has returned; waiting for the processes that it left ({_pids(awaited)}).")
             self._tick()
-            if self._hang is not None:
-                return self._hang
+            if self._verdict is not None:
+                return self._verdict
         return None
 
     def _terminate(self) -> None:
         attempt = self._attempt
         attempt.poll()
         while self._signals.pending and not attempt.is_over:  # they may have reached some processes already
-            self._tick(detect_hangs=False)
+            self._tick(judge=False)
         terminator = Terminator(time.monotonic() + self._grace, self._asked_to_exit)
         killing = False
         while not attempt.is_over:
@@ -230,7 +270,7 @@ class AttemptMonitor:
                 killing = True
                 self._report(f"killing the processes that did not exit within {self._grace:g} s ({pids}).")
             terminator.advance(processes, now)
-            self._tick(detect_hangs=False)
+            self._tick(judge=False)
 
 
 def _roots(processes: Sequence[Process]) -> dict[int, int]:

@@ -11,6 +11,8 @@ FIRST_DELAY = 1.0
 """Seconds at which the back-off starts by default."""
 MAX_DELAY = 60.0
 """Upper limit of the back-off in seconds, unless the first delay is longer."""
+MIN_STANDBY = 30.0
+"""Seconds from which an attempt without a trainer counts as a spare node's wait, and not as a failure to start."""
 
 
 @dataclass(frozen=True)
@@ -23,6 +25,7 @@ class AttemptResult:
         resumed: The step from which each job resumed.
         committed: The newest committed step of each job.
         finished: The jobs that it trained to the end.
+        standby: For how many seconds it ran without a trainer, if the job made progress on other nodes meanwhile.
     """
 
     status: int
@@ -30,6 +33,7 @@ class AttemptResult:
     resumed: Mapping[str, int] = field(default_factory=dict)
     committed: Mapping[str, int] = field(default_factory=dict)
     finished: Collection[str] = ()
+    standby: float = 0.0
 
 
 @dataclass(frozen=True)
@@ -86,7 +90,8 @@ class RestartPolicy:
             return Stop("termination was requested")
         if result.status in (126, 127) and not result.resumed:
             return Stop(f"status {result.status} means that a program is missing or cannot be executed")
-        self._failures = 0 if self._record_progress(result) else self._failures + 1
+        progress = self._record_progress(result) or result.standby >= MIN_STANDBY
+        self._failures = 0 if progress else self._failures + 1
         if self._failures >= self._crash_loop_limit:
             return Stop(self._describe_crash_loop(result))
         if self._max_restarts is not None and self._restarts >= self._max_restarts:

@@ -12,7 +12,8 @@ from baftd.errors import BaftError, Degraded
 from baftd.launch.attempt import Attempt, CannotExecute
 from baftd.launch.auto_attach import AttachReport, AutoAttach
 from baftd.launch.daemon_watch import DaemonWatch
-from baftd.launch.jobs import committed_step, query_job, save_last_step
+from baftd.launch.jobs import committed_step, query_head, query_job, save_last_step
+from baftd.launch.liveness import LivenessMonitor
 from baftd.launch.monitor import HANG_STATUS, AttemptMonitor, Outcome
 from baftd.launch.private_directory import PrivateDirectory
 from baftd.launch.restart_costs import RestartCostReporter
@@ -24,6 +25,7 @@ from baftd.supervision.rank_file import DIRECTORY_VARIABLE, RankDirectory
 from baftd.supervision.rank_state import Phase, RankState
 from baftd.wire.client import Connection
 from baftd.wire.messages import HangReport
+from baftd.wire.messages.supervision import HeadReply
 
 __all__ = ["RESTART_VARIABLE", "RunOptions", "Supervisor"]
 
@@ -47,6 +49,7 @@ class RunOptions:
     restart_delay: float | None
     hang_timeout: float | None
     auto_attach: bool
+    start_timeout: float | None = None
 
 
 class Supervisor:
@@ -92,6 +95,8 @@ class Supervisor:
         """The step from which each job first resumed in the current attempt."""
         self._finished: dict[str, int] = {}
         """The last step of each job that the current attempt has trained to the end."""
+        self._heads: dict[str, HeadReply] = {}
+        """How far each job had come in the cluster when that was last asked."""
         self._reported: set[str] = set()
         self._restart_costs = RestartCostReporter(settings, report)
         self._notice_at = time.monotonic() + ATTACH_NOTICE_DELAY
@@ -124,16 +129,26 @@ class Supervisor:
         initial = self._committed_steps()
         restarts = 0
         while True:
+            self._has_progressed()
+            began, heads = time.monotonic(), self._heads
             outcome = self._run_attempt(restarts)
             if outcome.status == HANG_STATUS:
                 self._report_hang()
             terminated = self._signals.termination is not None
+            standby = 0.0
+            if outcome.status and not terminated and not self._resumed:
+                self._has_progressed()
+                if any(head != heads.get(job, head) for job, head in self._heads.items()):  # this node is a spare
+                    standby = time.monotonic() - began
+                    if all(head.finished for head in self._heads.values()):
+                        self._report(f"{outcome.description}, but its job has finished on other nodes.")
+                        return 0
             committed = self._committed_steps() if outcome.status and not terminated else {}
             committed |= self._finished  # the daemon no longer lists these
             if not self._attached:  # the trainers of --job may run where they cannot report, as in a container
                 self._resumed = {job: initial.get(job, 0) for job, step in committed.items() if step}
             decision = policy.decide(
-                AttemptResult(outcome.status, terminated, self._resumed, committed, self._finished)
+                AttemptResult(outcome.status, terminated, self._resumed, committed, self._finished, standby)
             )
             if isinstance(decision, Stop):
                 if decision.reason:
@@ -157,7 +172,8 @@ class Supervisor:
         grace = self._settings.exit_wait + EXIT_MARGIN
         self._resumed, self._finished = {}, {}
         directory = self._directory.path()
-        ranks = RankDirectory(directory / f"attempt-{restarts}", probes=options.hang_timeout is not None)
+        probes = options.hang_timeout is not None or options.start_timeout is not None
+        ranks = RankDirectory(directory / f"attempt-{restarts}", probes=probes)
         environment = {**self._environment, DIRECTORY_VARIABLE: str(ranks.path), RESTART_VARIABLE: str(restarts)}
         if self._auto_attach is not None:
             self._auto_attach.use_directory(directory / "auto-attach")
@@ -170,9 +186,10 @@ class Supervisor:
         start = Attempt if self._warm is None else self._warm.start
         attempt = start(options.command, environment, directory=directory, grace=grace, ignored_signals=ignored)
         with contextlib.closing(attempt), contextlib.closing(ranks):
+            liveness = LivenessMonitor(options.hang_timeout, options.start_timeout, grace)
             return AttemptMonitor(
-                attempt, ranks, self._signals, settings=self._settings, hang_timeout=options.hang_timeout,
-                grace=grace, report=self._report, on_ranks=self._on_ranks,
+                attempt, ranks, self._signals, settings=self._settings, liveness=liveness, grace=grace,
+                report=self._report, on_ranks=self._on_ranks, has_progressed=self._has_progressed,
             ).run()  # fmt: skip
 
     def _on_ranks(self, ranks: Sequence[RankState]) -> None:
@@ -202,6 +219,13 @@ class Supervisor:
                 )
                 if self._auto_attach is not None and not report.python_started:
                     self._report(report.summary())
+
+    def _has_progressed(self) -> bool:
+        """Return whether a job of this run has committed or finished on any node since the previous call."""
+        before = self._heads
+        jobs = self._attached or set(filter(None, [self._options.job]))
+        self._heads = {job: head for job in jobs if (head := query_head(self._settings, job) or before.get(job))}
+        return any(head != before.get(job, head) for job, head in self._heads.items())
 
     def _report_hang(self) -> None:
         """Tell the daemon that the attempt failed. Its ranks may have saved and exited as if they were preempted."""

@@ -96,3 +96,10 @@ def test_reaching_the_checkpoint_of_another_job_is_progress() -> None:
     policy = RestartPolicy(None, 2, 1.0)
     decisions = [policy.decide(AttemptResult(1, resumed={job: 12}, committed={job: 12})) for job in "abcddd"]
     assert [type(decision) for decision in decisions] == [*[Restart] * 5, Stop]
+
+
+@pytest.mark.parametrize(("standby", "stops"), [(5.0, True), (600.0, False)])
+def test_a_spare_nodes_wait_is_not_a_crash_loop(standby: float, stops: bool) -> None:
+    policy = RestartPolicy(None, 3, None)
+    decisions = [policy.decide(AttemptResult(1, standby=standby)) for _ in range(3)]
+    assert isinstance(decisions[-1], Stop) == stops

@@ -38,8 +38,8 @@ def launch_all(node_zygote: Zygote) -> Iterator[LaunchAll]:
     ("fault", "message"),
     [
         ("paused", ""),
-        ("stop", "rank 1 .*probably stalled"),
-        ("kill", "rank 1 probably stalled: exited"),
+        ("stop", "rank 1 .*probably stalled|its attempt on node node-b has ended"),
+        ("kill", "has stopped making steps, and its attempt on node node-b has ended"),
     ],
 )
 def test_a_fault_on_the_other_node(fault: str, message: str, launch_all: LaunchAll) -> None:

@@ -5,8 +5,9 @@
 A daemon is started if none is running, and keeps running afterward. Signals are forwarded, and the
 command is not restarted after SIGTERM, SIGINT, SIGHUP or SIGQUIT.
 
-The exit status is the command's, 128+N if signal N killed it, 124 after a hang, 126 or 127 if it
-cannot be executed, and 5 if it succeeded but its last step could not be made durable.
+The exit status is the command's, 128+N if signal N killed it, 124 after a hang or a lost rank,
+126 or 127 if it cannot be executed, and 5 if it succeeded but its last step could not be made
+durable.
 """
 
 from __future__ import annotations
@@ -57,6 +58,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         help="restart a job that has not finished a step for this long [off]",
     )
     parser.add_argument(
+        "--start-timeout",
+        type=_hang_timeout,
+        metavar="DURATION",
+        help="restart a command that has not finished its first step after this long [off]",
+    )
+    parser.add_argument(
         "--auto-attach",
         action="store_true",
         help="checkpoint an unmodified Transformers, Lightning or MindSpore script; requires --job",
@@ -86,7 +93,7 @@ def run(arguments: argparse.Namespace) -> int:
     _check_usage(arguments, command)
     options = RunOptions(
         command, arguments.job, arguments.max_restarts, arguments.crash_loop_limit, arguments.restart_delay,
-        arguments.hang_timeout, arguments.auto_attach,
+        arguments.hang_timeout, arguments.auto_attach, arguments.start_timeout,
     )  # fmt: skip
     settings = resolve_settings(arguments)
     check_responsive("run_dir", settings.run_dir)

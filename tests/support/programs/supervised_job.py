@@ -6,7 +6,8 @@ Options:
     barrier: A directory through which the NumPy ranks wait for each other in every step.
     faults: For each attempt, null or [kind, step, rank]. The rank runs `_inject(kind)` after that step.
     count: Names of signals to handle by printing an event. `until` is then a file whose creation ends the job.
-    paused: Seconds that the fault "paused" lasts.
+    paused: Seconds that the faults "paused" and "busy" last.
+    reshard: Resume with `reshard=True`.
     delay: Seconds to sleep between `attach` and `resume`, and again before the first step.
 """
 
@@ -37,6 +38,10 @@ def _inject(kind: str, ckpt: Any) -> None:
         os.kill(os.getpid(), signal.SIGKILL if kind == "kill" else signal.SIGSTOP)
     elif kind == "raise":
         raise RuntimeError("injected")
+    elif kind == "exit":
+        sys.exit(0)
+    elif kind == "busy":
+        time.sleep(OPTIONS["paused"])
     elif kind == "sleep":
         time.sleep(600)
     elif kind == "paused":
@@ -82,6 +87,7 @@ def _attach() -> tuple[Any, Any, Any]:
     def descend(step: int) -> None:
         gradient = torch.full((1, 1), -(step + 1.0))
         dist.all_reduce(gradient)
+        gradient /= dist.get_world_size() if OPTIONS.get("reshard") else 1
         model.weight.grad = gradient
         optimizer.step()
 
@@ -96,9 +102,9 @@ def main() -> None:
     checkpointer, train, digest = _attach()
     with checkpointer as ckpt:
         time.sleep(OPTIONS.get("delay", 0.0))
-        resumed = ckpt.resume()
+        resumed = ckpt.resume(reshard=OPTIONS.get("reshard", False))
         first = step = ckpt.steps if OPTIONS.get("gloo") else resumed
-        emit("resumed", step=first)
+        emit("resumed", step=first, world=int(os.environ.get("WORLD_SIZE", "1")))
         time.sleep(OPTIONS.get("delay", 0.0))
         while step < OPTIONS.get("steps", 1 << 30) and not os.path.exists(OPTIONS.get("until", "")):
             if (step, RANK) == (fault_step, fault_rank):
