@@ -27,6 +27,7 @@ PARKED_VARIABLE = "BAFT_WARM_PARKED"
 MAX_PACKET = 1 << 17
 REPLY_TIMEOUT = 300.0
 _SI_KERNEL = 0x80
+_LAUNCHERS = ("torchrun", "torch.distributed.run", "torch.distributed.launch", "accelerate")
 
 
 def encode(*fields: object) -> bytes:
@@ -102,6 +103,8 @@ def start() -> None:
             channel.settimeout(None)
         except OSError:  # another host or container, a closed stream, or `baftd run` has ended
             kind = ""
+        if kind in ("park", "record"):
+            __import__("atexit").register(_skip_launcher_teardown)  # the first to be registered runs last
         if parked:
             if kind != "park":
                 os._exit(1)
@@ -110,6 +113,8 @@ def start() -> None:
                 os.close(descriptor)
             _load("_baftd_parked").park(channel, *fields)
         elif kind == "record":
+            if fields[1]:
+                os.environ.setdefault("TORCHINDUCTOR_CACHE_DIR", fields[1])
             _load("_baftd_imports").Recorder(fields[0]).install()
         elif kind == "running":
             _stand_in(channel, int(fields[0]), supervisor)
@@ -120,6 +125,18 @@ def start() -> None:
         raise
     finally:
         channel.close()
+
+
+def _skip_launcher_teardown() -> None:
+    """End a launcher that has reported a failure. The restart would otherwise wait while it frees PyTorch's objects."""
+    main = sys.modules["__main__"]
+    program = getattr(main.__spec__, "name", None) or os.path.basename(sys.argv[0])
+    if program in _LAUNCHERS and isinstance(getattr(sys, "last_value", None), Exception):
+        try:
+            sys.stdout.flush()
+            sys.stderr.flush()
+        finally:
+            os._exit(1)
 
 
 def _load(name: str) -> Any:

@@ -9,7 +9,7 @@ import sys
 
 def _main() -> None:
     here = os.path.dirname(os.path.abspath(__file__))
-    warm = __import__("_baftd_warm") if "BAFT_WARM_SOCKET" in os.environ else None
+    warm = __import__("_baftd_warm") if "BAFT_WARM_SOCKET" in os.environ and sys.version_info >= (3, 10) else None
     try:
         __import__("_baftd_hooks").install()
     finally:

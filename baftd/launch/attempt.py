@@ -163,6 +163,11 @@ class Attempt:
             return list(processes)
         return [process for process in processes if reached_group and process.group == os.getpgrp()]
 
+    def forget_signals(self) -> None:
+        """Make `take_recipients` disregard the signals so far."""
+        shim.send(self._group, "forget")
+        shim.send(self._session, "forget")
+
     def close(self) -> None:
         """Release the shims. If processes are still running, the session shim terminates them."""
         self._group.close()

@@ -69,12 +69,11 @@ def main(arguments: list[str]) -> None:
         return
     with open(int(arguments[2]), "rb") as file:
         specification = json.load(file)
-    while signal.sigtimedwait(signal.valid_signals(), 0) is not None:  # these did not reach the command
-        pass
+    _forget_signals()  # they did not reach the command
     if os.fork():
         session.close()
         while (request := receive(group)) is not None:
-            send(group, "signal", _take_signal(request[1]))
+            _answer(group, request)
     else:
         group.close()
         session.set_inheritable(False)
@@ -91,9 +90,17 @@ def _set_title() -> None:
         ctypes.memmove(start, SHIM_TITLE.ljust(end - start, b"\0"), end - start)
 
 
-def _take_signal(number: int) -> bool:
-    """Return whether the signal is pending, and clear it."""
-    return signal.sigtimedwait([number], 0) is not None
+def _answer(channel: socket.socket, request: list[Any]) -> None:
+    """Report whether a signal is pending and clear it, or clear all."""
+    if request[0] == "forget":
+        _forget_signals()
+    else:
+        send(channel, "signal", signal.sigtimedwait([request[1]], 0) is not None)
+
+
+def _forget_signals() -> None:
+    while signal.sigtimedwait(signal.valid_signals() - {signal.SIGCHLD}, 0) is not None:
+        pass
 
 
 def _prctl(option: int, value: int) -> None:
@@ -135,10 +142,10 @@ def _run_command(channel: socket.socket, specification: dict[str, Any]) -> None:
             if request is None:
                 _terminate_orphans(channel, specification)
                 return
-            send(channel, "signal", _take_signal(request[1]))
+            _answer(channel, request)
     send(channel, "empty")
     while (request := receive(channel)) is not None:  # closing with a request unread would discard the reports
-        send(channel, "signal", _take_signal(request[1]))
+        _answer(channel, request)
 
 
 def _enter(

@@ -94,6 +94,8 @@ class WarmPool:
         self._grace = 0.0
         self._base_rank: tuple[str | None, ...] = ()
         self._was_warm = False
+        self._compile_cache = ""
+        """Where torch.compile's cache is kept, once a new TMPDIR has moved its default location."""
         self._spare: Shims | None = None
         self._children: list[int] = []
         self._reported: set[str] = set()
@@ -108,7 +110,7 @@ class WarmPool:
         """Start the next attempt. The arguments and errors are those of `Attempt`."""
         if not self._thread.is_alive():
             return Attempt(command, environment, directory=directory, grace=grace, ignored_signals=ignored_signals)
-        environment = {**_compile_cache(), **with_bootstrap(environment), SOCKET_VARIABLE: self._name}
+        environment = {**with_bootstrap(environment), SOCKET_VARIABLE: self._name}
         with self._lock:
             self._number += 1
             self._grace, self._base_rank = grace, Profile.rank_in(environment)
@@ -264,9 +266,11 @@ class WarmPool:
         return False
 
     def _start_cold(self, previous: _Role | None, process: Process, profile: Profile, caller: socket.socket) -> None:
+        if previous is not None and "TMPDIR" in previous.profile.changed_variables(profile):
+            self._compile_cache = self._compile_cache or _find_compile_cache(previous.profile.environment.get("TMPDIR"))
         role = _Role(profile, process, self._number, time.monotonic() + self._park_delay)
         self._roles.append(role)
-        send(caller, "record", role.journal_path)
+        send(caller, "record", role.journal_path, self._compile_cache)
         if previous is not None:
             role.established = previous.established
             self._drop(previous)
@@ -334,12 +338,15 @@ class WarmPool:
             return
         channel.close()
         worker.channel, worker.running = None, True
+        worker.tree.forget_signals()
         send(worker.stand_in[1], "running", worker.tree.pid)
         self._attempt.workers.append(worker)
         self._was_warm = True
         role.profile, role.process = role.request[0], find_process(worker.tree.pid) or role.request[1]
         role.request, role.worker, role.attempt, role.losses = None, None, self._number, 0
-        role.park_at = time.monotonic() + self._park_delay
+        for one in self._roles:  # the launcher's replacement must not slow down the first steps either
+            if one.attempt == self._number:
+                one.park_at = time.monotonic() + self._park_delay
         self._report(f"{os.path.basename(role.profile.program)} starts in a parked process")
 
     def _refuse(self, role: _Role, reason: str) -> None:
@@ -431,13 +438,11 @@ def _readable(descriptors: Iterable[int], timeout: float) -> list[int]:
     return [descriptor for descriptor, _ in poller.poll(1000 * timeout)]
 
 
-def _compile_cache() -> dict[str, str]:
-    """Pin torch.compile's default cache directory, which a TMPDIR that changes between attempts would move."""
+def _find_compile_cache(temporary: str | None) -> str:
+    """Return torch.compile's cache in a process's TMPDIR if that still exists, and otherwise the one in ours."""
     try:
-        user = re.sub(r'[\\/:*?"<>|]', "_", getpass.getuser())
+        name = "torchinductor_" + re.sub(r'[\\/:*?"<>|]', "_", getpass.getuser())
     except (KeyError, OSError):  # a container user without a name
-        user = f"uid_{os.getuid()}"
-    try:
-        return {"TORCHINDUCTOR_CACHE_DIR": os.path.join(tempfile.gettempdir(), f"torchinductor_{user}")}
-    except FileNotFoundError:  # no writable temporary directory
-        return {}
+        name = f"torchinductor_uid_{os.getuid()}"
+    previous = os.path.join(temporary or "/tmp", name)
+    return previous if os.path.isdir(previous) else os.path.join(tempfile.gettempdir(), name)

@@ -14,7 +14,7 @@ from typing import Any
 from baftd.bootstrap._baftd_warm import PARKED_VARIABLE, send
 from baftd.launch.attempt import Attempt, Shims
 from baftd.launch.warm.profile import Profile
-from baftd.system.processes import Process
+from baftd.system.processes import Process, find_process
 
 __all__ = ["WarmAttempt", "Worker"]
 
@@ -61,18 +61,20 @@ class Worker:
             self.stand_in = None
 
     def forward(self, number: int) -> None:
-        """Send a signal to the process, unless its sender has signaled every process."""
-        process = Process(self.tree.pid, 0)
-        if not self.tree.take_recipients(number, [process]):
-            self.send(number)
+        """Pass on a signal that the stand-in has received, to the processes that it would have reached."""
+        stand_in = find_process(self.stand_in[0]) if self.stand_in else None
+        process = Process(self.tree.pid, 0, group=self.tree.pid)
+        reached = self.tree.take_recipients(number, [process, *filter(None, [stand_in])])
+        if process not in reached:  # otherwise the sender has signaled every process
+            self.send(number, group=bool(reached))
         self.poll()
 
-    def send(self, number: int) -> None:
-        """Send a signal to the process, if it is still running."""
+    def send(self, number: int, *, group: bool = False) -> None:
+        """Send a signal to the process or its group, if it is still running."""
         self.tree.poll()
         if self.returncode is None:
             with contextlib.suppress(ProcessLookupError):
-                os.kill(self.tree.pid, number)
+                os.kill(-self.tree.pid if group else self.tree.pid, number)
 
     def close(self) -> None:
         """Kill the process if it is still parked, and release the shims, which terminate what is left."""
@@ -130,7 +132,9 @@ class WarmAttempt(Attempt):
         reached = super().take_recipients(number, processes)
         pids = {process.pid for process in reached}
         with self._lock:
-            pids |= {worker.tree.pid for worker in self.workers if worker.stand_in and worker.stand_in[0] in pids}
+            for worker in self.workers:
+                if worker.stand_in and worker.stand_in[0] in pids:
+                    pids |= {process.pid for process in processes if process.group == worker.tree.pid}
         return [process for process in processes if process.pid in pids]
 
     def close(self) -> None:

@@ -1,6 +1,7 @@
 """Observe and kill the scripts in this directory, which do not use baftd.
 
 SCENARIO holds a script's options as JSON. With KILL_AT="STAGE:STEP", the script dies there once per directory.
+It first waits for the file KILL_AFTER, if that is set.
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ def on_step(stage: object, step: int, rank: int = 0) -> None:
     if rank == 0 and os.environ.get("KILL_AT") == f"{stage}:{step}" and not marker.exists():
         marker.touch()
         _wait_for_checkpoint()
+        _wait_for_permission()
         os.kill(os.getpid(), signal.SIGKILL)
 
 
@@ -40,6 +42,13 @@ def on_end(stage: object, arrays: Iterable[Any], rank: int = 0) -> None:
 
 def is_done(stage: object) -> bool:
     return Path(f"stage-{stage}.json").exists()
+
+
+def _wait_for_permission() -> None:
+    deadline = time.monotonic() + 600
+    while not Path(os.environ.get("KILL_AFTER", ".")).exists():
+        assert time.monotonic() < deadline, "the test did not allow the kill"
+        time.sleep(0.05)
 
 
 def _wait_for_checkpoint() -> None:

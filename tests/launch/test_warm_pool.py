@@ -1,0 +1,330 @@
+"""The pool of `--warm-restart`, with small scripts and libraries that do not use baftd."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import signal
+import sys
+import textwrap
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from baftd.launch.attempt import Attempt
+from baftd.launch.warm.pool import WarmPool
+from baftd.launch.warm.profile import Profile
+from baftd.system.processes import descendants, find_process
+from scripts.harness.daemon import wait_until
+
+TIMEOUT = 60.0
+slow, full = pytest.mark.slow, pytest.mark.full
+
+SCRIPT = """
+import os, sys
+preloaded = sorted(name for name in sys.modules if name.startswith(("lib_", "own_")))
+import json, time
+seen = {{}}
+{body}
+with open("partial", "w") as file:
+    json.dump({{"pid": os.getpid(), "preloaded": preloaded, **seen}}, file)
+os.rename("partial", "result")
+while not os.path.exists("end"):
+    time.sleep(0.02)
+exec(open("end").read())
+"""
+
+
+class Job:
+    """The attempts of one script. Modules named lib_* are installed, and those named own_* are next to the script."""
+
+    def __init__(self, root: Path) -> None:
+        self.root = root
+        self.messages: list[str] = []
+        self.pool = WarmPool(self.messages.append, park_delay=0.0)
+        self.attempt: Attempt | None = None
+        self.number = -1
+        (root / "installed/lib-1.dist-info").mkdir(parents=True)
+
+    def write(self, body: str, **modules: str) -> None:
+        (self.root / "train.py").write_text(SCRIPT.format(body=textwrap.dedent(body)))
+        for name, source in modules.items():
+            directory = self.root / "installed" if name.startswith("lib_") else self.root
+            (directory / f"{name}.py").write_text(source)
+
+    def start(self, shell: str = "", *, python: str = "train.py", wait: bool = True, **variables: str) -> Any:
+        """Start an attempt after the shell commands `shell`, and return what the script has seen."""
+        self.stop()
+        self.number += 1
+        self.messages.clear()
+        for name in ("result", "end"):
+            (self.root / name).unlink(missing_ok=True)
+        environment = {
+            "PATH": os.environ["PATH"], "PYTHONPATH": str(self.root / "installed"),
+            "BAFT_RESTART_COUNT": str(self.number), **variables,
+        }  # fmt: skip
+        script = f"cd {self.root}\n{shell}\nexec {sys.executable} {python} <train.py >out 2>err"
+        self.attempt = self.pool.start(
+            ["sh", "-c", script], environment, directory=self.root / "none", grace=1.0, ignored_signals=[]
+        )
+        return self.result() if wait else None
+
+    def result(self) -> Any:
+        wait_until((self.root / "result").exists, lambda: f"the script: {self.read('err')}", timeout=TIMEOUT)
+        return json.loads(self.read("result"))
+
+    def read(self, name: str) -> str:
+        return (self.root / name).read_text()
+
+    def wait_for(self, text: str) -> None:
+        wait_until(lambda: text in "".join(self.messages), lambda: f"{text!r} in {self.messages}", timeout=TIMEOUT)
+
+    def park(self, *arguments: str, **options: Any) -> Any:
+        result = self.start(*arguments, **options)
+        self.wait_for("ready, with")
+        return result
+
+    def end(self, code: str) -> int:
+        """Make the script run `code` last, and return the exit status of the command."""
+        (self.root / "next").write_text(code)
+        (self.root / "next").rename(self.root / "end")
+        return self.wait()
+
+    def wait(self) -> int:
+        attempt = self.attempt
+        assert attempt is not None
+        wait_until(lambda: attempt.poll() or attempt.is_over, "the attempt's end", timeout=TIMEOUT)
+        return attempt.exits[attempt.pid]
+
+    def stop(self) -> None:
+        if self.attempt is not None:
+            for process in self.attempt.processes():
+                process.send(signal.SIGKILL)
+            self.wait()
+            self.attempt.close()
+            self.attempt = None
+
+
+def parked_pids() -> list[int]:
+    found = []
+    for process in descendants([os.getpid()]):
+        with contextlib.suppress(OSError):
+            found += [process.pid] * Path(f"/proc/{process.pid}/cmdline").read_bytes().startswith(b"baft-parked")
+    return found
+
+
+@pytest.fixture
+def job(tmp_path: Path) -> Iterator[Job]:
+    job = Job(tmp_path)
+    yield job
+    job.stop()
+    parked = parked_pids()
+    job.pool.close()
+    wait_until(lambda: not any(map(find_process, parked)), "the end of the parked processes", timeout=TIMEOUT)
+
+
+def test_a_warm_start_sees_what_a_cold_one_does(job: Job) -> None:
+    body = """
+    import importlib.util, resource, signal, own_model, lib_a
+    importlib.util.find_spec("lib_probed")
+    try:
+        import lib_missing
+    except ImportError:
+        pass
+    seen.update(before=os.environ.get("BY_CALL"))
+    lib_a.configure()
+    import lib_lazy
+    print("script")
+    seen.update(
+        lazy=lib_lazy.VALUE, argv=sys.argv, path=sys.path, name=__name__, flags=list(sys.flags), input=sys.stdin.read(),
+        environment=dict(os.environ), umask=os.umask(0), files=resource.getrlimit(resource.RLIMIT_NOFILE),
+        hangup=signal.getsignal(signal.SIGHUP), title=open("/proc/self/cmdline").read(),
+        descriptors=sorted(os.listdir("/proc/self/fd")), comm=open("/proc/self/comm").read(),
+    )
+    """
+    job.write(
+        body, own_model="import lib_b", lib_b="import sys; print('b'); print('warning', file=sys.stderr)",
+        lib_a="import os\nos.environ['BY_IMPORT'] = '1'\ndef configure(): os.environ['BY_CALL'] = '2'",
+        lib_lazy="import os; VALUE = os.environ['BY_CALL']", lib_probed="",
+    )  # fmt: skip
+    shell, python = "umask 027; ulimit -Sn 333; trap '' HUP", "-O -X dev train.py 'a b' ''"
+    cold = job.park(shell, python=python)
+    assert job.end("1 / 0") == 1
+    streams = job.read("out"), job.read("err")
+    warm = job.start(shell, python=python)
+    assert job.end("1 / 0") == 1
+    assert (cold.pop("preloaded"), warm.pop("preloaded")) == ([], ["lib_a", "lib_b", "lib_lazy"])
+    assert [one["environment"].pop("BAFT_RESTART_COUNT") for one in (cold, warm)] == ["0", "1"]
+    assert {**cold, "pid": 0} == {**warm, "pid": 0}
+    assert streams == (job.read("out"), job.read("err"))
+    assert streams[0] == "b\nscript\n"
+
+
+@pytest.mark.parametrize(
+    ("ending", "status"),
+    [
+        pytest.param("sys.exit(7)", 7, marks=full),
+        pytest.param("", 0, marks=full),
+        pytest.param("os.kill(os.getpid(), 9)", -9, marks=full),
+        pytest.param("raise KeyboardInterrupt", -2, marks=slow),
+    ],
+)
+def test_the_exit_status_is_mirrored(job: Job, ending: str, status: int) -> None:
+    job.write("import lib_a", lib_a="")
+    job.park(python="-m train")
+    assert job.start(python="-m train")["preloaded"] == ["lib_a"]
+    assert job.end(ending) == status
+
+
+@slow
+def test_a_worker_dies_with_its_stand_in_and_its_children_belong_to_the_attempt(job: Job) -> None:
+    job.write(
+        "import subprocess, lib_a; child = subprocess.Popen(['sleep', '600']); seen['child'] = child.pid", lib_a=""
+    )
+    job.park()
+    warm = job.start()
+    attempt = job.attempt
+    assert attempt is not None
+    job.wait_for("starts in a parked process")
+    tree = [(process.pid, process.parent) for process in attempt.processes()]
+    assert tree[1:] == [(warm["pid"], attempt.pid), (warm["child"], warm["pid"])]
+    os.kill(attempt.pid, signal.SIGKILL)
+    wait_until(lambda: [one.pid for one in attempt.processes()] == [warm["child"]], "the worker's end", timeout=TIMEOUT)
+    assert not attempt.is_over
+
+
+@pytest.mark.parametrize(
+    ("change", "reason"),
+    [
+        ({"shell": "echo >>installed/lib_a.py"}, "installed/lib_a.py has changed"),
+        pytest.param({"OMP_NUM_THREADS": "3"}, "changed since the last start: OMP_NUM_THREADS", marks=slow),
+        pytest.param({"MASTER_PORT": "2"}, "MASTER_PORT has changed, and a library reads it", marks=slow),
+        pytest.param({"shell": "mkdir installed/new-1.dist-info"}, "packages were installed or removed", marks=full),
+        pytest.param({"shell": "echo >>train.py"}, "train.py has changed", marks=full),
+        pytest.param({"shell": "echo >>own_a.py"}, "own_a.py has changed", marks=full),
+        pytest.param({"python": "-O train.py"}, "command line", marks=full),
+        pytest.param({"shell": "ulimit -Sn 222"}, "resource limits", marks=full),
+        pytest.param({"shell": "exec 7<train.py"}, "inherited file descriptors", marks=full),
+    ],
+)
+def test_a_difference_makes_the_start_cold(job: Job, change: dict[str, Any], reason: str) -> None:
+    job.write("import lib_a, own_a", own_a="", lib_a="import os; os.getenv('MASTER_PORT'); dict(os.environ)")
+    job.park()
+    assert job.start(**change)["preloaded"] == []
+    assert job.messages[0].startswith("warm restart: train.py starts cold: ")
+    assert reason in job.messages[0]
+
+
+@pytest.mark.parametrize(
+    ("line", "library", "reason"),
+    [
+        ("os.environ['THREADS'] = '1'", "", "train.py:6 changes THREADS"),
+        pytest.param("", "import random; random.random()", "uses a global random number generator", marks=slow),
+        pytest.param("", "import own_a", "imports own_a, which is not an installed library", marks=full),
+        pytest.param("sys.ok = 1", "import sys; sys.ok", "importing lib_b raises AttributeError", marks=full),
+    ],
+)
+def test_preloading_stops_before_an_unsafe_import(job: Job, line: str, library: str, reason: str) -> None:
+    job.write(f"import random, lib_a; {line}\nimport lib_b, lib_c", lib_a="", lib_b=library, lib_c="", own_a="")
+    job.park()
+    assert reason in job.messages[0]
+    assert job.start()["preloaded"] == ["lib_a"]
+
+
+@slow
+def test_an_import_that_opens_a_device_is_not_preloaded(job: Job) -> None:
+    """The device is simulated by a file, which the library adds to the list of devices."""
+    library = f"""import sys
+device = open({str(job.root / "own_a.py")!r})
+if "_baftd_parked" in sys.modules:
+    sys.modules["_baftd_parked"].DEVICES += (device.name,)
+"""
+    job.write("import lib_a, lib_b", lib_a="", lib_b=library, own_a="")
+    job.park()
+    assert "importing lib_b opens" in job.messages[0]
+    assert job.start()["preloaded"] == ["lib_a"]
+
+
+def test_a_second_failure_uses_a_process_that_is_still_importing(job: Job) -> None:
+    blocking = """import os, time
+if open("/proc/self/comm").read() == "baft-parked\\n":
+    open("importing", "w").close()
+    while not os.path.exists("continue"):
+        time.sleep(0.01)
+"""
+    job.write("import lib_a, lib_b", lib_a=blocking, lib_b="")
+    job.start()
+    wait_until((job.root / "importing").exists, "the parked process", timeout=TIMEOUT)
+    job.start(wait=False)
+    wait_until(lambda: any(role.request for role in job.pool._roles), "the request", timeout=TIMEOUT)
+    (job.root / "continue").touch()
+    assert job.result()["preloaded"] == ["lib_a"]
+    job.wait_for("ready, with")
+    assert job.start()["preloaded"] == ["lib_a", "lib_b"]
+
+
+@full
+def test_a_parked_process_that_dies_is_replaced_once(job: Job) -> None:
+    job.write("import lib_a", lib_a="")
+    job.park()
+    for expected in ("ready, with", "its parked process has died 2 times"):
+        job.messages.clear()
+        os.kill(parked_pids()[0], signal.SIGKILL)
+        job.wait_for(expected)
+    assert job.park()["preloaded"] == []
+    assert job.start()["preloaded"] == ["lib_a"]
+
+
+@slow
+def test_a_crash_loop_gets_a_cold_attempt(job: Job) -> None:
+    job.write("import lib_a", lib_a="")
+    job.park()
+    job.park()
+    job.pool.note_failures(1, 3, attached=True)
+    job.pool.note_failures(5, 99, attached=False)
+    assert job.start()["preloaded"] == ["lib_a"]
+    job.wait_for("starts in a parked process")
+    job.pool.note_failures(2, 99, attached=True)
+    job.wait_for("starting cold: the last attempt was warm and committed no newer step")
+    assert job.start()["preloaded"] == []
+
+
+@full
+def test_an_inherited_descriptor_cannot_be_parked(job: Job) -> None:
+    job.write("")
+    job.start("exec 7<train.py")
+    job.wait_for("will start cold: a parked process cannot have the same inherited file descriptors")
+
+
+@full
+def test_helpers_of_a_rank_are_not_parked(job: Job) -> None:
+    body = "import subprocess; subprocess.Popen([sys.executable, 'own_helper.py'], stdout=-1).stdout.readline()"
+    job.write(body, own_helper="import time; print(flush=True); time.sleep(600)")
+    job.park("export LOCAL_RANK=0")
+    assert job.messages == ["warm restart: ready, with 1 parked process."]
+
+
+@full
+def test_the_compile_cache_stays_when_tmpdir_changes(job: Job) -> None:
+    body = "from torch._inductor.runtime.cache_dir_utils import cache_dir; seen['cache'] = cache_dir()"
+    job.write(body)
+    first, second = (job.start(f"export TMPDIR=$(mktemp -d -p {job.root})")["cache"] for _ in range(2))
+    assert first == second
+    assert first.startswith(str(job.root))
+
+
+@pytest.mark.parametrize(
+    ("arguments", "program"),
+    [
+        ("-u -X dev -Wignore a.py -m b", "a.py"),
+        ("-um torch.distributed.run a.py", "torch.distributed.run"),
+        ("-mpackage", "package"),
+        ("-c pass", "-c"),
+        ("-u -", ""),
+    ],
+)
+def test_the_program_of_a_command_line(arguments: str, program: str) -> None:
+    assert Profile("python", ["python", *arguments.split()], {}, [], {}, {}).program == program
