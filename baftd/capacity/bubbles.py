@@ -176,8 +176,7 @@ def estimate_bubbles(
     Raises:
         UsageError: A schedule is unknown, none is valid for these values, or the times do not match the ranks.
     """
-    from baftd.pipeline.costs import CostEstimate
-    from baftd.pipeline.device_costs import DEVICE_PRIOR
+    from baftd.pipeline._cost.slowdown import DEVICE_FACTORS, UNKNOWN_HOST_FACTORS
     from baftd.pipeline.device_plans import FILL
     from baftd.pipeline.pacing import ASSUMED_LINK_RATE, ASSUMED_RATE, RankStats
 
@@ -195,7 +194,7 @@ def estimate_bubbles(
         )
     else:
         forward, backward = _times_from_step(step_ms, micro, len(loads), candidates[0])
-    costs = (DEVICE_PRIOR if accelerator else CostEstimate()).costs
+    costs = DEVICE_FACTORS if accelerator else UNKNOWN_HOST_FACTORS
     inputs = BubbleEstimate(
         micro=micro,
         forward=forward,

@@ -1,4 +1,4 @@
-"""The factors by which copying slows down training. The governor uses `CostEstimate`; the rest is for compatibility."""
+"""Merge a prior, operation slowdowns and paired steps into copy costs. Retired: `_cost/` replaces it."""
 
 from __future__ import annotations
 
@@ -13,10 +13,7 @@ __all__ = ["Belief", "CostEstimate", "Paired", "believe", "estimate_costs", "hos
 
 @dataclass(frozen=True)
 class CostEstimate:
-    """Step time lost per second of copying inside and outside copy windows, with standard errors.
-
-    The defaults are for host memory, between those of idle and of busy cores.
-    """
+    """Step time lost per second of copying inside and outside copy windows, with standard errors."""
 
     inside: float = 0.05
     inside_error: float = 0.1

@@ -20,13 +20,13 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from math import hypot
 
-from baftd.pipeline._cost.job import JobCostEstimator
+from baftd.pipeline._cost.job import JobCosts
 from baftd.pipeline._cost.slowdown import MIN_PAIRS_TO_LOWER
 from baftd.pipeline.device_planner import DeviceRankPlanner
 from baftd.pipeline.events import unpack_events
 from baftd.pipeline.host_planner import HostRankPlanner
 from baftd.pipeline.interval import Interval, steps_for
-from baftd.pipeline.ladder import HEADROOM, Budget, Choice, SecondCosts, choose, job_step
+from baftd.pipeline.ladder import HEADROOM, Budget, Choice, choose, job_step
 from baftd.pipeline.overhead import Estimate
 from baftd.pipeline.pacing import ASSUMED_RATE, NO_LIMIT, RankStats
 from baftd.pipeline.profile import Profile
@@ -90,7 +90,7 @@ class Governor:
         self._min_replication_period = min_replication_period
         self._ranks: dict[int, RankPlanner] = {}
         self._latest_steps: dict[int, int] = {}
-        self._costs = JobCostEstimator()
+        self._costs = JobCosts()
         self._interval = Hysteresis(fixed.steps or 1)
         self._snapshots_at_interval = 0
         self._every = 1
@@ -347,8 +347,7 @@ class Governor:
             rank.update_shortfall()
         stats = {number: rank.stats(ranks.values()) for number, rank in measured.items()}
         all_stats = list(stats.values())
-        estimate = self._costs.estimate(list(measured.values()), on_device=self._on_device)
-        costs = SecondCosts(estimate.inside, estimate.outside, estimate.fixed)
+        costs = self._costs.update(list(measured.values()), on_device=self._on_device)
         self._step_seconds = job_step([one.step for one in all_stats])
         budget = self._snapshot_budget(self._step_seconds)
         choice = choose(all_stats, budget, costs, self._fixed, self._interval.level)
@@ -361,10 +360,8 @@ class Governor:
         for number, rank in measured.items():
             if rank.update_plan(choice.ranks[number], stats[number], step):
                 changed.append(number)
-        self._cost_error = self._costs.error(
-            estimate, choice.ranks[choice.slowest], choice.step, on_device=self._on_device
-        )
-        self._costs.restart_if_changed({number: (stats[number].bytes, one) for number, one in choice.ranks.items()})
+        self._cost_error = self._costs.cost_error(choice.ranks[choice.slowest], choice.step, on_device=self._on_device)
+        self._costs.track_options({number: (stats[number].bytes, one) for number, one in choice.ranks.items()})
         return self._make_decision(choice, stats, changed)
 
     def _link_interval(self) -> int:

@@ -1,4 +1,4 @@
-"""Measure how much copying slows down concurrent operations. Kept for compatibility; the governor does not use it.
+"""Measure how much copying slows down concurrent operations. Retired: `_cost/` replaces it.
 
 An operation's baseline is its median duration while nothing on the node is copying. A step's loss is the mean slowdown
 per second of overlap, times the seconds in which any rank computed during a copy.

@@ -37,6 +37,7 @@ INTERFACES = {
     "api-mindformers": _integrations("mindformers", "mindformers", package="baft_mindspore"),
     "metrics": Interface(("metrics",), since=V020),
     "wire": Interface((), program="sample_messages.py"),
+    "estimators": Interface((), since=V020, program="estimate_costs.py"),
 }
 
 

@@ -64,7 +64,7 @@ def api_breaks(old: dict[str, Any], new: dict[str, Any]) -> Iterator[str]:
 
 
 @pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=case.marks) for name, case in INTERFACES.items() if name != "wire"]
+    "name", [pytest.param(name, marks=case.marks) for name, case in INTERFACES.items() if case.arguments]
 )
 def test_public_api_is_backward_compatible(zygote: Zygote, name: str) -> None:
     with Node(zygote) as node:
@@ -110,6 +110,14 @@ def test_api_comparison_accepts_only_additions(change: dict[str, Any], breaks: b
 def test_document_comparison_accepts_only_additions(new: dict[str, Any], breaks: bool) -> None:
     old = {"step": 1, "rows": [{"tier": "memory"}], "why": None}
     assert any(differences(old, new, "status", values=False)) == breaks
+
+
+def test_retired_cost_estimators_give_the_released_results(zygote: Zygote) -> None:
+    with Node(zygote) as node:
+        current = describe_interface("estimators", node)
+    assert current == {
+        case: [pytest.approx(row, rel=1e-6, abs=1e-9) for row in rows] for case, rows in V020.read("estimators").items()
+    }
 
 
 @pytest.mark.parametrize("release", RELEASES, ids=str)

@@ -210,7 +210,7 @@ def print_bubbles(bubbles: BubbleEstimate) -> None:
                 "and a snapshot is expected to add "
                 f"{_format_seconds(slowest.cost)} to a step (budget {bubbles.budget:.2%})"
             )
-    measured = "the link and the stall" if bubbles.accelerator else "both, and the usable share of a bubble,"
+    measured = "the link and the stall" if bubbles.accelerator else "the stall and the usable share of a bubble"
     print_line(
         f"assumed cost of one second of copying: {bubbles.inside_cost:.3g} s in "
         f"bubbles, {bubbles.outside_cost:.3g} s during "
@@ -260,10 +260,10 @@ def _print_one_stage(bubbles: BubbleEstimate, one: ScheduleBubbles, copying: str
     print()
     if not one.within_budget:
         _print_over_budget(bubbles, one)
-    waits = "and finds waits (for collectives or data) in which to copy part of the snapshot"
+    waits = " and finds waits (for collectives or data) in which to copy part of the snapshot"
     print_line(
         f"assumed cost of one second of copying: {bubbles.outside_cost:.3g} s during computation; at run time, the "
-        f"daemon measures it {'and the stall' if bubbles.accelerator else waits}"
+        f"daemon measures the stall{'' if bubbles.accelerator else waits}"
     )
 
 

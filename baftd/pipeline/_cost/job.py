@@ -3,19 +3,17 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Mapping, Sequence
-from math import hypot
+from collections.abc import Callable, Mapping, Sequence
 from statistics import fmean
 
 from baftd.pipeline._cost.slowdown import DEVICE_FACTORS, PAIRS, SlowdownEstimator, host_factors
-from baftd.pipeline.costs import CostEstimate
 from baftd.pipeline.events import EventKind
-from baftd.pipeline.ladder import Option, job_step
+from baftd.pipeline.ladder import Option, SecondCosts, job_step
 from baftd.pipeline.overhead import OverheadEstimator
 from baftd.pipeline.rank_planner import RankPlanner, TimedStep
 from baftd.pipeline.replication_cost import ReplicationCostEstimator
 
-__all__ = ["JobCostEstimator"]
+__all__ = ["MAX_PAIRED_STALL", "JobCosts", "copy_seconds"]
 
 MAX_PENDING_STEPS = 8
 """Maximum number of steps that wait for records from their remaining ranks."""
@@ -27,14 +25,22 @@ UNMEASURED_ERROR = 0.01
 """Minimum error of a host snapshot's cost before there are pairs, as a fraction of the step time."""
 
 
-class JobCostEstimator:
+def copy_seconds(ranks: Sequence[RankPlanner], combine: Callable[[list[float]], float]) -> tuple[float, float]:
+    """Return the seconds per snapshot of copying inside and outside windows, combined over `ranks`."""
+    return (
+        combine([rank.profile.copying(EventKind.COPY_INSIDE) for rank in ranks]),
+        combine([rank.profile.copying(EventKind.COPY_OUTSIDE) for rank in ranks]),
+    )
+
+
+class JobCosts:
     """Combines the ranks' records into job-wide steps and feeds them to the estimators."""
 
     def __init__(self) -> None:
         self.pairs = OverheadEstimator(PAIRS)
-        self.slowdown = self.device = SlowdownEstimator()  # `device` is the name from release 0.2.0
-        self.factors = CostEstimate()
-        """The constant factors at the last estimate."""
+        self.slowdown = SlowdownEstimator()
+        self.factors = host_factors(1.0)
+        """The constant factors at the last `update`."""
         self.replication = ReplicationCostEstimator()
         self.paired_steps = 0
         """Steps since pairing last restarted."""
@@ -82,39 +88,34 @@ class JobCostEstimator:
                 self.slowdown.add(step, seconds, stall, copied)
         return copied
 
-    def estimate(self, ranks: Sequence[RankPlanner], *, on_device: bool) -> CostEstimate:
-        """Return the cost of one second of copying."""
+    def update(self, ranks: Sequence[RankPlanner], *, on_device: bool) -> SecondCosts:
+        """Evaluate the recorded steps, and return the cost of one second of copying."""
         self.replication.update(on_device=on_device)
-        factors = self.factors = DEVICE_FACTORS if on_device else host_factors(fmean(rank.cpu_load for rank in ranks))
-        inside, outside = (
-            max(rank.profile.copying(kind) for rank in ranks)
-            for kind in (EventKind.COPY_INSIDE, EventKind.COPY_OUTSIDE)
-        )
-        return self.slowdown.estimate(factors, job_step([rank.profile.step_seconds for rank in ranks]), inside, outside)
+        self.factors = DEVICE_FACTORS if on_device else host_factors(fmean(rank.cpu_load for rank in ranks))
+        step = job_step([rank.profile.step_seconds for rank in ranks])
+        return self.slowdown.correct(self.factors, step, *copy_seconds(ranks, max))
 
-    def error(self, estimate: CostEstimate, option: Option, step: float, *, on_device: bool) -> float:
+    def cost_error(self, option: Option, step: float, *, on_device: bool) -> float:
         """Return the standard error of an option's cost, in seconds.
 
-        Only pairs see every cost of a host rank, so the model cannot make the error smaller than theirs.
+        A constant factor is uncertain by its own size. A host rank has further costs, which only pairs see.
         """
-        error = hypot(
-            estimate.inside_error * option.inside, estimate.outside_error * option.outside, estimate.fixed_error
-        )
         if on_device:
-            return error
+            return self.slowdown.error if self.slowdown.contradicted else option.slowdown
         measured = self.pairs.estimate()
-        return max(error, UNMEASURED_ERROR * step) if measured is None else measured.error * step
+        return max(option.slowdown, UNMEASURED_ERROR * step) if measured is None else measured.error * step
 
-    def restart_if_changed(self, copying: Mapping[int, tuple[int, Option]], estimate: object = None) -> None:
-        """Restart pairing if a rank's snapshot size or option changed significantly. `estimate` is ignored."""
+    def track_options(self, copying: Mapping[int, tuple[int, Option]]) -> bool:
+        """Restart pairing if a rank's snapshot size or option changed significantly. Return True if one did."""
         before = self._paired_for
         if copying.keys() == before.keys() and not any(
             abs(nbytes - before[rank][0]) > MAX_SHIFT * nbytes or option.elsewhere(before[rank][1]) > MAX_SHIFT
             for rank, (nbytes, option) in copying.items()
         ):
-            return
-        self._paired_for, self.paired_steps = dict(copying), 0
+            return False
+        self._paired_for, self.paired_steps = dict(copying), 0 if before else self.paired_steps
         self.forget_pairs()
+        return bool(before)
 
     def forget_pairs(self) -> None:
         """Discard the paired steps, which no longer describe the job."""

@@ -7,20 +7,21 @@ than the overhead budget, so paired steps (`overhead.py`) replace that product o
 from __future__ import annotations
 
 from collections import deque
-from dataclasses import replace
 from math import sqrt
 
-from baftd.pipeline.costs import CostEstimate
+from baftd.pipeline.ladder import SecondCosts
 from baftd.pipeline.overhead import OverheadEstimator, median_and_error
 
-__all__ = ["DEVICE_FACTORS", "MIN_PAIRS_TO_LOWER", "PAIRS", "SlowdownEstimator", "host_factors"]
+__all__ = ["DEVICE_FACTORS", "MIN_PAIRS_TO_LOWER", "PAIRS", "UNKNOWN_HOST_FACTORS", "SlowdownEstimator", "host_factors"]
 
-DEVICE_FACTORS = CostEstimate(inside=0.001, inside_error=0.002, outside=0.003, outside_error=0.004, fixed_error=2e-4)
+DEVICE_FACTORS = SecondCosts(inside=0.001, outside=0.003)
 """A copy engine uses none of a device's cores and about 1% of its memory bandwidth."""
-SPARE_FACTORS = CostEstimate(inside=0.01, outside=0.1)
+SPARE_FACTORS = SecondCosts(inside=0.01, outside=0.1)
 """A copy thread with a core of its own competes only for caches and memory bandwidth."""
-BUSY_FACTORS = CostEstimate(inside=0.13, outside=0.4)
+BUSY_FACTORS = SecondCosts(inside=0.13, outside=0.4)
 """Measured with two ranks that compute on two cores and copy 1 GB each."""
+UNKNOWN_HOST_FACTORS = SecondCosts(inside=0.05, outside=0.15)
+"""Between the two, for predictions about a job that is not running."""
 SPARE_LOAD, BUSY_LOAD = 0.6, 0.75
 """The fractions of their cores that ranks use for training, up to and from which those factors apply."""
 PAIRS = 1024
@@ -30,10 +31,10 @@ MIN_ERROR = 5e-4
 """Minimum error of paired steps, as a fraction of the step time."""
 
 
-def host_factors(load: float) -> CostEstimate:
+def host_factors(load: float) -> SecondCosts:
     """Return the factors for ranks whose training uses the fraction `load` of their cores."""
     busy = min(1.0, max(0.0, (load - SPARE_LOAD) / (BUSY_LOAD - SPARE_LOAD)))
-    return CostEstimate(
+    return SecondCosts(
         inside=SPARE_FACTORS.inside + busy * (BUSY_FACTORS.inside - SPARE_FACTORS.inside),
         outside=SPARE_FACTORS.outside + busy * (BUSY_FACTORS.outside - SPARE_FACTORS.outside),
     )
@@ -42,12 +43,14 @@ def host_factors(load: float) -> CostEstimate:
 class SlowdownEstimator:
     """Checks constant factors against pairs of step times from which the measured stalls are removed."""
 
-    def __init__(self) -> None:
+    def __init__(self, pairs: int = PAIRS) -> None:
         self.correction = (1.0, 0.0)
         """What pairs have shown: a multiplier that lowers the factors, and seconds that are added per snapshot."""
         self.contradicted = False
         """Whether `correction` follows the current pairs."""
-        self._pairs = OverheadEstimator(PAIRS)
+        self.error = 0.0
+        """The standard error of the current pairs, in seconds."""
+        self._pairs = OverheadEstimator(pairs)
         self._seconds: deque[float] = deque(maxlen=128)
 
     def add(self, step: int, seconds: float, stall: float, copied: bool) -> None:
@@ -60,28 +63,33 @@ class SlowdownEstimator:
         self._pairs.forget()
         self.contradicted = False
 
-    def estimate(self, prior: CostEstimate, step: float, inside: float, outside: float) -> CostEstimate:
-        """Return the factors `prior`, with `correction` applied.
+    def correct(self, factors: SecondCosts, step: float, inside: float, outside: float) -> SecondCosts:
+        """Update `correction` from the pairs, and return `factors` with it applied.
 
         Args:
-            prior: The constant factors.
+            factors: The constant factors.
             step: The step time in seconds.
             inside: Seconds per snapshot of copying inside windows.
             outside: Seconds per snapshot of copying during computation.
         """
-        if (measured := self._pairs.estimate()) is not None:
-            # A few pairs can agree by chance. Each sums four steps, so it varies twice as much as one step.
-            expected_error = 2 * median_and_error(self._seconds)[1] * sqrt(len(self._seconds) / measured.pairs)
-            error = max(measured.error * step, expected_error, MIN_ERROR * step)
-            seconds, predicted = measured.value * step, prior.fixed + prior.inside * inside + prior.outside * outside
+        if (measured := self._measure(step)) is not None:
+            seconds, pairs = measured[0], self._pairs.pairs
+            self.error = max(measured[1], MIN_ERROR * step)
+            predicted = factors.inside * inside + factors.outside * outside
             excess = seconds - self.correction[0] * predicted - self.correction[1]
             # The comparison is repeated as long as the job runs, and a false alarm costs most while the error is large.
-            is_clear = abs(excess) > (2 + 8 / sqrt(measured.pairs)) * error
-            if (self.contradicted or is_clear) and (seconds > predicted or measured.pairs >= MIN_PAIRS_TO_LOWER):
-                self.contradicted = abs(seconds - predicted) > error
+            is_clear = abs(excess) > (2 + 8 / sqrt(pairs)) * self.error
+            if (self.contradicted or is_clear) and (seconds > predicted or pairs >= MIN_PAIRS_TO_LOWER):
+                self.contradicted = abs(seconds - predicted) > self.error
                 seconds = max(0.0, seconds) if self.contradicted else predicted
                 self.correction = (seconds / predicted, 0.0) if seconds < predicted else (1.0, seconds - predicted)
-            if self.contradicted:
-                prior = replace(prior, fixed_error=error)
         scale, added = self.correction
-        return replace(prior, inside=scale * prior.inside, outside=scale * prior.outside, fixed=prior.fixed + added)
+        return SecondCosts(scale * factors.inside, scale * factors.outside, added)
+
+    def _measure(self, step: float) -> tuple[float, float] | None:
+        """Return the seconds of slowdown per snapshot and their standard error, or None with too few pairs."""
+        if (measured := self._pairs.estimate()) is None:
+            return None
+        # A few pairs can agree by chance. Each sums four steps, so it varies twice as much as one step.
+        expected_error = 2 * median_and_error(self._seconds)[1] * sqrt(len(self._seconds) / measured.pairs)
+        return measured.value * step, max(measured.error * step, expected_error)
