@@ -18,6 +18,7 @@ import statistics
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from itertools import pairwise
 from typing import Any
 
 from baftd.pipeline.events import Event, EventKind
@@ -81,6 +82,11 @@ class Series:
         plain = [s for s, m, c in zip(self.seconds, self.modes, self.clean, strict=True) if m == "none" and c]
         scatter = [e for e, m in zip(self.excess, self.modes, strict=True) if m == "none" and e is not None]
         return (statistics.median(plain) if plain else 0.0, statistics.pstdev(scatter) if scatter else 0.0)
+
+    def interval(self, skip: int) -> int | None:
+        """Return the median steps between baftd's snapshots after the first `skip` steps, or None without two."""
+        saved = [number for number in range(skip, len(self.modes)) if self.modes[number] == "ours"]
+        return statistics.median_low(b - a for a, b in pairwise(saved)) if len(saved) > 1 else None
 
     def method_overhead(self, mode: str) -> Overhead | None:
         """Return the overhead of a method that leaves no background work, or None if there are too few steps."""

@@ -61,18 +61,24 @@ class Rank:
         self.optimizer.step()
         self.optimizer.zero_grad()
 
+    def warm_up(self) -> None:
+        """Run the unmeasured steps, after which every rank has a slot. As in `_step`, the boundary comes first."""
+        for number in range(WARMUP_STEPS):
+            if self.ckpt is not None and number:
+                self.ckpt.step()
+            self.train()
+            self.update()
+            # Not directly after step(): the open snapshot can hold the only free slot.
+            if self.ckpt is not None and not self.ckpt._session.settle(60.0):
+                raise RuntimeError("the daemon granted no slot within 60 s")
+
     def run(self, directory: Path) -> None:
         """Warm up, then measure until the time or step limit is reached."""
         spec = self.spec
         if spec["baftd"]:
             self.ckpt = baft_torch.attach(self.modules, self.optimizer, job=spec["job"], schedule=self.schedule)
             self.ckpt.resume()
-        for _ in range(WARMUP_STEPS):
-            self.train()
-            self.update()
-            if self.ckpt is not None:
-                self.ckpt.step()
-                self.ckpt._session.settle(60.0)  # wait for the layout, so that every rank starts with a slot
+        self.warm_up()
         available, self.absent = make_methods(spec["methods"], state_of(self.modules), directory)
         self.methods = {name: available[name] for name in sorted(common_to_all_ranks(set(available)))}
         choices = [name for name in spec["methods"] if name in self.methods] + ["none"] * spec["none_weight"]

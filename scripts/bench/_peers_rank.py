@@ -12,7 +12,7 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from _overhead_rank import WARMUP_STEPS, Rank
+from _overhead_rank import Rank
 
 import baft_torch
 
@@ -25,11 +25,7 @@ class ReplicatedRank(Rank):
         spec = self.spec
         self.ckpt = baft_torch.attach(self.modules, self.optimizer, job=spec["job"], schedule=self.schedule)
         self.ckpt.resume()
-        for _ in range(WARMUP_STEPS):
-            self.train()
-            self.update()
-            self.ckpt.step()
-            self.ckpt._session.settle(60.0)
+        self.warm_up()
         number = 0
         while self._should_continue(number):
             self._step(number, [])

@@ -110,7 +110,7 @@ class Bench:
         twice = replace(case, spec={**case.spec, "unattached": True})
         record = self._run(twice, seconds, settle=self.settle, settings={"interval": "auto", **dict(case.settings)})
         series = Series.from_ranks(record.ranks, self.settle)
-        interval = record.pacing[-1].interval if record.pacing else 1
+        interval = series.interval(self.settle) or (record.pacing[-1].interval if record.pacing else 1)
         strategy = record.pacing[-1].rung if record.pacing else "unknown"
         self._report_baftd(case, series, record, interval, strategy)
         if case.spec is SLEEP and not case.settings:
@@ -141,7 +141,7 @@ class Bench:
         if case.label in INTERVAL_GOALS:
             self.report.add(f"interval_{case.label}_steps", (float(interval), 0.0), unit="steps",
                             goal=INTERVAL_GOALS[case.label], better="lower",
-                            how=f"chosen by the daemon (strategy {strategy})")  # fmt: skip
+                            how=f"between the snapshots of the timed steps (strategy {strategy})")  # fmt: skip
         if overhead is None:
             self.report.note(f"{case.figure}: too few clean steps; run longer or on a quieter machine")
             return

@@ -108,3 +108,9 @@ def test_quick_measures_everything(
     assert "strategy" in notes
     assert by_name["inside_window_percent"]["value"] > 50
     assert not list(tmp_path.iterdir()), "left on the disk"
+
+
+def test_the_interval_is_that_of_the_timed_steps() -> None:
+    modes = ["ours"] * 12 + ["ours", "none", "none"] * 4
+    found = analysis.Series([], modes, [], [], 0)
+    assert (found.interval(0), found.interval(12), found.interval(20)) == (1, 3, None)

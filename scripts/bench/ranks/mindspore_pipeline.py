@@ -68,10 +68,11 @@ class Rank:
     def run(self) -> None:
         """Warm up, then measure until the time or step limit is reached."""
         until = time.monotonic() + self.spec["seconds"]
-        for _ in range(WARMUP_STEPS):
-            self.train()
+        self.train()
+        for _ in range(WARMUP_STEPS - 1):
             self.ckpt.step()
-            self.ckpt._session.settle(60.0)
+            self.train()
+            self.ckpt._session.settle(60.0)  # Not directly after step(): the open snapshot can hold the only free slot.
         number = 0
         while number % 10 or not self.should_stop(time.monotonic() > until or number >= self.spec["steps"]):
             self.steps.append(self.step(number))
