@@ -134,10 +134,10 @@ def _run_command(channel: socket.socket, specification: dict[str, Any]) -> None:
     send(channel, "started", os.getpid(), command.pid)
     exits = _watch_exits()
     while _reap(channel):
-        ready = select.select([channel, exits], [], [])[0]
+        ready = select.select([channel.fileno(), exits], [], [])[0]
         if exits in ready:
             os.read(exits, 4096)
-        if channel in ready:
+        if channel.fileno() in ready:
             request = receive(channel)
             if request is None:
                 _terminate_orphans(channel, specification)

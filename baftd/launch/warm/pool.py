@@ -177,8 +177,10 @@ class WarmPool:
             with self._lock:
                 for role in list(self._roles):
                     self._drop(role)
-                for closable in (self._listener, *self._callers, *filter(None, [self._spare])):
-                    closable.close()
+                for connection in (self._listener, *self._callers):
+                    connection.close()
+                if self._spare is not None:
+                    self._spare.close()
 
     def _handlers(self) -> dict[int, Callable[[], None]]:
         handlers: dict[int, Callable[[], None]] = {self._listener.fileno(): self._accept}
@@ -236,7 +238,8 @@ class WarmPool:
         ranks = {role.process for role in self._roles if role.profile.rank == profile.rank != self._base_rank}
         ancestor: Process | None = process
         while ancestor is not None and ancestor.parent not in shims:
-            if (ancestor := find_process(ancestor.parent)) in ranks:
+            ancestor = find_process(ancestor.parent)
+            if ancestor is not None and ancestor in ranks:
                 return False  # a helper of a rank
         return ancestor is not None
 
