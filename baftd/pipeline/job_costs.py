@@ -49,7 +49,7 @@ class JobCostEstimator(JobCosts):
             return self.device.estimate(prior, step, *copying)
         stall = max(rank.profile.held + (rank.option.fence if rank.option else 0.0) for rank in ranks)
         pairs, cost = self.pairs.estimate(), self._interference.cost
-        paired = pairs and Paired(pairs.value * step - stall, pairs.error * step, *copying)
+        paired = None if pairs is None else Paired(pairs.value * step - stall, pairs.error * step, *copying)
         return estimate_costs(prior, cost(EventKind.COPY_INSIDE), cost(EventKind.COPY_OUTSIDE), paired, step)
 
     def error(self, estimate: CostEstimate, option: Option, step: float, *, on_device: bool) -> float:
