@@ -56,7 +56,7 @@ def test_each_signal_arrives_exactly_once_and_the_weights_are_right(launch: Laun
         run.process.send_signal(signal.SIGUSR2)  # this follows any duplicate
         wait_until(lambda n=count: run.output.count("SIGUSR2") == n, "SIGUSR2", timeout=TIMEOUT)  # type: ignore[misc]
         assert sorted(event["name"] for event in run.events("signal")) == sorted([*names, "SIGUSR2"] * count)
-    assert "saved_on_signal" in daemon.log
+    wait_until(lambda: "saved_on_signal" in daemon.log, lambda: daemon.log, timeout=TIMEOUT)
     wait_until_gone(run, done.touch)
     assert run.wait() == 0
     finished = run.events("finished")[0]
