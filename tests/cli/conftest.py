@@ -7,9 +7,16 @@ from typing import Any
 
 import pytest
 
+from baftd.cli.doctor import child_process
 from scripts.harness.daemon import RunDirs
 from tests.support.cli import Serve
 from tests.support.fakes.canned_server import AnsweringServer
+
+
+@pytest.fixture(autouse=True)
+def reap_killed_children(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Give a killed fork of the large test process time to exit, or it would be abandoned and reported as a leak."""
+    monkeypatch.setattr(child_process, "_REAP_TIMEOUT", 5.0)
 
 
 @pytest.fixture
