@@ -19,8 +19,6 @@ from baftd.wire.records import read_inventory
 
 __all__ = ["persist_newest", "persist_parent", "required_view"]
 
-POLL_INTERVAL = 0.05
-
 
 async def required_view(context: DaemonContext, job: str) -> JobView:
     """Return a job's view for a caller that waits for a commit. See `Coordinator.require`."""
@@ -61,6 +59,7 @@ async def persist_newest(
     next_check = context.clock()
     deadline = next_check + timeout
     while True:
+        seen = _write_state(job)
         view = await required_view(context, job.name)
         if view.durable is not None and view.durable >= newest:
             return view.durable
@@ -81,11 +80,18 @@ async def persist_newest(
             if not await can_become_durable(context, job) and job.view == view:
                 cause = "a node that held part of it is gone"
                 break
-        await asyncio.sleep(POLL_INTERVAL)
+        left = min(RECHECK_INTERVAL, deadline - context.clock())
+        await job.wait_until(lambda: _write_state(job) != seen, left)  # noqa: B023  # awaited within the iteration
     raise Degraded(
         f"step {newest.step} of job {job.name} could not be made durable: {cause}.",
         hint=f"Run `baftd status --job {job.name}` for details.",
     )
+
+
+def _write_state(job: LocalJob) -> tuple[object, ...]:
+    """Return the parts of the job's view that a wait for a durable write depends on."""
+    view = job.view
+    return (view.store, view.token, view.durable, view.persist, view.committed is None) if view else ()
 
 
 async def persist_parent(context: DaemonContext, job: LocalJob, parent: CheckpointId) -> str:
@@ -97,12 +103,8 @@ async def persist_parent(context: DaemonContext, job: LocalJob, parent: Checkpoi
         raise UsageError("no durable tier is configured.", hint="Set durable_dir in baftd.toml.")
     stored = await context.workers.query_storage(context.tier.describe, job.name, parent)
     if stored is None or stored.state != "complete":
-        for _ in range(
-            round(REQUEST_TIMEOUT / POLL_INTERVAL)
-        ):  # Other nodes may still be reporting that they loaded it.
-            if newest_persistable(job) is not None:
-                break
-            await asyncio.sleep(POLL_INTERVAL)
+        # Other nodes may still be reporting that they loaded it.
+        await job.wait_until(lambda: newest_persistable(job), REQUEST_TIMEOUT)
         await persist_newest(context, job, timeout=context.settings.durable_timeout)
         stored = await context.workers.query_storage(context.tier.describe, job.name, parent)
     if stored is None or stored.state != "complete":

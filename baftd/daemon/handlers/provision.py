@@ -14,7 +14,6 @@ from dataclasses import dataclass
 from baftd.checkpoint.model.slot_state import SlotState
 from baftd.daemon.durable.allocation import allocate
 from baftd.daemon.job.local_job import LocalJob
-from baftd.daemon.job.waiters import SaveWaiters
 from baftd.daemon.runtime.clients import Client
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.errors import BaftError, NoRoom
@@ -33,8 +32,6 @@ REPLICA_BUFFERS = 2
 """Slots' worth of memory per local rank that optional slots leave for the replicas of other nodes."""
 SETTLE_TIMEOUT = 5.0
 """Seconds for which a layout that does not fit waits for a commit in progress to free a slot."""
-RECHECK_INTERVAL = 0.05
-"""Seconds between checks of that wait. A reader releases its slot without a coordinator event."""
 
 
 @dataclass(frozen=True)
@@ -56,7 +53,6 @@ class SlotProvisioner:
     def __init__(
         self,
         context: DaemonContext,
-        waiters: SaveWaiters,
         job: LocalJob,
         client: Client,
         message: Declare,
@@ -65,7 +61,6 @@ class SlotProvisioner:
     ) -> None:
         """Prepare for shards of `capacity` bytes. `check_active` raises if the trainer has exited or was fenced."""
         self._context = context
-        self._waiters = waiters
         self._job = job
         self._client = client
         self._message = message
@@ -86,11 +81,8 @@ class SlotProvisioner:
             return await self._provision_once(shrink=False)
         except NoRoom:
             # The trainer seals its last snapshot just before it registers. That commit frees the slot before it.
-            while (
-                self._job.machine.allocator.is_settling(self._rank)
-                and self._context.loop.time() < self._settle_deadline
-            ):
-                await self._waiters.wait_for_event(self._job, RECHECK_INTERVAL)
+            allocator, left = self._job.machine.allocator, self._settle_deadline - self._context.loop.time()
+            await self._job.wait_until(lambda: not allocator.is_settling(self._rank), left)
             return await self._provision_once(shrink=True)
 
     async def _provision_once(self, *, shrink: bool) -> RankSlots:

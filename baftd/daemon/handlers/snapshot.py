@@ -173,7 +173,7 @@ class SnapshotHandler:
         layout = await workers.urgent(plan_layout)
         job.files.layouts[layout.tree_digest] = layout
         check_active = partial(self._check_active, job, client, message)
-        provisioner = SlotProvisioner(self._context, self._waiters, job, client, message, layout.capacity, check_active)
+        provisioner = SlotProvisioner(self._context, job, client, message, layout.capacity, check_active)
         slots = await provisioner.provision()
         record = layout_record(
             client, token, layout, slots, message.stages, message.coordinates,

@@ -126,29 +126,27 @@ class TerminationHandler:
         def is_pending() -> bool:
             return job.token == token and not job.closed and committed_step(job) < step
 
-        until = context.clock() + COMMIT_TIMEOUT
-        while is_pending() and (left := until - context.clock()) > 0:
-            await self._waiters.wait_for_event(job, left)
+        await job.wait_until(lambda: not is_pending(), COMMIT_TIMEOUT)
         if not is_pending() or not client.accepts_snapshot_requests:
             return
         fallback = self._persistable_step(job, client)
         if fallback > 0 and context.tier is not None:  # the node may be reclaimed before the newer step is complete
             await context.coordinator.want_durable(job.name, token, fallback)
-        until = began + context.settings.exit_wait / 2
-        while is_pending() and job.rank_lost_in != token and (left := until - context.clock()) > 0:
-            await self._waiters.wait_for_event(job, min(left, RECHECK_INTERVAL))
+        left = began + context.settings.exit_wait / 2 - context.clock()
+        await job.wait_until(lambda: not is_pending() or job.rank_lost_in == token, left)
         if is_pending():
             job.log.warning("last_step_not_committed", rank=client.rank, step=step, committed=committed_step(job))
 
     async def _watch_request(self, job: LocalJob, client: Client, id: int) -> None:
         """Wait until the request is answered, and release the trainer if shards of the step are lost."""
-        context, began = self._context, self._context.clock()
-        while self._waiters.is_waiting(job, client.peer, id) and client.alive:
-            await self._waiters.wait_for_event(job, RECHECK_INTERVAL)
-            if context.clock() - began < RECHECK_INTERVAL:
-                continue
-            began = context.clock()
-            if not await can_become_durable(context, job) and self._waiters.is_waiting(job, client.peer, id):
+        context = self._context
+
+        def is_pending() -> bool:
+            return self._waiters.is_waiting(job, client.peer, id) and client.alive
+
+        while is_pending():
+            await job.wait_until(lambda: not is_pending(), RECHECK_INTERVAL)
+            if is_pending() and not await can_become_durable(context, job) and is_pending():
                 job.log.warning("not_durable", rank=client.rank, why="a part of the step was lost with its node")
                 self._waiters.remove(job, client.peer, id)
                 context.server.send(client.peer, Ack(id=id))

@@ -40,7 +40,6 @@ RETRY_DELAY = 3.0
 CHECK_INTERVAL = 1.0
 SETTLE_TIMEOUT = 3.0
 """Seconds after a move within which the nodes are expected to have reported their newest steps again."""
-POLL_INTERVAL = 0.05
 
 
 @dataclass
@@ -287,8 +286,7 @@ class ClusterCoordinator:
         job, clock = self._jobs.get(name), self._context.clock
         if job is None or clock() >= (until := self._attempt(name).moved_at + SETTLE_TIMEOUT):
             return
-        while clock() < until and not (self._has_joined(job) and job.view is not None and job.view.committed):
-            await self._waiters.wait_for_event(job, POLL_INTERVAL)
+        await job.wait_until(lambda: self._has_joined(job) and job.view and job.view.committed, until - clock())
         if flush:
             await job.flush()
 

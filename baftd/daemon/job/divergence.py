@@ -29,7 +29,6 @@ __all__ = ["DivergenceMonitor"]
 
 SETTLE_TIMEOUT = 5.0
 """Seconds that a non-finite snapshot waits for earlier steps to commit, and again for the durable write to start."""
-POLL_INTERVAL = 0.01
 
 _MAY_BECOME_INFINITE = re.compile(r"mask|exp_avg_sq|moment2|adam_v", re.IGNORECASE)
 """A mask can gain infinities, and Adam's second moment can overflow without harming the parameters."""
@@ -68,8 +67,10 @@ class DivergenceMonitor:
         files: SlotFiles,
         apply: Callable[[Effects[NodeCommand]], None],
         annotate: Callable[[EpochMetadata], Awaitable[None]],
+        wait_until: Callable[[Callable[[], bool], float], Awaitable[None]],
     ) -> None:
-        """Create the monitor. `apply` executes the output of `machine`; `annotate` publishes an epoch's annotations."""
+        """Create the monitor. The callbacks are the methods of `LocalJob` with the same names."""
+        self._wait_until = wait_until
         self._context = context
         self._machine = machine
         self._files = files
@@ -208,18 +209,12 @@ class DivergenceMonitor:
             view = machine.last_view
             return view is None or not view.persist or finite in view.persisting
 
-        await self._wait_for(settled)
+        await self._wait_until(settled, SETTLE_TIMEOUT)
         finite = self._last_finite()
         if finite is not None and self._context.tier is not None:
             await self._context.coordinator.want_durable(machine.job, shard.token, finite.step)
-            await self._wait_for(persisting)
+            await self._wait_until(persisting, SETTLE_TIMEOUT)
         return self._last_finite()
-
-    async def _wait_for(self, condition: Callable[[], bool]) -> None:
-        for _ in range(round(SETTLE_TIMEOUT / POLL_INTERVAL)):
-            if condition():
-                return
-            await asyncio.sleep(POLL_INTERVAL)
 
     # ------------------------------------------------------------------ baselines
 

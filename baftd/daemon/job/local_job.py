@@ -67,6 +67,9 @@ from baftd.wire.messages import Grant
 
 __all__ = ["LocalJob", "Persister", "ReplicationBackend"]
 
+RECHECK_INTERVAL = 0.25
+"""Seconds after which `wait_until` rechecks its condition although the state machine has not changed."""
+
 
 class Persister(Protocol):
     """Writes shards to the durable tier."""
@@ -162,9 +165,10 @@ class LocalJob:
         self.manual_restore_active = False
         """True during `baftd restore`, when garbage collection must leave the job alone."""
         self.closed = False
+        self._changed = asyncio.Event()
         self.planner = SnapshotPlanner(self)
         self.salvager = SnapshotSalvager(self)
-        self.divergence = DivergenceMonitor(context, machine, self.files, self.apply, self.annotate)
+        self.divergence = DivergenceMonitor(context, machine, self.files, self.apply, self.annotate, self.wait_until)
         self._recording_commit: asyncio.Task[None] | None = None
         self._trees: tuple[bytes, ...] = ()
         self._generation = 0
@@ -229,6 +233,7 @@ class LocalJob:
         """
         if self.closed:
             return
+        self._changed.set()
         if ready.records:
             self.journal.write(ready.records)
         for command in ready.actions:
@@ -237,6 +242,17 @@ class LocalJob:
             else:
                 self._execute(command)
         self._record_first_commit()
+
+    async def wait_until(self, condition: Callable[[], object], timeout: float) -> None:
+        """Wait until `condition` holds, for at most `timeout` seconds. It is evaluated after every `apply`."""
+        deadline = self.context.loop.time() + timeout
+        while not condition() and (left := deadline - self.context.loop.time()) > 0:
+            self._changed.clear()
+            timer = self.context.loop.call_later(min(left, RECHECK_INTERVAL), self._changed.set)
+            try:
+                await self._changed.wait()
+            finally:
+                timer.cancel()
 
     async def annotate(self, epoch: EpochMetadata) -> None:
         """Add the annotations of `epoch` to the job's history on all nodes. Raises `Unreachable`."""

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
@@ -36,13 +34,6 @@ class SaveWaiters:
         """Called when a request is added."""
         self.durable_path: Callable[[LocalJob], str] = lambda job: ""
         """Returns the path of the job's newest durable checkpoint."""
-        self._events: dict[str, asyncio.Event] = {}
-
-    async def wait_for_event(self, job: LocalJob, timeout: float) -> None:
-        """Wait for the next coordinator event of the job, for at most `timeout` seconds."""
-        event = self._events.setdefault(job.name, asyncio.Event())
-        with contextlib.suppress(asyncio.TimeoutError):
-            await asyncio.wait_for(event.wait(), timeout)
 
     def has_waiters(self, job: LocalJob) -> bool:
         """Return True if the job has a pending request."""
@@ -92,10 +83,7 @@ class SaveWaiters:
         self._waiting[job.name] = kept
 
     def on_view(self, job: LocalJob) -> None:
-        """Wake the callers of `wait_for_event`, and answer the saves whose step is now durable."""
-        event = self._events.pop(job.name, None)
-        if event is not None:
-            event.set()
+        """Answer the saves whose step is now durable."""
         view = job.view
         if view is None or view.durable is None or not view.lineage:
             return

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import time
 from collections.abc import Callable, Mapping
 from typing import TypeAlias
@@ -14,7 +13,7 @@ from baftd.checkpoint.model.ids import CheckpointId
 from baftd.checkpoint.model.metadata import StoredShard
 from baftd.daemon.durable.drain import newest_persistable
 from baftd.daemon.durable.finalize import CheckpointFinalizer
-from baftd.daemon.durable.persist import POLL_INTERVAL, persist_newest
+from baftd.daemon.durable.persist import persist_newest
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.runtime.clients import ClientTable
 from baftd.daemon.runtime.context import DaemonContext
@@ -235,16 +234,12 @@ class LocalOperations:
         def slots_busy() -> bool:
             return any(slot.persisting or slot.sending for table in job.machine.tables.values() for slot in table)
 
-        deadline = self._context.clock() + IDLE_TIMEOUT
-        while not job.closed and (slots_busy() or (job.view is not None and job.view.persist)):
-            if self._context.clock() >= deadline:
-                if not slots_busy():
-                    return  # The write is waiting for another node, which may be gone.
-                raise TryAgain(
-                    f"node {self._context.node} is still writing a checkpoint of job {job.name}.",
-                    hint="Repeat the command when the write has finished.",
-                )
-            await asyncio.sleep(POLL_INTERVAL)
+        await job.wait_until(lambda: job.closed or not (slots_busy() or (job.view and job.view.persist)), IDLE_TIMEOUT)
+        if not job.closed and slots_busy():  # Otherwise the write is waiting for another node, which may be gone.
+            raise TryAgain(
+                f"node {self._context.node} is still writing a checkpoint of job {job.name}.",
+                hint="Repeat the command when the write has finished.",
+            )
 
 
 def _drop_checkpoint(job: LocalJob, checkpoint: CheckpointId) -> None:
