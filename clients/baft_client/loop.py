@@ -25,7 +25,7 @@ from baft_client.session import Session, check_pin
 from baft_client.snapshot.aux_state import AuxState
 from baft_client.snapshot.controller import ScheduleInfo
 from baft_client.snapshot.standby_budget import Stopwatch
-from baft_client.source import Counters, DeferredAuxState, DeviceCounters, Outcome, OutcomeKind, Resumed, Source
+from baft_client.source import Counters, DeferredAuxState, DeviceCounters, Outcome, OutcomeKind, Resumed, Source, freeze_identities
 from baftd.errors import BaftError, Degraded, StateTreeError, UnsupportedTensor, UsageError
 from baftd.pipeline.events import EventKind
 from baftd.pipeline.schedules import build
@@ -252,7 +252,7 @@ class LoopCheckpointer(LegacyHooks, ABC):
         if blocking:
             self._session.wait_for_copies()
         if 0 < self._since_resume <= FENCE_CHECK_STEPS and not self._hooks.hooked:
-            self._versions_at_fence = self._read_identities()
+            self._versions_at_fence = freeze_identities(self._identities())
         self._fenced_manually = True
         self._raise_pending()
 
@@ -538,16 +538,12 @@ class LoopCheckpointer(LegacyHooks, ABC):
         """Run the staging barrier before an update. Called from hooks in the user's loop, so it never raises."""
         self._fence_nothrow()
         before, self._versions_at_fence = self._versions_at_fence, None
-        if before is not None and before != self._read_identities():
+        if before is not None and before != freeze_identities(self._identities()):
             self._warn_once(
                 "write_after_fence",
                 "weights changed between ckpt.fence() and the optimizer update. If that code follows ckpt.step() in "
                 "the loop body (an EMA update, for example), a resumed run omits it once: move it before ckpt.step()",
             )
-
-    def _read_identities(self) -> Sequence[tuple[int, ...]]:
-        identities = self._identities()  # an adapter may reuse a list, but not a sequence class of its own
-        return identities if isinstance(identities, Sequence) and not isinstance(identities, list) else list(identities)
 
     def _fence_nothrow(self) -> None:
         """Complete the snapshot in progress and close this step's windows. Never raises."""

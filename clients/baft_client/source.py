@@ -82,6 +82,11 @@ class SourceTable(list[Source]):
         return table
 
 
+def freeze_identities(identities: Iterable[tuple[int, ...]]) -> Sequence[tuple[int, ...]]:
+    """Return identities that will not change. An adapter may reuse a list, but not a sequence class of its own."""
+    return identities if isinstance(identities, Sequence) and not isinstance(identities, list) else list(identities)
+
+
 def _copy_bytes(source: Source) -> Source:
     buffer = ctypes.create_string_buffer(source.entry.nbytes)
     return replace(source, keep=buffer, address=ctypes.memmove(buffer, source.address, source.entry.nbytes))

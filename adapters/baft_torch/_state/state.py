@@ -51,7 +51,7 @@ steps without a snapshot.
 """
 LARGE_BUFFER = 16 << 20
 """Buffer size in bytes above which the user is warned that copying it stalls training."""
-_UNKNOWN = 2**64 - 1
+_UNKNOWN = b"\xff" * 8
 """An address that no tensor has."""
 
 
@@ -255,13 +255,15 @@ class TrainingState:
         locals_ = [item.local for item in self.items]
         self._stable_count = stable
         self._index_sources()
-        self._tensors = TensorWatch(locals_, stable)
-        self._pointers = self._tensors.pointers()
+        self._tensors = TensorWatch(locals_)
+        self._reading = self._tensors.read(len(locals_))
+        self._pointers, self._geometry = bytearray(self._reading[0]), self._reading[3]
         counters = [i for i in range(stable, len(locals_)) if not locals_[i].is_floating_point()]
         self._fingerprint_indices = [
             *range(0, len(locals_), -(-len(locals_) // FINGERPRINT_TENSORS) or 1),
             *counters[:FINGERPRINT_TENSORS],
         ]
+        self._sampled = TensorWatch([locals_[i] for i in self._fingerprint_indices])
         self._dtensors = [item.live for item in self.items if is_dtensor(item.live)]
         self._dtensor_locals = [item.local for item in self.items if is_dtensor(item.live)]
         self.accelerator = next((t.device for t in locals_ if not t.is_cpu), None)
@@ -287,7 +289,7 @@ class TrainingState:
 
     def forget_addresses(self) -> None:
         """Make `refresh()` check every tensor. After a storage is freed, an equal address proves nothing."""
-        self._pointers = np.full_like(self._pointers, _UNKNOWN)
+        self._pointers = bytearray(_UNKNOWN * len(self.items))
 
     def _find_freezable(self, stable: Sequence[TensorItem]) -> list[tuple[Source, torch.Tensor]]:
         """Return the device tensors that are frozen unless they require gradients: weights without optimizer state."""
@@ -308,10 +310,11 @@ class TrainingState:
         until training continues. Raises UnsupportedTensor if a new tensor cannot be saved, or FreedStorage.
         """
         self.track_changes()
-        pointers = self._tensors.pointers()
-        if pointers.tobytes() != self._pointers.tobytes():
-            indices = np.flatnonzero(pointers != self._pointers)
-            self._pointers[indices] = _UNKNOWN  # in case an update below raises
+        pointers, numels, versions, _ = self._reading
+        if pointers != self._pointers:
+            known = np.frombuffer(self._pointers, np.int64)
+            indices = np.flatnonzero(np.frombuffer(pointers, np.int64) != known)
+            known[indices] = -1  # in case an update below raises
             moved = [self.items[i] for i in indices.tolist()]
             if any(item.was_converted() for item in moved):
                 self._incomplete = True
@@ -319,12 +322,14 @@ class TrainingState:
             for item in moved:
                 self._update_address(item)
             self._index_sources()
-            self._pointers = pointers.copy()
-        self._sources.identities = self._tensors.identities(pointers)
-        with PLAIN_READS():
-            for source, live in self._freezable:
-                # Writing a DTensor increments its own version, but not that of its local tensor.
-                source.frozen, source.revision = not live.requires_grad, live._version
+            self._pointers = bytearray(pointers)
+        end = 8 * self._stable_count
+        self._sources.identities = Identities((pointers[:end], numels[:end], versions[:end]))
+        if self._freezable:
+            with PLAIN_READS():
+                for source, live in self._freezable:
+                    # Writing a DTensor increments its own version, but not that of its local tensor.
+                    source.frozen, source.revision = not live.requires_grad, live._version
         if self._staged:
             with torch.inference_mode():  # allows the copy in whichever mode the staging tensor was created
                 for item in self._staged:
@@ -332,17 +337,15 @@ class TrainingState:
                     item.staging.copy_(collapse_expanded(local_tensor(item.live, item.entry.name), item.entry.name))
         return self._sources
 
-    def fingerprint(self) -> tuple[tuple[int, int], ...]:
-        """Return the address and version counter of a sample of tensors and of integer buffers, such as batch counters.
+    def fingerprint(self) -> Identities:
+        """Return the identities of a sample of tensors and of integer buffers, such as batch counters.
 
         The result changes when weights are averaged, loaded or replaced, and after a forward pass in training mode. It
         does not reflect writes through `.data`, or optimizer updates, which the hooks report.
         """
-        marked = [self._tensors.tensors[i] for i in self._fingerprint_indices]
-        with PLAIN_READS():
-            return tuple([(t.data_ptr(), 0 if t.is_inference() else t._version) for t in marked])
+        return Identities(self._sampled.read(len(self._fingerprint_indices))[:3])
 
-    def stable_fingerprint(self) -> list[tuple[int, int]]:
+    def stable_fingerprint(self) -> list[tuple[int, ...]]:
         """Return the part of `fingerprint()` that a forward pass does not change."""
         marks = zip(self._fingerprint_indices, self.fingerprint(), strict=True)
         return [mark for index, mark in marks if index < self._stable_count]
@@ -358,7 +361,7 @@ class TrainingState:
 
     def identities(self) -> Identities:
         """Return (pointer, element count, version counter) of each stable tensor in order, for the mutation check."""
-        return self._tensors.identities()
+        return Identities(self._tensors.read(self._stable_count)[:3])
 
     def track_changes(self) -> None:
         """Rescan whatever has changed since the last step boundary."""
@@ -381,11 +384,12 @@ class TrainingState:
         """
         if not self._track_replaced_buffers() or any(map(FlatTensor.changed, self.subclasses.values())):
             return False
+        self._reading = self._tensors.read(len(self.items))
         with PLAIN_READS():
             return (
-                all(map(is_, map(attrgetter("_local_tensor"), self._dtensors), self._dtensor_locals))
+                self._reading[3] == self._geometry
+                and all(map(is_, map(attrgetter("_local_tensor"), self._dtensors), self._dtensor_locals))
                 and all(a() == b() for a, b in self._alias_pointers)
-                and not self._tensors.changed()
             )
 
     def _track_replaced_buffers(self) -> bool:
@@ -405,10 +409,10 @@ class TrainingState:
             is_simple = not item.entry.aliases and item.staging is None and item.chunk is None
             if not is_simple or not _same_metadata(item.local, new.tensor):
                 return False
-            item.live = item.local = new.tensor
-            self._tensors.replace(index, new.tensor)
-            self._pointers[index] = _UNKNOWN  # makes refresh() read the new address
+            item.live = item.local = self._tensors.tensors[index] = new.tensor
+            self._pointers[8 * index : 8 * index + 8] = _UNKNOWN  # makes refresh() read the new address
             self._buffers[i] = new
+        self._sampled.tensors = [self._tensors.tensors[i] for i in self._fingerprint_indices]
         self._buffer_slots = SlotWatch(self.models.buffer_slots())
         return True
 

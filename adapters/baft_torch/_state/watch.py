@@ -1,17 +1,21 @@
-"""Read the addresses, version counters and geometry of many tensors without a Python loop."""
+"""Read the addresses, version counters and geometry of many tensors at once.
+
+After a training step, no tensor's metadata is in the CPU cache, and each call into torch waits for several loads in
+turn. `csrc/_watch.c` overlaps them by reading torch's C++ objects directly. Their layout is private, so it is found by
+probing, and a watch uses torch's own methods unless both give the same results for its tensors.
+"""
 
 from __future__ import annotations
 
+import ctypes
 from array import array
-from collections.abc import Callable, Iterator, Sequence
-from operator import attrgetter
+from collections.abc import Iterator, Sequence
+from functools import cache
 from typing import Any
 
-import numpy as np
-import numpy.typing as npt
 import torch
 
-from baft_client.adapter.watch import prefetch
+from baft_client.adapter.watch import read_tensors
 
 __all__ = ["PLAIN_READS", "Identities", "TensorWatch"]
 
@@ -20,91 +24,92 @@ PLAIN_READS = torch._C.DisableTorchFunction
 tensor after `torch.set_default_device()`.
 """
 
-_Column = npt.NDArray[np.uint64]
-_UNCHANGING = torch.empty(0)
-_GUARDS: Any = getattr(torch._C._dynamo.guards, "TensorGuards", None)  # type: ignore[attr-defined,unused-ignore]
-"""Dynamo's check of types, sizes and strides, for all tensors in one call. It is private, and only a shortcut."""
-
 
 class Identities(Sequence[tuple[int, ...]]):
-    """The (pointer, element count, version counter) of each stable tensor. Stored by column, so that `==` is fast."""
+    """The (pointer, element count, version counter) of some tensors, as packed columns so that `==` is fast."""
 
-    def __init__(self, *columns: _Column) -> None:
+    def __init__(self, columns: Sequence[bytes]) -> None:
         self._columns = columns
 
     def __len__(self) -> int:
-        return len(self._columns[0])
+        return len(self._columns[0]) // 8
 
     def __getitem__(self, index: Any) -> Any:
-        return tuple([column.item(index) for column in self._columns])
+        return tuple([memoryview(column).cast("Q")[index] for column in self._columns])
 
     def __iter__(self) -> Iterator[tuple[int, ...]]:
-        return zip(*(column.tolist() for column in self._columns), strict=True)
+        return zip(*(array("Q", column) for column in self._columns), strict=True)
 
     def __eq__(self, other: object) -> bool:
-        if not isinstance(other, Identities):
-            return list(self) == other
-        return [each.tobytes() for each in self._columns] == [each.tobytes() for each in other._columns]
+        return self._columns == other._columns if isinstance(other, Identities) else list(self) == other
 
     __hash__ = None  # type: ignore[assignment]
 
 
 class TensorWatch:
-    """Remembers the shape, strides and dtype of some tensors, of which the first `stable` have identities."""
+    """Reads the metadata of `tensors`. One may be replaced by another with the same dtype."""
 
-    def __init__(self, tensors: list[torch.Tensor], stable: int) -> None:
+    def __init__(self, tensors: list[torch.Tensor]) -> None:
         self.tensors = tensors
-        self._distinct = tensors
-        self._stable = tensors[:stable]
         with PLAIN_READS():
+            self._itemsizes = bytes(t.element_size() for t in tensors)
+        self._offsets = _find_offsets()
+        if self._offsets and self.read(len(tensors))[:3] != _read_slowly(tensors)[:3]:
+            self._offsets = None
+
+    def read(self, count: int) -> Sequence[bytes]:
+        """Return four packed 64-bit columns for the first `count` tensors.
+
+        They are the addresses, the element counts, the version counters, and hashes of shape, strides and dtype.
+        """
+        if self._offsets and read_tensors:
+            return read_tensors(self.tensors, count, self._itemsizes, self._offsets)
+        return _read_slowly(self.tensors[:count])
+
+
+def _read_slowly(tensors: Sequence[torch.Tensor]) -> tuple[bytes, ...]:
+    with PLAIN_READS():
+        return (
+            array("Q", map(torch.Tensor.data_ptr, tensors)).tobytes(),
+            array("Q", map(torch.Tensor.numel, tensors)).tobytes(),
             # An inference tensor has no version counter, and cannot be written outside of inference mode.
-            self._versioned = [_UNCHANGING if t.is_inference() else t for t in self._stable]
-            self._numels = _read(torch.Tensor.numel, self._stable)
-            self._geometry = list(map(_geometry, tensors))
-            lines = [(id(t), t._cdata, t._cdata + 64, t._cdata + 128, t.untyped_storage()._cdata) for t in tensors]
-        self._lines = array("Q", [address for each in lines for address in each]).tobytes()
-        """The addresses of the objects that a read visits."""
-        self._is_known: Callable[..., bool] | None = None
-
-    def replace(self, index: int, tensor: torch.Tensor) -> None:
-        """Watch `tensor` in place of a volatile one with the same shape, strides and dtype."""
-        self.tensors[index] = tensor
-        if self._distinct is not self.tensors:
-            self._is_known = None
-
-    def changed(self) -> bool:
-        """Return True if a tensor has another shape, strides or dtype."""
-        prefetch(self._lines)
-        if self._is_known is not None and self._is_known(*self._distinct):
-            return False
-        with PLAIN_READS():
-            if list(map(_geometry, self.tensors)) != self._geometry:
-                return True
-        if _GUARDS is not None:  # they also fail for harmless reasons, such as autocast or `requires_grad_()`
-            distinct = list({id(t): t for t in self.tensors}.values())  # they reject a repeated tensor
-            self._distinct = self.tensors if len(distinct) == len(self.tensors) else distinct
-            self._is_known = _GUARDS(*distinct, dynamic_dims_sizes=None, dynamic_dims_strides=None).check
-        return False
-
-    def pointers(self) -> _Column:
-        """Return the address of every tensor."""
-        with PLAIN_READS():
-            return _read(torch.Tensor.data_ptr, self.tensors)
-
-    def identities(self, pointers: _Column | None = None) -> Identities:
-        """Read the identities. Pass the result of `pointers()` if `changed()` has just returned False."""
-        with PLAIN_READS():
-            if pointers is None:
-                prefetch(self._lines)
-                pointers, numels = _read(torch.Tensor.data_ptr, self._stable), _read(torch.Tensor.numel, self._stable)
-            else:
-                pointers, numels = pointers[: len(self._stable)], self._numels
-            return Identities(pointers, numels, _read(attrgetter("_version"), self._versioned))
+            array("Q", [0 if t.is_inference() else t._version for t in tensors]).tobytes(),
+            array("q", [hash((t.shape, t.stride(), t.dtype)) for t in tensors]).tobytes(),
+        )
 
 
-def _read(read: Callable[[torch.Tensor], int], tensors: list[torch.Tensor]) -> _Column:
-    return np.fromiter(map(read, tensors), np.uint64, len(tensors))
+@cache
+def _find_offsets() -> tuple[int, ...] | None:
+    """Return the argument `offsets` of `read_tensors`, or None if this build of torch has an unknown layout."""
 
+    def words(address: int, count: int) -> list[int]:
+        return list((ctypes.c_uint64 * count).from_address(address))
 
-def _geometry(tensor: torch.Tensor) -> tuple[object, ...]:
-    return tensor.shape, tensor.stride(), tensor.dtype
+    if read_tensors is None:
+        return None
+    with torch.inference_mode(False), PLAIN_READS():
+        base = torch.empty(999, dtype=torch.float16, device="cpu")
+        probe = base.as_strided((2, 3, 5), (101, 19, 3), 7)
+        alias, unversioned, storage = probe.detach(), probe.data, probe.untyped_storage()
+        fields, same_counter, other_counter = (words(t._cdata, 20) for t in (probe, alias, unversioned))
+        try:
+            sizes = fields.index(101) - 5
+            (counter,) = (i for i in range(2, sizes) if fields[i] == same_counter[i] != other_counter[i])
+            offsets = (
+                words(id(probe), 4).index(probe._cdata),
+                fields.index(storage._cdata),
+                words(storage._cdata, 5).index(storage.data_ptr()),
+                counter,
+                sizes,
+            )
+        except ValueError:
+            return None
+        wide = base.as_strided((1, 1, 1, 1, 2, 3), (1, 1, 1, 1, 11, 13))
+        outside = words(wide._cdata, 20)[sizes - 1 : sizes + 1]
+        if fields[sizes - 1 : sizes + 3] != [3, 2, 3, 5] or outside[0] != 6 or outside[1] < 4096:
+            return None
+        base.zero_().zero_().zero_()
+        tensors = [probe, probe.view(torch.bfloat16), probe.transpose(0, 1), wide, wide.transpose(4, 5)]
+        found = read_tensors(tensors, len(tensors), bytes([2] * len(tensors)), offsets)
+        is_right = found[:3] == _read_slowly(tensors)[:3] and len(set(array("Q", found[3]))) == len(tensors)
+    return offsets if is_right else None

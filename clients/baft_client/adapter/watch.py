@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sized
+from collections.abc import Callable, Iterable, Sized
 from operator import is_
 from typing import Any
 
-__all__ = ["SlotWatch", "prefetch"]
+__all__ = ["SlotWatch", "read_tensors"]
 
 
 def _get(holder: Any, key: Any) -> object:
@@ -18,14 +18,11 @@ def _same_slots(sized: Any, lengths: Any, holders: Any, keys: Any, values: Any, 
     return tuple(map(len, sized)) == lengths and all(map(is_, map(_get, holders, keys), values))
 
 
-def _prefetch(addresses: bytes, /) -> None:
-    """Start loading the memory at these 64-bit addresses into the CPU cache. It is only a hint."""
-
-
+read_tensors: Callable[[list[Any], int, bytes, tuple[int, ...]], tuple[bytes, ...]] | None
 try:
-    from baft_client._engine import prefetch, same_slots
+    from baft_client._engine import read_tensors, same_slots
 except ImportError:  # `engine.native` records the reason
-    prefetch, same_slots = _prefetch, _same_slots
+    read_tensors, same_slots = None, _same_slots
 
 
 class SlotWatch:

@@ -33,46 +33,48 @@ bool baft_table_chunks(baft_table *table) {
 
 /* The canary samples this many evenly spaced elements, including the first and last. */
 #define SAMPLES 16
-#define PREFETCH_DISTANCE 4 /* number of tensors to prefetch ahead */
+#define PREFETCH_DISTANCE 8 /* number of tensors to prefetch ahead */
 
-static inline size_t samples_of(const baft_segment *s, uint64_t *elements) {
-    *elements = s->itemsize ? s->nbytes / s->itemsize : 0;
-    return *elements < SAMPLES ? (size_t)*elements : SAMPLES;
+/* Find the samples of a segment, start loading them, and return their number. */
+static inline size_t locate_samples(const baft_segment *s, const uint8_t **samples) {
+    uint64_t elements = s->itemsize ? s->nbytes / s->itemsize : 0;
+    size_t count = elements < SAMPLES ? (size_t)elements : SAMPLES;
+    uint64_t span = elements < SAMPLES ? SAMPLES - 1 : elements <= UINT64_MAX / SAMPLES ? elements - 1 : 0;
+    for (size_t k = 0; k < count; k++) {
+        samples[k] = (const uint8_t *)(uintptr_t)s->source + k * span / (SAMPLES - 1) * s->itemsize;
+        __builtin_prefetch(samples[k], 0, 2);
+    }
+    return count;
 }
 
-static inline const uint8_t *sample_at(const baft_segment *s, uint64_t elements, size_t k, size_t samples) {
-    uint64_t index = samples < SAMPLES ? k : elements <= UINT64_MAX / SAMPLES ? k * (elements - 1) / (SAMPLES - 1) : 0;
-    return (const uint8_t *)(uintptr_t)s->source + index * s->itemsize;
+static inline uint64_t hash_samples(const uint8_t *const *samples, size_t count, uint64_t itemsize) {
+    uint64_t h = 0x9E3779B97F4A7C15ull;
+    for (size_t k = 0; k < count; k++) {
+        for (uint64_t at = 0; at < itemsize; at += 8) {
+            uint64_t word = 0;
+            memcpy(&word, samples[k] + at, itemsize - at < 8 ? (size_t)(itemsize - at) : 8);
+            /* Bijective in `word`, so a change to a single element always changes the record. */
+            h = (h ^ word) * 0xD6E8FEB86659FD93ull;
+            h ^= h >> 32;
+        }
+    }
+    return h;
 }
 
 void baft_table_canary(const baft_table *table, uint64_t *records) {
+    const uint8_t *samples[PREFETCH_DISTANCE][SAMPLES];
+    size_t counts[PREFETCH_DISTANCE];
     for (size_t i = 0; i < table->count + PREFETCH_DISTANCE; i++) {
-        uint64_t elements;
-        if (i < table->count) {
-            const baft_segment *s = &table->segments[i];
-            size_t m = samples_of(s, &elements);
-            for (size_t k = 0; k < m; k++) __builtin_prefetch(sample_at(s, elements, k, m));
+        size_t row = i % PREFETCH_DISTANCE;
+        if (i >= PREFETCH_DISTANCE) {
+            uint64_t itemsize = table->segments[i - PREFETCH_DISTANCE].itemsize;
+            /* The compiler makes a plain loop of each constant size. */
+            records[i - PREFETCH_DISTANCE] = itemsize == 4   ? hash_samples(samples[row], counts[row], 4)
+                                             : itemsize == 2 ? hash_samples(samples[row], counts[row], 2)
+                                             : itemsize == 8 ? hash_samples(samples[row], counts[row], 8)
+                                                             : hash_samples(samples[row], counts[row], itemsize);
         }
-        if (i < PREFETCH_DISTANCE) continue;
-        const baft_segment *s = &table->segments[i - PREFETCH_DISTANCE];
-        size_t m = samples_of(s, &elements);
-        uint64_t h = 0x9E3779B97F4A7C15ull;
-        for (size_t k = 0; k < m; k++) {
-            const uint8_t *p = sample_at(s, elements, k, m);
-            for (uint64_t left = s->itemsize; left;) {
-                uint64_t word = 0;
-                size_t take = left < 8 ? (size_t)left : 8;
-                if (take == 8) memcpy(&word, p, 8);
-                else if (take == 4) memcpy(&word, p, 4);
-                else if (take == 2) memcpy(&word, p, 2);
-                else memcpy(&word, p, take);
-                /* Bijective in `word`, so a change to a single element always changes the record. */
-                h = (h ^ word) * 0xD6E8FEB86659FD93ull;
-                h ^= h >> 32;
-                p += take, left -= take;
-            }
-        }
-        records[i - PREFETCH_DISTANCE] = h;
+        if (i < table->count) counts[row] = locate_samples(&table->segments[i], samples[row]);
     }
 }
 

@@ -1,6 +1,9 @@
 /* Bulk checks that Python objects are unchanged. After a training step none of them is in the CPU cache, so the cost is
- * memory latency, which only a tight loop can overlap. `adapter/watch.py` has the Python equivalents. */
+ * memory latency, which only a tight loop can overlap. The callers have Python equivalents. */
 #include "_python.h"
+
+enum { AHEAD = 8 }; /* iterations between a prefetch and the use of its memory */
+enum { DICT_KEYS = 4 }; /* the word of a dict that points to its table; only used to prefetch */
 
 static PyObject *same_slots(PyObject *Py_UNUSED(module), PyObject *args) {
     PyObject *sized, *lengths, *holders, *keys, *values;
@@ -17,6 +20,12 @@ static PyObject *same_slots(PyObject *Py_UNUSED(module), PyObject *args) {
         if (length != PyLong_AsSsize_t(PyTuple_GetItem(lengths, i))) return PyErr_Occurred() ? NULL : Py_NewRef(Py_False);
     }
     for (Py_ssize_t i = 0; i < m; i++) {
+        if (i + 2 * AHEAD < m) {
+            PyObject *later = PyTuple_GetItem(holders, i + 2 * AHEAD);
+            __builtin_prefetch(PyTuple_GetItem(keys, i + 2 * AHEAD));
+            for (int line = 0; line < 3 && PyDict_CheckExact(later); line++)
+                __builtin_prefetch(((char **)later)[DICT_KEYS] + 64 * line);
+        }
         PyObject *holder = PyTuple_GetItem(holders, i), *key = PyTuple_GetItem(keys, i);
         int is_dict = PyDict_CheckExact(holder) || PyDict_Check(holder);
         PyObject *value = is_dict ? PyDict_GetItemWithError(holder, key) : PyObject_GetItem(holder, key);
@@ -28,20 +37,59 @@ static PyObject *same_slots(PyObject *Py_UNUSED(module), PyObject *args) {
     Py_RETURN_TRUE;
 }
 
-static PyObject *prefetch(PyObject *Py_UNUSED(module), PyObject *addresses) {
-    char *data;
-    Py_ssize_t size;
-    if (PyBytes_AsStringAndSize(addresses, &data, &size) < 0) return NULL;
-    for (Py_ssize_t at = 0; at + 8 <= size; at += 8) {
-        uint64_t address;
-        memcpy(&address, data + at, 8);
-        __builtin_prefetch((const void *)(uintptr_t)address, 0, 2); /* never faults */
+/* The 64-bit words of torch's objects. The caller finds the offsets, and checks the results against torch's own. */
+typedef const uint64_t *words;
+enum { INLINE_DIMS = 5, STORAGE_OFFSET = 2 * INLINE_DIMS, NUMEL, DTYPE, VERSION = 2 };
+
+static inline uint64_t mix(uint64_t hash, uint64_t word) {
+    hash = (hash ^ word) * 0xD6E8FEB86659FD93ull;
+    return hash ^ hash >> 32;
+}
+
+static PyObject *read_tensors(PyObject *Py_UNUSED(module), PyObject *args) {
+    PyObject *tensors;
+    const unsigned char *itemsizes;
+    Py_ssize_t n, known;
+    int impl_at, storage_at, data_at, counter_at, sizes_at;
+    if (!PyArg_ParseTuple(args, "O!ny#(iiiii)", &PyList_Type, &tensors, &n, &itemsizes, &known, &impl_at, &storage_at,
+                          &data_at, &counter_at, &sizes_at))
+        return NULL;
+    if (n < 0 || n > known || n > PyList_Size(tensors)) return PyErr_Format(PyExc_ValueError, "too few tensors");
+    uint64_t *columns = PyMem_Malloc(4 * 8 * (size_t)n + 1);
+    if (!columns) return PyErr_NoMemory();
+    /* Three objects lead to each other, so a tensor passes three stages, AHEAD iterations apart, before it is read. */
+    words *at = (words *)columns;
+    for (Py_ssize_t i = -3 * AHEAD; i < n; i++) {
+        Py_ssize_t object = i + 3 * AHEAD, impl = i + 2 * AHEAD, leaves = i + AHEAD;
+        if (object < n) __builtin_prefetch((at[object] = (words)PyList_GetItem(tensors, object)) + impl_at);
+        if (impl >= 0 && impl < n) {
+            at[impl] = (words)at[impl][impl_at];
+            for (int word = storage_at; word < sizes_at + DTYPE; word += 8) __builtin_prefetch(at[impl] + word);
+            __builtin_prefetch(at[impl] + sizes_at + DTYPE);
+        }
+        if (leaves >= 0 && leaves < n) {
+            __builtin_prefetch((const void *)(at[leaves][storage_at] + 8 * data_at));
+            __builtin_prefetch((const void *)(at[leaves][counter_at] + 8 * VERSION));
+        }
+        if (i < 0) continue;
+        words storage = (words)at[i][storage_at], counter = (words)at[i][counter_at], fields = at[i] + sizes_at;
+        uint64_t dims = fields[-1], hash = mix(dims << 32, (uint16_t)fields[DTYPE]);
+        words sizes = dims > INLINE_DIMS ? (words)fields[0] : fields;
+        words strides = sizes + (dims > INLINE_DIMS ? dims : INLINE_DIMS);
+        for (uint64_t d = 0; d < dims; d++) hash = mix(mix(hash, sizes[d]), strides[d]);
+        at[i] = (words)(storage && fields[NUMEL] ? storage[data_at] + fields[STORAGE_OFFSET] * itemsizes[i] : 0);
+        columns[n + i] = fields[NUMEL];
+        columns[2 * n + i] = counter ? (uint32_t)counter[VERSION] : 0;
+        columns[3 * n + i] = hash;
     }
-    Py_RETURN_NONE;
+    PyObject *result = Py_BuildValue("y#y#y#y#", columns, 8 * n, columns + n, 8 * n, columns + 2 * n, 8 * n,
+                                     columns + 3 * n, 8 * n);
+    PyMem_Free(columns);
+    return result;
 }
 
 PyMethodDef baft_watch_functions[] = {
     {"same_slots", same_slots, METH_VARARGS, "same_slots(sized, lengths, holders, keys, values) -> bool"},
-    {"prefetch", prefetch, METH_O, "prefetch(addresses): load the cache lines at these 64-bit addresses"},
+    {"read_tensors", read_tensors, METH_VARARGS, "read_tensors(tensors, count, itemsizes, offsets) -> four columns"},
     {NULL, NULL, 0, NULL},
 };

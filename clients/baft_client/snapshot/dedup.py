@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
-from baft_client.source import Source, SourceTable
+from baft_client.source import Source, SourceTable, freeze_identities
 from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.checkpoint.sharding.slicing import slice_entry
 from baftd.errors import ProtocolError
@@ -36,6 +36,30 @@ class _Piece:
         part.address, part.keep, part.itemsize = full.address + self.offset, full.keep, full.itemsize
         part.witness = full.witness
         return part
+
+
+@dataclass(eq=False)
+class _Selection(Sequence[tuple[int, ...]]):
+    """Some of a rank's identities. They are picked out only if comparing all of them finds a difference."""
+
+    identities: Sequence[tuple[int, ...]]
+    indices: list[int]
+
+    def __len__(self) -> int:
+        return len(self.indices)
+
+    def __getitem__(self, index: Any) -> Any:
+        return self.identities[self.indices[index]]
+
+    def __iter__(self) -> Iterator[tuple[int, ...]]:
+        return map(list(self.identities).__getitem__, self.indices)
+
+    def __eq__(self, other: object) -> bool:
+        if isinstance(other, _Selection):
+            return (self.indices is other.indices and self.identities == other.identities) or list(self) == list(other)
+        return list(self) == other
+
+    __hash__ = None  # type: ignore[assignment]
 
 
 class DedupFilter:
@@ -71,9 +95,9 @@ class DedupFilter:
         self._saved.identities = self._select(sources.identities)
         return self._saved
 
-    def _select(self, identities: Iterable[tuple[int, ...]]) -> list[tuple[int, ...]]:
-        found = list(identities)
-        return list(map(found.__getitem__, self._stable)) if len(found) == self._count else []
+    def _select(self, identities: Iterable[tuple[int, ...]]) -> Sequence[tuple[int, ...]]:
+        found = freeze_identities(identities)
+        return _Selection(found, self._stable) if len(found) == self._count else []
 
     def recheck(self, recheck: Recheck | None) -> Recheck | None:
         """Restrict a `Recheck` function to the sources that this rank saves."""

@@ -45,6 +45,7 @@ __all__ = ["ALL_MUTATION_CHECKS", "Sealed", "ShardWriter", "Snapshot", "Torn"]
 
 ALL_MUTATION_CHECKS = frozenset({"updates", "identity", "canary"})
 """The mutation checks that run on every snapshot. Some snapshots are also audited (`baft_client.snapshot.audit`)."""
+_DIGEST = np.dtype(f"V{DIGEST_BYTES}")
 
 
 class ShardWriter:
@@ -94,7 +95,9 @@ class ShardWriter:
                 for i in self._stable
             ]
         )
-        self._stable_digests = _runs([(placements[i].first_chunk, placements[i].chunk_count) for i in self._stable])
+        chunks = [placements[i].first_chunk + n for i in self._stable for n in range(placements[i].chunk_count)]
+        self._stable_chunks = np.array(chunks, dtype=np.intp)
+        """The index in the shard of each of the engine's chunks."""
         self._addresses = [source.address for source in sources]
         self._unchanged = UnchangedChunks(engine, [placements[i].nbytes for i in self._stable])
         self._digests = engine.digests and on_device is None
@@ -408,9 +411,8 @@ class ShardWriter:
         root = NO_DIGEST
         if self._digests:
             if self._stable:
-                found = self._engine.chunk_digests()
-                for offset, begin, end in self._stable_digests:
-                    snapshot.digests[offset : offset + end - begin] = found[begin:end]
+                found = np.frombuffer(self._engine.chunk_digests(), _DIGEST)
+                np.frombuffer(snapshot.digests, _DIGEST).put(self._stable_chunks, found)
             digests = bytes(snapshot.digests)
             root = root_digest(digests, snapshot.header.image_length)
         header = snapshot.header.with_state(SlotState.SEALED, root_digest=root)
@@ -550,23 +552,3 @@ def _chunk_digests(data: bytes) -> bytes:
     if 0 < len(data) <= CHUNK:
         return digest(data)
     return b"".join(digest(data[offset : offset + CHUNK]) for offset in range(0, len(data), CHUNK))
-
-
-def _runs(chunks: Iterable[tuple[int, int]]) -> list[tuple[int, int, int]]:
-    """Map the engine's contiguous digests into the shard's digest table.
-
-    Args:
-        chunks: (first chunk, chunk count) of each tensor, in the engine's order.
-
-    Returns:
-        Runs of (table offset, begin, end), all in bytes.
-    """
-    runs: list[tuple[int, int, int]] = []
-    at = 0
-    for first, count in chunks:
-        offset, end = first * DIGEST_BYTES, at + count * DIGEST_BYTES
-        if runs and runs[-1][0] + runs[-1][2] - runs[-1][1] == offset:
-            offset, at, _ = runs.pop()
-        runs.append((offset, at, end))
-        at = end
-    return runs

@@ -106,7 +106,7 @@ def described(state: TrainingState) -> object:
 def test_refresh_equals_a_new_scan(shortcuts: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     if not shortcuts:
         monkeypatch.setattr(watch, "same_slots", watch._same_slots)
-        monkeypatch.setattr(tensor_watch, "_GUARDS", None)
+        monkeypatch.setattr(tensor_watch, "read_tensors", None)
     changes: list[Callable[[Job], None]] = [each for name, each in vars(Job).items() if name.startswith("change_")]
     for seed in range(2):
         job = Job(2 * seed + shortcuts)
@@ -127,7 +127,7 @@ def test_a_step_that_changes_only_values_keeps_the_source_table(monkeypatch: pyt
     job.model[0].weight.detach().add_(1)
     job._state()["step"] += 1
     with monkeypatch.context() as patch:
-        patch.delattr(tensor_watch, "_geometry")  # the bulk check must suffice
+        patch.delattr(tensor_watch, "_read_slowly")  # the bulk check must suffice
         assert state.refresh() is sources
     job.model[2].requires_grad_(False)
     with torch.autocast("cpu"):
@@ -135,3 +135,23 @@ def test_a_step_that_changes_only_values_keeps_the_source_table(monkeypatch: pyt
     assert [old != new for old, new in zip(before, sources.identities, strict=True)] == [True] + [False] * (
         len(before) - 1
     )
+
+
+def test_the_native_reader_agrees_with_torch() -> None:
+    base = torch.arange(720.0)
+    with torch.inference_mode():
+        inference = torch.ones(3)
+    wide = base.view(1, 2, 3, 4, 5, 6)
+    tensors = [base[5:], base[3:3], base[7], base.view(torch.uint8)[9:], inference, wide.transpose(1, 2), wide.detach()]
+    tensors += [nn.Parameter(torch.ones(size, dtype=torch.complex128)) for size in range(40)]
+    watched = tensor_watch.TensorWatch(tensors)
+    assert watched._offsets is not None, "this version of torch has another layout, so every step is slower"
+    before = watched.read(len(tensors))
+    tensors[6].transpose_(4, 5)
+    tensors[10].data = torch.ones(3, dtype=torch.complex128)
+    tensors[11].untyped_storage().resize_(0)
+    torch.utils.swap_tensors(tensors[12], tensors[13])
+    for count in (0, 1, len(tensors)):
+        after = watched.read(count)
+        assert after[:3] == tensor_watch._read_slowly(tensors[:count])[:3]
+    assert [i for i in range(count) if before[3][8 * i : 8 * i + 8] != after[3][8 * i : 8 * i + 8]] == [6, 12, 13]
