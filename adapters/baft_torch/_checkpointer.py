@@ -505,7 +505,8 @@ class Checkpointer(LoopCheckpointer):
 
     def _aux_state(self, reads: DeviceReads | None) -> dict[str, object]:
         """Return the auxiliary state, and undo the random draws of any `state_dict()`. See `to_tree` for `reads`."""
-        with _rng.preserved(self._generators) as rng:
+        rng = _rng.capture(self._generators)
+        try:
             aux_state = self._state.aux_state(reads)
             aux_state.setdefault("format", FORMAT)
             if "modules" in aux_state and not self._has_pickles:
@@ -517,6 +518,8 @@ class Checkpointer(LoopCheckpointer):
                 self._report(self._checks.extras(aux_state["extra"]))
             if custom := self._custom.state(reads):
                 aux_state["custom"] = custom
+        finally:
+            _rng.restore(rng, self._generators)
         aux_state["hyperparameters"] = self._hyperparameters.record
         aux_state["rng"] = self._data.cursor.saved_rng = rng
         return aux_state

@@ -479,7 +479,7 @@ def _discard_file(fd: int, path: str | None) -> None:
 
 
 def _write(fd: int, data: bytes | bytearray | memoryview, offset: int) -> None:
-    view = memoryview(data).cast("B")
+    view = data if type(data) is bytes else memoryview(data).cast("B")
     done = 0
     while done < len(view):
         done += os.pwrite(fd, view[done:], offset + done)

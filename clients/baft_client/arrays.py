@@ -21,16 +21,17 @@ sharding: `ckpt.resume(reshard=True)` assembles each local array from the shards
 
 from __future__ import annotations
 
-import ctypes
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from types import TracebackType
 from typing import Any, cast
 
+import numpy as np
 import numpy.typing as npt
 
 from baft_client.adapter.loading import load_own_shard, load_resharded, read_aux_states
+from baft_client.adapter.watch import hash_arrays
 from baft_client.process.exit_reason import describe_error
 from baft_client.restore.checkpoint_reader import SavedShards, split_aux_state
 from baft_client.restore.dedup_reader import DedupShardReader
@@ -157,20 +158,6 @@ def _source(name: str, array: npt.NDArray[Any], volatile: bool, part: Part | Non
     )
 
 
-def _pointer(array: npt.NDArray[Any]) -> ctypes.c_size_t:
-    """Return a live view of the array's data pointer, which `resize(refcheck=False)` or assigning `data` can change.
-
-    In NumPy's ABI the pointer is the first field after the object header. Reading it there takes 0.1 us, compared with
-    2 us through `array.ctypes.data`. For 300 arrays, read twice per step, that saves about a millisecond.
-    """
-    cell = ctypes.c_size_t.from_address(id(array) + object.__basicsize__)
-    if cell.value != array.ctypes.data:
-        raise UnsupportedTensor(
-            "unsupported NumPy build: the array data pointer is not at the offset that its ABI specifies."
-        )
-    return cell
-
-
 class ArrayCheckpointer:
     """Checkpointer for a set of NumPy arrays. Create it with `attach_arrays`.
 
@@ -198,11 +185,11 @@ class ArrayCheckpointer:
         by_name = sorted(zip(arrays.items(), sources, strict=True), key=lambda one: one[1].entry.kind)
         sources = [source for _, source in by_name]
         self._in_order = [array for (_, array), _ in by_name]
-        self._pointers = [_pointer(array) for array in self._in_order]
+        self._hash_arrays = hash_arrays if all(issubclass(type(a), np.ndarray) for a in self._in_order) else None
+        self._hash: int | None = None
         self._by_stored_name = {stored[name]: source for (name, _), source in by_name}
         self._stable = sum(source.entry.kind == "stable" for source in sources)
         self._addresses: list[int] = []
-        self._sizes: list[int] = []
         self._identities: list[tuple[int, ...]] = []
         self._sources = SourceTable(sources)
         self._extra = extra
@@ -354,10 +341,10 @@ class ArrayCheckpointer:
 
     def _read_identities(self) -> list[tuple[int, ...]]:
         """Re-read all addresses, and return each stable array's with its size. NumPy has no version counters."""
-        addresses, sizes = [cell.value for cell in self._pointers], [array.nbytes for array in self._in_order]
-        if addresses != self._addresses or sizes != self._sizes:
-            self._addresses, self._sizes = addresses, sizes
-            self._identities = list(zip(addresses[: self._stable], sizes, strict=False))
+        before, self._hash = self._hash, self._hash_arrays(self._in_order) if self._hash_arrays else None
+        if before is None or before != self._hash:  # `resize(refcheck=False)` can move an array
+            self._addresses = [array.ctypes.data for array in self._in_order]
+            self._identities = [(self._addresses[i], self._in_order[i].nbytes) for i in range(self._stable)]
         return self._identities
 
     def _aux_state(self) -> object:

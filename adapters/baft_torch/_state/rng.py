@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -82,7 +83,8 @@ def capture_host(generators: dict[str, torch.Generator]) -> dict[str, Any]:
 
 def capture_cpu() -> bytes:
     """Return the state of torch's default CPU generator."""
-    return torch.get_rng_state().numpy().tobytes()
+    state = torch.default_generator.get_state()
+    return ctypes.string_at(state.data_ptr(), state.numel())  # faster than `numpy()` with cold caches
 
 
 def capture_generators(generators: dict[str, torch.Generator]) -> dict[str, bytes]:

@@ -57,6 +57,7 @@ MAX_ITEMS: Final = 1 << 24
 MAX_DIMENSIONS: Final = 64
 
 _TUPLE, _SET, _FROZENSET, _INT, _COMPLEX, _BYTEARRAY, _ARRAY, _SCALAR, _TENSOR, _ENUM, _ORDERED, _DEFAULT = range(1, 13)
+_Shortcut = Callable[[object, Callable[[object, int], bytes]], bytes]
 _PLAIN = frozenset({NoneType, bool, float, str, bytes})
 _PAIR = struct.Struct("<dd")
 _LOW, _HIGH = -(1 << 63), (1 << 64) - 1
@@ -103,15 +104,19 @@ class _UnsupportedValue(Exception):
 # -------------------------------------------------------------------------------------------------- encoding
 
 
-def encode(value: object, path: str = "") -> bytes:
+def encode(value: object, path: str = "", *, shortcut: _Shortcut | None = None) -> bytes:
     """Serialize `value`. `path` is its name in error messages.
+
+    `shortcut` is a faster encoder of common values. Its second argument encodes any other value at a given depth.
 
     Raises:
         StateTreeError: A value is unsupported (the error names its path) or the result is too large.
     """
     try:
-        data = MAGIC + _pack(_to_wire(value, 0))
+        data = MAGIC + (_encode_at(value, 0) if shortcut is None else shortcut(value, _encode_at))
     except _UnsupportedValue as unsupported:
+        if shortcut is not None:  # it does not record the path
+            return encode(value, path)
         where = path + "".join(reversed(unsupported.steps))
         where = (where if path else where.removeprefix(".")) or "auxiliary state"
         if len(where) > 200:
@@ -130,6 +135,10 @@ def encode(value: object, path: str = "") -> bytes:
 def validate(value: object, path: str = "") -> None:
     """Raise `StateTreeError` if `encode` would reject `value`."""
     encode(value, path)
+
+
+def _encode_at(value: object, depth: int) -> bytes:
+    return _pack(_to_wire(value, depth))
 
 
 def _pack(value: object) -> bytes:

@@ -10,7 +10,7 @@ import ctypes
 import random
 from array import array
 from collections.abc import Mapping
-from functools import cache
+from functools import lru_cache
 from typing import Any
 
 import numpy as np
@@ -56,20 +56,22 @@ def _fingerprint() -> object:
     """Return a value that differs whenever the state of the global generators does, or None for unusual ones."""
     python: Any = getattr(random.getstate, "__self__", None)
     legacy = getattr(np.random.get_state, "__self__", None)
-    twister = getattr(legacy, "_bit_generator", None)
-    is_stock = (type(python), type(legacy), type(twister)) == (random.Random, np.random.RandomState, np.random.MT19937)
-    if not (is_stock and _is_state_inline()):
-        return None
-    return _memory(python), python.gauss_next, _memory(legacy), _memory(twister)
+    views = _view_generators(python, legacy, getattr(legacy, "_bit_generator", None))
+    return None if views is None else (b"".join(views), python.gauss_next)
 
 
-def _memory(value: object) -> bytes:
-    """Return the fields of an object, without its reference count."""
+@lru_cache(maxsize=1)  # keeps the objects alive
+def _view_generators(*generators: object) -> list[memoryview] | None:
+    is_stock = tuple(map(type, generators)) == (random.Random, np.random.RandomState, np.random.MT19937)
+    return list(map(_view, generators)) if is_stock and _is_state_inline() else None
+
+
+def _view(value: object) -> memoryview:
+    """Return the fields of an object, without its reference count. The view does not keep the object alive."""
     header = object.__basicsize__
-    return ctypes.string_at(id(value) + header, type(value).__basicsize__ - header)
+    return memoryview((ctypes.c_char * (type(value).__basicsize__ - header)).from_address(id(value) + header))
 
 
-@cache
 def _is_state_inline() -> bool:
     """Return whether this Python and NumPy store the words, positions and cached normal value in the objects."""
     python, twister = random.Random(0), np.random.MT19937(0)
@@ -79,10 +81,10 @@ def _is_state_inline() -> bool:
     *words, position = python.getstate()[1]
     _, key, index, has_gauss, gauss = legacy.get_state()
     return (
-        array("I", [position, *words]).tobytes() in _memory(python)
-        and array("I", [*key, index]).tobytes() in _memory(twister)
-        and array("i", [has_gauss]).tobytes() in _memory(legacy)
-        and array("d", [gauss]).tobytes() in _memory(legacy)
+        array("I", [position, *words]).tobytes() in bytes(_view(python))
+        and array("I", [*key, index]).tobytes() in bytes(_view(twister))
+        and array("i", [has_gauss]).tobytes() in bytes(_view(legacy))
+        and array("d", [gauss]).tobytes() in bytes(_view(legacy))
     )
 
 

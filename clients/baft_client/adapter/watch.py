@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Sized
 from operator import is_
 from typing import Any
 
-__all__ = ["SlotWatch", "read_tensors"]
+__all__ = ["SlotWatch", "hash_arrays", "read_tensors"]
 
 
 def _get(holder: Any, key: Any) -> object:
@@ -18,11 +18,12 @@ def _same_slots(sized: Any, lengths: Any, holders: Any, keys: Any, values: Any, 
     return tuple(map(len, sized)) == lengths and all(map(is_, map(_get, holders, keys), values))
 
 
+hash_arrays: Callable[[list[Any]], int] | None
 read_tensors: Callable[[list[Any], int, bytes, tuple[int, ...]], tuple[bytes, ...]] | None
 try:
-    from baft_client._engine import read_tensors, same_slots
+    from baft_client._engine import hash_arrays, read_tensors, same_slots
 except ImportError:  # `engine.native` records the reason
-    read_tensors, same_slots = None, _same_slots
+    hash_arrays, read_tensors, same_slots = None, None, _same_slots
 
 
 class SlotWatch:

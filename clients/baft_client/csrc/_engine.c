@@ -532,6 +532,7 @@ PyMODINIT_FUNC PyInit__engine(void) {
               put(module, "CHUNK", PyLong_FromSize_t(BAFT_CHUNK)) && put(module, "BLOCK", PyLong_FromSize_t(BAFT_BLOCK)) &&
               put(module, "digests", PyBool_FromLong(baft_cpu->digests)) &&
               put(module, "isa", PyUnicode_FromString(baft_cpu->name));
-    if (!ok || PyModule_AddFunctions(module, baft_watch_functions) < 0) Py_CLEAR(module);
+    ok = ok && PyModule_AddFunctions(module, baft_watch_functions) == 0;
+    if (!ok || PyModule_AddFunctions(module, baft_tree_functions) < 0) Py_CLEAR(module);
     return module;
 }

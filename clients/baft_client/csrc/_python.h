@@ -11,7 +11,7 @@
 baft_engine *baft_engine_of(PyObject *object);
 /* Create the type `_engine.Recorder`. On failure, return NULL with an exception set. */
 PyObject *baft_recorder_type(void);
-/* The module functions of _watch.c. */
-extern PyMethodDef baft_watch_functions[];
+/* The module functions of _watch.c and _tree.c. */
+extern PyMethodDef baft_watch_functions[], baft_tree_functions[];
 
 #endif

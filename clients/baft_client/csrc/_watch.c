@@ -88,7 +88,30 @@ static PyObject *read_tensors(PyObject *Py_UNUSED(module), PyObject *args) {
     return result;
 }
 
+/* The start of an ndarray in NumPy's stable ABI. */
+typedef struct {
+    PyObject_HEAD
+    uintptr_t data;
+    int dims;
+    const Py_ssize_t *sizes, *strides;
+    uintptr_t base, dtype;
+} ndarray;
+
+static PyObject *hash_arrays(PyObject *Py_UNUSED(module), PyObject *arrays) {
+    Py_ssize_t n = PyList_Size(arrays);
+    uint64_t hash = 1;
+    for (Py_ssize_t i = 0; i < n; i++) __builtin_prefetch(&((ndarray *)PyList_GetItem(arrays, i))->dtype);
+    for (Py_ssize_t i = 0; i < n; i++) __builtin_prefetch(((ndarray *)PyList_GetItem(arrays, i))->sizes);
+    for (Py_ssize_t i = 0; i < n; i++) {
+        const ndarray *array = (ndarray *)PyList_GetItem(arrays, i);
+        hash = mix(mix(hash, array->data), array->dtype);
+        for (int d = 0; d < array->dims; d++) hash = mix(hash, (uint64_t)array->sizes[d]);
+    }
+    return n < 0 ? NULL : PyLong_FromUnsignedLongLong(hash);
+}
+
 PyMethodDef baft_watch_functions[] = {
+    {"hash_arrays", hash_arrays, METH_O, "hash_arrays(ndarrays) -> a hash of their addresses, shapes and dtypes"},
     {"same_slots", same_slots, METH_VARARGS, "same_slots(sized, lengths, holders, keys, values) -> bool"},
     {"read_tensors", read_tensors, METH_VARARGS, "read_tensors(tensors, count, itemsizes, offsets) -> four columns"},
     {NULL, NULL, 0, NULL},

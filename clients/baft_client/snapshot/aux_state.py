@@ -6,6 +6,11 @@ from baft_client.source import DeferredAuxState
 from baftd.checkpoint.serialization import state_tree
 from baftd.errors import Degraded
 
+try:
+    from baft_client._engine import encode_tree
+except ImportError:  # `engine.native` records the reason
+    encode_tree = None  # type: ignore[assignment]
+
 __all__ = ["AuxState"]
 
 
@@ -14,7 +19,7 @@ class AuxState:
 
     def __init__(self, small: object) -> None:
         self.deferred = small if isinstance(small, DeferredAuxState) else None
-        self.encoded = state_tree.encode(small if self.deferred is None else self.deferred.tree)
+        self.encoded = state_tree.encode(small if self.deferred is None else self.deferred.tree, shortcut=encode_tree)
 
     def complete(self, *, wait: bool = False) -> None:
         """Replace the placeholders, if any. Unless `wait` is set, the device must have passed the step boundary."""
