@@ -25,7 +25,16 @@ from baft_client.session import Session, check_pin
 from baft_client.snapshot.aux_state import AuxState
 from baft_client.snapshot.controller import ScheduleInfo
 from baft_client.snapshot.standby_budget import Stopwatch
-from baft_client.source import Counters, DeferredAuxState, DeviceCounters, Outcome, OutcomeKind, Resumed, Source, freeze_identities
+from baft_client.source import (
+    Counters,
+    DeferredAuxState,
+    DeviceCounters,
+    Outcome,
+    OutcomeKind,
+    Resumed,
+    Source,
+    freeze_identities,
+)
 from baftd.errors import BaftError, Degraded, StateTreeError, UnsupportedTensor, UsageError
 from baftd.pipeline.events import EventKind
 from baftd.pipeline.schedules import build
