@@ -23,6 +23,8 @@ from _pattern import pattern
 from _report import interleave, timed
 
 from baft_client.arrays import ArrayCheckpointer, attach_arrays
+from baft_client.engine.base import Segment
+from baft_client.engine.factory import load_engine
 from baftd.errors import UsageError
 
 BLOCK = 16 << 20
@@ -86,6 +88,19 @@ def baftd_step(ckpt: ArrayCheckpointer, work: Callable[[], None]) -> Callable[[]
         if kinds != ["began", "sealed"] or not ckpt.session.settle(60.0):
             raise RuntimeError(f"expected a snapshot to begin and seal, got {outcomes}")
         return stall
+
+    return run
+
+
+def floor_step(arrays: Arrays, work: Callable[[], None]) -> Callable[[], float]:
+    """Return a step function that only samples the arrays, as the mutation check must before and after the copy."""
+    engine = load_engine(None)
+    table = engine.prepare([Segment(each.ctypes.data, 0, each.nbytes, each.itemsize) for each in arrays.values()])
+
+    def run() -> float:
+        stall = timed(lambda: engine.canary(table))
+        work()
+        return stall + timed(lambda: engine.canary(table))
 
     return run
 
@@ -181,6 +196,7 @@ def measure_stalls(ckpt: ArrayCheckpointer, arrays: Arrays, spec: dict[str, Any]
         baftd_step(ckpt, Work(spec["work"] / 4))()
         update_arrays(arrays)
     methods: dict[str, Callable[[], float]] = {"baftd": baftd_step(ckpt, work), "memcpy": memcpy_step(arrays, work)}
+    methods["floor"] = floor_step(arrays, work)
     if importlib.util.find_spec("torch") is None:
         emit(absent="torch.save and DCP async_save: torch is not installed")
     else:

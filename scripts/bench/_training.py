@@ -125,6 +125,7 @@ def bench_training(
 def _report_stalls(report: Report, series: dict[str, list[float]], nbytes: int, work: float) -> None:
     methods = {
         "baftd": ("held_ms_per_gb", 1.0, f"stall in step() and fence(), with {work:g} s of compute between them"),
+        "floor": ("held_floor", None, "only reading the 16 samples per array that the mutation check needs, twice"),
         "memcpy": ("held_memcpy", None, "numpy.copyto of the state: a lower bound for a synchronous snapshot"),
         "torch_save": ("held_torch_save", None, "torch.save to the disk's page cache"),
         "dcp_async_save": ("held_dcp_async_save", None, "DCP async_save with a reused stager"),

@@ -154,6 +154,10 @@ class Bench:
         self.add("interval_steps", (interval, 0), "steps", how, goal=3)
         plain = [stall for stall, step in zip(attempt.stalls[window], steps, strict=True) if not step.saved]
         self.add("standby_stall_ms", median(plain), "ms", "stall of a step without a snapshot", goal=1, scale=1e3)
+        with self.launch("floor") as job:
+            floor = self.check("floor", job.attempt(self.scale.warm_up // 2)).stalls[1:]
+        how = "only the reads that the mutation checks need; baftd_stall_ms includes them three times"
+        self.add("standby_floor_ms", median(floor), "ms", how, scale=1e3)
         (total, error), standby = median(cost.totals), statistics.median(plain)
         how = "cost per snapshot divided by the interval, plus the stall of every step; relative to a step without both"
         overhead = (total / interval + standby, error / interval)

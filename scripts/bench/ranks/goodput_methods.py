@@ -16,6 +16,7 @@ import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
 from goodput_jobs import Job
+from step_floor import StepFloor
 from torch.distributed.checkpoint.staging import DefaultStager, StagingOptions
 
 import baft_torch
@@ -78,6 +79,18 @@ class _Baftd(Method):
 
     def close(self) -> None:
         self._ckpt.close()
+
+
+class _Floor(Method):
+    """Saves nothing, and makes only the reads that a standby snapshot needs."""
+
+    _floor: StepFloor | None = None
+
+    def end_step(self, step: int) -> None:
+        self._floor = self._floor or StepFloor(self._job.model, self._job.optimizer)
+        began = time.monotonic()
+        self._floor.boundary()
+        self.stall_seconds += time.monotonic() - began
 
 
 class _FileMethod(Method):
@@ -191,5 +204,5 @@ class _Dlrover(Method):
 
 
 METHODS: dict[str, type[Method]] = {
-    "none": Method, "baftd": _Baftd, "torch_save": _TorchSave, "dcp": _AsyncSave, "dlrover": _Dlrover,
+    "none": Method, "floor": _Floor, "baftd": _Baftd, "torch_save": _TorchSave, "dcp": _AsyncSave, "dlrover": _Dlrover,
 }  # fmt: skip

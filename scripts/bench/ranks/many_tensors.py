@@ -1,31 +1,32 @@
 """A trainer of snapshot.py: a GPT-2 with 24 layers and tiny tensors, so that only the cost per tensor counts.
 
-It takes a JSON spec with `warmup`, `rounds` and `work`, the seconds of a step, and prints one JSON line.
+It takes a JSON spec with `warmup`, `rounds`, `standby` and `work`, the seconds of a step, and prints one JSON line.
 """
 
 from __future__ import annotations
 
 import json
 import os
-import random
 import sys
 import time
-from operator import attrgetter
+from collections.abc import Callable
 
-import numpy as np
 import torch
+from step_floor import StepFloor
 from transformers import GPT2Config, GPT2LMHeadModel
 
 import baft_torch
 
 
-def read_state(tensors: list[torch.Tensor]) -> None:
-    """Make the calls that no step boundary can avoid: each tensor's address and version counter, and the RNG states."""
-    list(map(torch.Tensor.data_ptr, tensors))
-    list(map(attrgetter("_version"), tensors))
-    random.getstate()
-    np.random.get_state(legacy=False)
-    torch.get_rng_state()
+def timed(work: Callable[[], object]) -> float:
+    """Return the seconds that a call takes."""
+    began = time.perf_counter()
+    work()
+    return time.perf_counter() - began
+
+
+def nothing() -> None:
+    """Stand in for a part that a method does not have."""
 
 
 def main() -> None:
@@ -38,31 +39,33 @@ def main() -> None:
     ckpt = baft_torch.attach(model, optimizer, job="many-tensors", strict=True)
     ckpt.resume()
     tokens = torch.randint(64, (1, 8))
-    seconds: dict[str, list[float]] = {"state_dict": [], "reads": [], "baftd": []}
-    tensors: list[torch.Tensor] = []
+    seconds: dict[str, list[float]] = {"state_dict": [], "floor": [], "baftd": []}
+    floor = None
+
+    def state_dicts() -> None:
+        model.state_dict()
+        optimizer.state_dict()
+
+    # What each method does at the step boundary and before the update.
+    methods: dict[str, tuple[Callable[[], object], ...]] = {"baftd": (ckpt.step, ckpt.fence)}
+    methods.update(state_dict=(state_dicts, nothing), floor=(nothing, nothing))
     for number in range(-spec["warmup"], len(seconds) * spec["rounds"]):
         name = list(seconds)[number % len(seconds)]
-        began = time.perf_counter()
-        if name == "state_dict":
-            model.state_dict()
-            optimizer.state_dict()
-        elif name == "reads":
-            read_state(tensors)
-        else:
-            ckpt.step()
-        elapsed = time.perf_counter() - began
+        at_boundary, at_barrier = methods[name]
+        elapsed = timed(at_boundary)
         if name != "baftd":
             ckpt.step()
         if number >= 0:
             time.sleep(spec["work"])
         model(tokens, labels=tokens).loss.backward()
-        fenced = time.perf_counter()
-        ckpt.fence()
-        if name == "baftd":
-            elapsed += time.perf_counter() - fenced
+        elapsed += timed(at_barrier)
+        if name != "baftd":
+            ckpt.fence()
         optimizer.step()
         optimizer.zero_grad()
-        tensors = tensors or [each for p, state in optimizer.state.items() for each in (p, *state.values())]
+        if floor is None:
+            floor = StepFloor(model, optimizer)
+            methods["floor"] = (floor.boundary, nothing if spec["standby"] else floor.barrier)
         if number >= 0:
             seconds[name].append(elapsed)
     ckpt.close()
