@@ -74,7 +74,7 @@ prepare_venv() {
         "$python" -m venv .venv
     fi
     # Fingerprint everything that affects the installation, including whether a compiler is available.
-    inputs=$(cat pyproject.toml scripts/constraints.txt clients/baft_client/csrc/*.[ch] | cksum)
+    inputs=$(cat pyproject.toml scripts/constraints.txt {baftd,clients/baft_client}/csrc/*.[ch] | cksum)
     can_build && inputs+=" compiler" && has_xxhash && inputs+=" xxhash"
     if [ -e "$stamp" ]; then
         { read -r had_extras && read -r had_inputs; } <"$stamp" || true

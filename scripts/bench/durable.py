@@ -23,8 +23,9 @@ from _report import Report, interleave, make_parser, median, ratio
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.serialization.shard import CHUNK, root_digest
 from baftd.daemon.slots.nonfinite import Region, StreamScanner
-from baftd.storage.base.interface import CommitRequest, FileSink, ReadObserver, ShardRecord, ShardWrite
+from baftd.storage.base.interface import CommitRequest, FileSink, HasherFactory, ShardRecord, ShardWrite, plain_hasher
 from baftd.storage.filesystem.tier import DirectoryTier
+from baftd.storage.io.hasher import NATIVE
 
 MIB = 1 << 20
 BLOCK = 16 * MIB
@@ -74,15 +75,14 @@ class Bench:
 
         def work() -> None:
             scanner = StreamScanner(Region(str(offset), "F32", offset, length) for offset, length in self.table)
-            self.save(checkpoint, scanner.feed)
-            assert not scanner.findings
+            self.save(checkpoint, scanner.hasher)
             assert not scanner.remaining()
 
         seconds = self.measured("scanned", work)
         self.tier.delete("bench", checkpoint)
         return seconds
 
-    def save(self, checkpoint: CheckpointId, on_read: ReadObserver | None = None) -> ShardRecord:
+    def save(self, checkpoint: CheckpointId, hasher: HasherFactory = plain_hasher) -> ShardRecord:
         """Write and commit one shard."""
         shard = ShardWrite(
             job="bench",
@@ -97,7 +97,7 @@ class Bench:
             token=TOKEN,
             tree_digest=bytes(16),
             updates=1,
-            on_read=on_read,
+            hasher=hasher,
         )
         record = self.tier.write_shard(shard)
         self.tier.commit(
@@ -226,6 +226,14 @@ def bench_durable(report: Report, *, nbytes: int, rounds: int, directory: str | 
             goal=1.1,
             better="lower",
             how="time of that write with the scan for non-finite values, relative to the time without",
+        )
+        report.add(
+            "scan_cpu_ratio",
+            ratio(fixture.cpu["scanned"][1:], fixture.cpu["ours"][1:]),
+            unit="",
+            goal=None,
+            better="lower",
+            how=f"the same in CPU time, as on a faster disk; scanned {'natively' if NATIVE else 'by NumPy'}",
         )
         report.add(
             "durable_gbps",

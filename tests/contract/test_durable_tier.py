@@ -14,6 +14,7 @@ import pytest
 
 from baftd.checkpoint.model.ids import CheckpointId
 from baftd.errors import Degraded, Fenced, JobNameError, NoRoom, UsageError, VerificationFailed
+from baftd.storage.base.interface import plain_hasher
 from baftd.storage.base.interface import BufferSink, CommitRequest, FileSink, IncrementalOptions, ShardRecord, Tier
 from baftd.storage.filesystem.tier import DirectoryTier
 from baftd.storage.objectstore.tier import ObjectTier
@@ -87,12 +88,16 @@ def test_a_saved_checkpoint_comes_back(tier: Tier, shm: Path) -> None:
 
 
 @pytest.mark.parametrize("incremental", [None, IncrementalOptions()], ids=["full", "incremental"])
-def test_a_first_write_shows_every_byte_to_its_observer(tier, shm, incremental):
+def test_a_first_write_digests_every_chunk_with_the_given_hasher(tier, shm, incremental):
     (slot,) = ranks(shm, 1)
-    pieces = {}
-    slot.write(tier, "gpt", incremental=incremental, on_read=lambda offset, data: pieces.update({offset: bytes(data)}))
-    assert all(slot.image.startswith(data, offset) for offset, data in pieces.items())
-    assert b"".join(pieces[offset] for offset in sorted(pieces)) == slot.image
+    digested = []
+
+    def hasher(offset, length):
+        digested.append((offset, length))
+        return plain_hasher(offset, length)
+
+    slot.write(tier, "gpt", incremental=incremental, hasher=hasher)
+    assert sorted(digested) == slot.chunks
 
 
 def test_a_fetch_into_a_file_starts_where_it_is_told(tier: Tier, shm: Path) -> None:

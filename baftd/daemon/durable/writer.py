@@ -30,7 +30,7 @@ from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.throttle import UNTHROTTLED_BYTES, ThrottledWork
 from baftd.errors import BaftError, Degraded, NoRoom, TryAgain, Unreachable, VerificationFailed
 from baftd.memory.slot_file import IMAGE_OFFSET
-from baftd.storage.base.interface import IncrementalOptions, ReadObserver, ShardRecord, ShardWrite, Tier
+from baftd.storage.base.interface import HasherFactory, IncrementalOptions, ShardRecord, ShardWrite, Tier, plain_hasher
 from baftd.wire.messages import Ack
 from baftd.wire.messages.nodes import FinalizeRequest
 
@@ -52,7 +52,7 @@ class _ActiveWrite:
     work: ThrottledWork
     quarantined: frozenset[CheckpointId]
     progress: Callable[[int], None] | None = None
-    on_read: ReadObserver | None = None
+    hasher: HasherFactory = plain_hasher
 
     def stop(self) -> None:
         self.cancel.set()
@@ -201,8 +201,8 @@ class DurableWriter:
         key = (job.name, shard.checkpoint, command.rank)
         try:
             with write.work, self._context.workers.write_progress.track(job.name, shard.image_length) as progress:
-                async with job.divergence.scanning(command.slot, shard) as on_read:
-                    observed = replace(write, progress=progress, on_read=on_read)
+                async with job.divergence.scanning(command.slot, shard) as hasher:
+                    observed = replace(write, progress=progress, hasher=hasher)
                     record = await self._write_with_retry(job, command, observed)
             job.counters.add("late_work", write.work.late)
         except asyncio.CancelledError:
@@ -286,7 +286,7 @@ class DurableWriter:
             plan=shard.plan,
             parent=epoch.parent if epoch is not None else None,
             incremental=incremental,
-            on_read=write.on_read,
+            hasher=write.hasher,
         )
         return self._tier.write_shard(
             request, by=command.token, limiter=write.work, cancel=write.cancel, progress=write.progress

@@ -23,7 +23,7 @@ from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.slots.files import SlotFiles
 from baftd.daemon.slots.nonfinite import Findings, Region, StreamScanner, float_regions, sample_regions, scan
 from baftd.errors import BaftError, Degraded
-from baftd.storage.base.interface import ReadObserver
+from baftd.storage.base.interface import HasherFactory, plain_hasher
 
 __all__ = ["DivergenceMonitor"]
 
@@ -141,24 +141,24 @@ class DivergenceMonitor:
                 await self._publish(shard, replace(mark, stop=shard.step))
 
     @contextlib.asynccontextmanager
-    async def scanning(self, slot: int, shard: ShardMetadata) -> AsyncIterator[ReadObserver | None]:
+    async def scanning(self, slot: int, shard: ShardMetadata) -> AsyncIterator[HasherFactory]:
         """Scan a whole shard that the body writes to the durable tier, and mark it if it has diverged.
 
-        The body passes the bytes that it reads to the yielded function. The others are read when it has finished.
+        The body digests chunks with the yielded hashers. Those not found finite are read when it has finished.
         """
         enabled = self._context.settings.divergence_check and shard.token == self._machine.token
         baseline = self._baseline(slot, shard) if enabled and not self._mark(shard.checkpoint) else None
         if baseline is None or baseline.samples == baseline.regions:
-            yield None
+            yield plain_hasher
             return
         scanner = StreamScanner(baseline.regions)
-        yield scanner.feed
-        findings = scanner.findings
+        yield scanner.hasher
+        findings: Findings = {}
         if remaining := scanner.remaining():
             workers = self._context.workers
             with workers.create_work("scan", shard.image_length) as work:  # Digests need the urgent threads.
                 work.expedite()
-                findings |= await workers.prefault(self._scan, shard.rank, slot, remaining, throttle=work)
+                findings = await workers.prefault(self._scan, shard.rank, slot, remaining, throttle=work)
         await asyncio.gather(*map(asyncio.shield, baseline.scans))
         found = baseline.unexpected(findings)
         if not found:

@@ -9,6 +9,7 @@ from typing import NamedTuple, TypeAlias
 
 from baftd.checkpoint.serialization.shard import NATIVE_DTYPES, ShardMap
 from baftd.memory.slot_file import IMAGE_OFFSET, SlotFile
+from baftd.storage.io.hasher import ChunkHasher, FiniteCheck, FloatFormat
 
 __all__ = ["SAMPLE_BYTES", "Findings", "Region", "StreamScanner", "float_regions", "sample_regions", "scan"]
 
@@ -17,11 +18,12 @@ SAMPLE_BYTES = 256 << 10
 MIN_SAMPLE = 64
 BLOCK = 512 << 10
 
-_THRESHOLD = {"F64": 0x7FF << 52, "F32": 0xFF << 23, "BF16": 0xFF << 7, "F16": 0x7C00, "F8_E5M2": 0x7C, "F8_E4M3": 0x7F}
+_NONFINITE = {"F64": 0x7FF << 52, "F32": 0xFF << 23, "BF16": 0xFF << 7, "F16": 0x7C00, "F8_E5M2": 0x7C, "F8_E4M3": 0x7F}
 """Smallest non-finite bit pattern without the sign: infinity, or NaN for F8_E4M3, which has no infinity."""
+_FORMATS = {dtype: FloatFormat(NATIVE_DTYPES[dtype], bits) for dtype, bits in _NONFINITE.items()}
 _HIGH_BYTES = {
-    dtype: bytes(byte for byte in range(256) if byte & 0x7F >= bits >> 8 * (NATIVE_DTYPES[dtype] - 1))
-    for dtype, bits in _THRESHOLD.items()
+    dtype: bytes(byte for byte in range(256) if byte & 0x7F >= bits >> 8 * (itemsize - 1))
+    for dtype, (itemsize, bits) in _FORMATS.items()
 }
 _COMPLEX = {"C64": "F32", "C128": "F64"}
 
@@ -44,7 +46,7 @@ def float_regions(layout: ShardMap) -> list[Region]:
     return [
         Region(place.entry.name, dtype, place.offset, place.nbytes)
         for place in layout.placements
-        if place.entry.kind == "stable" and (dtype := _COMPLEX.get(place.entry.dtype, place.entry.dtype)) in _THRESHOLD
+        if place.entry.kind == "stable" and (dtype := _COMPLEX.get(place.entry.dtype, place.entry.dtype)) in _FORMATS
     ]
 
 
@@ -78,38 +80,27 @@ def scan(slot: SlotFile, regions: Iterable[Region], pace: Callable[[int], object
 
 
 class StreamScanner:
-    """Searches the bytes that a durable write reads to verify them, while they are in the CPU cache.
-
-    `feed` may be called from several threads, in any order. `regions` must not overlap.
-    """
+    """Rules out non-finite values in the chunks that a durable write digests. `regions` must not overlap."""
 
     def __init__(self, regions: Iterable[Region]) -> None:
-        self.findings: Findings = {}
         self._regions = sorted(regions, key=lambda region: region.offset)
         self._ends = [region.offset + region.nbytes for region in self._regions]
-        self._searched: list[list[tuple[int, int]]] = [[] for _ in self._regions]
+        self._finite: list[list[tuple[int, int]]] = [[] for _ in self._regions]
 
-    def feed(self, offset: int, data: memoryview) -> None:
-        """Search the whole elements in `data`, which is at `offset` in the shard."""
-        end = offset + len(data)
-        for index in range(bisect.bisect_right(self._ends, offset), len(self._regions)):
-            tensor, dtype, base, nbytes = self._regions[index]
-            if base >= end:
-                break
-            itemsize = NATIVE_DTYPES[dtype]
-            start = max(base, offset + (base - offset) % itemsize)
-            stop = min(base + nbytes, end - (end - base) % itemsize)
-            for at in range(start, stop, BLOCK):
-                _search(data[at - offset : min(stop, at + BLOCK) - offset], tensor, dtype, at, self.findings)
-            if start < stop:
-                self._searched[index].append((start, stop))
+    def hasher(self, offset: int, length: int) -> ChunkHasher:
+        """Return the hasher for a chunk. It checks the elements if the chunk lies in a region. Any thread."""
+        index = bisect.bisect_left(self._ends, offset + length)
+        if index == len(self._regions) or offset < self._regions[index].offset:
+            return ChunkHasher()
+        encoding, finite = _FORMATS[self._regions[index].dtype], self._finite[index]
+        return ChunkHasher(FiniteCheck(encoding, lambda: finite.append((offset, offset + length))))
 
     def remaining(self) -> list[Region]:
-        """Return the parts that were never fed, such as the chunks that an incremental write left out."""
+        """Return the parts to `scan`: chunks with non-finite values, and those that an incremental write left out."""
         gaps = []
-        for region, end, searched in zip(self._regions, self._ends, self._searched, strict=True):
+        for region, end, finite in zip(self._regions, self._ends, self._finite, strict=True):
             at = region.offset
-            for start, stop in [*sorted(searched), (end, end)]:
+            for start, stop in [*sorted(finite), (end, end)]:
                 if start > at:
                     gaps.append(region._replace(offset=at, nbytes=start - at))
                 at = max(at, stop)
@@ -120,15 +111,10 @@ def _search(data: memoryview, tensor: str, dtype: str, offset: int, findings: Fi
     """Add a NaN and an infinity from `data`, which is at `offset`, unless `findings` has one for the tensor."""
     import numpy as np
 
-    itemsize, threshold = NATIVE_DTYPES[dtype], _THRESHOLD[dtype]
-    count, sign = len(data) // itemsize, 1 << 8 * itemsize - 1
-    if not count:
+    itemsize, threshold = encoding = _FORMATS[dtype]
+    if (largest := encoding.largest_magnitude(data)) < threshold:
         return
-    # The largest bit pattern is the positive value of the largest magnitude if signed, and the negative one if not.
-    bits = np.frombuffer(data, f"<u{itemsize}", count)
-    largest = max(int(np.frombuffer(data, f"<i{itemsize}", count).max()), int(bits.max()) - sign)
-    if largest < threshold:
-        return
+    bits, sign = np.frombuffer(data, f"<u{itemsize}", len(data) // itemsize), 1 << 8 * itemsize - 1
     smallest_nan = threshold if dtype == "F8_E4M3" else threshold + 1
     magnitude = bits & bits.dtype.type(sign - 1)
     masks = {}

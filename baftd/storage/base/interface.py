@@ -20,6 +20,7 @@ from typing import Any, Literal, Protocol
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.errors import Degraded, FormatError, NoRoom, UsageError
 from baftd.storage.base.tags import Tag
+from baftd.storage.io.hasher import ChunkHasher
 
 __all__ = [
     "BufferSink",
@@ -30,16 +31,17 @@ __all__ = [
     "DurableCheckpoint",
     "FetchedShard",
     "FileSink",
+    "HasherFactory",
     "IncrementalOptions",
     "Limiter",
     "OpenShard",
-    "ReadObserver",
     "ShardRecord",
     "ShardWrite",
     "Sink",
     "SweepResult",
     "Tier",
     "VerifyResult",
+    "plain_hasher",
 ]
 
 ChunkTable = Sequence[tuple[int, int]]
@@ -51,8 +53,13 @@ ChunkSelector = Callable[[ChunkTable], Container[int]]
 Limiter = Callable[[int], float]
 """Called with the number of bytes about to be written; returns the seconds to wait before writing them."""
 
-ReadObserver = Callable[[int, memoryview], None]
-"""Called, possibly from several threads, with an offset in a shard and the bytes there. It must not keep them."""
+HasherFactory = Callable[[int, int], ChunkHasher]
+"""Called, possibly from several threads, with the offset and length of a chunk that a write is about to verify."""
+
+
+def plain_hasher(offset: int, length: int) -> ChunkHasher:
+    """Return a hasher that only computes the digest."""
+    return ChunkHasher()
 
 
 class Cancel(Protocol):
@@ -106,8 +113,8 @@ class ShardWrite:
     """The checkpoint that this epoch resumed from."""
     incremental: IncrementalOptions | None = None
     """If None, or if the tier has no hard links, the shard is stored as one safetensors file."""
-    on_read: ReadObserver | None = None
-    """Sees the bytes that the write reads from `fd` to verify them, which need not be all."""
+    hasher: HasherFactory = plain_hasher
+    """Digests the chunks that the write reads from `fd`, which need not be all."""
 
 
 @dataclass(frozen=True)

@@ -201,7 +201,7 @@ class DirectoryTier:
                 label,
                 self._block,
                 self._threads,
-                shard.on_read,
+                shard.hasher,
             )
             fd = writer.write(temporary)
             try:

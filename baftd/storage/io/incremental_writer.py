@@ -224,10 +224,10 @@ class IncrementalWriter:
             if got == 0:
                 raise VerificationFailed(f"{self._label}: the slot was truncated while it was being read.")
             done += got
-        if xxhash.xxh3_128_digest(data[:length]) != digest:
+        hasher = shard.hasher(offset, length)
+        hasher.update(data[:length])
+        if hasher.digest() != digest:
             raise VerificationFailed(describe_changed_slot(self._label, shard.chunks, number))
-        if shard.on_read is not None:
-            shard.on_read(offset, data[:length])
         data[length:] = bytes(len(data) - length)
         return data
 

@@ -23,10 +23,8 @@ import threading
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-import xxhash
-
 from baftd.errors import BaftError, Degraded, VerificationFailed
-from baftd.storage.base.interface import Cancel, ChunkTable, Limiter, ReadObserver
+from baftd.storage.base.interface import Cancel, ChunkTable, HasherFactory, Limiter, plain_hasher
 from baftd.storage.io.file_ops import DIRECT, FileOps
 
 __all__ = ["BLOCK", "PAGE", "BulkWriter", "TransferControl", "describe_changed_slot", "run_niced"]
@@ -90,7 +88,7 @@ class BulkWriter:
     label: str
     block: int = BLOCK
     threads: int = THREADS
-    on_read: ReadObserver | None = None
+    hasher: HasherFactory = plain_hasher
     _lock: threading.Lock = field(default_factory=threading.Lock)
     _next: int = 0
     _written: int = 0
@@ -234,13 +232,11 @@ class BulkWriter:
 
     def _verify_chunk(self, number: int, piece: memoryview) -> None:
         offset, size = self.table[number]
-        found = xxhash.xxh3_128()
+        found = self.hasher(offset, size)
         for at in range(0, size, len(piece)):
             part = piece[: min(len(piece), size - at)]
             self._read(part, offset + at)
             found.update(part)
-            if self.on_read is not None:
-                self.on_read(offset + at, part)
         if found.digest() != self.digests[16 * number : 16 * number + 16]:
             raise VerificationFailed(describe_changed_slot(self.label, self.table, number))
 

@@ -177,7 +177,7 @@ class ObjectTier:
             label,
             lambda: fence.check(writer),
             self._stall_timeout,
-            shard.on_read,
+            shard.hasher,
         )
         e_tag = upload.run(name)
         encoded = manifest.encode()

@@ -13,12 +13,10 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Callable
-from dataclasses import dataclass, field
-
-import xxhash
+from dataclasses import dataclass
 
 from baftd.errors import BaftError, Degraded, VerificationFailed
-from baftd.storage.base.interface import ChunkTable, ReadObserver
+from baftd.storage.base.interface import ChunkTable, HasherFactory, plain_hasher
 from baftd.storage.io.writer import TransferControl
 from baftd.storage.objectstore.client import ObjectStoreClient, run_abortable
 from baftd.storage.objectstore.errors import translate_store_error
@@ -118,11 +116,9 @@ class Upload:
     label: str
     before_complete: Callable[[], object]
     stall_timeout: float = STALL_TIMEOUT
-    on_read: ReadObserver | None = None
+    hasher: HasherFactory = plain_hasher
     _offset: int = 0
     _chunk: int = 0
-    _chunk_remaining: int = 0
-    _digest: xxhash.xxh3_128 = field(default_factory=xxhash.xxh3_128)
 
     def run(self, name: str) -> str:
         """Write the object `name` and return its ETag.
@@ -134,7 +130,7 @@ class Upload:
 
         self._part = part_size(self.length)
         self._buffers = _BufferPool(min(self._part, self.length))
-        self._chunk_remaining = self.table[0][1]
+        self._begin_chunk()
         self._watchdog = TransferWatchdog(f"writing {self.label}", self.bounds, self.stall_timeout)
 
         async def work() -> str:
@@ -175,8 +171,6 @@ class Upload:
         part = self._buffers.take(size)
         self._read(part)
         self._check(part)
-        if self.on_read is not None:
-            self.on_read(self._offset, part)
         self._offset += size
         self._report_progress(self._offset - MAX_CONCURRENT_PARTS * self._part)
         self._watchdog.record_progress()
@@ -214,7 +208,10 @@ class Upload:
                 f"{self.label}: chunk {number} of {len(self.table)} (bytes {offset} to {offset + size} of the shard) "
                 "does not match its digest; the slot has changed since it was sealed. The shard was not written."
             )
-        self._digest.reset()
         self._chunk += 1
         if self._chunk < len(self.table):
-            self._chunk_remaining = self.table[self._chunk][1]
+            self._begin_chunk()
+
+    def _begin_chunk(self) -> None:
+        offset, self._chunk_remaining = self.table[self._chunk]
+        self._digest = self.hasher(offset, self._chunk_remaining)

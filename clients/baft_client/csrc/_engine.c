@@ -475,35 +475,8 @@ static bool put(PyObject *module, const char *name, PyObject *value) {
     return result == 0;
 }
 
-/* Select the best instruction set whose copy and digest match the baseline's. A faulty CPU, hypervisor or compiler
- * then costs speed instead of corrupting checkpoints. Takes microseconds. */
-static void choose_isa(void) {
-    static uint8_t from[6000], to[6000];
-    const baft_isa *list[8];
-    size_t n = baft_isa_list(list, 8);
-    uint8_t expected[BAFT_DIGEST], found[BAFT_DIGEST];
-    baft_hash state;
-    for (size_t i = 0; i < sizeof from; i++) from[i] = (uint8_t)(i * 131 + (i >> 8));
-    baft_isa_base.hash_reset(&state);
-    baft_isa_base.hash_update(&state, from + 3, sizeof from - 3);
-    baft_isa_base.hash_finish(&state, expected);
-    for (size_t i = 0; i < n; i++) {
-        memset(to, 0, sizeof to);
-        list[i]->hash_reset(&state);
-        list[i]->hash_copy(&state, to + 7, from + 3, 3008);
-        list[i]->hash_copy(&state, to + 3015, from + 3011, sizeof from - 3011 - 8);
-        list[i]->hash_update(&state, from + sizeof from - 8, 8);
-        list[i]->fence();
-        list[i]->hash_finish(&state, found);
-        if (memcmp(found, expected, BAFT_DIGEST) == 0 && memcmp(to + 7, from + 3, sizeof from - 3 - 8) == 0) {
-            baft_cpu = list[i];
-            return;
-        }
-    }
-}
-
 PyMODINIT_FUNC PyInit__engine(void) {
-    choose_isa();
+    baft_choose_isa();
     PyObject *module = PyModule_Create(&definition);
     if (!module) return NULL;
     PyObject *table = PyType_FromSpec(&table_spec);

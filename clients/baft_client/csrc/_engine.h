@@ -11,6 +11,7 @@
 #define BAFT_CHUNK ((size_t)4 << 20)   /* maximum bytes per digest */
 #define BAFT_BLOCK ((size_t)256 << 10) /* bytes copied between gate checks and progress updates */
 #define BAFT_STEP ((size_t)2048)       /* bytes hashed and then copied while still in the L1 cache */
+#define BAFT_SCAN ((size_t)16 << 10)   /* bytes hashed and then scanned while still in the L1 cache */
 #define BAFT_DIGEST 16
 
 /* ------------------------------------------------------------------ instruction sets (_isa*.c) */
@@ -28,6 +29,9 @@ typedef struct {
     void (*hash_reset)(baft_hash *state);
     void (*hash_update)(baft_hash *state, const uint8_t *from, size_t n);
     void (*hash_copy)(baft_hash *state, uint8_t *to, const uint8_t *from, size_t n);
+    /* Like hash_update. `fields` selects runs of bits in each 64-bit word, with a free bit above each run. Return
+     * whether any run has all its bits set, as the exponent of a non-finite number does. */
+    bool (*hash_scan)(baft_hash *state, const uint8_t *from, size_t n, uint64_t fields);
     void (*hash_finish)(const baft_hash *state, uint8_t digest[BAFT_DIGEST]);
 } baft_isa;
 
@@ -38,6 +42,9 @@ extern const baft_isa baft_isa_avx2, baft_isa_avx512;
 #endif
 extern const baft_isa *baft_cpu; /* the selected instruction set */
 size_t baft_isa_list(const baft_isa **list, size_t capacity); /* those that this CPU supports, best first */
+/* Select the best instruction set whose copy and digest match the baseline's. A faulty CPU, hypervisor or compiler
+ * then costs speed instead of corrupting checkpoints. Takes microseconds. */
+void baft_choose_isa(void);
 
 static inline uint64_t now_ns(void) {
     struct timespec t;

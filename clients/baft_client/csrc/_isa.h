@@ -69,7 +69,7 @@ static void isa_update(baft_hash *state, const uint8_t *from, size_t n) {
     XXH3_128bits_update((XXH3_state_t *)(void *)state, from, n);
 }
 
-/* The fused loop uses xxh3's internals, so the baseline, against which choose_isa() checks it, does without. */
+/* The fused loop uses xxh3's internals, so the baseline, against which baft_choose_isa() checks it, does without. */
 #if defined(BAFT_FUSED) && XXH_VERSION_NUMBER < 900
 #define BAFT_PREFETCH 1536 /* bytes ahead; 1 to 2 KiB measured best */
 
@@ -140,6 +140,28 @@ static void isa_finish(const baft_hash *state, uint8_t digest[BAFT_DIGEST]) {
 }
 #endif
 
+/* Adding a run's lowest bit carries into the bit above it only if the run is full. The compiler vectorizes this. */
+static bool has_full_field(const uint8_t *from, size_t n, uint64_t fields) {
+    uint64_t lowest = fields & ~(fields << 1), word, sums = 0;
+    for (size_t i = 0; i < n / 8; i++) {
+        memcpy(&word, from + 8 * i, 8);
+        sums |= (word & fields) + lowest;
+    }
+    word = 0;
+    memcpy(&word, from + n / 8 * 8, n % 8);
+    return (sums | ((word & fields) + lowest)) & ~fields;
+}
+
+static bool isa_hash_scan(baft_hash *state, const uint8_t *from, size_t n, uint64_t fields) {
+    bool found = false;
+    for (size_t step = fields ? BAFT_SCAN : n; n; from += step, n -= step) {
+        if (step > n) step = n;
+        isa_update(state, from, step);
+        found = found || (fields && has_full_field(from, step, fields));
+    }
+    return found;
+}
+
 const baft_isa BAFT_ISA = {
     .name = BAFT_ISA_NAME,
 #ifdef BAFT_HAVE_XXH3
@@ -150,5 +172,6 @@ const baft_isa BAFT_ISA = {
     .hash_reset = isa_reset,
     .hash_update = isa_update,
     .hash_copy = isa_hash_copy,
+    .hash_scan = isa_hash_scan,
     .hash_finish = isa_finish,
 };

@@ -24,3 +24,28 @@ size_t baft_isa_list(const baft_isa **list, size_t capacity) {
     if (n < capacity) list[n++] = &baft_isa_base;
     return n;
 }
+
+void baft_choose_isa(void) {
+    static uint8_t from[6000], to[6000];
+    const baft_isa *list[8];
+    size_t n = baft_isa_list(list, 8);
+    uint8_t expected[BAFT_DIGEST], found[BAFT_DIGEST];
+    baft_hash state;
+    for (size_t i = 0; i < sizeof from; i++) from[i] = (uint8_t)(i * 131 + (i >> 8));
+    baft_isa_base.hash_reset(&state);
+    baft_isa_base.hash_update(&state, from + 3, sizeof from - 3);
+    baft_isa_base.hash_finish(&state, expected);
+    for (size_t i = 0; i < n; i++) {
+        memset(to, 0, sizeof to);
+        list[i]->hash_reset(&state);
+        list[i]->hash_copy(&state, to + 7, from + 3, 3008);
+        list[i]->hash_copy(&state, to + 3015, from + 3011, sizeof from - 3011 - 8);
+        list[i]->hash_update(&state, from + sizeof from - 8, 8);
+        list[i]->fence();
+        list[i]->hash_finish(&state, found);
+        if (memcmp(found, expected, BAFT_DIGEST) == 0 && memcmp(to + 7, from + 3, sizeof from - 3 - 8) == 0) {
+            baft_cpu = list[i];
+            return;
+        }
+    }
+}

@@ -6,9 +6,11 @@ from types import SimpleNamespace
 
 import numpy as np
 import pytest
+import xxhash
 
 from baftd.daemon.slots.nonfinite import SAMPLE_BYTES, Region, StreamScanner, sample_regions, scan
 from baftd.memory.slot_file import IMAGE_OFFSET
+from baftd.storage.io import hasher
 
 DTYPES = {
     "F64": "float64", "F32": "float32", "F16": "float16", "BF16": "bfloat16", "F8_E5M2": "float8_e5m2",
@@ -34,10 +36,52 @@ def test_scan_agrees_with_torch(tmp_path, tag, size):
         assert found == ({} if stored.isfinite() else {("w", "nan" if stored.isnan() else "inf"): last})
 
 
+@pytest.fixture(params=["native", "numpy"])
+def implementation(request, monkeypatch):
+    if request.param == "native" and not hasher.NATIVE:
+        pytest.skip("baftd._digest was not built")
+    monkeypatch.setattr(hasher, "NATIVE", request.param == "native")
+
+
+def digest_chunk(scanner, shard, start, stop, cuts=()):
+    found = scanner.hasher(start, stop - start)
+    for begin, end in itertools.pairwise([start, *cuts, stop]):
+        found.update(memoryview(shard)[begin:end])
+    assert found.digest() == xxhash.xxh3_128_digest(shard[start:stop])
+
+
+def passes(tag, data):
+    scanner = StreamScanner([Region("w", tag, 0, data.nbytes)])
+    digest_chunk(scanner, data.view(np.uint8), 0, data.nbytes)
+    return not scanner.remaining()
+
+
+@pytest.mark.usefixtures("implementation")
+@pytest.mark.parametrize("tag", DTYPES)
+def test_a_digest_passes_exactly_the_chunks_that_torch_finds_finite(tag):
+    torch = pytest.importorskip("torch")
+    dtype = getattr(torch, DTYPES[tag])
+    size, rng = dtype.itemsize, np.random.default_rng(0)
+    # Every sign and exponent, with the lowest and the highest mantissa.
+    high = np.arange(1 << min(16, 8 * size), dtype=f"<u{size}") << np.dtype(f"<u{size}").type(max(0, 8 * size - 16))
+    patterns = np.concatenate([high, ~high])
+    is_finite = torch.from_numpy(patterns.view(np.uint8)).view(dtype).double().isfinite().numpy()
+    finite, others = patterns[is_finite], patterns[~is_finite]
+    assert passes(tag, finite)
+    for length in (1, 3, 67, 16384 // size + 13):  # the vector loop, its remainder, and a second step
+        for position in {*range(length)[:16], *range(length)[-24:]}:
+            data = rng.choice(finite, length)
+            assert passes(tag, data)
+            data[position] = rng.choice(others)
+            assert not passes(tag, data)
+    assert not any(passes(tag, np.array([value])) for value in others)
+
+
+@pytest.mark.usefixtures("implementation")
 @pytest.mark.parametrize("seed", range(40))
-def test_fed_and_remaining_bytes_together_give_the_findings_of_a_scan(tmp_path, seed):
+def test_the_remaining_bytes_give_the_findings_of_a_full_scan(tmp_path, seed):
     rng = random.Random(seed)
-    shard, regions, expected = b"\xff" * 8, [], set()
+    shard, regions, chunks, expected = bytearray(b"\xff" * 8), [], [(0, 8)], set()
     for index in range(8):
         tag = rng.choice(["F16", "F32", "F64"])
         values = np.ones(rng.randrange(30), DTYPES[tag])
@@ -45,20 +89,19 @@ def test_fed_and_remaining_bytes_together_give_the_findings_of_a_scan(tmp_path, 
             values[position] = rng.choice([np.nan, -np.nan, np.inf, -np.inf])
         expected |= {(str(index), kind) for kind, test in (("nan", np.isnan), ("inf", np.isinf)) if test(values).any()}
         regions.append(Region(str(index), tag, len(shard), values.nbytes))
-        shard += values.tobytes() + b"\xff" * rng.randrange(9)  # Other bytes, which would be NaN.
-    cuts = [0, *sorted(rng.sample(range(1, len(shard)), 12)), len(shard)]
-    pieces = list(itertools.pairwise(cuts))
+        end, padding = len(shard) + values.nbytes, rng.randrange(1, 9)
+        chunks += itertools.pairwise([*range(len(shard), end, 32), end, end + padding])
+        shard += values.tobytes() + b"\xff" * padding  # Other bytes, which would be NaN.
     scanner = StreamScanner(regions)
-    for start, stop in rng.choices(pieces, k=15):  # A retry repeats pieces, and an incremental write omits some.
-        scanner.feed(start, memoryview(shard)[start:stop])
+    for start, stop in rng.choices(chunks, k=2 * len(chunks)):  # A retry repeats chunks, and an increment omits some.
+        cuts = rng.sample(range(start + 1, stop), min(stop - start - 1, rng.randrange(2)))  # also within an element
+        digest_chunk(scanner, shard, start, stop, cuts)
     (tmp_path / "slot").write_bytes(bytes(IMAGE_OFFSET) + shard)
     with (tmp_path / "slot").open("rb") as file:
-        found = scanner.findings | scan(SimpleNamespace(fd=file.fileno()), scanner.remaining())
+        slot = SimpleNamespace(fd=file.fileno())
+        found = scan(slot, scanner.remaining())
+        assert found == scan(slot, regions)
     assert set(found) == expected
-    for (_, kind), (_, tag, offset, _) in found.items():
-        assert str(abs(np.frombuffer(shard, DTYPES[tag], 1, offset)[0])) == kind
-    scanner.feed(0, memoryview(shard))
-    assert scanner.remaining() == []
 
 
 def test_samples_cover_every_tensor_within_the_budget():
