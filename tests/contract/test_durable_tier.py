@@ -14,8 +14,15 @@ import pytest
 
 from baftd.checkpoint.model.ids import CheckpointId
 from baftd.errors import Degraded, Fenced, JobNameError, NoRoom, UsageError, VerificationFailed
-from baftd.storage.base.interface import plain_hasher
-from baftd.storage.base.interface import BufferSink, CommitRequest, FileSink, IncrementalOptions, ShardRecord, Tier
+from baftd.storage.base.interface import (
+    BufferSink,
+    CommitRequest,
+    FileSink,
+    IncrementalOptions,
+    ShardRecord,
+    Tier,
+    plain_hasher,
+)
 from baftd.storage.filesystem.tier import DirectoryTier
 from baftd.storage.objectstore.tier import ObjectTier
 from tests.support.images import PLAN, Slot, make_slot, save, token

@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from baft_client.device.runtime import Direction
+from baft_client.device.runtime import Direction, pack
 from baftd.errors import Degraded
 from scripts.harness.daemon import ROOT, wait_until
 from scripts.harness.device.simulator import VENDORS, DeviceError, Kind, Simulator, Status
@@ -30,11 +30,14 @@ class Bench:
     def __init__(self, sim: Simulator, runtime: Any) -> None:
         self.sim, self.runtime = sim, runtime
         self.compute, self.stream = sim.default_stream(), runtime.create_stream()
-        self.device = runtime.host_view(sim.malloc(SIZE), SIZE)
-        self.host = runtime.host_view(runtime.allocate_host(SIZE), SIZE)
+        self.device = sim.malloc(SIZE)
+        self.host = runtime.allocate_host(SIZE)
 
-    def download(self, stream: int | None = None, host: range | None = None) -> None:
-        self.runtime.copy([host or self.host], [self.device], Direction.TO_HOST, stream or self.stream)
+    def download(self, stream: int | None = None, host: int | None = None) -> None:
+        self.copy(host or self.host, self.device, Direction.TO_HOST, stream)
+
+    def copy(self, target: int, source: int, direction: Direction, stream: int | None = None) -> None:
+        self.runtime.enqueue(pack([(target, source, SIZE)]), direction, stream or self.stream)
 
     def mark(self, stream: int) -> int:
         event = self.runtime.create_event()
@@ -42,10 +45,10 @@ class Bench:
         return event
 
     def increment(self, seconds: float = 0.0) -> None:
-        self.sim.launch(self.compute, seconds, increment=(self.device.start, SIZE))
+        self.sim.launch(self.compute, seconds, increment=(self.device, SIZE))
 
     def received(self) -> set[int]:
-        return set(ctypes.string_at(self.host.start, SIZE))
+        return set(ctypes.string_at(self.host, SIZE))
 
 
 @contextmanager
@@ -163,14 +166,14 @@ def test_a_pageable_copy_blocks_the_host(vendor: str) -> None:
     with open_bench(vendor, seed=0) as bench:
         buffer = ctypes.create_string_buffer(SIZE)
         bench.increment()
-        bench.download(bench.compute, bench.runtime.host_view(ctypes.addressof(buffer), SIZE))
+        bench.download(bench.compute, ctypes.addressof(buffer))
         assert set(buffer.raw) == {1}
         assert bench.sim.counters().blocking_calls == 1
 
 
 def free_in_use(bench: Bench) -> None:
     bench.download()
-    bench.runtime.free_host(bench.host.start)
+    bench.runtime.free_host(bench.host)
 
 
 def destroy_busy_stream(bench: Bench) -> None:
@@ -179,7 +182,7 @@ def destroy_busy_stream(bench: Bench) -> None:
 
 
 def copy_freed_memory(bench: Bench) -> None:
-    bench.sim.free(bench.device.start)
+    bench.sim.free(bench.device)
     bench.download()
 
 
@@ -192,16 +195,14 @@ def unmap_pinned_memory(bench: Bench) -> None:
 
 MISUSES: dict[str, Callable[[Bench], object]] = {
     "not allocated device memory": copy_freed_memory,
-    "is not host memory": lambda b: b.runtime.copy([b.device], [b.device], Direction.TO_DEVICE, b.stream),
-    "bytes at": lambda b: b.runtime.copy([b.host], [b.host], Direction.TO_DEVICE, b.stream),
-    "crosses the boundary": lambda b: b.download(host=range(b.host.start - 1, b.host.stop - 1)),
-    "memory of device 1": lambda b: b.runtime.copy(
-        [b.host], [b.runtime.host_view(b.sim.malloc(SIZE, 1), SIZE)], Direction.TO_HOST, b.stream
-    ),
+    "is not host memory": lambda b: b.copy(b.device, b.device, Direction.TO_DEVICE),
+    "bytes at": lambda b: b.copy(b.host, b.host, Direction.TO_DEVICE),
+    "crosses the boundary": lambda b: b.download(host=b.host - 1),
+    "memory of device 1": lambda b: b.copy(b.host, b.sim.malloc(SIZE, 1), Direction.TO_HOST),
     "pending operations use": free_in_use,
     "has pending work": destroy_busy_stream,
     "not complete": lambda b: b.runtime.elapsed_ms(b.mark(b.stream), b.mark(b.stream)),
-    "already pinned": lambda b: b.runtime.register_host(b.host.start, SIZE),
+    "already pinned": lambda b: b.runtime.register_host(b.host, SIZE),
     "unmapped while it was pinned": unmap_pinned_memory,
 }
 
@@ -220,7 +221,7 @@ def test_freeing_cuda_memory_waits_for_a_dead_peer() -> None:
     with open_bench(hang_timeout=0.01) as bench:
         bench.sim.hold(bench.compute)
         with pytest.raises(Degraded):
-            bench.runtime.free_host(bench.host.start)
+            bench.runtime.free_host(bench.host)
         assert "never ends" in bench.sim.misuses()[0]
 
 

@@ -96,8 +96,8 @@ from baft_client.device.copy import StreamCopy
 from baft_client.device.runtime import Direction
 from baft_torch._device.cuda import TorchCudaRuntime
 
-copy = TorchCudaRuntime.copy
-TorchCudaRuntime.copy = lambda self, *args: None if Direction.ON_DEVICE in args[2:] else copy(self, *args)
+enqueue = TorchCudaRuntime.enqueue
+TorchCudaRuntime.enqueue = lambda self, *args: None if Direction.ON_DEVICE in args else enqueue(self, *args)
 StreamCopy.find_changed = lambda self: None
 """
 

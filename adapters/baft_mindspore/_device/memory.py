@@ -5,7 +5,7 @@ from __future__ import annotations
 import ctypes
 from types import TracebackType
 
-from baft_client.device.runtime import Device, Direction, View
+from baft_client.device.runtime import Device, Direction, pack
 from baft_client.device.streams import DeviceStreams, DeviceWarnings, poll_until
 from baft_client.source import Source
 from baftd.errors import Degraded
@@ -52,25 +52,24 @@ class DeviceMemory:
         self._copy(source, offset, host, nbytes, Direction.TO_DEVICE)
 
     def _copy(self, source: Source, offset: int, host: int, nbytes: int, direction: Direction) -> None:
-        runtime = self._runtime
-        with runtime.current():
-            buffer, view = self._pinned_buffer(), runtime.device_view(source)[offset : offset + nbytes]
+        with self._runtime.current():
+            buffer = self._pinned_buffer()
             for start in range(0, nbytes, CHUNK_BYTES):
                 size = min(CHUNK_BYTES, nbytes - start)
-                on_device, on_host = view[start : start + size], runtime.host_view(buffer or host + start, size)
+                on_device, on_host = source.address + offset + start, buffer or host + start
                 if direction is Direction.TO_HOST:
-                    self._run(source.entry.name, on_host, on_device, direction)
+                    self._run(source.entry.name, on_host, on_device, size, direction)
                     if buffer:
                         ctypes.memmove(host + start, buffer, size)
                 else:
                     if buffer:
                         ctypes.memmove(buffer, host + start, size)
-                    self._run(source.entry.name, on_device, on_host, direction)
+                    self._run(source.entry.name, on_device, on_host, size, direction)
 
-    def _run(self, name: str, target: View, source: View, direction: Direction) -> None:
+    def _run(self, name: str, target: int, source: int, nbytes: int, direction: Direction) -> None:
         stream = self._streams.stream("copy")
         self._in_flight = True
-        self._runtime.copy([target], [source], direction, stream)
+        self._runtime.enqueue(pack([(target, source, nbytes)]), direction, stream)
         marker = self._streams.mark(stream)
         if not poll_until(lambda: self._streams.is_done(marker), CHUNK_TIMEOUT):
             raise Degraded(

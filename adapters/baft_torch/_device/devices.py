@@ -2,7 +2,7 @@
 
 | Device type | Copies |
 |---|---|
-| cuda (also ROCm) | Asynchronous, through `torch.cuda` |
+| cuda (also ROCm) | Asynchronous, through the CUDA or HIP runtime on torch's streams |
 | npu | Asynchronous, through AscendCL on torch_npu's streams |
 | Any other | Blocking, to host memory at the step boundary |
 
@@ -76,12 +76,13 @@ class TorchComputeStream:
     def _can_use_queue(self) -> bool:
         return os.getpid() == self._pid and not self.is_capturing()
 
-    def stream(self) -> Any:
+    def stream(self) -> int:
         """See `ComputeStream`."""
         try:
             self.raise_launch_error()
-            stream = self._module.current_stream(self._device)
-            return stream if self._queue is None else stream.npu_stream
+            if self._queue is None:
+                return torch._C._cuda_getCurrentRawStream(self._device.index)
+            return int(self._module.current_stream(self._device).npu_stream)
         except RuntimeError as error:
             raise script_errors.defer(error) from error
 

@@ -431,6 +431,33 @@ static PyObject *common_digests(PyObject *module, PyObject *args) {
     return result;
 }
 
+/* Call a function of a device's runtime for each row of a table, until one fails. See Library.call_each. On the
+ * supported ABIs, integers and pointers are passed alike, and a function ignores surplus arguments. */
+static PyObject *call_each(PyObject *module, PyObject *args) {
+    unsigned long long function, table;
+    Py_ssize_t length, width;
+    long long a[8] = {0};
+    PyObject *arguments;
+    int code = 0;
+    (void)module;
+    if (!PyArg_ParseTuple(args, "KKnnO!:call_each", &function, &table, &length, &width, &PyTuple_Type, &arguments) ||
+        !PyArg_ParseTuple(arguments, "|LLLLLLLL:call_each", a, a + 1, a + 2, a + 3, a + 4, a + 5, a + 6, a + 7))
+        return NULL;
+    for (int i = 0; i < 8; i++) {
+        if (width < 1 || length % width || ~a[i] >= width) return PyErr_Format(PyExc_ValueError, "the table lacks a column");
+    }
+    typedef uint64_t u;
+    int (*call)(u, u, u, u, u, u, u, u) = (int (*)(u, u, u, u, u, u, u, u))(uintptr_t)function;
+    Py_BEGIN_ALLOW_THREADS /* a call blocks while the device's launch queue is full */
+    for (const u *row = (const u *)(uintptr_t)table; length > 0 && !code; row += width, length -= width) {
+        u v[8];
+        for (int i = 0; i < 8; i++) v[i] = a[i] < 0 ? row[~a[i]] : (u)a[i];
+        code = call(v[0], v[1], v[2], v[3], v[4], v[5], v[6], v[7]);
+    }
+    Py_END_ALLOW_THREADS
+    return PyLong_FromLong(code);
+}
+
 static PyObject *isas(PyObject *module, PyObject *args) {
     const baft_isa *list[8];
     size_t n = baft_isa_list(list, 8);
@@ -462,6 +489,7 @@ static PyMethodDef functions[] = {
     {"compare", compare, METH_VARARGS, "compare(table, destination) -> (segment, byte) | None"},
     {"bulk", bulk, METH_VARARGS, "bulk(source, destination | 0, nbytes, threads) -> digests"},
     {"common_digests", common_digests, METH_VARARGS, "common_digests(a, b) -> the equal digests, and zeros"},
+    {"call_each", call_each, METH_VARARGS, "call_each(function, table, length, width, arguments) -> error code"},
     {"isas", isas, METH_NOARGS, "instruction sets this CPU can run, best first"},
     {"use_isa", use_isa, METH_VARARGS, "use_isa(name): for tests and benchmarks, while no copy runs"},
     {NULL, NULL, 0, NULL},

@@ -16,18 +16,15 @@ from __future__ import annotations
 
 import platform
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from ctypes import byref, c_float, c_int, c_int32, c_size_t, c_uint32, c_uint64, c_void_p, create_string_buffer
 
-from baft_client.device.library import Library, pci_numa_node
-from baft_client.device.runtime import SAMPLE_WIDTH, Direction, Sample
+from baft_client.device.library import SIZE, SOURCE, TARGET, Library, pci_numa_node
 from baftd.errors import Degraded
 
 __all__ = ["AscendRuntime"]
 
-COPY_KINDS = {Direction.TO_DEVICE: 1, Direction.TO_HOST: 2, Direction.ON_DEVICE: 3}
-"""aclrtMemcpyKind."""
 SYNC, TIME_LINE = 0x1, 0x8
 """Event flags: streams can wait for the event (SYNC), and it records a timestamp (TIME_LINE)."""
 COMPLETE = 1
@@ -76,6 +73,8 @@ class AscendRuntime(Library):
 
     device = "The Ascend device"
     hint = "Run `source <CANN toolkit>/set_env.sh` before training, using the CANN release that the framework requires."
+    memcpy = "aclrtMemcpyAsync", (TARGET, SIZE, SOURCE, SIZE)
+    memcpy_2d = "aclrtMemcpy2dAsync"
 
     def __init__(self, device: int, *, library: str = "libascendcl.so", kernel: str = "") -> None:
         """Load the runtime and use the calling thread's context.
@@ -182,28 +181,6 @@ class AscendRuntime(Library):
         length = c_float()
         self.call("aclrtEventElapsedTime", byref(length), start, end)
         return length.value
-
-    # ------------------------------------------------------------ copies
-
-    def copy(self, targets: Sequence[range], sources: Sequence[range], direction: Direction, stream: int) -> None:
-        """See `DeviceRuntime`."""
-        memcpy, kind = self.function("aclrtMemcpyAsync"), COPY_KINDS[direction]
-        for target, source in zip(targets, sources, strict=True):
-            if source and (code := memcpy(target.start, len(target), source.start, len(source), kind, stream)):
-                raise self.make_error("aclrtMemcpyAsync", code)
-
-    def sampler(self, samples: Sequence[Sample]) -> Callable[[int, int], None]:
-        """See `DeviceRuntime`."""
-        memcpy, kind = self.function("aclrtMemcpy2dAsync"), COPY_KINDS[Direction.TO_HOST]
-        blocks = [(view.start, max(pitch, SAMPLE_WIDTH), rows) for view, pitch, rows in samples if rows]
-
-        def enqueue(host: int, stream: int) -> None:
-            for address, pitch, rows in blocks:
-                if code := memcpy(host, SAMPLE_WIDTH, address, pitch, SAMPLE_WIDTH, rows, kind, stream):
-                    raise self.make_error("aclrtMemcpy2dAsync", code)
-                host += rows * SAMPLE_WIDTH
-
-        return enqueue
 
     # ------------------------------------------------------------ memory
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import ctypes
 import threading
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 from baft_client.device.host_memory import HostMemory
@@ -122,10 +122,15 @@ class StreamCopy:
     def poll(self) -> bool:
         """See `DeviceCopy`."""
         if not self._arrived and self.poll_boundary() and all(transfer.is_complete() for transfer in self.transfers):
-            selected = (extent for transfer in self.transfers for extent in transfer.selection.extents)
-            self._unload(selected if self.options.skipped else self._runs.stable)
+            self._unload(self._selected() if self.options.skipped else self._runs.stable)
             self._arrived = True
         return self._arrived
+
+    def _selected(self) -> Iterator[range]:
+        """Yield the place in the slot of each stable tensor or part that was transferred."""
+        for transfer in self.transfers:
+            for target, nbytes in zip(transfer.selection.copies[0::3], transfer.selection.copies[2::3], strict=True):
+                yield range(target - self._base, target - self._base + nbytes)
 
     def _unload(self, runs: Iterable[range]) -> None:
         """Copy from the bounce buffer, if there is one, into the slot."""

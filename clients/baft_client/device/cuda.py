@@ -1,4 +1,4 @@
-"""Streams, events and copies on NVIDIA GPUs through libcudart, and on AMD GPUs through libamdhip64.
+"""Streams, events and copies on NVIDIA GPUs through libcudart.
 
 Signatures and constants follow NVIDIA's `cuda_runtime_api.h` and `driver_types.h`, and are the same in CUDA 11 to 13.
 Every nonzero code, including the status `cudaErrorNotReady`, may remain as the thread's last error. A framework would
@@ -10,14 +10,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from ctypes import CDLL, byref, c_float, c_int, c_size_t, c_uint, c_void_p, create_string_buffer
+from functools import cached_property
 
-from baft_client.device.library import Library, pci_numa_node
-from baft_client.device.runtime import SAMPLE_WIDTH, Direction, Sample
+from baft_client.device.library import SIZE, SOURCE, TARGET, Library, pci_numa_node
 
-__all__ = ["CudaRuntime", "HipRuntime"]
+__all__ = ["CudaRuntime"]
 
-COPY_KINDS = {Direction.TO_DEVICE: 1, Direction.TO_HOST: 2, Direction.ON_DEVICE: 3}
-"""cudaMemcpyKind."""
 NON_BLOCKING = 1
 """cudaStreamNonBlocking: the stream does not synchronize with the default stream."""
 NOT_READY = 600
@@ -52,8 +50,6 @@ FUNCTIONS: dict[str, Sequence[type]] = {
     "cudaMalloc": [c_void_p, c_size_t],
     "cudaFree": [c_void_p],
 }
-HIP_NAMES = {"cudaHostAlloc": "hipHostMalloc", "cudaFreeHost": "hipHostFree"}
-"""The functions whose name in HIP differs by more than the prefix."""
 
 
 class CudaRuntime(Library):
@@ -61,6 +57,8 @@ class CudaRuntime(Library):
 
     device = "The GPU"
     hint = "Add the directory of the CUDA runtime that the framework uses to LD_LIBRARY_PATH."
+    memcpy = "cudaMemcpyAsync", (TARGET, SOURCE, SIZE)
+    memcpy_2d = "cudaMemcpy2DAsync"
 
     def __init__(self, device: int, *, libraries: Sequence[str] = ("libcudart.so.11.0", "libcudart.so")) -> None:
         """Load the runtime.
@@ -76,9 +74,9 @@ class CudaRuntime(Library):
         super().__init__(libraries, FUNCTIONS, explain="cudaGetErrorString", text=[c_int])
         self._device = device
         self.name = f"cuda:{device}"
-        self._context_state = self._find_context_state()
 
-    def _find_context_state(self) -> Callable[..., int] | None:
+    @cached_property
+    def _context_state(self) -> Callable[..., int] | None:
         function: Callable[..., int] | None = getattr(self._library, CONTEXT_STATE, None)
         if function is None:
             with suppress(OSError):  # without a driver, the first runtime call reports the problem
@@ -172,28 +170,6 @@ class CudaRuntime(Library):
         self.call("cudaEventElapsedTime", byref(length), start, end)
         return length.value
 
-    # ------------------------------------------------------------ copies
-
-    def copy(self, targets: Sequence[range], sources: Sequence[range], direction: Direction, stream: int) -> None:
-        """See `DeviceRuntime`."""
-        memcpy, kind = self.function("cudaMemcpyAsync"), COPY_KINDS[direction]
-        for target, source in zip(targets, sources, strict=True):
-            if source and (code := memcpy(target.start, source.start, len(source), kind, stream)):
-                raise self.make_error("cudaMemcpyAsync", code)
-
-    def sampler(self, samples: Sequence[Sample]) -> Callable[[int, int], None]:
-        """See `DeviceRuntime`."""
-        memcpy, kind = self.function("cudaMemcpy2DAsync"), COPY_KINDS[Direction.TO_HOST]
-        blocks = [(view.start, max(pitch, SAMPLE_WIDTH), rows) for view, pitch, rows in samples if rows]
-
-        def enqueue(host: int, stream: int) -> None:
-            for address, pitch, rows in blocks:
-                if code := memcpy(host, SAMPLE_WIDTH, address, pitch, SAMPLE_WIDTH, rows, kind, stream):
-                    raise self.make_error("cudaMemcpy2DAsync", code)
-                host += rows * SAMPLE_WIDTH
-
-        return enqueue
-
     # ------------------------------------------------------------ memory
 
     def register_host(self, address: int, nbytes: int) -> None:
@@ -220,16 +196,3 @@ class CudaRuntime(Library):
     def free_device(self, view: range) -> None:
         """See `DeviceRuntime`."""
         self.call("cudaFree", view.start)
-
-
-class HipRuntime(CudaRuntime):
-    """The same for ROCm. Apart from their names, the functions and constants in `hip_runtime_api.h` are CUDA's."""
-
-    hint = "Add the directory of the HIP runtime that the framework uses to LD_LIBRARY_PATH."
-
-    def symbol(self, name: str) -> str:
-        """See `Library`."""
-        return HIP_NAMES.get(name) or name.replace("cuda", "hip", 1)
-
-    def _find_context_state(self) -> None:
-        """Return None, since selecting a device allocates nothing on it."""

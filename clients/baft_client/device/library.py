@@ -4,16 +4,30 @@ from __future__ import annotations
 
 import ctypes
 from abc import ABC, abstractmethod
+from array import array
 from collections.abc import Callable, Mapping, Sequence
+from functools import cache
+from itertools import accumulate
 from pathlib import Path
 from typing import TypeAlias
 
-from baft_client.source import Source
+from baft_client.device.runtime import SAMPLE_WIDTH, Copies, Direction, Sample, pack
 from baftd.errors import Degraded
 
-__all__ = ["Argument", "Library", "pci_numa_node"]
+try:
+    from baft_client._engine import call_each
+except ImportError:  # `engine.native` records the reason
+    NATIVE = False
+else:
+    NATIVE = True
+
+__all__ = ["COPY_KINDS", "SIZE", "SOURCE", "TARGET", "Argument", "Library", "pci_numa_node"]
 
 PCI_DEVICES = Path("/sys/bus/pci/devices")
+COPY_KINDS = {Direction.TO_DEVICE: 1, Direction.TO_HOST: 2, Direction.ON_DEVICE: 3}
+"""cudaMemcpyKind and aclrtMemcpyKind."""
+TARGET, SOURCE, SIZE, PITCH, ROWS = ~0, ~1, ~2, ~2, ~3
+"""Arguments of `Library.call_each` that stand for a column of `Copies`, or of a sample."""
 
 Argument: TypeAlias = object
 """A ctypes argument: a number, or `ctypes.byref` of an output variable."""
@@ -31,13 +45,17 @@ def pci_numa_node(bus_id: str) -> int:
 class Library(ABC):
     """A C library whose functions return an error code, with 0 for success.
 
-    Streams and events are the library's handles as integers, and views are ranges of addresses.
+    Streams and events are the library's handles as integers.
     """
 
     device: str
     """Name of the device, capitalized for the start of a message."""
     hint: str
     """What to do if the library or a function is missing."""
+    memcpy: tuple[str, tuple[int, ...]]
+    """The function that enqueues a copy, and its arguments before the kind and the stream."""
+    memcpy_2d: str
+    """The function that enqueues a strided copy."""
 
     def __init__(
         self,
@@ -62,10 +80,12 @@ class Library(ABC):
         """
         self._name, self._library = self._load(names)
         self._functions: dict[str, Callable[..., int]] = {}
+        self._addresses: dict[str, int] = {}
         for name, arguments in functions.items():
             if (function := getattr(self._library, self.symbol(name), None)) is not None:
                 function.argtypes, function.restype = list(arguments), ctypes.c_int
                 self._functions[name] = function
+                self._addresses[name] = ctypes.cast(function, ctypes.c_void_p).value or 0
         self._text: Callable[..., bytes | None] | None = getattr(self._library, self.symbol(explain), None)
         missing = [name for name in functions if name not in self._functions and name not in optional]
         if self._text is None or missing:
@@ -113,11 +133,11 @@ class Library(ABC):
 
     def call_unchecked(self, name: str, *arguments: Argument) -> int:
         """Call a function and return its error code."""
-        return self.function(name)(*arguments)
+        return (self._functions.get(name) or self.function(name))(*arguments)
 
     def call(self, name: str, *arguments: Argument) -> None:
         """Call a function. Raise Degraded if it fails."""
-        if code := self.function(name)(*arguments):
+        if code := (self._functions.get(name) or self.function(name))(*arguments):
             raise self.make_error(name, code)
 
     def call_for_handle(self, name: str, *arguments: Argument) -> int:
@@ -132,10 +152,31 @@ class Library(ABC):
         cause = f"code {code}{': ' if detail else ''}{detail.rstrip('.')}"
         return Degraded(f"{self.device} failed in {self.symbol(name)}: {cause}.")
 
-    def device_view(self, source: Source) -> range:
-        """See `DeviceRuntime`."""
-        return range(source.address, source.address + source.entry.nbytes)
+    def call_each(self, name: str, table: array[int], width: int, arguments: tuple[int, ...]) -> None:
+        """Call a function for each row of `width` columns, with column i for the argument `~i`. Raises Degraded."""
+        code = 0
+        if NATIVE:
+            code = call_each(self._addresses[name], *table.buffer_info(), width, arguments)
+        else:
+            for row in range(0, len(table), width):
+                if code := self._functions[name](*[table[row + ~each] if each < 0 else each for each in arguments]):
+                    break
+        if code:
+            raise self.make_error(name, code)
 
-    def host_view(self, address: int, nbytes: int) -> range:
+    def enqueue(self, copies: Copies, direction: Direction, stream: int) -> None:
         """See `DeviceRuntime`."""
-        return range(address, address + nbytes)
+        name, arguments = self.memcpy
+        self.call_each(name, copies, 3, (*arguments, COPY_KINDS[direction], stream))
+
+    def sampler(self, samples: Sequence[Sample]) -> Callable[[int, int], None]:
+        """See `DeviceRuntime`."""
+        arguments = (TARGET, SAMPLE_WIDTH, SOURCE, PITCH, SAMPLE_WIDTH, ROWS, COPY_KINDS[Direction.TO_HOST])
+
+        @cache
+        def table(host: int) -> array[int]:
+            targets = accumulate((SAMPLE_WIDTH * each.rows for each in samples), initial=host)
+            pairs = zip(targets, samples, strict=False)
+            return pack((at, each.view.start, max(each.pitch, SAMPLE_WIDTH), each.rows) for at, each in pairs)
+
+        return lambda host, stream: self.call_each(self.memcpy_2d, table(host), 4, (*arguments, stream))

@@ -2,22 +2,30 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from array import array
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager
 from enum import Enum
-from typing import Any, NamedTuple, Protocol, TypeAlias
+from itertools import chain
+from typing import NamedTuple, Protocol, TypeAlias
 
-from baft_client.source import Source
+__all__ = [
+    "SAMPLE_WIDTH", "ComputeStream", "Copies", "Device", "DeviceRuntime", "Direction", "Event", "Sample", "Stream",
+    "pack",
+]  # fmt: skip
 
-__all__ = ["SAMPLE_WIDTH", "ComputeStream", "Device", "DeviceRuntime", "Direction", "Event", "Sample", "Stream", "View"]
-
-Stream: TypeAlias = Any
-Event: TypeAlias = Any
-View: TypeAlias = Any
-"""A runtime's handle to contiguous bytes. It supports slicing, like a uint8 tensor or a `range` of addresses."""
+Stream: TypeAlias = int
+Event: TypeAlias = int
+Copies: TypeAlias = "array[int]"
+"""The target address, source address and size of each copy, from `pack`."""
 
 SAMPLE_WIDTH = 4
 """Bytes per row of a `Sample`."""
+
+
+def pack(rows: Iterable[Iterable[int]]) -> array[int]:
+    """Return the rows as consecutive 64-bit integers, which C can read without a Python object for each."""
+    return array("Q", chain.from_iterable(rows))
 
 
 class Direction(Enum):
@@ -29,11 +37,13 @@ class Direction(Enum):
 
 
 class Sample(NamedTuple):
-    """`rows` pieces of SAMPLE_WIDTH bytes, `pitch` bytes apart, from the start of a device view."""
+    """`rows` pieces of SAMPLE_WIDTH bytes, `pitch` bytes apart, from the start of a range of device addresses."""
 
-    view: View
+    view: range
     pitch: int
     rows: int
+    owner: object = None
+    """The `Source.keep` of the memory."""
 
 
 class DeviceRuntime(Protocol):
@@ -88,19 +98,14 @@ class DeviceRuntime(Protocol):
 
     # ------------------------------------------------------------ copies
 
-    def device_view(self, source: Source) -> View:
-        """Return the bytes of a source on this device. The view is reused while `source.address` is the same."""
-
-    def host_view(self, address: int, nbytes: int) -> View:
-        """Return a view of host memory."""
-
-    def copy(self, targets: Sequence[View], sources: Sequence[View], direction: Direction, stream: Stream) -> None:
-        """Enqueue a copy of each source to the target of the same size. This is the hot path: hundreds per call."""
+    def enqueue(self, copies: Copies, direction: Direction, stream: Stream) -> None:
+        """Enqueue copies, none of which is empty. This is the hot path: hundreds per call."""
 
     def sampler(self, samples: Sequence[Sample]) -> Callable[[int, Stream], None]:
         """Return a function that enqueues a copy of all rows of `samples`, in order, to consecutive host memory.
 
-        It takes the host address and the stream. It is reused for every snapshot, so do the per-sample work here.
+        It takes the host address and the stream, which is the compute stream if there is one. It is reused for every
+        snapshot, so do the per-sample work here.
         """
 
     # ------------------------------------------------------------ memory
@@ -117,10 +122,10 @@ class DeviceRuntime(Protocol):
     def free_host(self, address: int) -> None:
         """Free memory from `allocate_host`."""
 
-    def allocate_device(self, nbytes: int) -> View:
-        """Allocate device memory that any stream may use at once."""
+    def allocate_device(self, nbytes: int) -> range:
+        """Allocate device memory. A stream may use it after the work that is now on the compute stream."""
 
-    def free_device(self, view: View) -> None:
+    def free_device(self, view: range) -> None:
         """Free memory from `allocate_device` that no stream uses anymore."""
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import ctypes
 from itertools import accumulate
 
-from baft_client.device.runtime import Direction, Stream, View
+from baft_client.device.runtime import Direction, Stream, pack
 from baft_client.device.streams import Marker, poll_until
 from baft_client.device.tensors import DeviceTensors
 from baft_client.source import SourceTable
@@ -34,7 +34,9 @@ class StandbyBuffer:
         sizes = [tensors.sample_bytes, *map(len, tensors.volatile_extents)]
         *self._offsets, self.nbytes = accumulate(size + -size % ALIGNMENT for size in sizes)
         self._address = 0
-        self._targets: list[View] = []
+        self._copies = pack(())
+        self._sources: list[int] = []
+        """The addresses for which `_copies` was built."""
         self._stream: Stream | None = None
         self._latest: Marker | None = None
         """Follows all copies into the buffer, unless `failed` is set."""
@@ -52,25 +54,21 @@ class StandbyBuffer:
             if streams.compute.is_capturing() or (stream := streams.compute.stream()) is None:
                 return None
             if not self._address:
-                self._allocate()
+                streams.stream("rescue")  # so that a promotion creates nothing
+                self._address = runtime.allocate_host(max(1, self.nbytes))
             tensors.refresh(sources)
+            if self._sources is not tensors.addresses:
+                self._copies = tensors.copy_volatile(self._address + offset for offset in self._offsets)
+                self._sources = tensors.addresses
             if self._latest is not None and stream != self._stream:  # the older copies must not arrive last
                 runtime.wait(stream, self._latest.event)
             self.failed = True
-            if self._targets:
-                runtime.copy(self._targets, tensors.sources.volatile, Direction.TO_HOST, stream)
+            if self._copies:
+                runtime.enqueue(self._copies, Direction.TO_HOST, stream)
             if tensors.sample is not None:
                 tensors.sample(self._address, stream)
             self._latest, self._stream, self.failed = streams.mark(stream), stream, False
         return self._latest
-
-    def _allocate(self) -> None:
-        runtime, nbytes = self._streams.runtime, max(1, self.nbytes)
-        address = runtime.allocate_host(nbytes)
-        self._streams.stream("rescue")  # so that a promotion creates nothing
-        memory = runtime.host_view(address, nbytes)
-        places = zip(self._offsets, self._tensors.volatile_extents, strict=True)
-        self._address, self._targets = address, [memory[offset : offset + len(extent)] for offset, extent in places]
 
     def wait(self, boundary: Marker, timeout: float) -> bool:
         """Wait until the buffer holds the result of `capture`. Return False on a timeout or after a newer capture."""
@@ -94,6 +92,6 @@ class StandbyBuffer:
         if self.failed or not (self._latest is None or self.wait(self._latest, CLOSE_TIMEOUT)):
             raise Degraded(f"{self._streams.runtime.name} has not finished the copies of a standby snapshot.")
         _retained.remove(self)
-        address, self._address, self._latest = self._address, 0, None
+        address, self._address, self._latest, self._sources = self._address, 0, None, []
         with self._streams.runtime.current():
             self._streams.runtime.free_host(address)

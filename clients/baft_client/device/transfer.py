@@ -13,7 +13,7 @@ import time
 from typing import NamedTuple
 
 from baft_client.device.interface import CopyOptions
-from baft_client.device.runtime import Direction, Stream, View
+from baft_client.device.runtime import Copies, Direction, Stream
 from baft_client.device.streams import Marker, poll_until
 from baft_client.device.tensors import DeviceTensors
 from baftd.errors import Degraded
@@ -53,8 +53,7 @@ class Transfer:
         self.boundary_host_ns = 0
         """The host's time for that work. Without a stream or pinned memory, it includes the step's computation."""
         self._runtime = tensors.streams.runtime
-        self._volatile_sources, self._volatile_targets = tensors.sources.volatile, tensors.targets(base).volatile
-        self.selection = tensors.select(base, options)
+        self._volatile, self.selection = tensors.select(base, options)
         self._staging = tensors.staging(self.selection, options.staged)
         self._position = 0
         self._open_window: tuple[Marker, Stream] | None = None
@@ -98,8 +97,8 @@ class Transfer:
                 stream, self.host_waited = copy_stream, True
             entered = streams.mark(stream)
             self._tails["compute"] = stream, None
-            if self._volatile_sources:
-                runtime.copy(self._volatile_targets, self._volatile_sources, Direction.TO_HOST, stream)
+            if self._volatile:
+                runtime.enqueue(self._volatile, Direction.TO_HOST, stream)
             if self.tensors.sample is not None:
                 self.tensors.sample(self.sample, stream)
             boundary = self._mark_tail("compute", stream)
@@ -109,8 +108,7 @@ class Transfer:
             elif not poll_until(lambda: streams.is_done(boundary), BOUNDARY_TIMEOUT):
                 raise Degraded(f"{runtime.name} did not copy the volatile tensors within {BOUNDARY_TIMEOUT:g} s.")
             if self.staged:
-                sources = self.selection.between(self.selection.sources, self._staging.start, self.selection.total)
-                self._copy("copy", copy_stream, self._staging.views, sources, Direction.ON_DEVICE)
+                self._copy("copy", copy_stream, self._staging.inward, Direction.ON_DEVICE)
 
     def start_after(self, boundary: Marker) -> None:
         """Replace `start` for a boundary that the device has passed, and whose copies are already in place."""
@@ -129,20 +127,20 @@ class Transfer:
             return 0
         if after is not None:
             self._runtime.wait(self.streams.stream("copy"), after.event)
-        self._copy_to_host(selection.between(selection.sources, start, stop), start, stop)
+        self._copy_to_host(selection.between(start, stop), stop - start)
         self._position = stop
         return stop - start
 
-    def _copy_to_host(self, sources: list[View], start: int, stop: int) -> Marker:
-        stream, targets = self.streams.stream("copy"), self.selection.between(self.selection.targets, start, stop)
+    def _copy_to_host(self, copies: Copies, nbytes: int) -> Marker:
+        stream = self.streams.stream("copy")
         began = self.streams.mark(stream)
-        ended = self._copy("copy", stream, targets, sources, Direction.TO_HOST)
-        self.copies.append(Interval(began, ended, stop - start))
+        ended = self._copy("copy", stream, copies, Direction.TO_HOST)
+        self.copies.append(Interval(began, ended, nbytes))
         return ended
 
-    def _copy(self, key: str, stream: Stream, targets: list[View], sources: list[View], way: Direction) -> Marker:
+    def _copy(self, key: str, stream: Stream, copies: Copies, direction: Direction) -> Marker:
         self._tails[key] = stream, None
-        self._runtime.copy(targets, sources, way, stream)
+        self._runtime.enqueue(copies, direction, stream)
         return self._mark_tail(key, stream)
 
     def _mark_tail(self, key: str, stream: Stream) -> Marker:
@@ -170,7 +168,7 @@ class Transfer:
             if stream is not None:
                 began = self.streams.mark(stream)
                 self._open_window = began, stream
-            return self._enqueue(budget, began)
+            return self._enqueue(budget, began) if budget and self.remaining else 0
 
     def end_window_at(self, marker: Marker) -> None:
         """End an open window early, because what follows waits for its copy and would grow with it."""
@@ -208,8 +206,7 @@ class Transfer:
             if compute is not None:
                 runtime.wait(compute, released.event)
             if self._complete is None:
-                start, total = self._staging.start, self.selection.total
-                self._complete = self._copy_to_host(self._staging.views, start, total) if self.staged else released
+                self._complete = self._copy_to_host(self._staging.outward, self.staged) if self.staged else released
             if compute is None and not poll_until(lambda: streams.is_done(released), timeout):
                 raise Degraded(f"{runtime.name} did not finish the copy within {timeout:.3g} s.")
             resumed = self._mark_tail("barrier", stream) if compute is None else streams.mark(stream)
@@ -257,7 +254,7 @@ class Transfer:
         self._complete = None  # the ordinary copy no longer shows that the slot is complete
         with self._runtime.current():
             stream = self.streams.stream("rescue")
-            done = self._copy("rescue", stream, self.selection.targets, self.selection.sources, Direction.TO_HOST)
+            done = self._copy("rescue", stream, self.selection.copies, Direction.TO_HOST)
         if not poll_until(lambda: self._is_done(done), until - time.monotonic()):
             raise Degraded(f"{self._runtime.name} did not finish the copy in time.")
         if self._is_done(self._released):  # this copy may have read what the update wrote

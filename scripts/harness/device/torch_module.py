@@ -44,6 +44,7 @@ def register_module(flavor: str, simulator: Simulator, queue: TaskQueue, reseede
         vars(torch._C).update(
             _cuda_getDevice=_index, _cuda_memoryStats=lambda device: {}, _cuda_resetPeakMemoryStats=lambda device: None
         )
+        torch._C._cuda_getCurrentRawStream = lambda index: torch._C._accelerator_getStream(index).native_handle
         torch.cuda.nvtx._nvtx = types.SimpleNamespace(rangePushA=lambda message: 0, rangePop=lambda: 0)
         _patch_storage()
     else:

@@ -16,7 +16,7 @@ import pytest
 from baft_client.device import cuda, library
 from baft_client.device.ascend import AscendRuntime
 from baft_client.device.cuda import CudaRuntime
-from baft_client.device.runtime import Direction, Sample
+from baft_client.device.runtime import Direction, Sample, pack
 from baftd.errors import Degraded
 from scripts.harness.device.simulator import VENDORS, Simulator
 
@@ -27,22 +27,40 @@ def sim() -> Iterator[Simulator]:
         yield simulator
 
 
+@pytest.fixture(params=["native", "python"])
+def calls(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert library.NATIVE
+    monkeypatch.setattr(library, "NATIVE", request.param == "native")
+
+
+@pytest.mark.usefixtures("calls")
+@pytest.mark.parametrize("vendor", VENDORS)
+def test_a_batch_ends_at_its_first_failed_copy(sim: Simulator, vendor: str) -> None:
+    runtime = sim.runtime(vendor)
+    with runtime.current():
+        stream, device, host = runtime.create_stream(), runtime.allocate_device(8).start, runtime.allocate_host(8)
+        with pytest.raises(Degraded, match=r"failed in \w+MemcpyAsync"):
+            runtime.enqueue(pack([(host, device, 1), (host, host, 2), (host, device, 4)]), Direction.TO_HOST, stream)
+    sim.drain()
+    assert (sim.state().bytes_to_host, sim.state().last_error) == (1, 0)
+
+
+@pytest.mark.usefixtures("calls")
 @pytest.mark.parametrize("vendor", VENDORS)
 def test_bytes_make_a_round_trip(sim: Simulator, vendor: str) -> None:
     runtime, data = sim.runtime(vendor, 1), random.randbytes(1000)
     with runtime.current():
         stream, first, second = runtime.create_stream(), runtime.allocate_device(1000), runtime.allocate_device(1000)
-        host = runtime.host_view(runtime.allocate_host(3000), 3000)
-        ctypes.memmove(host.start, data, 1000)
-        runtime.copy(
-            [first[:7], first[7:7], first[7:]], [host[:7], host[:0], host[7:1000]], Direction.TO_DEVICE, stream
-        )
-        runtime.copy([second], [first], Direction.ON_DEVICE, stream)
-        runtime.copy([host[1000:2000]], [second], Direction.TO_HOST, stream)
-        runtime.sampler([Sample(second, 100, 3), Sample(second[996:], 4, 1)])(host[2000], stream)
+        host = runtime.allocate_host(3000)
+        ctypes.memmove(host, data, 1000)
+        runtime.enqueue(pack([(first[0], host, 7), (first[7], host + 7, 993)]), Direction.TO_DEVICE, stream)
+        runtime.enqueue(pack([(second[0], first[0], 1000)]), Direction.ON_DEVICE, stream)
+        runtime.enqueue(pack([]), Direction.TO_HOST, stream)
+        runtime.enqueue(pack([(host + 1000, second[0], 1000)]), Direction.TO_HOST, stream)
+        runtime.sampler([Sample(second, 100, 3), Sample(second[996:], 4, 1)])(host + 2000, stream)
         sim.drain()
-        assert ctypes.string_at(host[1000], 1016) == data + data[:4] + data[100:104] + data[200:204] + data[996:]
-        runtime.free_host(host.start)
+        assert ctypes.string_at(host + 1000, 1016) == data + data[:4] + data[100:104] + data[200:204] + data[996:]
+        runtime.free_host(host)
         runtime.free_device(first)
         runtime.free_device(second)
         runtime.destroy_stream(stream)
@@ -150,9 +168,9 @@ def test_error_messages(sim: Simulator, case: str) -> None:
 @pytest.mark.skipif(shutil.which("nvcc") is None, reason="the CUDA toolkit is not installed")
 def test_cuda_signatures_and_constants_match_the_toolkit(tmp_path: Path) -> None:
     checks = [
-        f"cudaMemcpyHostToDevice == {cuda.COPY_KINDS[Direction.TO_DEVICE]}",
-        f"cudaMemcpyDeviceToHost == {cuda.COPY_KINDS[Direction.TO_HOST]}",
-        f"cudaMemcpyDeviceToDevice == {cuda.COPY_KINDS[Direction.ON_DEVICE]}",
+        f"cudaMemcpyHostToDevice == {library.COPY_KINDS[Direction.TO_DEVICE]}",
+        f"cudaMemcpyDeviceToHost == {library.COPY_KINDS[Direction.TO_HOST]}",
+        f"cudaMemcpyDeviceToDevice == {library.COPY_KINDS[Direction.ON_DEVICE]}",
         f"cudaStreamNonBlocking == {cuda.NON_BLOCKING}",
         f"cudaErrorNotReady == {cuda.NOT_READY}",
         f"cudaHostRegisterPortable == {cuda.PORTABLE} && cudaHostAllocPortable == {cuda.PORTABLE}",

@@ -80,8 +80,7 @@ class Link:
                 (tensors,) = session._layout.device_copier.tensors
                 session._snapshots._timeline._send = lambda build: reports.setdefault((each := build()).step, each)
                 simulator.configure(to_host_rate=tensors.total / COPY_TIME)
-                stream = tensors.streams.stream("copy")
-                handle = getattr(stream, "stream_id", stream)
+                handle = tensors.streams.stream("copy")
                 self._ticket = simulator.hold(handle)
             simulator.clear_trace()
             ckpt.step()

@@ -452,7 +452,9 @@ def wide_samples(flavor: str) -> None:
     values, found = torch.arange(200, dtype=torch.uint8), torch.empty(5 * SAMPLE_WIDTH, dtype=torch.uint8).pin_memory()
     with pytest.MonkeyPatch.context() as patch, runtime.current():
         patch.setattr(_cuda, "MAX_SAMPLE_SPAN", 60)
-        runtime.sampler([Sample(values.to(flavor)[2:], 28, 5)])(found.data_ptr(), torch.cuda.current_stream())
+        storage = values.to(flavor).untyped_storage()
+        sample = Sample(range(storage.data_ptr() + 2, storage.data_ptr() + 200), 28, 5, storage)
+        runtime.sampler([sample])(found.data_ptr(), torch.cuda.current_stream().cuda_stream)
     installed().simulator.drain()
     assert found.tolist() == [2 + 28 * row + byte for row in range(5) for byte in range(SAMPLE_WIDTH)]
 
@@ -464,7 +466,6 @@ def private_streams(flavor: str) -> None:
     priorities = (0, -1) if flavor == "cuda" else (0,)  # draining torch_npu's task queue needs one idle stream
     pooled = {module.Stream(priority=priority).stream_id for priority in priorities for _ in range(40)}
     assert len(pooled) == 32 * len(priorities)
-    used = []
     for job in ("first", "second"):
         with baft_torch.attach(training.model, training.optimizer, job=job, extra={"s": training.scheduler}) as ckpt:
             ckpt.resume()
@@ -484,9 +485,8 @@ def private_streams(flavor: str) -> None:
             ckpt.fence(blocking=False)
             assert ckpt._session._layout.writer.device.latest.rescue(10.0)
             simulator.release()
-        used.append({each.stream for each in simulator.trace(Kind.TO_HOST)} - {backend.stream()})
-        assert not used[-1] & pooled
-    assert flavor != "cuda" or used[0] == used[1], "later sessions reuse the streams"
+        assert not ({each.stream for each in simulator.trace(Kind.TO_HOST)} - {backend.stream()}) & pooled
+        assert simulator.state().streams == 0, "a session destroys its streams"
 
 
 def bounce_buffers(flavor: str) -> None:
