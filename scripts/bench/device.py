@@ -26,7 +26,7 @@ DEFAULT_SETTINGS = {"interval": "auto", "durable_every": "10 min", "durable_keep
 """Undoes the settings that `Service` changes."""
 LEADS = {"lead_0": 0.0, "lead_quarter": 0.25, "lead_half": 0.5, "lead_whole": 1.0}
 PARTS = ("pipeline", "overlap", "slow", "host")
-CPU, WALL, BACKEND = range(3)
+CPU, WALL = range(2)
 """The clocks in a step's `host_ms`."""
 
 Step = dict[str, Any]
@@ -50,6 +50,8 @@ class Case:
     startup: int = 12
     """Steps that are reported separately: slots are allocated, the first snapshot is audited, and no plan exists."""
     steps: int = 48
+    floor_steps: int = 0
+    """Further steps that measure the device calls of a snapshot without the rest of baftd."""
 
 
 @dataclass(frozen=True)
@@ -63,6 +65,7 @@ class Run:
     copy_seconds: float
     skipped: dict[str, int]
     verified_step: int
+    floor_ms: list[float]
 
     @property
     def steady(self) -> list[Step]:
@@ -170,9 +173,9 @@ def bench_slow_copy(report: Report, base: Case) -> None:
     report_case(report, "slow_copy_staged", run(case, device_staging="4 MiB"), f"{setup}, device_staging = state size")
 
 
-def bench_host(report: Report, name: str, case: Case, *, goal: float | None = None) -> None:
-    """Report the training thread's time per snapshot step: in the copier, and in all of baftd."""
-    result = run(case, interval="1 step")
+def bench_host(report: Report, name: str, case: Case, *, goal: float | None = None, total: float | None = None) -> None:
+    """Report the training thread's time per snapshot step: in the copier, in all of baftd, and its floor."""
+    result = run(replace(case, floor_steps=case.steps // 3), interval="1 step")
     calls = statistics.median(step["calls"] for step in result.steady)
     windows, wall = 2 * case.micro + 1 if case.windows else "no", statistics.median(result.host_ms(WALL))
     how = (
@@ -182,10 +185,9 @@ def bench_host(report: Report, name: str, case: Case, *, goal: float | None = No
     copier_ms = [step["copier_ms"] for step in result.snapshots]
     report.add(name, median(copier_ms), unit="ms", goal=goal, better="lower", how=how)
     how = f"simulated: all its time in baftd, with the state walk, version checks and RNG; wall time {wall:.1f} ms"
-    report.add(f"{name}_total", median(result.host_ms(CPU)), unit="ms", goal=None, better="lower", how=how)
-    if case.flavor == "cuda":  # on npu, baftd calls the runtime without PyTorch
-        how = "the part of it in the simulated device's copies, kernels and event calls; least wall time of any step"
-        add(report, f"{name}_in_simulator", min(result.host_ms(BACKEND)), "ms", how)
+    report.add(f"{name}_total", median(result.host_ms(CPU)), unit="ms", goal=total, better="lower", how=how)
+    how = "simulated: only the device calls that a snapshot needs, for its copies, its samples and the windows' events"
+    report.add(f"{name}_floor", median(result.floor_ms), unit="ms", goal=None, better="lower", how=how)
 
 
 def main() -> None:
@@ -209,7 +211,7 @@ def main() -> None:
         host = replace(base, tensors=900, steps=base.steps // 2)
         bench_host(report, "host_ms_900_tensors", replace(host, windows=False), goal=5)
         if not options.quick:
-            bench_host(report, "host_ms_900_tensors_1f1b", host, goal=5)
+            bench_host(report, "host_ms_900_tensors_1f1b", host, goal=5, total=7)
             bench_host(report, "host_ms_900_tensors_256_gaps", replace(host, micro=128))
     report.note(
         f"All results are simulated ({options.flavor}). Copies do not slow down simulated kernels or receives, and a "

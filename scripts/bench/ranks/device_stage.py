@@ -11,6 +11,7 @@ import json
 import sys
 import time
 from collections.abc import Callable
+from itertools import pairwise
 from types import SimpleNamespace
 from typing import Any
 
@@ -21,7 +22,10 @@ from torch import nn
 import baft_torch
 from baft_client.device.copier import StreamLayoutCopier
 from baft_client.device.copy import StreamCopy
+from baft_client.device.runtime import SAMPLE_WIDTH, Direction, Sample, pack
+from baft_client.device.tensors import SAMPLE_ROWS
 from baft_client.device.timeline import DeviceTimeline
+from baft_torch._device.devices import open_device
 from baftd.pipeline.operations import StageTimes, Times
 from baftd.pipeline.schedules import build
 from baftd.pipeline.simulate import simulate
@@ -38,15 +42,14 @@ BASELINE_STEPS = 3
 
 
 class Stopwatch:
-    """Reads the training thread's CPU time, wall time and time in the simulated backend, without the workload's."""
+    """Reads the training thread's CPU time and wall time, without the workload's."""
 
-    def __init__(self, backend: Backend) -> None:
-        self._backend = backend
-        self._readings: list[tuple[int, int, int]] = []
+    def __init__(self) -> None:
+        self._readings: list[tuple[int, int]] = []
 
     def toggle(self) -> None:
         """Start or stop the clocks."""
-        self._readings.append((time.thread_time_ns(), time.monotonic_ns(), self._backend.host_time_ns()))
+        self._readings.append((time.thread_time_ns(), time.monotonic_ns()))
 
     def exclude(self, work: Callable[..., object], *arguments: object) -> None:
         """Call `work` with the clocks stopped."""
@@ -132,7 +135,7 @@ class Stage:
         self.backend = install(
             case.flavor, lead=case.lead * case.step_seconds, to_host_rate=rate, on_device_rate=ON_DEVICE_SPEEDUP * rate
         )
-        self.stopwatch = Stopwatch(self.backend)
+        self.stopwatch = Stopwatch()
         self.model = Model(case.tensors, case.flavor)
         self.optimizer = Optimizer(self.model, lambda: self.stopwatch.exclude(self._update))
 
@@ -209,6 +212,57 @@ def add_stalls(backend: Backend, steps: list[dict[str, Any]], starts: list[int])
             step["wait_ms"] += milliseconds if operation.kind is Kind.WAIT else 0.0
 
 
+def measure_floor(stage: Stage, case: SimpleNamespace) -> list[float]:
+    """Return the CPU ms of only the device calls of a snapshot, each relative to an adjacent step without them.
+
+    These are one copy per tensor, the samples for the mutation check, and the events that order and time each window.
+    """
+    runtime, compute = open_device(stage.model.passes.device)
+    watch, weights = stage.stopwatch, list(stage.model.weights)
+    size, waits = weights[0].nbytes, [*stage.operations, (stage.last_gap, None, 0.0)]
+    host, stream, copy_stream = runtime.allocate_host(2 * STATE_BYTES), compute.stream(), runtime.create_stream()
+    views = [(range(each.data_ptr(), each.data_ptr() + size), each.untyped_storage()) for each in weights]
+    sample = runtime.sampler([Sample(view, SAMPLE_WIDTH, SAMPLE_ROWS, storage) for view, storage in views])
+    rows = [(host + index * size, view.start, size) for index, (view, _) in enumerate(views)]
+    # The windows that are long enough for a copy share the tensors by their length.
+    gaps = [gap if case.windows and gap > 0.02 * stage.bubble_seconds else 0.0 for gap, _, _ in waits]
+    ends = np.cumsum([0, *gaps]) / (sum(gaps) or 1) * len(rows)
+    batches = [pack(rows[round(begin) : round(end)]) for begin, end in pairwise(ends)]
+    everything, boundary, copied = pack(rows), runtime.create_event(), runtime.create_event()
+    events = [(runtime.create_event(), runtime.create_event()) for _ in waits]
+
+    def step(calls: bool) -> float:
+        windows = calls and case.windows
+        watch.start()
+        if calls:
+            sample(host + STATE_BYTES, stream)
+            runtime.record(boundary, stream)
+            if not windows:
+                runtime.wait(copy_stream, boundary)
+                runtime.enqueue(everything, Direction.TO_HOST, copy_stream)
+        for (gap, _, seconds), batch, (opened, closed) in zip(waits, batches, events, strict=True):
+            if windows:
+                runtime.record(opened, stream)
+                if batch:
+                    runtime.wait(copy_stream, opened)
+                    runtime.enqueue(batch, Direction.TO_HOST, copy_stream)
+            watch.exclude(stage.backend.receive, gap)
+            if windows:
+                runtime.record(closed, stream)
+            watch.exclude(stage.backend.compute, seconds)
+        if calls:
+            runtime.record(copied, copy_stream)
+            runtime.wait(stream, copied)
+        stage.optimizer.step()
+        watch.exclude(stage.backend.simulator.drain)
+        for pair in events if windows else ():
+            for event in pair:
+                runtime.elapsed_ms(boundary, event)
+        return watch.stop()[0]
+
+    return [step(True) - step(False) for _ in range(1 + case.floor_steps)][1:]
+
+
 def verify(case: SimpleNamespace, expected_step: int) -> None:
     """Resume into a new model, and raise if its bytes are not those of `expected_step`."""
     model = Model(case.tensors, case.flavor)
@@ -247,6 +301,7 @@ def main() -> None:
     finally:
         ckpt.close()
     verify(case, last)
+    floor = measure_floor(stage, case) if case.floor_steps else []
     stage.backend.simulator.assert_clean(released=False)
     result = {
         "steps": steps,
@@ -255,6 +310,7 @@ def main() -> None:
         "copy_seconds": stage.copy_seconds,
         "skipped": counters.skipped,
         "verified_step": last,
+        "floor_ms": floor,
     }
     print(json.dumps(result), flush=True)
 
