@@ -108,7 +108,7 @@ class NotStarted:
 class _Pace:
     """The durations of one rank's steps. Time in which a rank of its job was paused is left out."""
 
-    def __init__(self, step: int) -> None:
+    def __init__(self) -> None:
         self.idle = 0.0
         """Seconds since the last step, including pauses."""
         self.active = 0.0
@@ -117,7 +117,7 @@ class _Pace:
         """None until the second step. The first includes compilation, so it says nothing about the others."""
         self.signaled = 0.0
         """Seconds since the rank received SIGTERM."""
-        self._step = step
+        self._step: int | None = None
         self._recent: deque[float] = deque(maxlen=RECENT_STEPS)
 
     def observe(self, rank: RankState, elapsed: float, *, paused: bool) -> bool:
@@ -128,7 +128,9 @@ class _Pace:
         previous, self._step = self._step, rank.step
         if rank.step in (previous, rank.resumed_step):
             return False
-        if self._recent:
+        if not self._recent and rank.step > rank.resumed_step + 1:
+            self.longest = self.active = min(self.active, elapsed)  # the second step began and ended unobserved
+        elif self._recent:
             if self.longest is None:
                 self._recent.clear()
             self.longest = max(self.longest or 0.0, self.active)
@@ -183,7 +185,7 @@ class LivenessMonitor:
         for rank in ranks:
             groups.setdefault((rank.job, rank.attempt_id), []).append(rank)
         running = [members for members in groups.values() if any(rank.is_attached for rank in members)]
-        self._paces = {_key(r): self._paces.get(_key(r)) or _Pace(r.step) for r in ranks if r.is_attached}
+        self._paces = {_key(r): self._paces.get(_key(r)) or _Pace() for r in ranks if r.is_attached}
         for members in running:
             paused = any(_is_paused(rank) for rank in members)
             for rank in members:

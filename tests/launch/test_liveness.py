@@ -163,6 +163,13 @@ def test_a_silent_node_does_not_end_a_job_whose_pace_is_unknown(steps: int) -> N
     assert simulate(stops_at(steps), silent_since(steps)) is None
 
 
+@pytest.mark.parametrize("attached", [0.0, 5.0])
+def test_steps_that_finish_between_two_observations_show_the_pace(attached: float) -> None:
+    verdict = simulate(lambda now: [rank(step=3 * (now >= 5))] if now >= attached else [], silent_since(5))
+    assert verdict is not None
+    assert verdict[0] <= 5 + LEASE + 1
+
+
 @pytest.mark.parametrize(("has_crashed", "is_ended"), [(False, False), (True, True)])
 def test_a_rank_that_left_has_died_only_if_it_crashed(has_crashed: bool, is_ended: bool) -> None:
     gone = rank(1, phase=Phase.LEFT, process_state="", has_crashed=has_crashed)
