@@ -70,12 +70,14 @@ torch.mm = lambda *matrices: backend.compute({kernel_seconds})
 """
 
 IGNORED_WAIT = """
+from baft_torch._device.cuda import TorchCudaRuntime
+
 ignoring = True
-wait_event = torch.cuda.Stream.wait_event
-def wait_unless_ignored(stream, event):
-    if not (ignoring and (stream == torch.cuda.default_stream()) == {on_compute_stream}):
-        wait_event(stream, event)
-torch.cuda.Stream.wait_event = wait_unless_ignored
+wait = TorchCudaRuntime.wait
+def wait_unless_ignored(self, stream, event):
+    if not (ignoring and (stream == torch.cuda.default_stream().cuda_stream) == {on_compute_stream}):
+        wait(self, stream, event)
+TorchCudaRuntime.wait = wait_unless_ignored
 """
 
 UNNOTICED_BY_THE_CLIENT = """
