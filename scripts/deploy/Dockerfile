@@ -22,10 +22,10 @@ COPY . .
 ARG EXTRAS=object
 # For example, an index with a CPU-only PyTorch.
 ARG PIP_EXTRA_INDEX_URL
-# The native engine is optional for pip, so import it to make sure that it was built.
+# The C extensions are optional for pip, so import them to make sure that they were built.
 RUN python3 -m venv /opt/baftd \
     && /opt/baftd/bin/pip install --no-cache-dir --constraint scripts/constraints.txt ".[${EXTRAS}]" \
-    && /opt/baftd/bin/python -I -c "import baft_client._engine"
+    && /opt/baftd/bin/python -I -c "import baft_client._engine, baftd._digest"
 
 FROM base
 # The UID is below 1000 because systemd-logind on the host deletes the shared memory of ordinary users at logout.
