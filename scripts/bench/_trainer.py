@@ -14,6 +14,7 @@ import shutil
 import sys
 import time
 from collections.abc import Callable
+from itertools import accumulate
 from pathlib import Path
 from typing import Any
 
@@ -95,7 +96,8 @@ def baftd_step(ckpt: ArrayCheckpointer, work: Callable[[], None]) -> Callable[[]
 def floor_step(arrays: Arrays, work: Callable[[], None]) -> Callable[[], float]:
     """Return a step function that only samples the arrays, as the mutation check must before and after the copy."""
     engine = load_engine(None)
-    table = engine.prepare([Segment(each.ctypes.data, 0, each.nbytes, each.itemsize) for each in arrays.values()])
+    offsets = accumulate((each.nbytes for each in arrays.values()), initial=0)
+    table = engine.prepare([Segment(a.ctypes.data, next(offsets), a.nbytes, a.itemsize) for a in arrays.values()])
 
     def run() -> float:
         stall = timed(lambda: engine.canary(table))

@@ -5,6 +5,8 @@ Each is one native call that waits for memory. Nothing is encoded, written or se
 
 from __future__ import annotations
 
+from itertools import accumulate
+
 import torch
 
 from baft_client.adapter.watch import SlotWatch
@@ -25,7 +27,9 @@ class StepFloor:
         tensors = [each for param, state in optimizer.state.items() for each in (param, *state.values())]
         self._tensors = TensorWatch(tensors)
         self._engine = load_engine(None)
-        self._table = self._engine.prepare([Segment(t.data_ptr(), 0, t.nbytes, t.element_size()) for t in tensors])
+        offsets = accumulate((each.nbytes for each in tensors), initial=0)
+        segments = [Segment(each.data_ptr(), next(offsets), each.nbytes, each.element_size()) for each in tensors]
+        self._table = self._engine.prepare(segments)
 
     def boundary(self) -> None:
         """Look for replaced tensors, read the RNG state, and take the baseline of the mutation checks."""
