@@ -5,6 +5,7 @@ The entries of the journal are:
     import NAME        a library module that was imported from outside any library's import
     path ENTRY...      `sys.path` from here on
     set NAME [VALUE]   a library function set or removed a variable
+    random             the script may have seeded `random`, so a later import must not use it
     source PATH STAMP  a file of the user's own, which is never preloaded
     stop REASON        later imports may depend on what the script has done
 """
@@ -101,6 +102,36 @@ class ImportWatcher:
         return self._installed[directory]
 
 
+def random_state() -> object:
+    """Return the state of the generator of `random`, or None until that module is imported."""
+    getstate = getattr(sys.modules.get("random"), "getstate", None)
+    return getstate and getstate()
+
+
+class _RandomWatcher:
+    """Follows the state of `random`. It is a finder so that it sees the state before the script can seed it."""
+
+    def __init__(self) -> None:
+        self._state = random_state()
+
+    def find_spec(self, name: str, path: Sequence[str] | None = None, target: object = None) -> Any:
+        spec = _PathFinder.find_spec(name, path) if name == "random" else None
+        if spec is not None and spec.loader is not None:
+
+            def exec_module(module: object) -> None:
+                del spec.loader.exec_module
+                spec.loader.exec_module(module)
+                self._state = random_state()
+
+            spec.loader.exec_module = exec_module
+        return spec
+
+    def has_changed(self) -> bool:
+        """Return whether the state has changed since the last call."""
+        previous, self._state = self._state, random_state()
+        return previous != self._state
+
+
 class Recorder(ImportWatcher):
     """Appends this process's imports to a journal. Forked children record nothing."""
 
@@ -109,6 +140,7 @@ class Recorder(ImportWatcher):
         self._journal = journal
         self._pid = os.getpid()
         self._path: list[str] = []
+        self._random = _RandomWatcher()
 
     def install(self) -> None:
         """Start recording."""
@@ -123,14 +155,17 @@ class Recorder(ImportWatcher):
             self._on_variable(os.fsdecode(name))
 
         os.putenv, os.unsetenv = watched_putenv, watched_unsetenv  # `os.environ` calls them
-        sys.meta_path.insert(0, self)
+        sys.meta_path[:0] = [self, self._random]
         if os.path.isfile(sys.argv[0]):
             self._write_source(os.path.abspath(sys.argv[0]))
 
     def on_import(self, name: str, path: Sequence[str] | None, frame: FrameType) -> None:
         """Record an import, unless it is part of a library's import."""
+        used_random = self._random.has_changed()  # inside a library's import, the library has used it
         if self._pid != os.getpid() or self._is_in_library_import(frame):
             return
+        if used_random:
+            self._write("random")
         if not self.is_own(name):
             if self._path != sys.path:
                 self._path = list(sys.path)

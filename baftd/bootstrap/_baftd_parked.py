@@ -52,6 +52,7 @@ class _Parked(imports.ImportWatcher):
         """Why nothing more is preloaded."""
         self._omitted = False
         self._importing = ""
+        self._is_random_seeded = False
         self._path = list(sys.path)
         self._restore: dict[str, str | None] = {}
         """The previous values of the variables that the script's calls will set again."""
@@ -115,6 +116,8 @@ class _Parked(imports.ImportWatcher):
             elif kind == "set":
                 self._restore.setdefault(fields[0], os.environ.get(fields[0]))
                 _set_variable(*fields)
+            elif kind == "random":
+                self._is_random_seeded = True
             elif kind == "source":
                 self._stamps.setdefault(fields[0], fields[1])
             elif kind == "stop":
@@ -128,6 +131,8 @@ class _Parked(imports.ImportWatcher):
             self._distributions[directory] = imports.distributions(directory)
         base, sys.path[:] = list(sys.path), self._path
         self._importing, generators = name, _generator_states()
+        if not self._is_random_seeded:  # a draw is then as arbitrary as in a cold start. `rich` makes one
+            generators.pop("random", None)
         try:
             __import__(name)
         except BaseException as error:  # noqa: BLE001  the script gets the error when it imports the module itself
@@ -235,8 +240,8 @@ def _open_device() -> str | None:
 def _generator_states() -> dict[str, object]:
     """Return the states of the global generators, which an import after the script's seed must not touch."""
     states: dict[str, object] = {}
-    if hasattr(module := sys.modules.get("random"), "getstate"):
-        states["random"] = module.getstate()  # type: ignore[union-attr]
+    if state := imports.random_state():
+        states["random"] = state
     if module := sys.modules.get("numpy.random"):
         _, keys, *rest = module.get_state()
         states["numpy"] = (keys.tobytes(), *rest)

@@ -222,7 +222,7 @@ def test_a_difference_makes_the_start_cold(job: Job, change: dict[str, Any], rea
     ("line", "library", "reason"),
     [
         ("os.environ['THREADS'] = '1'", "", "train.py:6 changes THREADS"),
-        pytest.param("", "import random; random.random()", "uses a global random number generator", marks=slow),
+        pytest.param("random.seed(0)", "import random; random.random()", "uses a global random number", marks=slow),
         pytest.param("", "import own_a", "imports own_a, which is not an installed library", marks=full),
         pytest.param("sys.ok = 1", "import sys; sys.ok", "importing lib_b raises AttributeError", marks=full),
     ],
@@ -232,6 +232,16 @@ def test_preloading_stops_before_an_unsafe_import(job: Job, line: str, library: 
     job.park()
     assert reason in job.messages[0]
     assert job.start()["preloaded"] == ["lib_a"]
+
+
+@full
+@pytest.mark.parametrize(("seed", "preloaded"), [("before", []), ("after", ["lib_a"])])
+def test_an_import_may_draw_from_random_until_the_script_seeds_it(job: Job, seed: str, preloaded: list[str]) -> None:
+    lines = ["random.seed(0)", "import lib_a"][:: 1 if seed == "before" else -1]
+    body = "\n".join(["import random", *lines, "seen['drawn'] = random.random()"])
+    job.write(body, lib_a="import random; random.random(); import colorsys")
+    cold, warm = job.park(), job.start()
+    assert (warm["preloaded"], warm["drawn"]) == (preloaded, cold["drawn"])
 
 
 @slow
