@@ -97,11 +97,9 @@ class Rig:
         self.control.path.unlink()
 
 
-def copy_verify(
-    engine: CopyEngine, source: int, destination: int, nbytes: int, digests: bytes, *, threads: int = 1
-) -> int:
+def copy_verify(engine: CopyEngine, source: int, destination: int, nbytes: int, digests: bytes) -> int:
     """Copy a range and return the index of the first chunk that does not match its digest, or -1."""
-    found = engine.copy_digest(source, destination, nbytes, threads=threads)
+    found = engine.copy_digest(source, destination, nbytes)
     if found == digests:
         return -1
     if len(found) != len(digests):

@@ -1,7 +1,5 @@
-/* Synchronous operations in the calling thread and its helpers: segment tables, canary, comparison and digests. */
+/* Synchronous operations in the calling thread: segment tables, canary, comparison and digests. */
 #define _GNU_SOURCE
-#include <pthread.h>
-#include <signal.h>
 #include <stdlib.h>
 #include <string.h>
 
@@ -101,43 +99,18 @@ size_t baft_table_compare(const baft_table *table, const uint8_t *destination, u
     return table->count;
 }
 
-typedef struct {
-    const uint8_t *from;
-    uint8_t *to, *digests;
-    size_t n, chunks;
-    _Atomic size_t next;
-} bulk_job;
-
-static void *bulk_run(void *argument) {
-    bulk_job *job = argument;
+void baft_bulk(const uint8_t *from, uint8_t *to, size_t total, uint8_t *digests) {
     baft_hash state;
-    for (;;) {
-        size_t chunk = atomic_fetch_add_explicit(&job->next, 1, memory_order_relaxed);
-        if (chunk >= job->chunks) break;
-        size_t at = chunk * BAFT_CHUNK, n = job->n - at < BAFT_CHUNK ? job->n - at : BAFT_CHUNK;
-        if (!job->digests) {
-            baft_cpu->copy(job->to + at, job->from + at, n);
+    for (size_t at = 0; at < total; at += BAFT_CHUNK) {
+        size_t n = total - at < BAFT_CHUNK ? total - at : BAFT_CHUNK;
+        if (!digests) {
+            baft_cpu->copy(to + at, from + at, n);
             continue;
         }
         baft_cpu->hash_reset(&state);
-        if (job->to) baft_cpu->hash_copy(&state, job->to + at, job->from + at, n);
-        else baft_cpu->hash_update(&state, job->from + at, n);
-        baft_cpu->hash_finish(&state, job->digests + chunk * BAFT_DIGEST);
+        if (to) baft_cpu->hash_copy(&state, to + at, from + at, n);
+        else baft_cpu->hash_update(&state, from + at, n);
+        baft_cpu->hash_finish(&state, digests + at / BAFT_CHUNK * BAFT_DIGEST);
     }
     baft_cpu->fence();
-    return NULL;
-}
-
-void baft_bulk(const uint8_t *from, uint8_t *to, size_t n, uint8_t *digests, int threads) {
-    bulk_job job = {.from = from, .to = to, .digests = digests, .n = n, .chunks = n / BAFT_CHUNK + (n % BAFT_CHUNK != 0)};
-    pthread_t helpers[64];
-    int started = 0, wanted = threads < 64 ? threads - 1 : 63;
-    if ((size_t)wanted >= job.chunks) wanted = (int)job.chunks - 1;
-    sigset_t all, before;
-    sigfillset(&all);
-    pthread_sigmask(SIG_BLOCK, &all, &before); /* leave signals to Python's threads */
-    while (started < wanted && pthread_create(&helpers[started], NULL, bulk_run, &job) == 0) started++;
-    pthread_sigmask(SIG_SETMASK, &before, NULL);
-    bulk_run(&job);
-    while (started > 0) pthread_join(helpers[--started], NULL);
 }

@@ -392,12 +392,11 @@ static PyObject *compare(PyObject *module, PyObject *args) {
     return Py_BuildValue("nK", (Py_ssize_t)index, (unsigned long long)at);
 }
 
-/* bulk(source, destination | 0, nbytes, threads) -> digests, which are empty in a build without xxhash */
+/* bulk(source, destination | 0, nbytes) -> digests, which are empty in a build without xxhash */
 static PyObject *bulk(PyObject *module, PyObject *args) {
     unsigned long long source, destination, nbytes;
-    int threads;
     (void)module;
-    if (!PyArg_ParseTuple(args, "KKKi:bulk", &source, &destination, &nbytes, &threads)) return NULL;
+    if (!PyArg_ParseTuple(args, "KKK:bulk", &source, &destination, &nbytes)) return NULL;
     size_t n = (size_t)nbytes, chunks = baft_cpu->digests ? n / BAFT_CHUNK + (n % BAFT_CHUNK != 0) : 0;
     PyObject *result = PyBytes_FromStringAndSize(NULL, (Py_ssize_t)(chunks * BAFT_DIGEST));
     if (!result) return NULL;
@@ -406,10 +405,10 @@ static PyObject *bulk(PyObject *module, PyObject *args) {
     uint8_t *to = (uint8_t *)(uintptr_t)destination;
     if (!n || (!to && !digests)) return result;
     if (n <= SHORT_BYTES) {
-        baft_bulk(from, to, n, digests, 1);
+        baft_bulk(from, to, n, digests);
     } else {
         Py_BEGIN_ALLOW_THREADS
-        baft_bulk(from, to, n, digests, threads);
+        baft_bulk(from, to, n, digests);
         Py_END_ALLOW_THREADS
     }
     return result;
@@ -487,7 +486,7 @@ static PyObject *use_isa(PyObject *module, PyObject *args) {
 static PyMethodDef functions[] = {
     {"canary", canary, METH_VARARGS, "canary(table) -> 8 bytes for each segment"},
     {"compare", compare, METH_VARARGS, "compare(table, destination) -> (segment, byte) | None"},
-    {"bulk", bulk, METH_VARARGS, "bulk(source, destination | 0, nbytes, threads) -> digests"},
+    {"bulk", bulk, METH_VARARGS, "bulk(source, destination | 0, nbytes) -> digests"},
     {"common_digests", common_digests, METH_VARARGS, "common_digests(a, b) -> the equal digests, and zeros"},
     {"call_each", call_each, METH_VARARGS, "call_each(function, table, length, width, arguments) -> error code"},
     {"isas", isas, METH_NOARGS, "instruction sets this CPU can run, best first"},

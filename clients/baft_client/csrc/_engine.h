@@ -99,8 +99,8 @@ bool baft_table_chunks(baft_table *table); /* fills chunks, total, extent; false
 void baft_table_canary(const baft_table *table, uint64_t *records);
 /* Return the index of the first segment that differs and store the byte offset in *at. Return count if all match. */
 size_t baft_table_compare(const baft_table *table, const uint8_t *destination, uint64_t *at);
-/* Hash a range with several threads, and copy it unless `to` is NULL. `digests` may be NULL to copy only. */
-void baft_bulk(const uint8_t *from, uint8_t *to, size_t n, uint8_t *digests, int threads);
+/* Hash a range, and copy it unless `to` is NULL. `digests` may be NULL to copy only. */
+void baft_bulk(const uint8_t *from, uint8_t *to, size_t n, uint8_t *digests);
 
 /* ------------------------------------------------------------------ the thread (_worker.c, _windows.c) */
 

@@ -242,10 +242,10 @@ class CopyEngine(Protocol):
     def common_digests(self, first: bytes, second: bytes) -> bytes:
         """Return the digests that are equal in two tables, with zeros for the others. Empty if their sizes differ."""
 
-    def copy_digest(self, source: int, destination: int, nbytes: int, *, threads: int = 1) -> bytes:
+    def copy_digest(self, source: int, destination: int, nbytes: int) -> bytes:
         """Copy a range synchronously and return the 16-byte digest of each chunk."""
 
-    def digest(self, address: int, nbytes: int, *, threads: int = 1) -> bytes:
+    def digest(self, address: int, nbytes: int) -> bytes:
         """Return the 16-byte digest of each chunk of a range."""
 
     def stop(self) -> None:

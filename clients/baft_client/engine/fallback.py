@@ -15,7 +15,6 @@ import threading
 import time
 import weakref
 from collections.abc import Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Literal
 
 import numpy as np
@@ -52,17 +51,10 @@ def _memory(address: int, nbytes: int) -> memoryview:
     return memoryview((ctypes.c_char * nbytes).from_address(address)).cast("B")
 
 
-def digest_chunks(address: int, nbytes: int, *, threads: int = 1) -> bytes:
+def digest_chunks(address: int, nbytes: int) -> bytes:
     """Return the 16-byte xxh3-128 digest of each chunk of a range."""
-
-    def digest_chunk(at: int) -> bytes:
-        digest: bytes = xxhash.xxh3_128_digest(_memory(address + at, min(CHUNK, nbytes - at)))
-        return digest
-
-    if threads < 2 or nbytes <= CHUNK:
-        return b"".join(digest_chunk(at) for at in range(0, nbytes, CHUNK))
-    with ThreadPoolExecutor(threads) as pool:
-        return b"".join(pool.map(digest_chunk, range(0, nbytes, CHUNK)))
+    chunks = (_memory(address + at, min(CHUNK, nbytes - at)) for at in range(0, nbytes, CHUNK))
+    return b"".join(xxhash.xxh3_128_digest(chunk) for chunk in chunks)
 
 
 class PythonTable:
@@ -354,14 +346,14 @@ class PythonEngine:
         a, b = (np.frombuffer(table, dtype=f"S{DIGEST_BYTES}") for table in (first, second))
         return np.where(a == b, a, b"").tobytes()
 
-    def copy_digest(self, source: int, destination: int, nbytes: int, *, threads: int = 1) -> bytes:
+    def copy_digest(self, source: int, destination: int, nbytes: int) -> bytes:
         """Copy a range synchronously and return its chunk digests."""
         ctypes.memmove(destination, source, nbytes)
-        return digest_chunks(source, nbytes, threads=threads)
+        return digest_chunks(source, nbytes)
 
-    def digest(self, address: int, nbytes: int, *, threads: int = 1) -> bytes:
+    def digest(self, address: int, nbytes: int) -> bytes:
         """Return the chunk digests of a range."""
-        return digest_chunks(address, nbytes, threads=threads)
+        return digest_chunks(address, nbytes)
 
     def stop(self) -> None:
         """Stop and join the thread."""

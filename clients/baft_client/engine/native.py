@@ -181,14 +181,14 @@ class NativeEngine:
         """Return the digests that are equal in two tables, with zeros for the others."""
         return _engine.common_digests(first, second)
 
-    def copy_digest(self, source: int, destination: int, nbytes: int, *, threads: int = 1) -> bytes:
+    def copy_digest(self, source: int, destination: int, nbytes: int) -> bytes:
         """Copy a range synchronously and return its chunk digests."""
-        digests = _engine.bulk(source, destination, nbytes, threads)
+        digests = _engine.bulk(source, destination, nbytes)
         return digests if self.digests else digest_chunks(source, nbytes)
 
-    def digest(self, address: int, nbytes: int, *, threads: int = 1) -> bytes:
+    def digest(self, address: int, nbytes: int) -> bytes:
         """Return the chunk digests of a range."""
-        return _engine.bulk(address, 0, nbytes, threads) if self.digests else digest_chunks(address, nbytes)
+        return _engine.bulk(address, 0, nbytes) if self.digests else digest_chunks(address, nbytes)
 
     def stop(self) -> None:
         """Stop and join the thread."""

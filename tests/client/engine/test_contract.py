@@ -462,22 +462,21 @@ def test_compare_finds_the_first_difference(rig: Rig) -> None:
         assert rig.engine.compare(table, where) == (segment, at)
 
 
-@pytest.mark.parametrize("threads", [1, 2, 5])
 @pytest.mark.parametrize("nbytes", [0, 1, 5000, CHUNK, 3 * CHUNK + 17])
-def test_copy_digest_and_verify(rig: Rig, nbytes: int, threads: int) -> None:
+def test_copy_digest_and_verify(rig: Rig, nbytes: int) -> None:
     source, target = noise(nbytes + 3)[3:], np.full(nbytes + 2, 0xAA, dtype=np.uint8)
     a, b = source.ctypes.data, target.ctypes.data + 1
-    digests = rig.engine.copy_digest(a, b, nbytes, threads=threads)
+    digests = rig.engine.copy_digest(a, b, nbytes)
     assert digests == expected_digests([source])
     assert np.array_equal(target[1:-1], source)
     assert target[0] == target[-1] == 0xAA
-    assert rig.engine.digest(b, nbytes, threads=threads) == digests
-    assert copy_verify(rig.engine, b, a, nbytes, digests, threads=threads) == -1
+    assert rig.engine.digest(b, nbytes) == digests
+    assert copy_verify(rig.engine, b, a, nbytes, digests) == -1
     if nbytes:
         target[nbytes] ^= 1  # its last byte
-        assert copy_verify(rig.engine, b, a, nbytes, digests, threads=threads) == (nbytes - 1) // CHUNK
+        assert copy_verify(rig.engine, b, a, nbytes, digests) == (nbytes - 1) // CHUNK
         with pytest.raises(UsageError, match="digests for"):
-            copy_verify(rig.engine, b, a, nbytes, digests + bytes(16), threads=threads)
+            copy_verify(rig.engine, b, a, nbytes, digests + bytes(16))
 
 
 # ---------------------------------------------------------------------------------------- hooks, choice

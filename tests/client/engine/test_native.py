@@ -56,13 +56,13 @@ def test_every_instruction_set_at_every_alignment(isa: str) -> None:
             a, b = (int(x) for x in rng.integers(0, 130, 2))
             n = int(rng.choice([rng.integers(0, 300), rng.integers(900, 5000), rng.integers(0, 39_000)]))
             target[:] = 0x55
-            digests = _engine.bulk(memory.ctypes.data + a, target.ctypes.data + b, n, 1)
+            digests = _engine.bulk(memory.ctypes.data + a, target.ctypes.data + b, n)
             assert np.array_equal(target[b : b + n], memory[a : a + n])
             assert (target[:b] == 0x55).all()
             assert (target[b + n :] == 0x55).all()
             if _engine.digests:
                 assert digests == expected_digests([memory[a : a + n]])
-                assert _engine.bulk(memory.ctypes.data + a, 0, n, 1) == digests
+                assert _engine.bulk(memory.ctypes.data + a, 0, n) == digests
     finally:
         _engine.use_isa(_engine.isa)
 
