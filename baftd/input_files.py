@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from baftd.errors import BaftError, UsageError
+from baftd.errors import UsageError
 from baftd.limits import FileLimit
 
 __all__ = ["read_input", "read_limited", "within_memory"]
@@ -23,13 +23,13 @@ _STREAM_TIMEOUT = 60.0
 """Seconds for a pipe or device to deliver everything."""
 
 
-def read_input(path: Path, limit: FileLimit, error_type: type[BaftError] = UsageError) -> bytes:
-    """Return the contents of a file. Raise `error_type` if it cannot be read or exceeds `limit`."""
+def read_input(path: Path, limit: FileLimit) -> bytes:
+    """Return the contents of a file. Raise `UsageError` if it cannot be read or exceeds `limit`."""
     try:
         return read_limited(path, limit)
     except OSError as error:
         hint = "Check that it is the right file." if error.errno == errno.EFBIG else ""
-        raise error_type(f"{path} cannot be read: {error.strerror}.", hint=hint) from error
+        raise UsageError(f"{path} cannot be read: {error.strerror}.", hint=hint) from error
 
 
 def read_limited(path: Path, limit: FileLimit) -> bytes:

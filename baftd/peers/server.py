@@ -126,8 +126,6 @@ class BulkServer:
         counters: Counters | None = None,
         certificate: tls.Certificate | None = None,
         allowed: Callable[[str], bool] = lambda node: True,
-        clock: Callable[[], float] = time.monotonic,
-        random_bytes: Callable[[int], bytes] = secrets.token_bytes,
     ) -> None:
         """Create the server without listening.
 
@@ -138,8 +136,6 @@ class BulkServer:
             counters: The daemon's counters, for `bulk_sent` and `bulk_refused`.
             certificate: This daemon's certificate. If given, only encrypted connections are accepted.
             allowed: Returns whether a node is still authorized. Called from the server's thread.
-            clock: Monotonic seconds.
-            random_bytes: Generates tickets.
         """
         self.timeouts = timeouts or TransferTimeouts()
         self.address = ""
@@ -148,8 +144,6 @@ class BulkServer:
         self._limiter = limiter
         self.counters = counters or Counters(DAEMON_COUNTERS)
         self.certificate = certificate
-        self._clock = clock
-        self._random_bytes = random_bytes
         self._lock = threading.Lock()
         self._offers: dict[bytes, _Offer] = {}
         self._pending: dict[_PendingConnection, None] = {}
@@ -219,7 +213,7 @@ class BulkServer:
                 f"{encrypting} encrypts shard transfers and {other} does not.",
                 hint="Set bulk_tls to the same value on all nodes.",
             )
-        ticket = self._random_bytes(TICKET_BYTES)
+        ticket = secrets.token_bytes(TICKET_BYTES)
         given = (parts,) if isinstance(parts, FileRange) else parts
         starts = (0, *accumulate(part.length for part in given))
         descriptors: dict[int, int] = {}
@@ -233,7 +227,7 @@ class BulkServer:
                 if sum(offer.to == to for offer in self._offers.values()) >= MAX_OFFERS:
                     raise TryAgain(f"{to or 'the peer'} has {MAX_OFFERS} offered shards that it has not fetched.")
                 self._trust(to, certificate)
-                monitor = ProgressMonitor(self.timeouts, self._clock())
+                monitor = ProgressMonitor(self.timeouts, time.monotonic())
                 left = MAX_SEND_FACTOR * starts[-1] + SEND_ALLOWANCE
                 self._offers[ticket] = _Offer(ticket, own, starts, monitor, ended, pace, to, certificate, left=left)
                 self._wake_up()
@@ -313,7 +307,7 @@ class BulkServer:
         if len(self._pending) >= MAX_PENDING and oldest is not None:
             self._refuse(selector, oldest, f"sent no request, like {MAX_PENDING - 1} other connections")
         sock.setblocking(False)
-        caller = _PendingConnection(sock, str(address[0]), self._clock(), handshake_done=self._tls is None)
+        caller = _PendingConnection(sock, str(address[0]), time.monotonic(), handshake_done=self._tls is None)
         self._pending[caller] = None
         selector.register(sock, selectors.EVENT_READ, caller)
 
@@ -401,7 +395,7 @@ class BulkServer:
                     del self._pending[caller]
                     offer.host = caller.host
                     offer.connections.add(sock)
-                    offer.monitor.record_progress(0, self._clock())
+                    offer.monitor.record_progress(0, time.monotonic())
                     return
         self._refuse(selector, caller, why, answer)
 
@@ -430,7 +424,7 @@ class BulkServer:
         caller.sock.close()
 
     def _expire(self, selector: selectors.BaseSelector) -> None:
-        now = self._clock()
+        now = time.monotonic()
         for caller in [pending for pending in self._pending if now - pending.since >= HELLO_TIMEOUT]:
             self._refuse(selector, caller, f"sent no request within {HELLO_TIMEOUT:g} s")
         with self._lock:
@@ -529,7 +523,7 @@ class BulkServer:
                 return False
             offset += sent
             with self._lock:
-                offer.monitor.record_progress(sent, self._clock())
+                offer.monitor.record_progress(sent, time.monotonic())
                 offer.left -= sent
             self.counters.add("bulk_sent", sent)
             if offer.left < 0:

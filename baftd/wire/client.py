@@ -36,17 +36,14 @@ class Connection:
         socket_path: Path,
         *,
         connect_timeout: float = 5.0,
-        clock: Callable[[], float] = time.monotonic,
     ) -> None:
         """Prepare the connection. It is opened, and a missing daemon detected, at the first request.
 
         Args:
             socket_path: The daemon's Unix socket.
             connect_timeout: Seconds to wait for the daemon to accept the connection.
-            clock: Returns monotonic seconds.
         """
         self.path = check_socket_path(socket_path)
-        self._clock = clock
         self._connect_timeout = connect_timeout
         self._next_id = 1
         self._connected = False
@@ -88,15 +85,15 @@ class Connection:
         message.id = self._next_id
         self._next_id += 1
         self._send(codec.encode(message))
-        deadline = self._clock() + timeout
-        if timeout > _SLOW_REPLY and not self._wait(self._socket, self._clock() + _SLOW_REPLY, self._monitor):
+        deadline = time.monotonic() + timeout
+        if timeout > _SLOW_REPLY and not self._wait(self._socket, time.monotonic() + _SLOW_REPLY, self._monitor):
             on_silence()
         while True:
             reply = codec.decode_reply(self._receive(deadline, timeout))
             if reply.id not in (message.id, 0) or (reply.id == 0 and not isinstance(reply, ErrorReply)):
                 continue  # a reply to an earlier request that timed out
             if isinstance(reply, Progress | ResumeProgress):
-                deadline = self._clock() + timeout
+                deadline = time.monotonic() + timeout
                 if on_progress is not None:
                     on_progress(reply)
                 continue
@@ -128,7 +125,7 @@ class Connection:
         if not self._connected:
             self._probe()
             self._socket.connect(f"ipc://{self.path}")
-            deadline = self._clock() + self._connect_timeout
+            deadline = time.monotonic() + self._connect_timeout
             while not self._connected:
                 if not self._wait(self._monitor, deadline):
                     raise self._unresponsive_error(f"did not accept the connection within {self._connect_timeout:g} s")
@@ -214,17 +211,17 @@ class Connection:
 
     def _wait(self, one: zmq.Socket[bytes], deadline: float, other: zmq.Socket[bytes] | None = None) -> bool:
         """Wait until a socket is readable. Return False at `deadline`, or earlier if the daemon is stopped or dying."""
-        check_after = self._clock() + _STOPPED_TIMEOUT
+        check_after = time.monotonic() + _STOPPED_TIMEOUT
         poller = zmq.Poller()
         poller.register(one, zmq.POLLIN)
         if other is not None:
             poller.register(other, zmq.POLLIN)
         while True:
-            left = deadline - self._clock()
+            left = deadline - time.monotonic()
             if poller.poll(int(max(0.0, min(left, _MAX_POLL)) * 1000)):
                 return True
             if left <= 0 or (
-                self._clock() > check_after and (is_stopped(self.daemon_pid) or is_dying(self.daemon_pid))
+                time.monotonic() > check_after and (is_stopped(self.daemon_pid) or is_dying(self.daemon_pid))
             ):
                 return False
 

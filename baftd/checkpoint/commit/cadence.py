@@ -33,7 +33,6 @@ class CadenceAgreement:
 
     def __init__(self, every: int, *, fixed: bool) -> None:
         """Start with an interval of `every` steps. If `fixed` is set, proposals never change it."""
-        self._first = every
         self.fixed = fixed
         self.cadence = SnapshotCadence(0, every)
         self._deciding_proposal: CadenceProposal | None = None

@@ -33,7 +33,6 @@ from baftd.checkpoint.commit.events import (
     ReportedShard,
     StepAborted,
     TierAborted,
-    plan_digest,
 )
 from baftd.checkpoint.commit.peer import PeerCommitTracker
 from baftd.checkpoint.model.cadence import CadenceProposal
@@ -119,7 +118,6 @@ class JobCoordinator:
         self.store = store
         self.policy = policy
         self.history = history or History()
-        self.plan_generation = 0
         self._cadences = self.agreement_class(policy.interval, fixed=policy.interval_fixed)
         self._finished_epoch = 0
         self._peer = PeerCommitTracker(self.history, policy, now)
@@ -142,7 +140,6 @@ class JobCoordinator:
         self._committed: CheckpointId | None = None
         self._committed_shard_nodes: dict[int, tuple[str, str]] = {}
         self._intact = False
-        self._plan: bytes = b""
         self._finishing: dict[int, int] = {}
         self._final_write_failed = False
         self._peer.begin_epoch(now)
@@ -699,10 +696,6 @@ class JobCoordinator:
             return Verdict.QUARANTINED, reason
         if not self._is_complete(state):
             return Verdict.PENDING, ""
-        trees = plan_digest([state.memory[rank].shard.tree_digest for rank in sorted(state.memory)])
-        if trees != self._plan:
-            self._plan = trees
-            self.plan_generation += 1
         events += self._commit(checkpoint, {r: (p.node, p.incarnation) for r, p in state.memory.items()})
         return Verdict.COMMITTED, ""
 

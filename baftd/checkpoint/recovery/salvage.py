@@ -56,11 +56,6 @@ class SalvagePlan:
     unique: tuple[TensorPlacement, ...]
     """Tensors that no other rank holds."""
 
-    @property
-    def nbytes(self) -> int:
-        """The bytes to be read from replicas."""
-        return sum(read.target.nbytes for read in self.reads)
-
 
 def plan_salvage(shard: ShardMap, replicas: Mapping[int, ShardMap]) -> SalvagePlan:
     """Find each stable tensor of the shard in other ranks' shards, reading from as few ranks as needed in rank order.

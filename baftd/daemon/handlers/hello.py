@@ -99,7 +99,6 @@ class HelloHandler:
             pid_start=(start_time(peer.pid) or 0) if peer.pid else key,
             pid_visible=peer.pid > 0,
             peer=peer,
-            framework=message.framework,
             strict=message.strict,
             former_writer=job.find_orphan(message.rank, token) if token is not None else None,
             version=message.client_version,

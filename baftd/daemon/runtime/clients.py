@@ -74,7 +74,6 @@ class Client:
     pid_start: int
     """The start time or, if the process is not visible, its `process_key`."""
     peer: Peer
-    framework: str = ""
     strict: bool = False
     token: FencingToken | None = None
     state: ClientState = ClientState.JOINING

@@ -364,11 +364,6 @@ class BufferSink:
         self._memory = memory
         self.capacity = len(memory)
 
-    @classmethod
-    def from_address(cls, address: int, capacity: int) -> BufferSink:
-        """Wrap the memory at `address`. The caller must keep it mapped until the fetch returns."""
-        return cls(memoryview((ctypes.c_ubyte * capacity).from_address(address)).cast("B"))
-
     def write(self, offset: int, data: memoryview) -> None:
         """Copy `data`, without the GIL (assigning to a memoryview would hold it for the whole block)."""
         if offset < 0 or offset + len(data) > self.capacity:

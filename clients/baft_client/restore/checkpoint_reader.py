@@ -153,10 +153,6 @@ class SavedShards:
         """Decode and return a rank's auxiliary state. Raises `FormatError` if it is not a valid state tree."""
         return self._images[rank].small
 
-    def small_bytes(self, rank: int) -> bytes:
-        """Return a rank's encoded auxiliary state."""
-        return self._images[rank].small_bytes
-
     def saved(self, *, base: Callable[[str], str] = str, exact: bool = False) -> SavedSet:
         """Return an index of all saved tensors by name. The arguments are passed to `SavedSet.of`."""
         saved = {rank: image.entries.items() for rank, image in self._images.items()}

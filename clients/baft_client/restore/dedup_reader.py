@@ -84,11 +84,6 @@ class DedupShardReader:
         """The auxiliary state, decoded on each access. Raises `FormatError` if it is not a valid state tree."""
         return self._own.small
 
-    @property
-    def small_bytes(self) -> bytes:
-        """The encoded auxiliary state."""
-        return self._own.small_bytes
-
     @cached_property
     def _saved(self) -> SavedSet:
         # Read only from the ranks that share this rank's plan, which ran on its node. Index by registered name only.

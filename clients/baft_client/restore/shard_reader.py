@@ -179,11 +179,6 @@ class ShardReader:
         """The auxiliary state, decoded on each access. Raises `FormatError` if it is not a valid state tree."""
         return state_tree.decode(self._small_bytes)
 
-    @property
-    def small_bytes(self) -> bytes:
-        """The encoded auxiliary state."""
-        return self._small_bytes
-
     def copy_into(self, name: str, address: int, nbytes: int) -> None:
         """Copy a tensor to the caller's memory and verify it during the copy.
 

@@ -15,7 +15,6 @@ from baft_client.engine.base import CopyEngine
 from baft_client.engine.factory import load_engine
 from baft_client.restore.checkpoint_reader import SavedShards, split_aux_state
 from baftd.checkpoint.planning.reshard import ReadPlan, ReadRequest, SavedTensor, plan_reads, read_geometry
-from baftd.checkpoint.serialization import state_tree
 from baftd.checkpoint.serialization.shard import CHUNK, TensorEntry
 from baftd.errors import FormatError, ModelMismatch, UsageError, VerificationFailed
 from baftd.memory.slot_file import IMAGE_OFFSET
@@ -202,7 +201,7 @@ def test_images_that_are_not_those_of_the_plan_are_refused(tmp_path: Path, pytho
     slots = [write_slot(tmp_path, rank, 3, [whole(tensor, (0, 4))]) for rank in range(3)]
     with opened(slots, python_engine) as shards:
         assert (shards.world, shards.step, shards.updates) == (3, 7, 7)
-        assert shards.small(2) == {"rank": 2} == state_tree.decode(shards.small_bytes(2))
+        assert shards.small(2) == {"rank": 2}
         with pytest.raises(KeyError):
             shards.image(3)
         (fill,) = plan_reads(shards.saved(), [want(tensor, (0, 4))])
