@@ -200,18 +200,6 @@ class Assignment:
             ranges += [SavedRange(piece.tensor, box) for box in _boxes(cell.box, piece.start, piece.stop)]
         return tuple(sorted(ranges))
 
-    def held_by(self, holders: tuple[int, ...]) -> tuple[SavedRange, ...]:
-        """Return the ranges of the class with these holders, sorted by tensor and box. The result is not cached."""
-        ranges: list[SavedRange] = []
-        for group in self._groups:
-            boxes: Sequence[Box] = ()
-            if group.replicated:
-                boxes = [cell.box for cell in group.holding.cells if cell.holders == holders]
-            elif len(holders) == 1:
-                boxes = group.holding.held.get(holders[0], ())
-            ranges += [SavedRange(tensor, box) for tensor in group.tensors for box in boxes]
-        return tuple(sorted(ranges))
-
     def held_ranges(self) -> Iterator[HeldRanges]:
         """Yield all ranges of the layout, regardless of which rank saves them, in a deterministic order."""
         for group in self._groups:

@@ -213,8 +213,7 @@ def _memory_lines(plan: CapacityPlan) -> list[str]:
 
 
 def _format_commit(plan: CapacityPlan) -> str:
-    parts = sum(part.kind == "ranges" for part in plan.commit.parts)
-    aux_parts = len(plan.commit.parts) - parts
+    parts, aux_parts = plan.commit.range_parts, plan.commit.aux_parts
     return f"commit plan: {parts} part{'s' * (parts != 1)} for the tensors, {aux_parts} for the ranks' auxiliary state"
 
 
@@ -279,7 +278,7 @@ def plan_document(plan: CapacityPlan, ranks: range, rank: int | None, memory_err
         "nodes": len(set(plan.nodes)),
         "tensors": len(layout.tensors),
         "layout_digest": layout.digest().hex(),
-        "commit_plan": {"parts": len(plan.commit.parts), "digest": plan.commit.digest.hex()},
+        "commit_plan": {"parts": plan.commit.range_parts + plan.commit.aux_parts, "digest": plan.commit.digest.hex()},
         "bytes": {"unique": layout.unique_bytes, "held": layout.held_bytes, "saved": offer.assignment.total},
         "stages": [asdict(row) for row in plan.stages],
         "savers": [asdict(row) for row in plan.savers],

@@ -1,17 +1,14 @@
-"""Commit plans: required parts, alternative shards, validation and generations."""
+"""Commit plans: required parts, digests and validation."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import replace
 
 import pytest
 
 from baftd.checkpoint.planning.assignment import CellPiece, assign_deduplicated, assign_to_all_holders
-from baftd.checkpoint.planning.commit_plan import CommitPlan, PlanPart
+from baftd.checkpoint.planning.commit_plan import CommitPlan
 from baftd.checkpoint.sharding.layout import Layout, LayoutBuilder
-from baftd.checkpoint.sharding.ranges import volume
-from baftd.checkpoint.sharding.tensor_layout import TensorLayout
 from baftd.errors import LayoutError
 
 
@@ -29,95 +26,27 @@ def layout(experts: int = 2, world: int = 4, rows: int = 400, moved: bool = Fals
     return builder.build()
 
 
-def next_generation(plan: CommitPlan, layout: Layout, capacity: Mapping[int, int] | None = None) -> CommitPlan:
-    """Return the plan for a changed layout or capacity, or `plan` itself if its digest does not change."""
-    made = assign_deduplicated(layout, capacity) if plan.mode == "divided" else assign_to_all_holders(layout, capacity)
-    return plan if made.digest == plan.assignment.digest else CommitPlan.of(made, plan.generation + 1)
-
-
-def changes_from(plan: CommitPlan, older: CommitPlan) -> tuple[str, ...]:
-    """Describe the differences from an older plan, one sentence per kind."""
-    if older.digest == plan.digest:
-        return ()
-    said = []
-    new, old = ({(one.name, one.owner): one for one in side.layout.tensors} for side in (plan, older))
-    kept = sorted(new.keys() & old.keys(), key=str)
-    same_form = [key for key in kept if _form(new[key]) == _form(old[key])]
-    for what, keys in (
-        ("new", [key for key in new if key not in old]),
-        ("gone", [key for key in old if key not in new]),
-        ("of another type or shape", [key for key in kept if _form(new[key]) != _form(old[key])]),
-        ("held otherwise", [key for key in same_form if new[key].holding != old[key].holding]),
-    ):
-        if keys:
-            names = ", ".join(name for name, _ in keys[:3])
-            more = f" and {len(keys) - 3} more" if len(keys) > 3 else ""
-            said.append(f"{len(keys)} tensor{'s' * (len(keys) != 1)} {what}: {names}{more}.")
-    if plan.layout.world != older.layout.world:
-        said.append(f"{older.layout.world} ranks became {plan.layout.world}.")
-    if plan.mode != older.mode:
-        said.append("Replicas are " + ("divided among" if plan.mode == "divided" else "saved by all") + " holders.")
-    return tuple(said) or ("The same tensors are divided otherwise.",)
-
-
-def _form(tensor: TensorLayout) -> tuple[object, ...]:
-    return tensor.dtype, tensor.itemsize, tensor.shape, tensor.kind
-
-
-def test_divided_every_rank_is_needed() -> None:
+def test_divided_every_rank_has_a_part() -> None:
     plan = CommitPlan.of(assign_deduplicated(layout()))
-    assert [part.shards for part in plan.parts if part.kind == "ranges"] == [(rank,) for rank in range(4)]
-    assert plan.missing(range(4)) == ()
-    assert plan.missing({0, 1, 3}) == (PlanPart("ranges", (2,), plan.assignment.loads[2]), PlanPart("small", (2,), 0))
-    assert sum(part.nbytes for part in plan.parts) == plan.layout.unique_bytes
-    for part in plan.parts:
-        nbytes = sum(volume(box) * plan.layout.tensors[tensor].itemsize for tensor, box in plan.ranges(part))
-        assert nbytes == part.nbytes
+    assert (plan.range_parts, plan.aux_parts) == (4, 4)
 
 
-def test_saved_by_all_any_holder_will_do() -> None:
+def test_saved_by_all_each_set_of_holders_has_a_part() -> None:
     plan = CommitPlan.of(assign_to_all_holders(layout()))
-    shards = {part.shards: part for part in plan.parts if part.kind == "ranges"}
-    assert set(shards) == {(0,), (1,), (2,), (3,), (0, 2), (1, 3), (0, 1, 2, 3)}
-    assert [plan.layout.tensors[tensor].name for tensor, _ in plan.ranges(shards[0, 1, 2, 3])] == ["model"]
-    assert [plan.layout.tensors[tensor].name for tensor, _ in plan.ranges(shards[1,])] == ["loose", "moments"]
-    for part in shards.values():
-        nbytes = sum(volume(box) * plan.layout.tensors[tensor].itemsize for tensor, box in plan.ranges(part))
-        assert nbytes == part.nbytes
-    # Of a replicated model one rank is enough; what one rank has alone, and its small state, need that rank.
-    assert {part.shards for part in plan.missing({0, 1, 3})} == {(2,)}
+    assert (plan.range_parts, plan.aux_parts) == (7, 4)  # each rank, two pairs, and all four
 
 
-def test_an_unchanged_tree_keeps_its_plan() -> None:
-    plan = CommitPlan.of(assign_deduplicated(layout()), generation=3)
-    assert next_generation(plan, layout()) is plan
-    assert CommitPlan.of(assign_deduplicated(Layout.decode(layout().encode()))).digest == plan.digest
-    assert len(plan.digest) == 16
-    assert changes_from(plan, CommitPlan.of(assign_deduplicated(layout()))) == ()
+def test_an_unchanged_tree_keeps_its_digest() -> None:
+    digest = CommitPlan.of(assign_deduplicated(layout())).digest
+    assert CommitPlan.of(assign_deduplicated(Layout.decode(layout().encode()))).digest == digest
+    assert len(digest) == 16
 
 
-def test_new_experts_make_a_new_generation() -> None:
-    plan = CommitPlan.of(assign_deduplicated(layout()))
-    newer = next_generation(plan, layout(experts=8))
-    assert newer.generation == 2
-    assert newer.digest != plan.digest
-    assert changes_from(newer, plan) == ("6 tensors new: expert2, expert3, expert4 and 3 more.",)
-    assert changes_from(next_generation(newer, layout()), newer) == (
-        "6 tensors gone: expert2, expert3, expert4 and 3 more.",
-    )
-
-
-def test_what_changed_is_said() -> None:
-    plan = CommitPlan.of(assign_deduplicated(layout()))
-    assert changes_from(next_generation(plan, layout(rows=800)), plan) == (
-        "2 tensors of another type or shape: model, moments.",
-    )
-    assert changes_from(next_generation(plan, layout(moved=True)), plan) == ("1 tensor held otherwise: moments.",)
-    faster = next_generation(plan, layout(), {0: 1, 1: 1, 2: 1, 3: 100})
-    assert faster.generation == 2
-    assert changes_from(faster, plan) == ("The same tensors are divided otherwise.",)
-    assert "4 ranks became 8." in changes_from(next_generation(plan, layout(world=8)), plan)
-    assert "Replicas are saved by all holders." in changes_from(CommitPlan.of(assign_to_all_holders(layout())), plan)
+def test_every_change_gives_another_digest() -> None:
+    layouts = [layout(), layout(experts=8), layout(rows=800), layout(moved=True), layout(world=8)]
+    assignments = [assign_deduplicated(one) for one in layouts]
+    assignments += [assign_deduplicated(layout(), {0: 1, 1: 1, 2: 1, 3: 100}), assign_to_all_holders(layout())]
+    assert len({CommitPlan.of(one).digest for one in assignments}) == len(assignments)
 
 
 def test_a_gap_is_refused_and_named() -> None:
