@@ -229,8 +229,10 @@ def test_the_page_tells_of_windows(rig: Rig) -> None:
     soon(lambda: page.get("bytes_outside") == MIB, "the rest, outside")
     soon(lambda: page.get("engine") == EngineState.DONE, "DONE in the page")
     assert page.get("window_opened") == page.get("window_closed") == 2
+    rig.engine.close_window(0)  # or the next copy would begin at once
     rig.start(table)
     assert page.get("bytes_inside") == page.get("bytes_outside") == 0
+    rig.engine.close_window(50 * MIB)
     assert rig.engine.flush(20.0)
     assert page.gate == Gate.CLOSED
 
