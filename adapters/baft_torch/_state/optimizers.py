@@ -11,12 +11,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from itertools import chain
 from typing import Any
 
 import torch
 
-from baft_client.adapter.watch import SlotWatch
+from baft_client.adapter.watch import SlotWatch, has_members
 from baft_torch._device.device_reads import DeviceReads
 from baft_torch._device.paged import is_paged
 from baft_torch._device.tensors import is_dtensor, is_sparse, unwrap_dtensor
@@ -75,8 +74,6 @@ class OptimizerTree:
         self._non_tensors: list[tuple[str, dict[Any, Any], Any]] = []
         self._nested: list[torch.Tensor] = []
         self._placement_overrides: dict[str, Any] = {}
-        self._ids: list[int] = []
-        self._state_ids: list[int] = []
         self._consecutive_changes = 0
         self._zero = is_zero(optimizer)
         if self._zero and getattr(optimizer, "_overlap_with_ddp", False):
@@ -128,8 +125,8 @@ class OptimizerTree:
             names = [self._name_of(param, g, i) for i, param in enumerate(group["params"])]
             self._groups.append(names)
             self.params += zip(names, group["params"], strict=True)
-        self._ids = self._param_ids()
-        self._state_ids = list(map(id, state.values()))
+        self._group_params = [tuple(group["params"]) for group in self.optimizer.param_groups]
+        self._state_values = tuple(state.values())
         if not self.is_opaque:
             for name, param in self.params:
                 if param in state:  # state is a defaultdict, so indexing would create the entry
@@ -185,14 +182,16 @@ class OptimizerTree:
 
     def changed(self) -> bool:
         """Return True if a tensor or parameter was added, removed or replaced since `walk()`."""
-        if self._ids != self._param_ids() or self.attributes.changed():
+        groups = [group["params"] for group in self.optimizer.param_groups]
+        same_params = len(groups) == len(self._group_params) and all(map(has_members, groups, self._group_params))
+        if not same_params or self.attributes.changed():
             return True
         if self.is_opaque:
             return False
-        if self._watch.changed() or (list(map(id, self.state.values())) != self._state_ids and self._dicts_replaced()):
+        if self._watch.changed() or (not has_members(self.state, self._state_values) and self._dicts_replaced()):
             return True
         values = [value for _, state, key in self._non_tensors if type(value := state.get(key)) not in _SCALARS]
-        if [id(tensor) for _, tensor in _nested_tensors(values, "")] != list(map(id, self._nested)):
+        if (values or self._nested) and not has_members([t for _, t in _nested_tensors(values, "")], (*self._nested,)):
             return True
         self._consecutive_changes = 0
         return False
@@ -206,9 +205,6 @@ class OptimizerTree:
         """Return True if a wrapper has no state or learning rates apart from those of its inner optimizers."""
         inner = {id(group) for each in inner_optimizers(self.optimizer) for group in getattr(each, "param_groups", ())}
         return not self.state and all(id(group) in inner or "lr" not in group for group in self.optimizer.param_groups)
-
-    def _param_ids(self) -> list[int]:
-        return list(map(id, chain.from_iterable(group["params"] for group in self.optimizer.param_groups)))
 
     def aux_state(self, reads: DeviceReads | None = None) -> dict[str, Any]:
         """Return the group options and the non-tensor state as plain data.

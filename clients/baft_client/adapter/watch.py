@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sized
+from collections.abc import Callable, Collection, Iterable, Mapping, Sized
 from operator import is_
 from typing import Any
 
-__all__ = ["SlotWatch", "hash_arrays", "read_tensors"]
+__all__ = ["SlotWatch", "has_members", "hash_arrays", "read_tensors"]
 
 
 def _get(holder: Any, key: Any) -> object:
@@ -20,10 +20,19 @@ def _same_slots(sized: Any, lengths: Any, holders: Any, keys: Any, values: Any, 
 
 hash_arrays: Callable[[list[Any]], int] | None
 read_tensors: Callable[[list[Any], int, bytes, tuple[int, ...]], tuple[bytes, ...]] | None
+same_members: Callable[[Any, tuple[Any, ...]], bool] | None
 try:
-    from baft_client._engine import hash_arrays, read_tensors, same_slots
+    from baft_client._engine import hash_arrays, read_tensors, same_members, same_slots
 except ImportError:  # `engine.native` records the reason
-    hash_arrays, read_tensors, same_slots = None, None, _same_slots
+    hash_arrays, read_tensors, same_members, same_slots = None, None, None, _same_slots
+
+
+def has_members(container: Collection[Any], members: tuple[Any, ...]) -> bool:
+    """Return True if a sequence, or the values of a mapping, are these very objects in this order."""
+    if same_members is not None and same_members(container, members):
+        return True
+    found = container.values() if isinstance(container, Mapping) else container
+    return len(found) == len(members) and all(map(is_, found, members))
 
 
 class SlotWatch:

@@ -37,6 +37,20 @@ static PyObject *same_slots(PyObject *Py_UNUSED(module), PyObject *args) {
     Py_RETURN_TRUE;
 }
 
+static PyObject *same_members(PyObject *Py_UNUSED(module), PyObject *args) {
+    PyObject *container, *members, *value;
+    if (!PyArg_ParseTuple(args, "OO!", &container, &PyTuple_Type, &members)) return NULL;
+    Py_ssize_t n = PyTuple_Size(members), i = 0, at = 0;
+    if (PyList_CheckExact(container) && PyList_Size(container) == n) {
+        while (i < n && PyList_GetItem(container, i) == PyTuple_GetItem(members, i)) i++;
+    } else if (PyDict_Check(container) && PyDict_Size(container) == n) {
+        while (i < n && PyDict_Next(container, &at, NULL, &value) && value == PyTuple_GetItem(members, i)) i++;
+    } else {
+        Py_RETURN_FALSE;
+    }
+    return PyBool_FromLong(i == n);
+}
+
 /* The 64-bit words of torch's objects. The caller finds the offsets, and checks the results against torch's own. */
 typedef const uint64_t *words;
 enum { INLINE_DIMS = 5, STORAGE_OFFSET = 2 * INLINE_DIMS, NUMEL, DTYPE, VERSION = 2 };
@@ -113,6 +127,7 @@ static PyObject *hash_arrays(PyObject *Py_UNUSED(module), PyObject *arrays) {
 PyMethodDef baft_watch_functions[] = {
     {"hash_arrays", hash_arrays, METH_O, "hash_arrays(ndarrays) -> a hash of their addresses, shapes and dtypes"},
     {"same_slots", same_slots, METH_VARARGS, "same_slots(sized, lengths, holders, keys, values) -> bool"},
+    {"same_members", same_members, METH_VARARGS, "same_members(list | dict, members) -> bool"},
     {"read_tensors", read_tensors, METH_VARARGS, "read_tensors(tensors, count, itemsizes, offsets) -> four columns"},
     {NULL, NULL, 0, NULL},
 };

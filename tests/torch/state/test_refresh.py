@@ -91,6 +91,14 @@ class Job:
         param = nn.Parameter(torch.ones(3))
         self.optimizer.add_param_group({"params": [param]})
 
+    def change_group_order(self) -> None:
+        self.optimizer.param_groups[0]["params"].reverse()
+
+    def change_group_of_parameter(self) -> None:
+        groups = self.optimizer.param_groups
+        if len(groups) > 1:
+            groups[1]["params"].insert(0, groups[0]["params"].pop())
+
     def change_attribute(self) -> None:
         self.optimizer.masters[self.random.choice(list(self.optimizer.masters))] = torch.ones(4, 4)
 
@@ -106,6 +114,7 @@ def described(state: TrainingState) -> object:
 def test_refresh_equals_a_new_scan(shortcuts: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     if not shortcuts:
         monkeypatch.setattr(watch, "same_slots", watch._same_slots)
+        monkeypatch.setattr(watch, "same_members", None)
         monkeypatch.setattr(tensor_watch, "read_tensors", None)
     changes: list[Callable[[Job], None]] = [each for name, each in vars(Job).items() if name.startswith("change_")]
     for seed in range(2):
