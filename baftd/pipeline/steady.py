@@ -1,6 +1,7 @@
 """Hysteresis for planner decisions.
 
-A level gets worse immediately but improves only after a delay. The delay doubles each time an improvement is undone.
+A level gets worse immediately but improves only after a delay, and from then on as often as it can. The delay doubles
+each time an improvement is undone.
 """
 
 from __future__ import annotations
@@ -36,7 +37,9 @@ class Hysteresis:
             self._fell_at = -RELAPSE * MOST_PATIENCE  # Count consecutive rises as one relapse.
         if level < self.level:
             self._fell_at = step
-        self.level, self._since = level, step
+        else:
+            self._since = step
+        self.level = level
 
 
 # Names from release 0.1.0, kept for compatibility.

@@ -216,3 +216,11 @@ def test_noise_changes_a_level_a_bounded_number_of_times(seed: int) -> None:
             level.to(wanted, step)
             changes += 1
     assert changes <= 40
+
+
+def test_an_improvement_does_not_delay_the_next() -> None:
+    level = Hysteresis(1)
+    level.to(4, 10)
+    assert level.wait(10 + PATIENCE - 1)
+    level.to(2, 10 + PATIENCE)
+    assert not level.wait(10 + PATIENCE + 1)

@@ -34,7 +34,11 @@ def pacing_of(daemon: Daemon) -> PacingStatus:
 def test_windows_that_hold_a_snapshot_get_it_and_status_says_so(run_dirs: RunDirs) -> None:
     with Daemon(run_dirs, **AUTO) as daemon, paced(run_dirs, 2) as ranks:
         assert job_of(daemon).pacing is None
-        step = until(ranks, 1, lambda: all(r.copy_plan for r in ranks), lambda: f"plans: {job_of(daemon)}")
+
+        def planned() -> bool:  # A decision in the first steps trusts too little of the windows.
+            return all(rank.copy_plan and rank.copy_plan.rung == "windows" for rank in ranks)
+
+        step = until(ranks, 1, planned, lambda: f"plans: {job_of(daemon)}")
         train(ranks, step, step + 60)
         # What is asked on another connection may be answered before the last of what ranks tell is read.
         wait_until(lambda: job_of(daemon).counters["timings"] == 2 * (step + 59), lambda: f"all told: {job_of(daemon)}")
