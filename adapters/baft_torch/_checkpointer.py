@@ -268,8 +268,7 @@ class Checkpointer(LoopCheckpointer):
         """
         if self.waits.is_training_thread():
             self._session.windows.register("loop")
-        with self.waits.waiting(kind):
-            yield
+        yield from self.waits.cover(kind)
 
     @contextmanager
     def operation(self, kind: EventKind, stage: int, micro: int) -> Iterator[None]:
@@ -285,8 +284,11 @@ class Checkpointer(LoopCheckpointer):
         """
         if self.waits.is_training_thread():
             self.waits.on_forward_begin()
-        with super().operation(kind, stage, micro):
+        began = monotonic_ns()
+        try:
             yield
+        finally:
+            self._session.recorder.add(kind, stage, micro, began, monotonic_ns())
 
     @property
     def epoch(self) -> int:

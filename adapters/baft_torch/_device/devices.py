@@ -53,8 +53,9 @@ class TorchComputeStream:
     """Implements `ComputeStream` with the calling thread's current stream on one device."""
 
     def __init__(self, device: torch.device) -> None:
-        self._device = device
+        self._device, self._index = device, device.index
         self._module: Any = torch.get_device_module(device)
+        self._is_capturing: Callable[[], bool] = getattr(self._module, "is_current_stream_capturing", bool)
         self._pid = os.getpid()
         self._queue = TaskQueue(device) if device.type == "npu" else None
         self._peek_at_error = _find_peek_at_error() if device.type == "cuda" else None
@@ -81,7 +82,7 @@ class TorchComputeStream:
         try:
             self.raise_launch_error()
             if self._queue is None:
-                return torch._C._cuda_getCurrentRawStream(self._device.index)
+                return torch._C._cuda_getCurrentRawStream(self._index)
             return int(self._module.current_stream(self._device).npu_stream)
         except RuntimeError as error:
             raise script_errors.defer(error) from error
@@ -96,8 +97,7 @@ class TorchComputeStream:
     @raises_degraded
     def is_capturing(self) -> bool:
         """See `ComputeStream`. Older releases of torch_npu cannot capture graphs."""
-        query = getattr(self._module, "is_current_stream_capturing", None)
-        return query is not None and bool(query())
+        return self._is_capturing()
 
 
 def _find_peek_at_error() -> Callable[[], int] | None:
