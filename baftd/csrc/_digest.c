@@ -1,4 +1,4 @@
-/* The daemon's chunk digest, on the copy engine's instruction sets. See storage/io/hasher.py for the contract. */
+/* The daemon's chunk digest, on the copy engine's instruction sets. See storage/base/hasher.py for the contract. */
 #define PY_SSIZE_T_CLEAN
 #include <Python.h>
 

@@ -23,9 +23,9 @@ from _report import Report, interleave, make_parser, median, ratio
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.serialization.shard import CHUNK, root_digest
 from baftd.daemon.slots.nonfinite import Region, StreamScanner
+from baftd.storage.base.hasher import NATIVE
 from baftd.storage.base.interface import CommitRequest, FileSink, HasherFactory, ShardRecord, ShardWrite, plain_hasher
 from baftd.storage.filesystem.tier import DirectoryTier
-from baftd.storage.io.hasher import NATIVE
 
 MIB = 1 << 20
 BLOCK = 16 * MIB

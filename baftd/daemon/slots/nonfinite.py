@@ -9,7 +9,7 @@ from typing import NamedTuple, TypeAlias
 
 from baftd.checkpoint.serialization.shard import NATIVE_DTYPES, ShardMap
 from baftd.memory.slot_file import IMAGE_OFFSET, SlotFile
-from baftd.storage.io.hasher import ChunkHasher, FiniteCheck, FloatFormat
+from baftd.storage.base.hasher import ChunkHasher, FiniteCheck, FloatFormat
 
 __all__ = ["SAMPLE_BYTES", "Findings", "Region", "StreamScanner", "float_regions", "sample_regions", "scan"]
 

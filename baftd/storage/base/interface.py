@@ -19,8 +19,8 @@ from typing import Any, Literal, Protocol
 
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.errors import Degraded, FormatError, NoRoom, UsageError
+from baftd.storage.base.hasher import ChunkHasher
 from baftd.storage.base.tags import Tag
-from baftd.storage.io.hasher import ChunkHasher
 
 __all__ = [
     "BufferSink",

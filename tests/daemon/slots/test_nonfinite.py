@@ -10,7 +10,7 @@ import xxhash
 
 from baftd.daemon.slots.nonfinite import SAMPLE_BYTES, Region, StreamScanner, sample_regions, scan
 from baftd.memory.slot_file import IMAGE_OFFSET
-from baftd.storage.io import hasher
+from baftd.storage.base import hasher
 
 DTYPES = {
     "F64": "float64", "F32": "float32", "F16": "float16", "BF16": "bfloat16", "F8_E5M2": "float8_e5m2",
