@@ -15,7 +15,7 @@ from typing import Any, cast
 import numpy as np
 import numpy.typing as npt
 
-from baft_client.arrays import ArrayCheckpointer, Part, _pointer, _source, attach_arrays
+from baft_client.arrays import ArrayCheckpointer, Part, _source, attach_arrays
 from baftd.checkpoint.sharding.ranges import full_box
 from baftd.errors import BaftError
 
@@ -59,7 +59,6 @@ def grow(ckpt: ArrayCheckpointer, name: str, array: Array, part: Part) -> None:
     at = ckpt._stable
     ckpt._sources.insert(at, _source(name, array, False, part))
     ckpt._in_order.insert(at, array)
-    ckpt._pointers.insert(at, _pointer(array))
     ckpt._stable += 1
 
 
