@@ -133,7 +133,7 @@ class LaunchGate:
                 if not self._fired:
                     self._fired = True
                     self._barrier()
-                if kernel_stream not in (None, compute_stream):
+                if kernel_stream is not None and kernel_stream != compute_stream:
                     self._order(kernel_stream, compute_stream)
                 if report == Report.FAILURE:
                     session.clock_windows.distrust("the launch callback could not inspect a kernel")
@@ -142,7 +142,7 @@ class LaunchGate:
         finally:
             del _compute_streams[get_ident()]
 
-    def _order(self, stream: int | None, compute_stream: int | None) -> None:
+    def _order(self, stream: int, compute_stream: int | None) -> None:
         """Extend the barrier, which holds back only the compute stream, to another stream that writes the state."""
         runtime = self._runtime
         if runtime is None or compute_stream is None:

@@ -8,7 +8,7 @@ attribute it to one of its own kernels, so it is cleared immediately.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from ctypes import CDLL, byref, c_float, c_int, c_size_t, c_uint, c_void_p, create_string_buffer
 from functools import cached_property
 
@@ -88,9 +88,12 @@ class CudaRuntime(Library):
         self.call_unchecked("cudaGetLastError")
         return self.read_error_text(code)
 
-    @contextmanager
-    def current(self) -> Iterator[None]:
+    def current(self) -> AbstractContextManager[None]:
         """See `DeviceRuntime`."""
+        return self._switch()
+
+    @contextmanager
+    def _switch(self) -> Iterator[None]:
         before = c_int()
         self.call("cudaGetDevice", byref(before))
         try:

@@ -104,7 +104,7 @@ class DeviceTimeline:
         if launching:  # the block would have received the error of a failed launch
             script_errors.raise_deferred()
         yield
-        if entered is None or owner.start is None:
+        if stream is None or entered is None or owner.start is None:
             return
         if copied is not None:
             with self._reporting_errors(), streams.runtime.current():
