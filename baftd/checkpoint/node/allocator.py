@@ -260,10 +260,12 @@ class SlotAllocator:
         out.actions.append(ReceiveSlot(rank, slot.index, slot.generation))
         return out.build()
 
-    def reconcile(self, out: EffectsBuilder) -> Effects[NodeCommand]:
-        """Free the slots that are no longer needed and grant the next ones."""
+    def reconcile(self, out: EffectsBuilder, only: int | None = None) -> Effects[NodeCommand]:
+        """Free the slots that are no longer needed and grant the next ones, for all ranks or `only` one."""
         history, view, verified, empty = self._state.history, self._state.view, SlotState.VERIFIED, SlotState.FREE
         for rank, table in self._state.tables.items():
+            if only not in (None, rank):
+                continue
             rank_is_gone = self._is_outside_world(rank) or self._has_moved(rank)
             for slot in list(table.slots.values()):
                 slot.retired = slot.retired or rank_is_gone
@@ -284,8 +286,9 @@ class SlotAllocator:
                 table.rank_removed = True
                 out.actions.append(RemoveRank(rank))
         for rank, trainer in self._state.trainers.items():
-            self._update_pool(rank, trainer, out)
-            self._grant_next(rank, trainer, out)
+            if only in (None, rank):
+                self._update_pool(rank, trainer, out)
+                self._grant_next(rank, trainer, out)
         return out.build()
 
     # ------------------------------------------------------------ freeing

@@ -291,7 +291,7 @@ class NodeStateMachine:
         if granted is not None and rank in self._state.trainers:
             self._state.trainers[rank].new_slot = False
         out.records += self.history.observe_step(step)
-        return self.allocator.reconcile(out)
+        return self.allocator.reconcile(out, only=rank)
 
     def seal(
         self,
@@ -340,7 +340,7 @@ class NodeStateMachine:
             self._on_verified(rank, granted, shard, out)
         else:
             out.actions.append(VerifySlot(rank, granted.index, granted.generation, shard))
-        return self.allocator.reconcile(out)
+        return self.allocator.reconcile(out, only=rank)
 
     def _validate_shard(self, trainer: RegisteredTrainer, shard: ShardMetadata, rank: int) -> str:
         """Return the reason why a sealed shard must be dropped, or an empty string if it is valid."""
