@@ -112,7 +112,10 @@ class HostRankPlanner(RankPlanner):
             self._max_fraction = MAX_WINDOW_FRACTION
             self._shortfall = {rung: entry for rung, entry in self._shortfall.items() if rung == option.rung}
         self._basis, self._planned_for, self._planned_fraction = basis, planned_for, option.spend
-        return plan
+        # What the last window leaves would be copied while training waits, so it may take the whole snapshot.
+        last = max((index for index, limit in enumerate(plan.windows) if limit), default=-1)
+        limits = (max(limit, stats.bytes) if index == last else limit for index, limit in enumerate(plan.windows))
+        return replace(plan, windows=tuple(limits))
 
     def _is_misplaced(self, stats: RankStats) -> bool:
         """Return True if time has moved between windows, so that a new plan with the same fraction would copy more."""

@@ -54,6 +54,14 @@ def test_a_device_that_computes_elsewhere_has_a_snapshot_at_every_step_inside_wi
     assert run.decisions[-1][0] < 100, "it settles"
 
 
+def test_only_the_last_window_may_take_the_whole_snapshot() -> None:
+    job = Job(4, 537 * MB, 0.08, 0.08, machine=Machine(rate=5e9, load=0.1))
+    decision = trained(job, 12).governor.decision
+    assert decision is not None
+    *earlier, last = (limit for limit in decision.plans[1].windows if limit)
+    assert max(earlier) < last == job.nbytes
+
+
 def test_busy_cores_and_a_large_state_are_snapshot_as_often_as_the_budget_allows() -> None:
     job = Job(2, 1074 * MB, 0.07, 0.035, machine=Machine(inside=0.065, outside=0.4, scatter=0.05))
     run = trained(job, 400)
