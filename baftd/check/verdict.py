@@ -19,6 +19,8 @@ _UNSAVED_EVENTS = ("unsaved_state", "scheduler_not_saved", "optimizer_not_saved"
 """Warnings about state that training has been seen to change."""
 _UNFENCED_EVENT = "unfenced_update"
 """The check seals snapshots at once. This warning says that they would otherwise have been dropped."""
+_STRUCTURE_EVENT = "structure_changed"
+"""A restart after this warning fails, unless the script rebuilds the structure."""
 _EVENT_CAUSES = {
     "state_not_saved": "unsaved_state",
     "dataloader_inexact": "data_position",
@@ -162,7 +164,17 @@ def judge(
         return replace(verdict, causes=causes)
     if verdict.not_compared_tensors:
         return replace(verdict, result="nondeterministic", causes=unsaved)
-    return replace(verdict, result="incomplete" if unsaved else "exact", causes=unsaved)
+    causes = unsaved or _untested_structure(reference, killed)
+    return replace(verdict, result="incomplete" if causes else "exact", causes=causes)
+
+
+def _untested_structure(reference: Trace, killed: Trace) -> list[Cause]:
+    """Return a cause if the structure changed only after the kill, so that no restart has loaded the new one."""
+    before, ever = (
+        [each for each in run.warnings if (each.event, each.job) == (_STRUCTURE_EVENT, run.job)]
+        for run in (killed, reference)
+    )
+    return [Cause(_STRUCTURE_EVENT, format_warning(ever[0]))] if ever and not before else []
 
 
 def _is_mindspore(trace: Trace) -> bool:

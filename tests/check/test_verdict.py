@@ -143,6 +143,15 @@ def test_mindspore_warnings_are_quoted(event: str, expected: list[str]) -> None:
     assert all("ops.dropout" in cause.text for cause in found.causes[1:])
 
 
+@pytest.mark.parametrize(("is_before_kill", "result"), [(True, "exact"), (False, "incomplete")])
+def test_a_new_structure_is_exact_only_if_the_restart_loaded_it(is_before_kill: bool, result: str) -> None:
+    reference, killed = trace(ALL), trace(BEFORE)
+    for run in (reference, killed) if is_before_kill else (reference,):
+        run.add(Logged("j", 0, "structure_changed", {"reason": "a group was added"}))
+    found = judge(reference, killed, trace(AFTER, resumed=3))
+    assert (found.result, kinds(found)) == (result, [] if is_before_kill else ["structure_changed"])
+
+
 def test_unsaved_state_is_a_cause_and_prevents_exact() -> None:
     reference = trace(ALL)
     for rank in range(2):

@@ -171,7 +171,9 @@ def _format_headline(verdict: Verdict) -> str:
     if verdict.result == "exact":
         return f"exact: {job} {resumed}, and {matches}."
     if verdict.result == "incomplete":
-        return f"incomplete: {job} changes state that its checkpoints lack. It {resumed}, and the saved {matches}."
+        lacks = any(cause.kind == "unsaved_state" for cause in verdict.causes)
+        problem = "changes state that its checkpoints lack" if lacks else "changes its structure after the kill"
+        return f"incomplete: {job} {problem}. It {resumed}, and the saved {matches}."
     return f"nondeterministic: {job} differs between runs without a restart. It {resumed}; the remaining {matches}."
 
 
