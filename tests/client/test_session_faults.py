@@ -371,7 +371,7 @@ def test_strict_raises_at_the_next_call(
             daemon.stop()
             wait_for(lambda: trainer.session._state.outages)
         elif fault == "bug":
-            monkeypatch.setattr("baftd.checkpoint.serialization.state_tree.encode", lambda value: 1 // 0)
+            monkeypatch.setattr("baftd.checkpoint.serialization.state_tree.encode", lambda *_, **__: 1 // 0)
         outcome = trainer.boundary()
         if fault == "torn":
             trainer.updates += 1
