@@ -40,7 +40,7 @@ _MAX_NAMES = 4
 _VALUE_CAUSES = (
     (
         "data_position",
-        re.compile(r"(?<![a-z])(batch(es)?|data(set|loader)?|loader|sampler|epochs?)(?![a-z])"),
+        re.compile(r"(?<![a-z])(batch(es)?|data(set|loader)?|loader|sampler|(?<!last_)epochs?)(?![a-z])"),
         "The data position differs ({names}). The restart repeats or skips samples, or shuffles them differently. Let "
         "baftd position the data, as `ckpt.batches(loader, epochs)` does, and fetch each batch in the step that uses "
         "it.",
@@ -55,9 +55,9 @@ _VALUE_CAUSES = (
     ),
     (
         "schedule",
-        re.compile(r"(?<![a-z])(lrs?|learning_rate|scheduler\d*|param_groups|groups)(?![a-z])"),
-        "The optimizer's settings differ ({names}). Pass the scheduler in `extra=`, or compute the schedule from the "
-        "step that `resume()` returns.",
+        re.compile(r"(?<![a-z])(lrs?|learning_rate|scheduler\d*|last_epoch|param_groups|groups)(?![a-z])"),
+        "The optimizer's settings differ ({names}). Pass the scheduler in `extra=` and step it before "
+        "`ckpt.step()`, or compute the schedule from the step that `resume()` returns.",
     ),
     (
         "saved_value",
@@ -165,7 +165,8 @@ def judge(
     if verdict.not_compared_tensors:
         return replace(verdict, result="nondeterministic", causes=unsaved)
     causes = unsaved or _untested_structure(reference, killed)
-    return replace(verdict, result="incomplete" if causes else "exact", causes=causes)
+    warnings = [text for text in verdict.warnings if Cause(_STRUCTURE_EVENT, text) not in causes]
+    return replace(verdict, result="incomplete" if causes else "exact", causes=causes, warnings=warnings)
 
 
 def _untested_structure(reference: Trace, killed: Trace) -> list[Cause]:

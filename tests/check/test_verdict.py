@@ -71,6 +71,7 @@ def test_the_rank_whose_values_differ_is_reported() -> None:
         ("loader.position._num_yielded", "data_position"),
         ("rng.generators.noise", "rng"),
         ("optimizers[0].groups[0].lr", "schedule"),
+        ("extra.sch.last_epoch", "schedule"),
         ("extra.metadata.already", "outside_checkpoint"),
         ("callbacks.Saver{'every_n_epochs': 1}.best", "outside_checkpoint"),
     ],
