@@ -129,7 +129,8 @@ class _Pace:
         if rank.step in (previous, rank.resumed_step):
             return False
         if not self._recent and rank.step > rank.resumed_step + 1:
-            self.longest = self.active = min(self.active, elapsed)  # the second step began and ended unobserved
+            # The second step began and ended unobserved, or one launch ran several. `_recent` covers the latter.
+            self.longest = min(self.active, elapsed)
         elif self._recent:
             if self.longest is None:
                 self._recent.clear()

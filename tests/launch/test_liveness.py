@@ -170,6 +170,10 @@ def test_steps_that_finish_between_two_observations_show_the_pace(attached: floa
     assert verdict[0] <= 5 + LEASE + 1
 
 
+def test_a_first_launch_of_many_steps_does_not_make_the_second_one_late() -> None:
+    assert simulate(lambda now: [rank(step=100 * int(now // 30))], silent_since(30)) is None
+
+
 @pytest.mark.parametrize(("has_crashed", "is_ended"), [(False, False), (True, True)])
 def test_a_rank_that_left_has_died_only_if_it_crashed(has_crashed: bool, is_ended: bool) -> None:
     gone = rank(1, phase=Phase.LEFT, process_state="", has_crashed=has_crashed)
