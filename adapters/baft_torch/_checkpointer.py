@@ -268,7 +268,8 @@ class Checkpointer(LoopCheckpointer):
         """
         if self.waits.is_training_thread():
             self._session.windows.register("loop")
-        yield from self.waits.cover(kind)
+        with self.waits.waiting(kind):
+            yield
 
     @contextmanager
     def operation(self, kind: EventKind, stage: int, micro: int) -> Iterator[None]:
@@ -284,11 +285,8 @@ class Checkpointer(LoopCheckpointer):
         """
         if self.waits.is_training_thread():
             self.waits.on_forward_begin()
-        began = monotonic_ns()
-        try:
+        with super().operation(kind, stage, micro):
             yield
-        finally:
-            self._session.recorder.add(kind, stage, micro, began, monotonic_ns())
 
     @property
     def epoch(self) -> int:

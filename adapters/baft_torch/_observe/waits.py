@@ -139,8 +139,9 @@ class WaitTracker:
         else:
             self._windows.waited(kind, began)
 
-    def cover(self, kind: EventKind) -> Iterator[None]:
-        """Treat a context manager's block as one wait, including any collectives and other waits inside it."""
+    @contextmanager
+    def waiting(self, kind: EventKind) -> Iterator[None]:
+        """Treat the block as one wait, including any collectives and other waits inside it."""
         began = 0 if self.covered else self.begin_if_training(kind)
         if not began:
             yield
@@ -151,8 +152,6 @@ class WaitTracker:
         finally:
             self.end(kind, began)
             self.covered = False
-
-    waiting = contextmanager(cover)
 
     # ------------------------------------------------------------ the tail
 
