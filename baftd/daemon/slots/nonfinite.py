@@ -88,7 +88,7 @@ class StreamScanner:
         self._finite: list[list[tuple[int, int]]] = [[] for _ in self._regions]
 
     def hasher(self, offset: int, length: int) -> ChunkHasher:
-        """Return the hasher for a chunk. It checks the elements if the chunk lies in a region. Any thread."""
+        """Return the hasher for a chunk. It checks the elements if the chunk lies in a region. Thread-safe."""
         index = bisect.bisect_left(self._ends, offset + length)
         if index == len(self._regions) or offset < self._regions[index].offset:
             return ChunkHasher()
