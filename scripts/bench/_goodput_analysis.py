@@ -57,6 +57,7 @@ class Attempt:
     """One launch of all ranks."""
 
     launched: float
+    """When the job was started, or when the ranks of the previous attempt had exited."""
     exited: float
     ranks: Sequence[Sequence[Event]]
     """The events that each rank logged."""
@@ -65,23 +66,41 @@ class Attempt:
         """Return each rank's events of one kind."""
         return [[event for event in rank if event["event"] == name] for rank in self.ranks]
 
-    def _latest(self, name: str) -> float:
-        return max(rank[0]["at"] for rank in self.events(name))
+    def latest(self, name: str, index: int = 0) -> float:
+        """Return when the last rank logged an event, by default its first of that kind."""
+        return float(max(rank[index]["at"] for rank in self.events(name)))
+
+    @property
+    def is_warm(self) -> bool:
+        """Whether all ranks found the frameworks already imported."""
+        return all(rank[0]["warm"] for rank in self.events("started"))
+
+    @property
+    def failed_at(self) -> float:
+        """The time of the failure."""
+        return float(min(event["at"] for rank in self.events("failure") for event in rank))
 
     @property
     def startup_seconds(self) -> float:
-        """Time to build the model and to connect."""
-        return self._latest("ready") - self.launched
+        """Time to launch, to import, to build the model and to connect."""
+        return self.latest("ready") - self.launched
 
     @property
     def load_seconds(self) -> float:
         """Time until all ranks have resumed."""
-        return self._latest("resumed") - self._latest("ready")
+        return self.latest("resumed") - self.latest("ready")
 
     @property
     def exit_seconds(self) -> float:
         """Time from the failure until all ranks have exited."""
-        return self.exited - min(event["at"] for rank in self.events("failure") for event in rank)
+        return self.exited - self.failed_at
+
+    @property
+    def interrupted_seconds(self) -> float:
+        """Time from the last finished step until the failure, without the stall of its checkpoint call."""
+        last = self.finished_step - self.resumed_step - 1
+        ended = [rank[last]["at"] for rank in self.events("boundary") if len(rank) > last]
+        return max(0.0, self.failed_at - max(ended)) if len(ended) == len(self.ranks) else 0.0
 
     @property
     def resumed_step(self) -> int:
@@ -108,7 +127,7 @@ class Attempt:
     @property
     def first_step_seconds(self) -> float:
         """Time from the resume until the first checkpoint call has returned."""
-        return self._latest("boundary") - self._latest("resumed")
+        return self.latest("boundary") - self.latest("resumed")
 
     @property
     def steps(self) -> list[Step]:
@@ -190,6 +209,11 @@ class Waste:
     warm_ups: Sequence[float]
     """Extra time of the first steps of an attempt, beyond the stalls and the usual slowdown."""
     redone: Sequence[float]
+    """Time in finished steps that ran again."""
+    interrupted: Sequence[float]
+    """Time in the step that the failure interrupted."""
+    startups: Sequence[float]
+    """The quickest exit, the time from the exit until loading begins, and the extra time of the first step."""
     loads: Sequence[float]
     slowdowns: Sequence[float]
     """Samples of the slowdown per checkpoint, from the run without failures."""
@@ -208,6 +232,11 @@ class Waste:
             saves=[attempt.saves for attempt in failed],
             exits=[attempt.exit_seconds - quickest for attempt in failed],
             redone=[max(0, old.finished_step - new.resumed_step) * cost.step for old, new in pairwise(attempts)],
+            interrupted=[attempt.interrupted_seconds for attempt in failed],
+            startups=[
+                quickest + new.startup_seconds + max(0.0, new.latest("updated") - new.latest("resumed") - normal)
+                for new in attempts[1:]
+            ],
             loads=[attempt.load_seconds for attempt in attempts[1:]],
             slowdowns=cost.slowdowns,
         )
@@ -218,12 +247,13 @@ class Waste:
 
         overhead = max(0.0, total(self.stalls) + total(self.saves) * slowdown)
         overhead += max(0.0, total(self.warm_ups)) + total(self.exits)
-        parts = {"overhead": overhead, "redone": total(self.redone), "load": total(self.loads)}
-        elapsed = total(self.training) + overhead + parts["load"]
+        parts = {"overhead": overhead, "startup": total(self.startups), "load": total(self.loads)}
+        elapsed = total(self.training) + total(self.interrupted) + sum(parts.values())
+        parts["redone"] = total(self.redone) + total(self.interrupted)
         return {name: seconds / elapsed for name, seconds in {**parts, "waste": sum(parts.values())}.items()}
 
     def shares(self) -> dict[str, float]:
-        """Return "overhead", "redone", "load" and their sum "waste", as fractions of the time."""
+        """Return "overhead", "startup", "load", "redone" and their sum "waste", as fractions of the time."""
         return self._shares(range(len(self.loads)), statistics.median(self.slowdowns))
 
     def resampled_shares(self) -> list[dict[str, float]]:
@@ -238,9 +268,14 @@ class Waste:
         ]
 
 
-def waste_ratio(ours: Waste, theirs: Waste) -> tuple[float, float]:
-    """Return the ratio of two methods' waste under the same failures, and its standard error."""
+def waste_ratio(ours: Waste, theirs: Waste, *, per_kept_step: bool = False) -> tuple[float, float]:
+    """Return the ratio of two methods' waste under the same failures, and its standard error.
+
+    Waste is a share of the elapsed time, or with `per_kept_step` of the time in steps that were kept.
+    """
+
+    def waste(shares: Mapping[str, float]) -> float:
+        return shares["waste"] / (max(1 - shares["waste"], 1e-9) if per_kept_step else 1)
+
     pairs = zip(ours.resampled_shares(), theirs.resampled_shares(), strict=True)
-    return ours.shares()["waste"] / theirs.shares()["waste"], statistics.stdev(
-        a["waste"] / b["waste"] for a, b in pairs
-    )
+    return waste(ours.shares()) / waste(theirs.shares()), statistics.stdev(waste(a) / waste(b) for a, b in pairs)

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import math
+import statistics
 from dataclasses import dataclass
+
+from _goodput_analysis import Cost
 
 __all__ = ["DEVICE_MTBF", "MethodModel"]
 
@@ -20,12 +23,21 @@ class MethodModel:
     min_interval: int = 1
     """Steps that a checkpoint takes to finish."""
     per_failure: float = 0.0
-    """Time to exit and to load."""
+    """Time to exit, to start and to load."""
+
+    @classmethod
+    def of(cls, cost: Cost) -> MethodModel:
+        """Return the model of a method whose checkpoints have this measured cost."""
+        return cls(cost.step, max(statistics.median(cost.totals), 1e-6), cost.background_steps)
+
+    def lost_steps(self, interval: int) -> float:
+        """Return the mean number of finished steps that a failure loses."""
+        return (interval - 1) / 2 + self.min_interval - 1
 
     def waste(self, interval: int, mtbf: float) -> float:
         """Return the wasted time per second of training, with `mtbf` seconds between failures."""
-        lost_steps = (interval - 1) / 2 + self.min_interval - 1
-        return self.checkpoint / (interval * self.step) + (lost_steps * self.step + self.per_failure) / mtbf
+        per_failure = self.lost_steps(interval) * self.step + self.per_failure
+        return self.checkpoint / (interval * self.step) + per_failure / mtbf
 
     def best_interval(self, mtbf: float) -> int:
         """Return the interval in steps that wastes the least time."""

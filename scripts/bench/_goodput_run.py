@@ -1,27 +1,29 @@
-"""Launch the attempts of a goodput job, with the daemon or agent that its checkpoint method needs."""
+"""Launch a goodput job without failures, with the daemon or agent that its checkpoint method needs."""
 
 from __future__ import annotations
 
 import contextlib
 import dataclasses
+import importlib.util
 import json
-import os
+import secrets
 import shutil
 import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 
-from _goodput_analysis import Attempt, Failure
+from _goodput_analysis import Attempt, Event
 from _ports import free_port
 from _service import Service
 
 from scripts.harness.zygote import Zygote
 
-__all__ = ["Launcher", "launcher", "start_fork_server"]
+__all__ = ["Launcher", "available_peers", "launcher", "node_services", "read_events", "start_fork_server"]
 
+JOB_NAME = "goodput"
 STARTUP_TIMEOUT = 300.0
 STEP_TIMEOUT = 30.0
 POLL_INTERVAL = 0.01
@@ -31,8 +33,17 @@ _DLROVER_AGENT = "from dlrover.trainer.torch.flash_checkpoint.engine import star
 
 
 def start_fork_server() -> Zygote:
-    """Start a process that has imported the frameworks, so that restarts take a fraction of the real time."""
-    return Zygote("goodput_rank", path=[Path(__file__).parent / "ranks"])
+    """Start a process that has imported the frameworks, for the runs whose start-up is not measured."""
+    return Zygote("goodput_rank", "baft_torch", "torch.distributed.checkpoint", path=[Path(__file__).parent / "ranks"])
+
+
+def available_peers(wanted: Iterable[str], note: Callable[[str], None]) -> list[str]:
+    """Return the methods that are installed, and note those that are not."""
+    peers = list(wanted)
+    if "dlrover" in peers and importlib.util.find_spec("dlrover") is None:
+        peers.remove("dlrover")
+        note("unavailable: dlrover: not installed (pip install dlrover==0.6.1 grpcio tornado psutil)")
+    return peers
 
 
 @dataclasses.dataclass
@@ -47,31 +58,20 @@ class Launcher:
     environ: Mapping[str, str]
     service: Service | None
 
-    def attempt(
-        self,
-        steps: int,
-        *,
-        interval: int = 0,
-        failure: Failure | None = None,
-        step_seconds: float = 0.0,
-        observe: Callable[[], None] = lambda: None,
-    ) -> Attempt:
-        """Resume and train for `steps` steps, or until `failure`.
+    def attempt(self, steps: int, *, interval: int = 0, observe: Callable[[], None] = lambda: None) -> Attempt:
+        """Resume and train.
 
         Args:
-            steps: Maximum number of steps.
+            steps: Number of steps.
             interval: Steps between checkpoints. baftd ignores it.
-            failure: The failure to inject.
-            step_seconds: Duration of a step, which places the failure within one.
             observe: Called repeatedly while the ranks run.
 
         Raises:
-            RuntimeError: The attempt did not end as scheduled. The message has the ranks' output.
+            RuntimeError: The attempt failed. The message has the ranks' output.
         """
         logs = Path(tempfile.mkdtemp(dir=self.directory))
         spec = {
             "method": self.method, "tiny": self.tiny, "steps": steps, "interval": interval,
-            "failure": failure and dataclasses.asdict(failure), "step_seconds": step_seconds,
             "directory": str(self.directory / "checkpoints"), "events": str(logs / "events"),
         }  # fmt: skip
         environ = {
@@ -101,14 +101,20 @@ class Launcher:
             for rank in ranks:
                 rank.kill()
                 rank.wait(30)
-        events = [
-            [json.loads(line) for line in path.read_text().splitlines()] for path in sorted(logs.glob("events.*"))
-        ]
-        attempt = Attempt(launched, exited, events)
-        if None in codes or (any(codes) if failure is None else not any(attempt.events("failure"))):
+        if None in codes or any(codes):
             output_text = (logs / "output").read_text(errors="replace")[-3000:]
             raise RuntimeError(f"{self.method}: the ranks exited with {codes}:\n{output_text}")
-        return attempt
+        return Attempt(launched, exited, read_events(logs, "events"))
+
+
+def read_events(directory: Path, prefix: str) -> list[list[Event]]:
+    """Return each rank's events. If a launch failed and was repeated, only those of the last one are returned."""
+    ranks = []
+    for path in sorted(directory.glob(f"{prefix}.*")):
+        events = [json.loads(line) for line in path.read_text().splitlines(keepends=True) if line.endswith("\n")]
+        starts = [index for index, event in enumerate(events) if event["event"] == "started"]
+        ranks.append(events[max(starts, default=0) :])
+    return ranks
 
 
 @contextlib.contextmanager
@@ -116,22 +122,33 @@ def launcher(
     zygote: Zygote, method: str, ranks: int, disk: Path, *, tiny: bool, settings: Mapping[str, str] | None = None
 ) -> Iterator[Launcher]:
     """Set up a new job without checkpoints, and remove everything that it stored afterward."""
+    with (
+        tempfile.TemporaryDirectory(prefix="baftd-bench-", dir=disk) as directory,
+        node_services(method, disk, (settings or {}) if method == "baftd" else None) as (environ, service),
+    ):
+        yield Launcher(zygote, method, ranks, tiny, Path(directory), environ, service)
+
+
+@contextlib.contextmanager
+def node_services(
+    method: str, disk: Path, settings: Mapping[str, str] | None
+) -> Iterator[tuple[dict[str, str], Service | None]]:
+    """Run a daemon if there are `settings`, and DLRover's agent for its method. Yield the ranks' environment too."""
     with contextlib.ExitStack() as stack:
-        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="baftd-bench-", dir=disk)))
         service, environ = None, Service.plain_environ()
-        if method == "baftd":
-            service = stack.enter_context(Service(durable=disk, settings={**DEFAULT_SETTINGS, **(settings or {})}))
+        if settings is not None:
+            service = stack.enter_context(Service(durable=disk, settings={**DEFAULT_SETTINGS, **settings}))
             environ = service.environ
-        elif method == "dlrover":
+        if method == "dlrover":
             environ = stack.enter_context(_dlrover_agent(environ))
-        yield Launcher(zygote, method, ranks, tiny, directory, environ, service)
+        yield environ, service
 
 
 @contextlib.contextmanager
 def _dlrover_agent(environ: Mapping[str, str]) -> Iterator[dict[str, str]]:
     """Run the part of DLRover's agent that owns the shared memory, and yield the environment for its ranks."""
-    run = f"baftd-bench-{os.getpid()}"
-    environ = {**environ, "TORCHELASTIC_RUN_ID": run, "ROLE_NAME": "dlrover-trainer"}
+    run = f"baftd-bench-{secrets.token_hex(4)}"
+    environ = {**environ, "TORCHELASTIC_RUN_ID": run, "BENCH_DLROVER_RUN": run, "ROLE_NAME": "dlrover-trainer"}
     agent = subprocess.Popen([sys.executable, "-c", _DLROVER_AGENT], env=environ, stdout=sys.stderr)
     try:
         yield environ

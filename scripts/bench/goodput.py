@@ -1,14 +1,14 @@
 """Benchmark goodput on distilgpt2: baftd, torch.save, DCP async_save and DLRover under the same seeded failures.
 
 Each method first runs without failures, which measures what a checkpoint costs. It then trains through SIGKILLs,
-SIGTERMs and exceptions, at the interval that is best for that cost and failure rate. baftd uses its default settings.
+SIGTERMs and exceptions under python or torchrun, at the interval that is best for that cost and failure rate. Start-up
+counts as waste. The other methods restart cold; baftd runs with `--warm-restart`, and again on default settings.
 docs/benchmarks.md describes the accounting, and plot_goodput.py draws the result.
 """
 
 from __future__ import annotations
 
 import contextlib
-import importlib.util
 import statistics
 import sys
 import time
@@ -20,8 +20,9 @@ sys.path.append(str(Path(__file__).resolve().parents[2]))
 
 from _goodput_analysis import Attempt, Cost, Failure, Waste, failure_schedule, measure_cost, waste_ratio
 from _goodput_model import DEVICE_MTBF, MethodModel
-from _goodput_run import Launcher, launcher, start_fork_server
+from _goodput_run import Launcher, available_peers, launcher, start_fork_server
 from _report import Report, make_parser, median
+from _restarts import Setup, exit_on_sigterm, restarting_job
 from _service import Service
 
 from baftd.wire.client import Connection
@@ -87,7 +88,6 @@ class Bench:
     disk: Path
     scale: Scale
     tiny: bool
-    import_seconds: float
     losses: dict[int, float] = field(default_factory=dict)
     """The loss of each step when it first ran."""
 
@@ -114,7 +114,7 @@ class Bench:
     def launch(self, method: str, **settings: str) -> contextlib.AbstractContextManager[Launcher]:
         """Set up a new job."""
         if self.tiny:  # the automatic interval could exceed such a short run
-            settings["interval"] = "3 steps"
+            settings.setdefault("interval", "3 steps")
         return launcher(self.zygote, method, JOBS[self.job], self.disk, tiny=self.tiny, settings=settings)
 
     def check(self, method: str, attempt: Attempt) -> Attempt:
@@ -187,11 +187,11 @@ class Bench:
         peak = max(used for _, used in samples.memory)
         self.add("peak_memory_ratio", (peak / state, 0), "", "the maximum, with a durable write", goal=3.03)
 
-    def peer_steady(self, method: str) -> Cost:
-        """Run another method without failures, and return its cost."""
+    def fixed_interval_cost(self, method: str) -> Cost:
+        """Run a method at a fixed interval without failures, and return its cost."""
         for stretch in STRETCHES:
-            interval = COST_INTERVALS[method] * stretch
-            with self.launch(method) as job:
+            interval = COST_INTERVALS.get(method, 3) * stretch
+            with self.launch(method, interval=f"{interval} steps") as job:
                 steps = interval + self.scale.peer_steady * stretch
                 attempt = self.check(method, job.attempt(steps, interval=interval))
             try:
@@ -204,36 +204,41 @@ class Bench:
         self.add_cost(method, cost)
         return cost
 
-    def run_failures(self, method: str, cost: Cost, interval: int, schedule: list[Failure]) -> Waste:
-        """Train through the failures, and report the wasted time."""
-        with self.launch(method) as job:
-            if method == "baftd":  # the other methods' intervals are also tuned before they are measured
-                self.check(method, job.attempt(self.scale.warm_up))
-            attempts = [
-                job.attempt(failure.steps + 8, interval=interval, failure=failure, step_seconds=cost.step)
-                for failure in schedule
-            ]
-            attempts.append(job.attempt(1, interval=interval))
-        waste = Waste.from_attempts([self.check(method, attempt) for attempt in attempts], cost)
+    def run_failures(self, name: str, setup: Setup, cost: Cost, schedule: list[Failure]) -> Waste:
+        """Train through the failures under a real launch command, and report the wasted time."""
+        # The other intervals are also tuned before they are measured.
+        warm_up = [] if setup.interval else [Failure("sigterm", self.scale.warm_up, 0.5, 0)]
+        with restarting_job(setup, self.disk) as job:
+            for failure in (*warm_up, *schedule):
+                job.schedule(failure)
+            attempts = [self.check(name, attempt) for attempt in job.run()][len(warm_up) :]
+        waste = Waste.from_attempts(attempts, cost)
         shares, resampled = waste.shares(), waste.resampled_shares()
         errors = {name: statistics.stdev(each[name] for each in resampled) for name in shares}
         meanings = {
             "overhead": (
                 f"{sum(waste.stalls):.1f} s of stalls, {sum(waste.warm_ups):.1f} s of slow steps after restarts, "
                 f"{sum(waste.exits):.1f} s at exits, and the slowdown of {sum(waste.saves)} checkpoints at "
-                f"interval {interval}"
+                f"interval {setup.interval or 'auto'}"
             ),
-            "redone": f"finished steps that ran again: {[round(lost / cost.step) for lost in waste.redone]}",
+            "startup": (
+                f"from the failure until loading, and the slow first step: {statistics.fmean(waste.startups):.1f} s "
+                f"each; {sum(attempt.is_warm for attempt in attempts[1:])} of {len(schedule)} restarts were warm"
+            ),
+            "redone": f"the interrupted steps, and finished ones: {[round(lost / cost.step) for lost in waste.redone]}",
             "load": f"loading, {statistics.median(waste.loads):.2f} s each",
             "waste": "the sum of these, which is 100% minus the goodput",
         }
-        for name, how in meanings.items():
-            self.add(f"{method}_{name}_share", (shares[name], errors[name]), "%", how, scale=100)
-        name = self.figure_name(f"{method}_goodput")
-        goodput = (100 * (1 - shares["waste"]), 100 * errors["waste"])
-        self.report.add(name, goodput, unit="%", goal=None, better="higher", how="time in steps that were kept")
-        startup = median([self.import_seconds + attempt.startup_seconds for attempt in attempts])
-        self.add(f"{method}_startup_s", startup, "s", "imports and building the model; not counted as waste")
+        for part, how in meanings.items():
+            self.add(f"{name}_{part}_share", (shares[part], errors[part]), "%", how, scale=100)
+        goodput, how = (100 * (1 - shares["waste"]), 100 * errors["waste"]), "time in steps that were kept"
+        self.report.add(self.figure_name(f"{name}_goodput"), goodput, unit="%", goal=None, better="higher", how=how)
+        startup = median([attempt.startup_seconds for attempt in attempts[1:]])
+        self.add(f"{name}_startup_s", startup, "s", "launching, imports and building the model")
+        kept = (attempts[-1].resumed_step - attempts[0].resumed_step) * cost.step
+        elapsed = attempts[-1].latest("updated") - attempts[0].latest("updated")
+        how = f"waste by the wall clock alone, over {elapsed:.0f} s; it includes any drift of the step time"
+        self.add(f"{name}_wall_clock_waste", (1 - kept / elapsed, 0), "%", how, scale=100)
         return waste
 
     def project(self, method: str, model: MethodModel, interval: int | None = None) -> None:
@@ -249,19 +254,29 @@ class Bench:
     def compare(self, peers: list[str], seed: int) -> None:
         """Run all methods under the same failures."""
         schedule = failure_schedule(self.scale.failures, self.scale.mean_steps, JOBS[self.job], seed)
-        wastes = {}
+        launch, wastes = "python" if self.job == "plain" else "torchrun", {}
         for method in ("baftd", *peers):
-            cost, chosen = self.baftd_steady() if method == "baftd" else (self.peer_steady(method), None)
-            checkpoint = max(statistics.median(cost.totals), 1e-6)
-            model = MethodModel(cost.step, checkpoint, cost.background_steps)
-            interval = chosen or model.best_interval(self.scale.mean_steps * cost.step)
-            waste = wastes[method] = self.run_failures(method, cost, interval, schedule)
-            # On a cluster, most failures are hardware faults, which leave no time to save on demand.
+            cost, chosen = self.baftd_steady() if method == "baftd" else (self.fixed_interval_cost(method), None)
+            model = MethodModel.of(cost)
+            interval = model.best_interval(self.scale.mean_steps * cost.step)
+            setup = Setup(method, launch, interval, cost.step, self.tiny, warm=method == "baftd")
+            waste = wastes[method] = self.run_failures(method, setup, cost, schedule)
+            if method == "baftd":
+                default = replace(setup, interval=0, warm=False)
+                wastes["default"] = self.run_failures("baftd_default", default, cost, schedule)
+            # On a cluster, most failures are hardware faults, which leave no time to save and no warm process.
             self.project(method, replace(model, per_failure=statistics.median(waste.loads)), chosen)
         if peers:
             best = min(peers, key=lambda method: wastes[method].shares()["waste"])
-            how = f"baftd / {best}; {len(schedule)} failures, one every {self.scale.mean_steps} steps"
-            self.add("waste_ratio_best_peer", waste_ratio(wastes["baftd"], wastes[best]), "", how, goal=0.33)
+            ours, theirs = wastes["baftd"], wastes[best]
+            how = (
+                f"baftd with --warm-restart / {best}; {len(schedule)} failures, one every {self.scale.mean_steps} steps"
+            )
+            self.add("waste_ratio_best_peer", waste_ratio(ours, theirs), "", how, goal=0.33)
+            how = "the same in seconds wasted per kept step, instead of shares of each run's own duration"
+            self.add("wasted_seconds_ratio_best_peer", waste_ratio(ours, theirs, per_kept_step=True), "", how)
+            how = f"baftd on default settings / {best}"
+            self.add("default_waste_ratio_best_peer", waste_ratio(wastes["default"], theirs), "", how)
 
 
 def main() -> None:
@@ -281,15 +296,11 @@ def main() -> None:
         parser.error("expected at least 3 failures, one of each kind, and at least 1 step between them")
     scale = Scale(4, 60, 60, 4, 3) if options.quick else Scale(mean_steps=options.mean_steps, failures=options.failures)
     report = Report("goodput")
-    peers = list(COST_INTERVALS if options.peers is None else options.peers)
-    if "dlrover" in peers and importlib.util.find_spec("dlrover") is None:
-        peers.remove("dlrover")
-        report.note("unavailable: dlrover: not installed (pip install dlrover==0.6.1 grpcio tornado psutil)")
-    failed, began = False, time.monotonic()
+    exit_on_sigterm()
+    peers, failed = available_peers(COST_INTERVALS if options.peers is None else options.peers, report.note), False
     with start_fork_server() as zygote:
-        import_seconds = time.monotonic() - began
         for job in [options.job] if options.job else JOBS:
-            bench = Bench(report, zygote, job, options.disk, scale, options.quick, import_seconds)
+            bench = Bench(report, zygote, job, options.disk, scale, options.quick)
             try:
                 if options.steady:
                     bench.baftd_steady()

@@ -1,4 +1,4 @@
-"""The goodput benchmark's accounting, on hand-made event logs whose true costs are known."""
+"""The accounting of the goodput and recovery benchmarks, on synthetic event logs whose true costs are known."""
 
 import importlib
 
@@ -45,7 +45,7 @@ def test_a_run_without_control_steps_is_refused(analysis):
         analysis.measure_cost(run.steps, run.stalls)
 
 
-def test_waste_is_split_and_excludes_start_up(analysis):
+def test_waste_is_split_and_includes_start_up(analysis):
     options = {"interval": 5, "stall": 0.1, "slowdown": 0.3, "load": 0.5}
     attempts = [
         attempt(analysis, 0, 12, exit_seconds=0.25, **options),  # loses two steps
@@ -53,8 +53,8 @@ def test_waste_is_split_and_excludes_start_up(analysis):
         attempt(analysis, 18, 1, **options),
     ]
     waste = analysis.Waste.from_attempts(attempts, analysis.Cost(1.0, [0.1, 0.1], [0.4, 0.4], 1))
-    elapsed = 20 + 3 * 0.4 + 1 + 2 * 0.5
-    expected = {"overhead": 2.2, "redone": 2.0, "load": 1.0, "waste": 5.2}
+    elapsed = 20 + 3 * 0.4 + 1 + 2 * 5.25 + 2 * 0.5
+    expected = {"overhead": 2.2, "startup": 10.5, "redone": 2.0, "load": 1.0, "waste": 15.7}
     assert waste.shares() == pytest.approx({name: seconds / elapsed for name, seconds in expected.items()})
     assert attempts[0].startup_seconds == 5.0
     assert analysis.waste_ratio(waste, waste) == (1.0, 0.0)
@@ -65,7 +65,44 @@ def test_slow_steps_after_a_restart_count_as_overhead(analysis):
     for event in attempts[1].ranks[0]:
         event["at"] += 3.0 * (event["at"] > 7.5 and event["event"] != "failure")
     waste = analysis.Waste.from_attempts(attempts, analysis.Cost(1.0, [0.0, 0.0], [0.0, 0.0], 1))
-    assert waste.shares()["overhead"] == pytest.approx(3 / 43)
+    assert waste.shares()["overhead"] == pytest.approx(3 / 53)
+
+
+def test_the_interrupted_step_and_a_slow_first_step_are_waste(analysis):
+    attempts = [attempt(analysis, first, 10, interval=10, exit_seconds=0.5) for first in (0, 10)]
+    attempts[0].ranks[0][-1]["at"] += 0.5
+    for event in attempts[1].ranks[0][2:]:
+        event["at"] += 2.0
+    shares = analysis.Waste.from_attempts(attempts, analysis.Cost(1.0, [0.0, 0.0], [0.0, 0.0], 1)).shares()
+    assert (shares["redone"], shares["startup"]) == pytest.approx((0.5 / 17.5, 7 / 17.5))
+
+
+@pytest.mark.parametrize(("resumed", "redo"), [(12, 0.0), (10, 2.0), (9, 3.1)])
+def test_a_recovery_lasts_until_the_interrupted_step_has_finished(analysis, resumed, redo):
+    failed = attempt(analysis, 0, 12, interval=5, stall=0.1, exit_seconds=0.25)
+    restarted = attempt(analysis, resumed, 6, interval=5, stall=0.1, load=0.5)
+    events = restarted.ranks[0]
+    events[:0] = [
+        {"event": name, "at": at, "warm": False} for name, at in (("started", 1), ("imported", 4), ("built", 5))
+    ]
+    for event in events:
+        event["at"] += failed.exited
+    recovery = importlib.import_module("_recovery_analysis").Recovery.measure("sigkill", failed, restarted)
+    expected = {"exit": 0.25, "launch": 1, "imports": 3, "build": 1, "attach": 0, "load": 0.5, "redo": redo, "step": 1}
+    assert recovery.phases == pytest.approx(expected)
+    assert recovery.steps_redone == 12 - resumed
+    finished = next(event for event in restarted.events("updated")[0] if event["step"] == 13)
+    assert recovery.seconds == pytest.approx(finished["at"] - failed.failed_at)
+    assert recovery.first_steps - recovery.first_stalls == pytest.approx(5)
+
+
+@pytest.mark.usefixtures("analysis")
+def test_seeded_failures_cover_the_interval_evenly():
+    failures = importlib.import_module("_recovery_analysis").seeded_failures("sigkill", 4, 2, seed=0)
+    placed = [failure.after(21, 8, run_up=3) for failure in failures]
+    assert sorted((21 + failure.steps) % 8 for failure in placed) == [1, 3, 5, 7]
+    assert all(3 <= failure.steps < 11 for failure in placed)
+    assert sorted(failure.rank for failure in placed) == [0, 0, 1, 1]
 
 
 def test_the_schedule_is_seeded_and_has_the_requested_rate(analysis):

@@ -5,11 +5,13 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
+from pathlib import Path
 from typing import Any
+from xml.etree import ElementTree
 
 from scripts.harness.daemon import ROOT
 
-__all__ = ["checked", "quick"]
+__all__ = ["checked", "plot_labels", "quick"]
 
 
 def quick(name: str, *more: str, timeout: float) -> dict[str, Any]:
@@ -20,6 +22,14 @@ def quick(name: str, *more: str, timeout: float) -> dict[str, Any]:
     )  # fmt: skip
     assert done.returncode == 0, done.stderr[-4000:] + done.stdout[-4000:]  # a failed job is in the notes
     return checked(name, done.stdout)
+
+
+def plot_labels(report: dict[str, Any], directory: Path) -> list[str | None]:
+    """Plot a report with its benchmark's script, and return the texts in the SVG."""
+    (directory / "report.json").write_text(json.dumps(report))
+    script = ROOT / "scripts" / "bench" / f"plot_{report['bench']}.py"
+    subprocess.run([sys.executable, script, "report.json", "-o", "plot.svg"], cwd=directory, timeout=60, check=True)
+    return [element.text for element in ElementTree.parse(directory / "plot.svg").findall("{*}text")]
 
 
 def checked(name: str, output: str) -> dict[str, Any]:

@@ -6,6 +6,8 @@ never writes to storage. They install no signal handlers, as none of them does b
 
 from __future__ import annotations
 
+import contextlib
+import os
 import shutil
 import threading
 import time
@@ -14,12 +16,7 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-import torch.distributed.checkpoint as dcp
 from goodput_jobs import Job
-from step_floor import StepFloor
-from torch.distributed.checkpoint.staging import DefaultStager, StagingOptions
-
-import baft_torch
 
 __all__ = ["METHODS", "Method"]
 
@@ -28,6 +25,9 @@ TIMEOUT = 300.0
 
 class Method:
     """Takes no checkpoints. Subclasses save every `interval` steps."""
+
+    IMPORTS: tuple[str, ...] = ()
+    """The modules that only this method needs, so that no other method's start-up pays for them."""
 
     def __init__(self, job: Job, directory: Path, interval: int) -> None:
         self._job, self._directory, self._interval = job, directory, interval
@@ -54,6 +54,10 @@ class Method:
         """Return whether an earlier save is still working in the background."""
         return False
 
+    def paused(self) -> contextlib.AbstractContextManager[object]:
+        """Return the context in which the script waits between two steps."""
+        return contextlib.nullcontext()
+
     def close(self) -> None:
         """Do what the method does when the script ends, normally or with an exception."""
 
@@ -61,7 +65,11 @@ class Method:
 class _Baftd(Method):
     """Lets the daemon choose the interval."""
 
+    IMPORTS = ("baft_torch",)
+
     def __init__(self, job: Job, directory: Path, interval: int) -> None:
+        import baft_torch
+
         super().__init__(job, directory, interval)
         self._ckpt = baft_torch.attach(job.model, job.optimizer, job="goodput", schedule=job.schedule)
         self._held = 0.0
@@ -77,6 +85,9 @@ class _Baftd(Method):
         self.stall_seconds += time.monotonic() - began
         self.saves, self._held = counters.began, counters.held_seconds
 
+    def paused(self) -> contextlib.AbstractContextManager[object]:
+        return self._ckpt.paused()
+
     def close(self) -> None:
         self._ckpt.close()
 
@@ -84,9 +95,12 @@ class _Baftd(Method):
 class _Floor(Method):
     """Saves nothing, and makes only the reads that a standby snapshot needs."""
 
-    _floor: StepFloor | None = None
+    IMPORTS = ("step_floor",)
+    _floor: Any = None
 
     def end_step(self, step: int) -> None:
+        from step_floor import StepFloor
+
         self._floor = self._floor or StepFloor(self._job.model, self._job.optimizer)
         began = time.monotonic()
         self._floor.boundary()
@@ -146,8 +160,14 @@ class _TorchSave(_FileMethod):
 class _AsyncSave(_FileMethod):
     """Calls DCP's `async_save` with a reused stager."""
 
+    IMPORTS = ("torch.distributed.checkpoint",)
+
     def __init__(self, job: Job, directory: Path, interval: int) -> None:
+        import torch.distributed.checkpoint as dcp
+        from torch.distributed.checkpoint.staging import DefaultStager, StagingOptions
+
         super().__init__(job, directory, interval)
+        self._dcp = dcp
         options = StagingOptions(use_pinned_memory=False, use_shared_memory=False, use_non_blocking_copy=False)
         self._stager = DefaultStager(options)
         self._response: Any = None
@@ -161,13 +181,13 @@ class _AsyncSave(_FileMethod):
 
     def _write(self, path: Path) -> None:
         self.close()
-        writer = dcp.FileSystemWriter(path, sync_files=False)
-        self._response = dcp.async_save(
+        writer = self._dcp.FileSystemWriter(path, sync_files=False)
+        self._response = self._dcp.async_save(
             self._job.state(), storage_writer=writer, async_stager=self._stager, no_dist=True
         )
 
     def _load(self, path: Path) -> None:
-        dcp.load(self._job.state(), checkpoint_id=path, no_dist=True)
+        self._dcp.load(self._job.state(), checkpoint_id=path, no_dist=True)
 
     def is_busy(self) -> bool:
         return self._response is not None and not self._response.upload_completion.done()
@@ -180,11 +200,15 @@ class _AsyncSave(_FileMethod):
 class _Dlrover(Method):
     """Saves to the shared memory of DLRover's agent, which outlives the ranks."""
 
+    IMPORTS = ("dlrover.trainer.torch.flash_checkpoint.full_ckpt_engine",)
+
     def __init__(self, job: Job, directory: Path, interval: int) -> None:
         from dlrover.python.common.storage import PosixDiskStorage
         from dlrover.trainer.torch.flash_checkpoint.full_ckpt_engine import FullCheckpointEngine
 
         super().__init__(job, directory, interval)
+        # DLRover's launcher sets these to what its agent has. torchrun overwrites them.
+        os.environ.update(TORCHELASTIC_RUN_ID=os.environ["BENCH_DLROVER_RUN"], ROLE_NAME="dlrover-trainer")
         world = dist.get_world_size()
         self._engine = FullCheckpointEngine(str(directory), PosixDiskStorage(), world, world)
 

@@ -1,11 +1,12 @@
-"""One rank of a goodput.py attempt: resume, train until the last step or the scheduled failure, and log each step.
+"""One rank of an attempt of goodput.py or recovery.py: resume, train, fail, and log each phase and step.
 
-The argument is a JSON object; see `_goodput_run.Launcher.attempt`. Events are appended to a file as JSON lines, so that
-they survive SIGKILL. Times are CLOCK_MONOTONIC seconds.
+As a script it trains without a failure; its argument is a JSON object, see `_goodput_run.Launcher.attempt`. Events are
+appended to a file as JSON lines, so that they survive SIGKILL. Times are CLOCK_MONOTONIC seconds.
 """
 
 from __future__ import annotations
 
+import importlib
 import json
 import os
 import signal
@@ -23,31 +24,103 @@ import torch.distributed as dist
 from goodput_jobs import Job
 from goodput_methods import METHODS
 
+SIGNALS = {"sigkill": signal.SIGKILL, "sigterm": signal.SIGTERM, "node_loss": signal.SIGSTOP}
+"""A lost node's rank stops, which leaves its connections open. The benchmark then stops the node's other processes."""
+STEPS_AFTER_FAILURE = 8
+"""Steps within which a failure must have ended all ranks."""
 
-@contextmanager
-def failing(job: Job, failure: dict[str, Any], step_seconds: float, log: Callable[..., None]) -> Iterator[None]:
-    """Inject a failure into the computation inside the block. A blocking save is therefore never interrupted."""
-    if failure["kind"] != "sigterm" and failure["rank"] != dist.get_rank():
-        yield
-        return
-    if failure["kind"] == "exception":
 
+class Rank:
+    """Builds the job and its checkpoint method, and trains."""
+
+    def __init__(self, spec: dict[str, Any], events: Path, *, started: float, warm: bool = False) -> None:
+        self.rank, self.step = int(os.environ["RANK"]), 0
+        self._step_seconds = spec.get("step_seconds", 0.0)
+        self._descriptor = os.open(f"{events}.{self.rank}", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
+        self._log(event="started", at=started, pid=os.getpid(), warm=warm)
+        method = METHODS[spec["method"]]
+        for module in method.IMPORTS:
+            importlib.import_module(module)
+        self._log(event="imported")
+        torch.set_num_threads(1)
+        dist.init_process_group("gloo")
+        self._job = Job(tiny=spec["tiny"])
+        self._log(event="built")
+        self.method = method(self._job, Path(spec["directory"]), spec["interval"])
+
+    def _log(self, **event: object) -> None:
+        os.write(self._descriptor, json.dumps({"at": time.monotonic(), **event}).encode() + b"\n")
+
+    @contextmanager
+    def resumed(self) -> Iterator[None]:
+        """Load the newest checkpoint, and close the method after the block."""
+        try:
+            dist.barrier()
+            self._log(event="ready")
+            self.step = self.method.resume()
+            self._log(event="resumed", step=self.step)
+            yield
+            self._log(event="done", state_bytes=sum(tensor.nbytes for tensor in self._job.state().values()))
+        finally:
+            self.method.close()
+        dist.barrier()
+
+    def train(self, steps: int) -> None:
+        """Train for `steps` steps."""
+        for _ in range(steps):
+            self._compute()
+            self._end_step()
+
+    def fail(self, failure: dict[str, Any], on_failure: Callable[[], None]) -> None:
+        """Inject a failure into the computation of the next step. A blocking save is therefore never interrupted."""
+
+        def log() -> None:
+            self._log(event="failure")
+            on_failure()
+
+        if failure["kind"] != "sigterm" and failure["rank"] != self.rank:
+            self._compute()
+        elif failure["kind"] == "exception":
+            self._raise_in_layer(log, forward=failure["fraction"] < 0.5)
+            self._compute()
+        else:
+            with _signaled(SIGNALS[failure["kind"]], failure["fraction"] * self._step_seconds, log):
+                self._compute()
+        self._end_step()
+        self.train(STEPS_AFTER_FAILURE)
+        raise RuntimeError(f"the rank survived {failure}")
+
+    def _raise_in_layer(self, log: Callable[[], None], *, forward: bool) -> None:
         def fail(*_: object) -> None:
-            log(event="failure")
+            log()
             raise torch.OutOfMemoryError("injected by the benchmark")
 
-        if failure["fraction"] < 0.5:
-            job.block.register_forward_pre_hook(fail)
+        if forward:
+            self._job.block.register_forward_pre_hook(fail)
         else:
-            next(job.block.parameters()).register_hook(fail)
-        yield
-        return
+            next(self._job.block.parameters()).register_hook(fail)
+
+    def _compute(self) -> None:
+        loss = self._job.forward_backward(self.step)
+        self._job.update()
+        self._log(event="updated", step=self.step + 1, loss=loss)
+
+    def _end_step(self) -> None:
+        method, self.step = self.method, self.step + 1
+        busy, saves = method.is_busy(), method.saves
+        method.end_step(self.step)
+        self._log(event="boundary", saved=method.saves > saves, busy=busy, stall=method.stall_seconds)
+
+
+@contextmanager
+def _signaled(number: int, delay: float, log: Callable[[], None]) -> Iterator[None]:
+    """Send this process a signal after `delay` seconds, or at the end of the block if that is earlier."""
     finished = threading.Event()
 
     def send() -> None:
-        finished.wait(failure["fraction"] * step_seconds)
-        log(event="failure")
-        os.kill(os.getpid(), signal.SIGKILL if failure["kind"] == "sigkill" else signal.SIGTERM)
+        finished.wait(delay)
+        log()
+        os.kill(os.getpid(), number)
 
     sender = threading.Thread(target=send)
     sender.start()
@@ -59,42 +132,11 @@ def failing(job: Job, failure: dict[str, Any], step_seconds: float, log: Callabl
 
 
 def main() -> None:
-    """Run one attempt."""
+    """Run one attempt without a failure."""
     spec = json.loads(sys.argv[1])
-    torch.set_num_threads(1)
-    dist.init_process_group("gloo")
-    descriptor = os.open(f"{spec['events']}.{dist.get_rank()}", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
-
-    def log(**event: object) -> None:
-        os.write(descriptor, json.dumps({"at": time.monotonic(), **event}).encode() + b"\n")
-
-    job = Job(tiny=spec["tiny"])
-    method = METHODS[spec["method"]](job, Path(spec["directory"]), spec["interval"])
-    failure = spec["failure"]
-
-    def train(step: int) -> None:
-        loss = job.forward_backward(step)
-        job.update()
-        log(event="updated", step=step + 1, loss=loss)
-
-    try:
-        dist.barrier()
-        log(event="ready")
-        first = method.resume()
-        log(event="resumed", step=first)
-        for number in range(spec["steps"]):
-            if failure is not None and number == failure["steps"]:
-                with failing(job, failure, spec["step_seconds"], log):
-                    train(first + number)
-            else:
-                train(first + number)
-            busy, saves = method.is_busy(), method.saves
-            method.end_step(first + number + 1)
-            log(event="boundary", saved=method.saves > saves, busy=busy, stall=method.stall_seconds)
-        log(event="done", state_bytes=sum(tensor.nbytes for tensor in job.state().values()))
-    finally:
-        method.close()
-    dist.barrier()
+    rank = Rank(spec, Path(spec["events"]), started=time.monotonic())
+    with rank.resumed():
+        rank.train(spec["steps"])
 
 
 if __name__ == "__main__":

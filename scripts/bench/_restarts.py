@@ -1,0 +1,265 @@
+"""Run a goodput job under a real launch command, which restarts it after each failure that is injected.
+
+baftd's jobs and warm restarts run under `baftd run`. Otherwise a job is restarted cold in the quickest way that it has:
+by torchrun's `--max-restarts`, which keeps the launcher, or else by starting the command again at once.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import json
+import os
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+from _goodput_analysis import Attempt, Failure
+from _goodput_run import JOB_NAME, STARTUP_TIMEOUT, STEP_TIMEOUT, node_services, read_events
+from _ports import free_port
+from _service import Service
+
+from baftd.settings import SETTINGS
+from baftd.system.processes import Process, descendants, find_process
+from baftd.system.procfs import stat_fields
+from scripts.harness.redis_server import RedisServer
+
+__all__ = ["LAUNCHES", "NODE_LEASE", "RestartingJob", "Setup", "exit_on_sigterm", "restarting_job"]
+
+LAUNCHES = {"python": 1, "torchrun": 2, "nodes": 2}
+"""The number of ranks of each launch command. "nodes" is one torchrun with one rank on each of two nodes."""
+NODE_LEASE = float(SETTINGS["node_lease"].parse(SETTINGS["node_lease"].default))
+"""Seconds after which a lost node is replaced. The other methods get a watchdog that ends their ranks then."""
+POLL_INTERVAL = 0.01
+IDLE_WINDOW, IDLE_SHARE, IDLE_TIMEOUT = 0.7, 0.15, 90.0
+"""A job is idle if it has used less than this share of a core in a window of this many seconds."""
+_SCRIPT = Path(__file__).parent / "ranks" / "restarted_rank.py"
+
+
+@dataclasses.dataclass(frozen=True)
+class Setup:
+    """How a job is checkpointed, launched and restarted."""
+
+    method: str
+    launch: str
+    interval: int
+    """Steps between checkpoints. With 0, baftd chooses."""
+    step_seconds: float
+    """Duration of a step, which places a failure within one."""
+    tiny: bool
+    warm: bool = False
+    first_steps: int = 1
+    """Steps after which the first attempt waits, unless its failure is already scheduled."""
+    steps: int = 1
+    """The same for later attempts, which also finish the step that was interrupted."""
+
+    @property
+    def is_supervised(self) -> bool:
+        """Whether the job runs under `baftd run`."""
+        return self.warm or self.method == "baftd"
+
+
+class _Node:
+    """The launch command on one node, and the daemon or agent that it needs."""
+
+    def __init__(self, command: list[str], environ: dict[str, str], service: Service | None, log: Path) -> None:
+        self._command, self._environ, self._service, self._log = command, environ, service, log
+        self.launch()
+
+    def launch(self) -> None:
+        """Start the command."""
+        with self._log.open("ab") as log:
+            self.process = subprocess.Popen(
+                self._command, env=self._environ, cwd=self._log.parent, stdin=subprocess.DEVNULL, stdout=log, stderr=log
+            )
+
+    def processes(self) -> list[Process]:
+        """Return the daemon, the command and their descendants, parents first."""
+        roots = [self._service.pid] if self._service is not None else []
+        roots += [self.process.pid] if self.process.poll() is None else []
+        return [*filter(None, map(find_process, roots)), *descendants(roots)]
+
+    def is_parked(self) -> bool:
+        """Return whether `baftd run` has reported its parked processes as ready since its last restart."""
+        return "warm restart: ready" in self._log.read_text(errors="replace").rpartition(". Restart ")[2]
+
+    def send(self, number: int) -> None:
+        """Signal all processes."""
+        for process in self.processes():
+            process.send(number)
+
+    def kill(self) -> None:
+        """End all processes without letting them save or restart anything."""
+        self.send(signal.SIGSTOP)
+        processes = self.processes()
+        for process in processes:
+            process.send(signal.SIGKILL)
+        self.process.wait(30)
+        deadline = time.monotonic() + 30
+        while any(find_process(process.pid) == process for process in processes) and time.monotonic() < deadline:
+            time.sleep(POLL_INTERVAL)
+
+
+class RestartingJob:
+    """A running job. Use `restarting_job`. All methods raise RuntimeError if it does not behave as scheduled."""
+
+    def __init__(self, setup: Setup, directory: Path, disk: Path, stack: contextlib.ExitStack) -> None:
+        self._setup, self._directory, self._disk, self._stack = setup, directory, disk, stack
+        self._ranks = LAUNCHES[setup.launch]
+        self._port = free_port()
+        self._settings = {"interval": f"{setup.interval} steps"} if setup.interval else {}
+        if setup.launch == "nodes" and setup.is_supervised:
+            redis = stack.enter_context(RedisServer())
+            self._settings |= {"redis": redis.url, "durable_dir": str(directory / "durable")}
+            (directory / "durable").mkdir()
+        self._nodes: list[tuple[_Node, contextlib.ExitStack]] = []
+        self._lost: list[contextlib.ExitStack] = []
+        self._started_nodes = self._relaunches = 0
+        self._failures: list[Failure] = []
+        self._launched: list[float] = []
+        """When the job was started, and when the ranks of each failed attempt had exited."""
+        spec = {**dataclasses.asdict(setup), "directory": str(directory / "checkpoints")}
+        (directory / "spec.json").write_text(json.dumps(spec))
+
+    def schedule(self, failure: Failure) -> None:
+        """Schedule the end of the next attempt that has none. If it is waiting, its steps count from there."""
+        path = self._directory / f"failure.{len(self._failures)}"
+        path.with_name("partial").write_text(json.dumps(dataclasses.asdict(failure)))
+        path.with_name("partial").rename(path)
+        self._failures.append(failure)
+
+    def run(self) -> list[Attempt]:
+        """Run through the scheduled failures until the ranks wait for another one, and return all attempts."""
+        if not self._launched:
+            self._launched.append(time.monotonic())
+            for node_rank in range(2 if self._setup.launch == "nodes" else 1):
+                self._nodes.append(self._start_node(node_rank))
+        for index in range(len(self._launched) - 1, len(self._failures)):
+            self._follow_failure(index, self._failures[index])
+        last = len(self._failures)
+        self._wait(lambda: len(list(self._directory.glob(f"waiting.{last}.*"))) == self._ranks, "the restart")
+        while self._lost:
+            self._lost.pop().close()
+        exits = [*self._launched[1:], time.monotonic()]
+        return [
+            Attempt(launched, exited, read_events(self._directory, f"events.{index}"))
+            for index, (launched, exited) in enumerate(zip(self._launched, exits, strict=True))
+        ]
+
+    def wait_until_idle(self) -> bool:
+        """Wait until background work, such as preparing a warm restart, has ended. Return False after a timeout."""
+        deadline = time.monotonic() + IDLE_TIMEOUT
+        while time.monotonic() < deadline:
+            before = self._cpu_seconds()
+            time.sleep(IDLE_WINDOW)
+            used = sum(seconds - before.get(process, 0.0) for process, seconds in self._cpu_seconds().items())
+            # On a busy machine, a process of low priority can be runnable without getting any time.
+            is_idle = used < IDLE_SHARE * IDLE_WINDOW and not any(process.state == "R" for process in before)
+            if is_idle and (not self._setup.warm or all(node.is_parked() for node, _ in self._nodes)):
+                return True
+        return False
+
+    def _cpu_seconds(self) -> dict[Process, float]:
+        found = {process: stat_fields(process.pid) for node, _ in self._nodes for process in node.processes()}
+        tick = os.sysconf("SC_CLK_TCK")
+        return {process: (int(stat[11]) + int(stat[12])) / tick for process, stat in found.items() if stat}
+
+    def _follow_failure(self, index: int, failure: Failure) -> None:
+        self._wait((self._directory / f"failed.{index}").exists, f"{failure}", steps=failure.steps)
+        pids = [events[0]["pid"] for events in read_events(self._directory, f"events.{index}")]
+        if failure.kind == "node_loss":
+            noticed = time.monotonic() + NODE_LEASE
+            node, stack = self._nodes.pop()
+            node.send(signal.SIGSTOP)
+            self._lost.append(stack)
+            del pids[1:]
+        else:
+            noticed = None
+        ranks, exited = [process for pid in pids if (process := find_process(pid))], []
+
+        def has_ended() -> bool:
+            nonlocal noticed
+            if not exited and not any(find_process(process.pid) == process for process in ranks):
+                exited.append(time.monotonic())
+            if noticed is not None and time.monotonic() >= noticed:
+                noticed = None
+                for process in ranks if self._setup.method != "baftd" else ():
+                    process.send(signal.SIGKILL)
+                self._nodes.append(self._start_node(1))
+            return bool(exited) and noticed is None
+
+        self._wait(has_ended, f"the exit after {failure}")
+        self._launched += exited
+
+    def _wait(self, condition: Callable[[], bool], what: str, steps: int = 0) -> None:
+        """Wait for `condition`, and meanwhile restart the commands that have exited and have nobody else to do that."""
+        deadline = time.monotonic() + STARTUP_TIMEOUT + steps * STEP_TIMEOUT
+        while not condition():
+            for node, _ in self._nodes:
+                if (code := node.process.poll()) is not None:
+                    if self._restarts_itself or self._relaunches >= len(list(self._directory.glob("failed.*"))):
+                        raise self._error(f"the command exited with {code} before {what}")
+                    self._relaunches += 1
+                    node.launch()
+            if time.monotonic() > deadline:
+                raise self._error(f"timed out waiting for {what}")
+            time.sleep(POLL_INTERVAL)
+
+    @property
+    def _restarts_itself(self) -> bool:
+        return self._setup.is_supervised or self._setup.launch == "torchrun"
+
+    def _error(self, text: str) -> RuntimeError:
+        logs = [f"{path.name}:\n{path.read_text(errors='replace')[-3000:]}" for path in self._directory.glob("*.log")]
+        return RuntimeError("\n".join([f"{self._setup.method} under {self._setup.launch}: {text}", *logs]))
+
+    def _start_node(self, node_rank: int) -> tuple[_Node, contextlib.ExitStack]:
+        setup, name = self._setup, f"node{self._started_nodes}"
+        self._started_nodes += 1
+        stack = self._stack.enter_context(contextlib.ExitStack())
+        settings = {**self._settings, "node": name} if setup.is_supervised else None
+        environ, service = stack.enter_context(node_services(setup.method, self._disk, settings))
+        environ |= {
+            "GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": "1", "TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1",
+            "HF_HUB_OFFLINE": "1",  # the run without failures has downloaded the model
+        }  # fmt: skip
+        if setup.launch == "python":
+            environ |= {"RANK": "0", "WORLD_SIZE": "1", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(self._port)}
+        node = _Node(self._command(node_rank), environ, service, self._directory / f"{name}.log")
+        stack.callback(node.kill)
+        return node, stack
+
+    def _command(self, node_rank: int) -> list[str]:
+        setup, command = self._setup, [sys.executable]
+        if setup.launch != "python":
+            command += ["-m", "torch.distributed.run", "--master-addr=127.0.0.1", f"--master-port={self._port}"]
+        if setup.launch == "nodes":
+            command += ["--nnodes=2", f"--node-rank={node_rank}", "--nproc-per-node=1"]
+        elif setup.launch == "torchrun":
+            command += ["--nproc-per-node=2", f"--max-restarts={0 if setup.is_supervised else 100}"]
+        command += [str(_SCRIPT), str(self._directory)]
+        if not setup.is_supervised:
+            return command
+        flags = ["--warm-restart"] if setup.warm else []
+        if setup.method == "baftd":
+            flags += [f"--job={JOB_NAME}"]
+        if setup.interval:  # `baftd run` sees no progress of other methods, and failures can be only a step apart
+            flags += ["--restart-delay=0s"]
+        return [sys.executable, "-m", "baftd.cli.main", "run", "--crash-loop-limit=20", *flags, "--", *command]
+
+
+def exit_on_sigterm() -> None:
+    """Make SIGTERM clean up as Ctrl-C does, since a job that is left behind would keep restarting."""
+    signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
+
+
+@contextlib.contextmanager
+def restarting_job(setup: Setup, disk: Path) -> Iterator[RestartingJob]:
+    """Set up a new job, and afterward end its processes and remove everything that it stored."""
+    with contextlib.ExitStack() as stack:
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="baftd-bench-", dir=disk)))
+        yield RestartingJob(setup, directory, disk, stack)

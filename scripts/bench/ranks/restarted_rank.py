@@ -1,0 +1,61 @@
+"""The script that a real launcher starts and restarts for `_restarts.RestartingJob`. It finds out which attempt it is.
+
+The argument is the job's directory. The files in it are numbered by attempt:
+
+    spec.json        the settings of all attempts
+    failure.N        from the benchmark: the failure that ends the attempt
+    failed.N         from a rank: that failure has happened, in this step
+    waiting.N.RANK   from a rank: it has trained its steps, and waits for failure.N
+    events.N.RANK    see goodput_rank.py
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+import time
+from pathlib import Path
+from typing import Any
+
+WAIT_TIMEOUT = 1800.0
+POLL_INTERVAL = 0.05
+
+
+def main() -> None:
+    """Run one attempt."""
+    started, was_preloaded = time.monotonic(), "torch" in sys.modules
+    from goodput_rank import Rank  # imports the frameworks, which is a phase of its own
+
+    directory = Path(sys.argv[1])
+    spec = json.loads((directory / "spec.json").read_text())
+    index = len(list(directory.glob("failed.*")))
+    rank = Rank(spec, directory / f"events.{index}", started=started, warm=was_preloaded)
+    scheduled = directory / f"failure.{index}"
+
+    def wait_for_failure() -> dict[str, Any]:
+        (directory / f"waiting.{index}.{rank.rank}").touch()
+        deadline = time.monotonic() + WAIT_TIMEOUT
+        with rank.method.paused():
+            while not scheduled.exists():
+                if time.monotonic() > deadline or not directory.exists():
+                    raise TimeoutError("the benchmark has scheduled no further failure")
+                time.sleep(POLL_INTERVAL)
+        return dict(json.loads(scheduled.read_text()))
+
+    def on_failure() -> None:
+        (directory / f"failed.{index}").write_text(str(rank.step + 1))
+
+    with rank.resumed():
+        if scheduled.exists():
+            failure = json.loads(scheduled.read_text())
+        else:
+            # A signal can arrive just after the update, and then interrupts the step after the recorded one.
+            interrupted = int((directory / f"failed.{index - 1}").read_text() or 0) + 1 if index else 0
+            rank.train(max(spec["steps"] if index else spec["first_steps"], interrupted - rank.step))
+            failure = wait_for_failure()
+        rank.train(failure["steps"])
+        rank.fail(failure, on_failure)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,251 @@
+"""Benchmark recovery on distilgpt2: the wall-clock time from a failure until the interrupted step has finished.
+
+Jobs run under real launch commands: python, torchrun with two ranks, and torchrun on two nodes of which one is lost
+and replaced. torch.save, DCP and DLRover restart cold and without delay. baftd runs with `--warm-restart`, and also on
+default settings; the best other method also runs with `--warm-restart`. Each method has the interval that wastes the
+least time for its measured cost, if a failure comes every --mean-steps steps.
+
+Real failures are far apart, so a job's background work may finish before the steps that lead up to each one.
+docs/benchmarks.md has the results, and plot_recovery.py draws them.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import statistics
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+
+sys.path.append(str(Path(__file__).resolve().parents[2]))
+
+from _goodput_analysis import WARM_UP_STEPS
+from _goodput_model import MethodModel
+from _goodput_run import available_peers, start_fork_server
+from _recovery_analysis import PHASES, Recovery, SeededFailure, mean, mean_ratio, seeded_failures
+from _report import Report, make_parser
+from _restarts import LAUNCHES, NODE_LEASE, Setup, exit_on_sigterm, restarting_job
+from goodput import COST_INTERVALS, Bench, Scale
+
+from scripts.harness.zygote import Zygote
+
+GOALS = {"python": 0.25, "torchrun": 0.4}
+"""For the ratio to the best other method after a SIGKILL."""
+RUN_UP = 3
+"""Steps before a failure, at least, which put background saves in flight again after the wait."""
+AUTO_INTERVAL = 4
+"""The steps over which failures are spread if baftd chooses the interval."""
+
+
+@dataclass
+class Arm:
+    """One way to run the job, and its recoveries."""
+
+    setup: Setup
+    failures: list[SeededFailure]
+    recoveries: list[Recovery] = field(default_factory=list)
+
+    def of_kind(self, kind: str) -> list[Recovery]:
+        """Return the recoveries from one kind of failure."""
+        return [recovery for recovery in self.recoveries if recovery.kind == kind]
+
+    def seconds(self, kind: str) -> list[float]:
+        """Return the times to recover from one kind of failure."""
+        return [recovery.seconds for recovery in self.of_kind(kind)]
+
+
+@dataclass
+class Comparison:
+    """Compares the methods under one launch command."""
+
+    report: Report
+    launch: str
+    bench: Bench
+    """Has the job, and checks that every step has the same loss in all runs."""
+    arms: dict[str, Arm] = field(default_factory=dict)
+
+    @property
+    def kind(self) -> str:
+        """The kind of failure whose figures have no prefix."""
+        return "node_loss" if self.launch == "nodes" else "sigkill"
+
+    def add(self, name: str, measured: tuple[float, float], unit: str, how: str, goal: float | None = None) -> None:
+        """Report a figure. Those of other launch commands than python have its name as a prefix."""
+        name = name if self.launch == "python" else f"{self.launch}_{name}"
+        self.report.add(name, measured, unit=unit, goal=goal, better="lower", how=how)
+
+    def compare(self, models: Mapping[str, MethodModel], count: int, seed: int) -> None:
+        """Run all arms. baftd and the method that should lose the fewest steps get `count` failures, the rest half."""
+        mean_steps, half = self.bench.scale.mean_steps, (count + 1) // 2
+        step_seconds = statistics.median(model.step for model in models.values())
+        setups = {
+            method: Setup(
+                method, self.launch, model.best_interval(mean_steps * model.step), step_seconds, self.bench.tiny,
+                first_steps=WARM_UP_STEPS, steps=WARM_UP_STEPS,
+            )
+            for method, model in models.items()
+        }  # fmt: skip
+
+        def arm(setup: Setup, count: int, exceptions: int = 0) -> Arm:
+            ranks = LAUNCHES[self.launch]
+            failures = seeded_failures(self.kind, count, ranks, seed)
+            return Arm(
+                setup, failures + seeded_failures("exception", exceptions * (self.launch != "nodes"), ranks, seed)
+            )
+
+        peers = sorted(
+            models.keys() - {"baftd"}, key=lambda peer: (models[peer].lost_steps(setups[peer].interval), peer)
+        )
+        main = {"baftd": replace(setups["baftd"], warm=True), **{peer: setups[peer] for peer in peers[:1]}}
+        self.run({name: arm(setup, count, half) for name, setup in main.items()})
+        default = replace(setups["baftd"], interval=0, first_steps=max(WARM_UP_STEPS, self.bench.scale.warm_up))
+        self.run({"baftd_default": arm(default, half)})
+        for peer in peers[1:]:
+            self.run({peer: arm(setups[peer], half)})
+        if peers:
+            best = self.best_peer(self.kind)
+            self.run({f"{best}_warm": arm(replace(setups[best], warm=True), half)})
+            self.add_ratios()
+
+    def run(self, arms: Mapping[str, Arm]) -> None:
+        """Let the jobs of `arms` fail in turn, so that they share any drift of the machine, and report them."""
+        with contextlib.ExitStack() as stack:
+            jobs = {name: stack.enter_context(restarting_job(arm.setup, self.bench.disk)) for name, arm in arms.items()}
+            steps = {name: job.run()[-1].finished_step for name, job in jobs.items()}
+            for failures in zip(*(arm.failures for arm in arms.values()), strict=True):
+                for (name, arm), failure in zip(arms.items(), failures, strict=True):
+                    if busy := [other for other, job in jobs.items() if not job.wait_until_idle()]:
+                        self.report.note(f"{self.launch}: {', '.join(busy)} still used the CPU when {name} failed")
+                    jobs[name].schedule(failure.after(steps[name], arm.setup.interval or AUTO_INTERVAL, RUN_UP))
+                    failed, restarted = (self.bench.check(name, attempt) for attempt in jobs[name].run()[-2:])
+                    steps[name] = restarted.finished_step
+                    arm.recoveries.append(recovery := Recovery.measure(failure.kind, failed, restarted))
+                    phases = ", ".join(f"{phase} {seconds:.2f}" for phase, seconds in recovery.phases.items())
+                    print(f"{self.launch}, {name}, {failure.kind}: {recovery.seconds:.2f} s: {phases}", file=sys.stderr)
+        for name, arm in arms.items():
+            self.arms[name] = arm
+            self.add_arm(name, arm)
+
+    def add_arm(self, name: str, arm: Arm) -> None:
+        """Report the recovery time of one arm and its phases."""
+        interval = f"interval {arm.setup.interval or 'auto'}"
+        for kind in dict.fromkeys(failure.kind for failure in arm.failures):
+            prefix, recoveries = name if kind == self.kind else f"{kind}_{name}", arm.of_kind(kind)
+            warm = sum(recovery.is_warm for recovery in recoveries)
+            how = f"mean of {len(recoveries)} ({kind}), {warm} of them warm; {interval}"
+            self.add(f"{prefix}_recovery_s", mean(arm.seconds(kind)), "s", how)
+            for phase, meaning in PHASES.items():
+                self.add(f"{prefix}_{phase}_s", mean([recovery.phases[phase] for recovery in recoveries]), "s", meaning)
+            redone = [recovery.steps_redone for recovery in recoveries]
+            self.add(f"{prefix}_steps_redone", mean(redone), "steps", str(redone))
+        if arm.setup.warm and self.launch != "nodes" and not all(recovery.is_warm for recovery in arm.recoveries):
+            self.report.note(f"{self.launch}: some restarts of {name} were cold despite --warm-restart")
+
+    def best_peer(self, kind: str) -> str:
+        """Return the other method that recovered from this kind of failure in the least time."""
+        peers = [name for name in COST_INTERVALS if name in self.arms and self.arms[name].of_kind(kind)]
+        return min(peers, key=lambda name: statistics.fmean(self.arms[name].seconds(kind)))
+
+    def add_ratios(self) -> None:
+        """Report baftd's figures relative to those of the other methods."""
+        arms, kind, best = self.arms, self.kind, self.best_peer(self.kind)
+        ours, theirs = arms["baftd"].seconds(kind), arms[best].seconds(kind)
+        how = f"baftd with --warm-restart / {best}"
+        self.add("recovery_ratio_best_peer", mean_ratio(ours, theirs), "", f"{how} ({kind})", GOALS.get(self.launch))
+        if exceptions := arms["baftd"].seconds("exception"):
+            peer = self.best_peer("exception")
+            ratio = mean_ratio(exceptions, arms[peer].seconds("exception"))
+            self.add("exception_recovery_ratio_best_peer", ratio, "", f"baftd with --warm-restart / {peer}")
+        step = arms[best].setup.step_seconds
+        lossless = [recovery.seconds - recovery.steps_redone * step for recovery in arms[best].of_kind(kind)]
+        self.add("recovery_ratio_lossless_peer", mean_ratio(ours, lossless), "", f"{how} as if it redid no step")
+        ratio = mean_ratio(arms["baftd_default"].seconds(kind), theirs)
+        self.add("default_recovery_ratio_best_peer", ratio, "", f"baftd on default settings / {best}")
+        ratio = mean_ratio(ours, arms[f"{best}_warm"].seconds(kind))
+        self.add("recovery_ratio_warm_peer", ratio, "", f"baftd / {best}, both with --warm-restart")
+        if self.launch == "nodes":
+            return
+        if "dlrover" in arms:
+            loads = [recovery.phases["load"] for recovery in arms["dlrover"].recoveries]
+            how = "resume() / DLRover's load"
+            self._add_cold_and_warm("resume_ratio_dlrover", lambda one: one.phases["load"], loads, how, 0.7)
+        # These methods work only inside their calls, so without the stalls their steps are those of a bare run.
+        blocking = [one for name in ("dlrover", "torch_save") if name in arms for one in arms[name].recoveries]
+        if bare := [recovery.first_steps - recovery.first_stalls for recovery in blocking]:
+            how = f"the {WARM_UP_STEPS} steps after a resume / the same without baftd and without saving"
+            self._add_cold_and_warm("resumed_steps_ratio", lambda one: one.first_steps, bare, how, 1.1)
+
+    def _add_cold_and_warm(
+        self, name: str, value: Callable[[Recovery], float], baseline: Sequence[float], how: str, goal: float
+    ) -> None:
+        for prefix, arm, settings in (("", "baftd_default", "default settings"), ("warm_", "baftd", "--warm-restart")):
+            ours = [value(recovery) for recovery in self.arms[arm].recoveries]
+            self.add(prefix + name, mean_ratio(ours, baseline), "", f"{how}; {settings}, n={len(ours)}", goal)
+
+
+def calibrate(bench: Bench, methods: Sequence[str]) -> dict[str, MethodModel]:
+    """Measure what a checkpoint costs each method, in short runs without failures."""
+    return {method: MethodModel.of(bench.fixed_interval_cost(method)) for method in methods}
+
+
+def run(report: Report, zygote: Zygote, launch: str, peers: list[str], options: argparse.Namespace) -> None:
+    """Compare the methods under one launch command."""
+    if launch == "nodes":
+        report.note(
+            f"nodes: both run on this machine, and the lost one is stopped with SIGSTOP. Its replacement starts cold "
+            f"{NODE_LEASE:g} s later (node_lease), when a watchdog also kills the other methods' surviving rank. Their "
+            "files are on shared storage that never loses a write."
+        )
+        if "dlrover" in peers:
+            peers = [peer for peer in peers if peer != "dlrover"]
+            report.note("nodes: DLRover is left out, because replacing a node takes its job master")
+    scale = Scale(4, 0, 60, 4) if options.quick else Scale(warm_up=20, peer_steady=14, mean_steps=options.mean_steps)
+    job = "plain" if launch == "python" else "pipeline"
+    comparison = Comparison(report, launch, Bench(Report("costs"), zygote, job, options.disk, scale, options.quick))
+    models = calibrate(comparison.bench, ["baftd", *peers])
+    for figure in comparison.bench.report.figures:
+        comparison.add(figure.name.removeprefix(f"{job}_"), (figure.value, figure.se), figure.unit, figure.how)
+    comparison.compare(models, 1 if options.quick else options.failures, options.seed)
+
+
+def main() -> None:
+    """Run the benchmark and print the report. Exit with 1 if a job failed, but not for a missed goal."""
+    parser = make_parser(__doc__ or "")
+    parser.add_argument("--only", choices=LAUNCHES, help="run only this launch command")
+    parser.add_argument("--peers", nargs="*", choices=COST_INTERVALS, help="the other methods (default: all)")
+    parser.add_argument(
+        "--failures", type=int, default=4,
+        help="kills or node losses for baftd and its closest peer; other runs and exceptions get half (default: 4)",
+    )  # fmt: skip
+    parser.add_argument(
+        "--mean-steps", type=int, default=Scale.mean_steps,
+        help="steps between failures, for choosing the intervals (default: %(default)s)",
+    )  # fmt: skip
+    parser.add_argument("--disk", type=Path, default=Path("/var/tmp"), help="directory for the checkpoints")
+    parser.add_argument("--seed", type=int, default=0, help="seed of the failures")
+    options = parser.parse_args()
+    if options.failures < 3 or options.mean_steps < 1:
+        parser.error(
+            "expected at least 3 failures, for a standard error in every run, and at least 1 step between them"
+        )
+    exit_on_sigterm()
+    report, failed = Report("recovery"), False
+    peers = available_peers(COST_INTERVALS if options.peers is None else options.peers, report.note)
+    with start_fork_server() as zygote:
+        for launch in [options.only] if options.only else LAUNCHES:
+            try:
+                run(report, zygote, launch, peers, options)
+            except RuntimeError as error:  # keep the other results
+                failed = True
+                report.note(f"FAILED: {launch}: {error}")
+    if options.quick:
+        report.note("--quick is a smoke test on a tiny model; these results are not meaningful")
+    report.print(as_json=options.json)
+    if failed:
+        raise SystemExit(1)
+
+
+if __name__ == "__main__":
+    main()
