@@ -236,10 +236,13 @@ class RestartingJob:
     def _command(self, node_rank: int) -> list[str]:
         setup, command = self._setup, [sys.executable]
         if setup.launch != "python":
-            command += ["-m", "torch.distributed.run", "--master-addr=127.0.0.1", f"--master-port={self._port}"]
+            command += ["-m", "torch.distributed.run"]
         if setup.launch == "nodes":
             command += ["--nnodes=2", f"--node-rank={node_rank}", "--nproc-per-node=1"]
+            command += ["--master-addr=127.0.0.1", f"--master-port={self._port}"]
         elif setup.launch == "torchrun":
+            # A static rendezvous always shares its store, in which restarted ranks find the dead ones' addresses.
+            command += ["--standalone", "--local-addr=127.0.0.1"]
             command += ["--nproc-per-node=2", f"--max-restarts={0 if setup.is_supervised else 100}"]
         command += [str(_SCRIPT), str(self._directory)]
         if not setup.is_supervised:
