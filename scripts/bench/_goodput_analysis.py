@@ -61,6 +61,8 @@ class Attempt:
     exited: float
     ranks: Sequence[Sequence[Event]]
     """The events that each rank logged."""
+    restarted: float | None = None
+    """When `baftd run` on the first node announced the next attempt."""
 
     def events(self, name: str) -> list[list[Event]]:
         """Return each rank's events of one kind."""
@@ -92,8 +94,9 @@ class Attempt:
 
     @property
     def exit_seconds(self) -> float:
-        """Time from the failure until all ranks have exited."""
-        return self.exited - self.failed_at
+        """Time from the failure until all ranks have exited, without a step that they finished in between."""
+        last = self.finished_step - self.resumed_step - 1
+        return self.exited - max(self.failed_at, self.latest("updated", last) if last >= 0 else 0.0)
 
     @property
     def interrupted_seconds(self) -> float:
@@ -200,6 +203,8 @@ def measure_cost(steps: Sequence[Step], stalls: Sequence[float]) -> Cost:
 class Waste:
     """The seconds that one method wasted, per failure. Each sample is an attempt and the resume that follows it."""
 
+    step: float
+    """A step without checkpoint work. It is taken from the same run, because the speed of a machine drifts."""
     training: Sequence[float]
     """Time in finished steps, including those that had to be redone, at the speed of a step without checkpoints."""
     stalls: Sequence[float]
@@ -226,12 +231,13 @@ class Waste:
         net = [attempt.net_seconds(statistics.median(cost.slowdowns)) for attempt in failed]
         normal = statistics.median([seconds for steps in net for seconds in steps[WARM_UP_STEPS:]] or [cost.step])
         return cls(
+            step=normal,
             warm_ups=[sum(seconds - normal for seconds in steps[:WARM_UP_STEPS]) for steps in net],
-            training=[(attempt.finished_step - attempt.resumed_step) * cost.step for attempt in failed],
+            training=[(attempt.finished_step - attempt.resumed_step) * normal for attempt in failed],
             stalls=[sum(attempt.stalls) for attempt in failed],
             saves=[attempt.saves for attempt in failed],
             exits=[attempt.exit_seconds - quickest for attempt in failed],
-            redone=[max(0, old.finished_step - new.resumed_step) * cost.step for old, new in pairwise(attempts)],
+            redone=[max(0, old.finished_step - new.resumed_step) * normal for old, new in pairwise(attempts)],
             interrupted=[attempt.interrupted_seconds for attempt in failed],
             startups=[
                 quickest + new.startup_seconds + max(0.0, new.latest("updated") - new.latest("resumed") - normal)

@@ -28,7 +28,9 @@ class MethodModel:
     @classmethod
     def of(cls, cost: Cost) -> MethodModel:
         """Return the model of a method whose checkpoints have this measured cost."""
-        return cls(cost.step, max(statistics.median(cost.totals), 1e-6), cost.background_steps)
+        # The total is noisy, but cannot be less than the stall.
+        checkpoint = max(statistics.median(cost.totals), statistics.median(cost.stalls), 1e-6)
+        return cls(cost.step, checkpoint, cost.background_steps)
 
     def lost_steps(self, interval: int) -> float:
         """Return the mean number of finished steps that a failure loses."""

@@ -87,6 +87,10 @@ class _Node:
         """Return whether `baftd run` has reported its parked processes as ready since its last restart."""
         return "warm restart: ready" in self._log.read_text(errors="replace").rpartition(". Restart ")[2]
 
+    def restarts(self) -> int:
+        """Return the number of restarts that `baftd run` has announced."""
+        return self._log.read_text(errors="replace").count(". Restart ")
+
     def send(self, number: int) -> None:
         """Signal all processes."""
         for process in self.processes():
@@ -122,6 +126,8 @@ class RestartingJob:
         self._failures: list[Failure] = []
         self._launched: list[float] = []
         """When the job was started, and when the ranks of each failed attempt had exited."""
+        self._restarted: dict[int, float] = {}
+        """After a node loss, when the survivor announced its restart, by failed attempt."""
         spec = {**dataclasses.asdict(setup), "directory": str(directory / "checkpoints")}
         (directory / "spec.json").write_text(json.dumps(spec))
 
@@ -146,7 +152,7 @@ class RestartingJob:
             self._lost.pop().close()
         exits = [*self._launched[1:], time.monotonic()]
         return [
-            Attempt(launched, exited, read_events(self._directory, f"events.{index}"))
+            Attempt(launched, exited, read_events(self._directory, f"events.{index}"), self._restarted.get(index))
             for index, (launched, exited) in enumerate(zip(self._launched, exits, strict=True))
         ]
 
@@ -190,6 +196,10 @@ class RestartingJob:
                 for process in ranks if self._setup.method != "baftd" else ():
                     process.send(signal.SIGKILL)
                 self._nodes.append(self._start_node(1))
+            if failure.kind == "node_loss" and self._setup.is_supervised and index not in self._restarted:
+                if self._nodes[0][0].restarts() <= index:
+                    return False
+                self._restarted[index] = time.monotonic()
             return bool(exited) and noticed is None
 
         self._wait(has_ended, f"the exit after {failure}")

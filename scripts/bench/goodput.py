@@ -13,6 +13,7 @@ import statistics
 import sys
 import time
 from dataclasses import dataclass, field, replace
+from functools import partial
 from itertools import pairwise
 from pathlib import Path
 
@@ -23,6 +24,7 @@ from _goodput_model import DEVICE_MTBF, MethodModel
 from _goodput_run import Launcher, available_peers, launcher, start_fork_server
 from _report import Report, make_parser, median
 from _restarts import Setup, exit_on_sigterm, restarting_job
+from _saved_runs import Runs, SavedRuns
 from _service import Service
 
 from baftd.wire.client import Connection
@@ -88,6 +90,7 @@ class Bench:
     disk: Path
     scale: Scale
     tiny: bool
+    saved: SavedRuns
     losses: dict[int, float] = field(default_factory=dict)
     """The loss of each step when it first ran."""
 
@@ -191,9 +194,9 @@ class Bench:
         """Run a method at a fixed interval without failures, and return its cost."""
         for stretch in STRETCHES:
             interval = COST_INTERVALS.get(method, 3) * stretch
-            with self.launch(method, interval=f"{interval} steps") as job:
-                steps = interval + self.scale.peer_steady * stretch
-                attempt = self.check(method, job.attempt(steps, interval=interval))
+            run = partial(self._run_at_interval, method, interval, interval + self.scale.peer_steady * stretch)
+            runs = self.saved.get(f"cost-{self.job}-{method}", (self.tiny, interval), run)
+            attempt = self.check(method, runs[method][0])
             try:
                 cost = measure_cost(attempt.steps[interval:], attempt.stalls[interval:])  # the first save allocates
                 break
@@ -204,14 +207,23 @@ class Bench:
         self.add_cost(method, cost)
         return cost
 
+    def _run_at_interval(self, method: str, interval: int, steps: int) -> Runs:
+        with self.launch(method, interval=f"{interval} steps") as job:
+            return {method: [job.attempt(steps, interval=interval)]}
+
     def run_failures(self, name: str, setup: Setup, cost: Cost, schedule: list[Failure]) -> Waste:
         """Train through the failures under a real launch command, and report the wasted time."""
         # The other intervals are also tuned before they are measured.
         warm_up = [] if setup.interval else [Failure("sigterm", self.scale.warm_up, 0.5, 0)]
-        with restarting_job(setup, self.disk) as job:
-            for failure in (*warm_up, *schedule):
-                job.schedule(failure)
-            attempts = [self.check(name, attempt) for attempt in job.run()][len(warm_up) :]
+
+        def run() -> Runs:
+            with restarting_job(setup, self.disk) as job:
+                for failure in (*warm_up, *schedule):
+                    job.schedule(failure)
+                return {name: job.run()}
+
+        runs = self.saved.get(f"goodput-{self.job}-{name}", (setup, schedule), run)
+        attempts = [self.check(name, attempt) for attempt in runs[name]][len(warm_up) :]
         waste = Waste.from_attempts(attempts, cost)
         shares, resampled = waste.shares(), waste.resampled_shares()
         errors = {name: statistics.stdev(each[name] for each in resampled) for name in shares}
@@ -225,7 +237,7 @@ class Bench:
                 f"from the failure until loading, and the slow first step: {statistics.fmean(waste.startups):.1f} s "
                 f"each; {sum(attempt.is_warm for attempt in attempts[1:])} of {len(schedule)} restarts were warm"
             ),
-            "redone": f"the interrupted steps, and finished ones: {[round(lost / cost.step) for lost in waste.redone]}",
+            "redone": f"interrupted steps, and finished ones: {[round(lost / waste.step) for lost in waste.redone]}",
             "load": f"loading, {statistics.median(waste.loads):.2f} s each",
             "waste": "the sum of these, which is 100% minus the goodput",
         }
@@ -235,9 +247,9 @@ class Bench:
         self.report.add(self.figure_name(f"{name}_goodput"), goodput, unit="%", goal=None, better="higher", how=how)
         startup = median([attempt.startup_seconds for attempt in attempts[1:]])
         self.add(f"{name}_startup_s", startup, "s", "launching, imports and building the model")
-        kept = (attempts[-1].resumed_step - attempts[0].resumed_step) * cost.step
+        kept = (attempts[-1].resumed_step - attempts[0].resumed_step) * waste.step
         elapsed = attempts[-1].latest("updated") - attempts[0].latest("updated")
-        how = f"waste by the wall clock alone, over {elapsed:.0f} s; it includes any drift of the step time"
+        how = f"waste by the wall clock alone, over {elapsed:.0f} s, if a step takes {waste.step:.2f} s"
         self.add(f"{name}_wall_clock_waste", (1 - kept / elapsed, 0), "%", how, scale=100)
         return waste
 
@@ -251,12 +263,13 @@ class Bench:
                 waste = (model.waste(steps, mtbf), 0.0)
                 self.add(f"model_{devices}_devices_{method}{suffix}_waste", waste, "%", how, scale=100)
 
-    def compare(self, peers: list[str], seed: int) -> None:
-        """Run all methods under the same failures."""
+    def compare(self, peers: list[str], seed: int, *, steady: bool) -> None:
+        """Run all methods under the same failures. `steady` adds baftd's long run without any."""
         schedule = failure_schedule(self.scale.failures, self.scale.mean_steps, JOBS[self.job], seed)
         launch, wastes = "python" if self.job == "plain" else "torchrun", {}
         for method in ("baftd", *peers):
-            cost, chosen = self.baftd_steady() if method == "baftd" else (self.fixed_interval_cost(method), None)
+            is_steady = steady and method == "baftd"
+            cost, chosen = self.baftd_steady() if is_steady else (self.fixed_interval_cost(method), None)
             model = MethodModel.of(cost)
             interval = model.best_interval(self.scale.mean_steps * cost.step)
             setup = Setup(method, launch, interval, cost.step, self.tiny, warm=method == "baftd")
@@ -285,7 +298,10 @@ def main() -> None:
     parser.add_argument("--disk", type=Path, default=Path("/var/tmp"), help="directory for the checkpoints")
     parser.add_argument("--job", choices=JOBS, help="run only this job")
     parser.add_argument("--peers", nargs="*", choices=COST_INTERVALS, help="the other methods (default: all)")
-    parser.add_argument("--steady", action="store_true", help="run only baftd, without failures")
+    part = parser.add_mutually_exclusive_group()
+    part.add_argument("--steady", action="store_true", help="run only baftd, without failures")
+    part.add_argument("--no-steady", action="store_true", help="omit that run, and measure baftd's cost like a peer's")
+    SavedRuns.add_argument(parser)
     parser.add_argument("--failures", type=int, default=Scale.failures, help="failures per run (default: %(default)s)")
     parser.add_argument(
         "--mean-steps", type=int, default=Scale.mean_steps, help="steps between failures (default: %(default)s)"
@@ -300,12 +316,12 @@ def main() -> None:
     peers, failed = available_peers(COST_INTERVALS if options.peers is None else options.peers, report.note), False
     with start_fork_server() as zygote:
         for job in [options.job] if options.job else JOBS:
-            bench = Bench(report, zygote, job, options.disk, scale, options.quick)
+            bench = Bench(report, zygote, job, options.disk, scale, options.quick, SavedRuns(options.runs, report.note))
             try:
                 if options.steady:
                     bench.baftd_steady()
                 else:
-                    bench.compare(peers, options.seed)
+                    bench.compare(peers, options.seed, steady=not options.no_steady)
             except RuntimeError as error:  # keep the other job's results
                 failed = True
                 report.note(f"FAILED: {job}: {error}")

@@ -17,6 +17,8 @@ import statistics
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
+from itertools import pairwise
 from pathlib import Path
 
 sys.path.append(str(Path(__file__).resolve().parents[2]))
@@ -27,13 +29,16 @@ from _goodput_run import available_peers, start_fork_server
 from _recovery_analysis import PHASES, Recovery, SeededFailure, mean, mean_ratio, seeded_failures
 from _report import Report, make_parser
 from _restarts import LAUNCHES, NODE_LEASE, Setup, exit_on_sigterm, restarting_job
+from _saved_runs import Runs, SavedRuns
 from goodput import COST_INTERVALS, Bench, Scale
 
 from scripts.harness.zygote import Zygote
 
 GOALS = {"python": 0.25, "torchrun": 0.4}
 """For the ratio to the best other method after a SIGKILL."""
-RUN_UP = 3
+RESTART_MARGIN = 5.0
+"""Seconds after `node_lease` within which the survivor of a node loss should restart."""
+RUN_UP = 2
 """Steps before a failure, at least, which put background saves in flight again after the wait."""
 AUTO_INTERVAL = 4
 """The steps over which failures are spread if baftd chooses the interval."""
@@ -76,10 +81,12 @@ class Comparison:
         name = name if self.launch == "python" else f"{self.launch}_{name}"
         self.report.add(name, measured, unit=unit, goal=goal, better="lower", how=how)
 
-    def compare(self, models: Mapping[str, MethodModel], count: int, seed: int) -> None:
+    def compare(
+        self, models: Mapping[str, MethodModel], count: int, exceptions: int, seed: int, *, brief: bool
+    ) -> None:
         """Run all arms. baftd and the method that should lose the fewest steps get `count` failures, the rest half."""
         mean_steps, half = self.bench.scale.mean_steps, (count + 1) // 2
-        step_seconds = statistics.median(model.step for model in models.values())
+        step_seconds = models["baftd"].step
         setups = {
             method: Setup(
                 method, self.launch, model.best_interval(mean_steps * model.step), step_seconds, self.bench.tiny,
@@ -99,34 +106,47 @@ class Comparison:
             models.keys() - {"baftd"}, key=lambda peer: (models[peer].lost_steps(setups[peer].interval), peer)
         )
         main = {"baftd": replace(setups["baftd"], warm=True), **{peer: setups[peer] for peer in peers[:1]}}
-        self.run({name: arm(setup, count, half) for name, setup in main.items()})
+        self.run({name: arm(setup, count, exceptions) for name, setup in main.items()})
         default = replace(setups["baftd"], interval=0, first_steps=max(WARM_UP_STEPS, self.bench.scale.warm_up))
-        self.run({"baftd_default": arm(default, half)})
+        if not brief:
+            self.run({"baftd_default": arm(default, half)})
         for peer in peers[1:]:
             self.run({peer: arm(setups[peer], half)})
-        if peers:
+        if peers and not brief:
             best = self.best_peer(self.kind)
             self.run({f"{best}_warm": arm(replace(setups[best], warm=True), half)})
+        if peers:
             self.add_ratios()
 
     def run(self, arms: Mapping[str, Arm]) -> None:
-        """Let the jobs of `arms` fail in turn, so that they share any drift of the machine, and report them."""
+        """Measure `arms` together, and report them."""
+        runs = self.bench.saved.get(f"recovery-{self.launch}-{'-'.join(arms)}", arms, partial(self._fail_in_turn, arms))
+        for name, arm in arms.items():
+            attempts = [self.bench.check(name, attempt) for attempt in runs[name]]
+            for failure, (failed, restarted) in zip(arm.failures, pairwise(attempts), strict=True):
+                arm.recoveries.append(Recovery.measure(failure.kind, failed, restarted))
+            self.arms[name] = arm
+            self.add_arm(name, arm)
+            if name == "baftd" and (delays := [one.restarted - one.failed_at for one in attempts if one.restarted]):
+                how = f"from the loss until the survivor's `baftd run` restarts; the longest took {max(delays):.1f} s"
+                self.add("survivor_restart_s", mean(delays), "s", how, NODE_LEASE + RESTART_MARGIN)
+
+    def _fail_in_turn(self, arms: Mapping[str, Arm]) -> Runs:
+        """Alternate between the jobs, so that they share any drift of the machine."""
         with contextlib.ExitStack() as stack:
             jobs = {name: stack.enter_context(restarting_job(arm.setup, self.bench.disk)) for name, arm in arms.items()}
-            steps = {name: job.run()[-1].finished_step for name, job in jobs.items()}
+            runs = {name: job.run() for name, job in jobs.items()}
             for failures in zip(*(arm.failures for arm in arms.values()), strict=True):
                 for (name, arm), failure in zip(arms.items(), failures, strict=True):
                     if busy := [other for other, job in jobs.items() if not job.wait_until_idle()]:
                         self.report.note(f"{self.launch}: {', '.join(busy)} still used the CPU when {name} failed")
-                    jobs[name].schedule(failure.after(steps[name], arm.setup.interval or AUTO_INTERVAL, RUN_UP))
-                    failed, restarted = (self.bench.check(name, attempt) for attempt in jobs[name].run()[-2:])
-                    steps[name] = restarted.finished_step
-                    arm.recoveries.append(recovery := Recovery.measure(failure.kind, failed, restarted))
+                    step = runs[name][-1].finished_step
+                    jobs[name].schedule(failure.after(step, arm.setup.interval or AUTO_INTERVAL, RUN_UP))
+                    runs[name] = jobs[name].run()
+                    recovery = Recovery.measure(failure.kind, *runs[name][-2:])
                     phases = ", ".join(f"{phase} {seconds:.2f}" for phase, seconds in recovery.phases.items())
                     print(f"{self.launch}, {name}, {failure.kind}: {recovery.seconds:.2f} s: {phases}", file=sys.stderr)
-        for name, arm in arms.items():
-            self.arms[name] = arm
-            self.add_arm(name, arm)
+        return runs
 
     def add_arm(self, name: str, arm: Arm) -> None:
         """Report the recovery time of one arm and its phases."""
@@ -161,10 +181,11 @@ class Comparison:
         step = arms[best].setup.step_seconds
         lossless = [recovery.seconds - recovery.steps_redone * step for recovery in arms[best].of_kind(kind)]
         self.add("recovery_ratio_lossless_peer", mean_ratio(ours, lossless), "", f"{how} as if it redid no step")
-        ratio = mean_ratio(arms["baftd_default"].seconds(kind), theirs)
-        self.add("default_recovery_ratio_best_peer", ratio, "", f"baftd on default settings / {best}")
-        ratio = mean_ratio(ours, arms[f"{best}_warm"].seconds(kind))
-        self.add("recovery_ratio_warm_peer", ratio, "", f"baftd / {best}, both with --warm-restart")
+        if "baftd_default" in arms:
+            ratio = mean_ratio(arms["baftd_default"].seconds(kind), theirs)
+            self.add("default_recovery_ratio_best_peer", ratio, "", f"baftd on default settings / {best}")
+            ratio = mean_ratio(ours, arms[f"{best}_warm"].seconds(kind))
+            self.add("recovery_ratio_warm_peer", ratio, "", f"baftd / {best}, both with --warm-restart")
         if self.launch == "nodes":
             return
         if "dlrover" in arms:
@@ -181,6 +202,8 @@ class Comparison:
         self, name: str, value: Callable[[Recovery], float], baseline: Sequence[float], how: str, goal: float
     ) -> None:
         for prefix, arm, settings in (("", "baftd_default", "default settings"), ("warm_", "baftd", "--warm-restart")):
+            if arm not in self.arms:
+                continue
             ours = [value(recovery) for recovery in self.arms[arm].recoveries]
             self.add(prefix + name, mean_ratio(ours, baseline), "", f"{how}; {settings}, n={len(ours)}", goal)
 
@@ -203,11 +226,15 @@ def run(report: Report, zygote: Zygote, launch: str, peers: list[str], options: 
             report.note("nodes: DLRover is left out, because replacing a node takes its job master")
     scale = Scale(4, 0, 60, 4) if options.quick else Scale(warm_up=20, peer_steady=14, mean_steps=options.mean_steps)
     job = "plain" if launch == "python" else "pipeline"
-    comparison = Comparison(report, launch, Bench(Report("costs"), zygote, job, options.disk, scale, options.quick))
+    bench = Bench(
+        Report("costs"), zygote, job, options.disk, scale, options.quick, SavedRuns(options.runs, report.note)
+    )
+    comparison = Comparison(report, launch, bench)
     models = calibrate(comparison.bench, ["baftd", *peers])
     for figure in comparison.bench.report.figures:
         comparison.add(figure.name.removeprefix(f"{job}_"), (figure.value, figure.se), figure.unit, figure.how)
-    comparison.compare(models, 1 if options.quick else options.failures, options.seed)
+    counts = (1, min(1, options.exceptions)) if options.quick else (options.failures, options.exceptions)
+    comparison.compare(models, *counts, options.seed, brief=options.brief)
 
 
 def main() -> None:
@@ -217,8 +244,11 @@ def main() -> None:
     parser.add_argument("--peers", nargs="*", choices=COST_INTERVALS, help="the other methods (default: all)")
     parser.add_argument(
         "--failures", type=int, default=4,
-        help="kills or node losses for baftd and its closest peer; other runs and exceptions get half (default: 4)",
+        help="kills or node losses for baftd and its closest peer; the other runs get half (default: 4)",
     )  # fmt: skip
+    parser.add_argument("--exceptions", type=int, default=2, help="exceptions for those two (default: %(default)s)")
+    parser.add_argument("--brief", action="store_true", help="omit baftd's default settings and the warm peer")
+    SavedRuns.add_argument(parser)
     parser.add_argument(
         "--mean-steps", type=int, default=Scale.mean_steps,
         help="steps between failures, for choosing the intervals (default: %(default)s)",
@@ -230,6 +260,8 @@ def main() -> None:
         parser.error(
             "expected at least 3 failures, for a standard error in every run, and at least 1 step between them"
         )
+    if options.exceptions < 0:
+        parser.error("--exceptions cannot be negative; 0 omits them")
     exit_on_sigterm()
     report, failed = Report("recovery"), False
     peers = available_peers(COST_INTERVALS if options.peers is None else options.peers, report.note)

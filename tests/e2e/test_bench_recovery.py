@@ -4,7 +4,7 @@ import pytest
 
 from tests.support.bench import plot_labels, quick
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.full
 
 PHASES = ("exit", "launch", "imports", "build", "attach", "load", "redo", "step")
 
@@ -21,8 +21,10 @@ def run(tmp_path, *flags, timeout):
 
 
 @pytest.mark.timeout(400)
-def test_quick_measures_warm_and_cold_restarts(tmp_path):
-    report, _ = run(tmp_path, "--only", "python", "--peers", timeout=380)
+def test_quick_measures_warm_and_cold_restarts(tmp_path, tmp_path_factory):
+    flags = ("--only", "python", "--peers", "--runs", str(tmp_path_factory.mktemp("runs")))
+    report, values = run(tmp_path, *flags, timeout=320)
+    assert run(tmp_path, *flags, timeout=60)[1] == values
     how = {figure["name"]: figure["how"] for figure in report["figures"]}
     assert "1 of them warm" in how["baftd_recovery_s"]
     assert "1 of them warm" in how["exception_baftd_recovery_s"]
@@ -30,7 +32,6 @@ def test_quick_measures_warm_and_cold_restarts(tmp_path):
     assert {"baftd, warm restart", "baftd, default settings"} <= set(plot_labels(report, tmp_path))
 
 
-@pytest.mark.full
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(("launch", "prefix"), [("python", ""), ("torchrun", "torchrun_"), ("nodes", "nodes_")])
 def test_quick_compares_baftd_with_the_best_peer(tmp_path, launch, prefix):

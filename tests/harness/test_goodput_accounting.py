@@ -61,9 +61,9 @@ def test_waste_is_split_and_includes_start_up(analysis):
 
 
 def test_slow_steps_after_a_restart_count_as_overhead(analysis):
-    attempts = [attempt(analysis, first, 20, interval=10) for first in (0, 20, 40)]
+    attempts = [attempt(analysis, first, 20, interval=10, exit_seconds=3.0 * (first == 20)) for first in (0, 20, 40)]
     for event in attempts[1].ranks[0]:
-        event["at"] += 3.0 * (event["at"] > 7.5 and event["event"] != "failure")
+        event["at"] += 3.0 * (event["at"] > 7.5)
     waste = analysis.Waste.from_attempts(attempts, analysis.Cost(1.0, [0.0, 0.0], [0.0, 0.0], 1))
     assert waste.shares()["overhead"] == pytest.approx(3 / 53)
 
@@ -75,6 +75,12 @@ def test_the_interrupted_step_and_a_slow_first_step_are_waste(analysis):
         event["at"] += 2.0
     shares = analysis.Waste.from_attempts(attempts, analysis.Cost(1.0, [0.0, 0.0], [0.0, 0.0], 1)).shares()
     assert (shares["redone"], shares["startup"]) == pytest.approx((0.5 / 17.5, 7 / 17.5))
+
+
+def test_a_step_that_finishes_after_sigterm_is_not_part_of_the_exit(analysis):
+    run = attempt(analysis, 0, 10, interval=10, exit_seconds=0.5)
+    run.ranks[0][-1]["at"] -= 0.75
+    assert (run.exit_seconds, run.interrupted_seconds) == (0.5, 0.0)
 
 
 @pytest.mark.parametrize(("resumed", "redo"), [(12, 0.0), (10, 2.0), (9, 3.1)])
