@@ -1,4 +1,4 @@
-"""Limits on numbers, and on the files that users give to baftd. docs/settings.md lists the latter."""
+"""Limits on numbers, and on the files that users give to baftd."""
 
 from __future__ import annotations
 

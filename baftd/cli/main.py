@@ -15,77 +15,85 @@ import os
 import sys
 import threading
 from collections.abc import Sequence
-from typing import NoReturn
 
 from baftd import __version__
+from baftd.cli.common.help import Parser, mark_advanced
 from baftd.cli.common.options import print_error
 from baftd.errors import BaftError, UsageError
 
 __all__ = ["build_parser", "main"]
 
-VERBS = {
-    "run": "run a training command, restart it on failure and save its last step",
-    "check": "prove that a training command resumes exactly after a kill",
-    "start": "start the daemon on this node",
-    "stop": "stop the daemon; training continues",
-    "status": "show the state of the jobs and the daemon",
-    "list": "list checkpoints",
-    "show": "show one step and its tensors",
-    "trace": "write a timeline of a job's steps",
-    "verify": "check checkpoints against their digests",
-    "plan": "estimate checkpoint cost and fault tolerance",
-    "restore": "select the checkpoint to resume from, or export one",
-    "save": "save the newest finished step of a job now",
-    "pin": "keep a checkpoint until it is unpinned",
-    "unpin": "remove pins from a checkpoint",
-    "fork": "create a new job from a copy of a checkpoint",
-    "rm": "remove a checkpoint or a whole job",
-    "import": "import a MindSpore or DCP checkpoint as a step of a job",
-    "adopt": "migrate single-node jobs to Redis",
-    "keygen": "generate this node's key for connecting to other nodes",
-    "gc": "remove unused slots and checkpoints",
-    "doctor": "check this machine, the settings and the daemon",
-    "selftest": "verify checkpointing on this machine's framework and device",
-    "config": "show the settings and where each value comes from",
-    "completion": "print the script that enables tab completion in a shell",
-    "version": "print versions",
+_GROUPS = {
+    "train": {
+        "run": "run a training command, restart it on failure and save its last step",
+        "check": "prove that a training command resumes exactly after a kill",
+        "status": "show the state of the jobs and the daemon",
+        "save": "save the newest finished step of a job now",
+    },
+    "manage checkpoints": {
+        "list": "list checkpoints",
+        "show": "show one step and its tensors",
+        "verify": "check checkpoints against their digests",
+        "restore": "select the checkpoint to resume from",
+        "pin": "keep a checkpoint until it is unpinned",
+        "fork": "create a new job from a copy of a checkpoint",
+        "rm": "remove a checkpoint or a whole job",
+        "export": "write a checkpoint as safetensors, Hugging Face, DCP or MindSpore files",
+        "import": "import a MindSpore or DCP checkpoint as a step of a job",
+    },
+    "set up a node": {
+        "start": "start the daemon on this node",
+        "stop": "stop the daemon; training continues",
+        "doctor": "check this machine, the settings and the daemon",
+        "config": "show the settings and where each value comes from",
+    },
+    "advanced": {
+        "plan": "estimate checkpoint cost and fault tolerance",
+        "selftest": "verify checkpointing on this machine's framework and device",
+        "trace": "write a timeline of a job's steps",
+        "unpin": "remove pins from a checkpoint",
+        "gc": "free the shared memory of idle jobs",
+        "adopt": "migrate single-node jobs to Redis",
+        "keygen": "generate this node's key for connecting to other nodes",
+        "completion": "print the script that enables tab completion in a shell",
+        "version": "print versions",
+    },
 }
+VERBS = {name: summary for group in _GROUPS.values() for name, summary in group.items()}
 """Subcommands and their summaries. Each has a module in `baftd.cli.commands`."""
 
 _MODULES = {"list": "list_", "import": "import_"}
 """Module names of subcommands that collide with a Python keyword or builtin."""
 
-_EPILOG = """\
+_EXIT_CODES = """\
 exit codes: 0 ok, 1 error, 2 usage, 3 nothing restorable, 4 verification failed, 5 degraded,
-            6 daemon or coordinator unreachable, 75 try again
-settings:   `baftd config show --origin` prints every value and where it comes from
-"""
+            6 daemon or coordinator unreachable, 75 try again"""
 
 
-class _Parser(argparse.ArgumentParser):
-    """An argument parser that raises `UsageError` instead of exiting."""
-
-    def error(self, message: str) -> NoReturn:
-        raise UsageError(f"{message.removesuffix('.')}.", hint=f"Run `{self.prog} --help` for usage.")
+def _describe(*, full: bool) -> str:
+    """Return the top-level help. Unless `full` is set, the advanced subcommands are only named."""
+    sections = ["A checkpoint daemon for distributed training."]
+    for title, group in _GROUPS.items():
+        lines = [f"  {name:<12}{summary}" for name, summary in group.items()]
+        if title == "advanced" and not full:
+            lines = [f"  {', '.join(group)}"]
+        sections.append("\n".join([f"{title}:", *lines]))
+    more = "`baftd SUBCOMMAND --help` shows the everyday options, and `--help-all` shows everything."
+    return "\n\n".join([*sections, _EXIT_CODES if full else more])
 
 
 def build_parser(verb: str | None = None) -> argparse.ArgumentParser:
     """Build the parser with all subcommands, but import the module and add the arguments only for subcommand `verb`."""
-    parser = _Parser(
-        prog="baftd",
-        description="A checkpoint daemon for distributed training.",
-        epilog=_EPILOG,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-        allow_abbrev=False,
-    )
-    parser.add_argument("--version", action="version", version=f"baftd {__version__}")
-    subparsers = parser.add_subparsers(dest="verb", metavar="SUBCOMMAND", required=True, parser_class=_Parser)
+    parser = Parser(prog="baftd", description=_describe(full=False))
+    parser.full_description = _describe(full=True)
+    parser.add_argument("--version", action="version", version=f"baftd {__version__}", help="print the version")
+    mark_advanced(parser, ["--version"])
+    subparsers = parser.add_subparsers(dest="verb", metavar="SUBCOMMAND", required=True)
     for name, summary in VERBS.items():
-        subparser = subparsers.add_parser(name, help=summary, allow_abbrev=False)
+        subparser = subparsers.add_parser(name, help=summary)
         if name == verb:
             module = importlib.import_module(f"baftd.cli.commands.{_MODULES.get(name, name)}")
             subparser.description = module.__doc__
-            subparser.formatter_class = argparse.RawDescriptionHelpFormatter
             module.add_arguments(subparser)
             subparser.set_defaults(run=module.run)
     return parser

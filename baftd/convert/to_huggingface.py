@@ -1,4 +1,4 @@
-"""Export a PyTorch checkpoint as a directory for `from_pretrained` (`baftd restore --format huggingface`).
+"""Export a PyTorch checkpoint as a directory for `from_pretrained` (`baftd export --format huggingface`).
 
     DIR/model*.safetensors, model.safetensors.index.json, config.json, generation_config.json     a full model
     DIR/adapter_model.safetensors, adapter_config.json                                            a PEFT adapter
@@ -8,11 +8,13 @@ As with PEFT's `save_pretrained`, an adapter that is not called "default" gets a
 
 from __future__ import annotations
 
+import json
 import os
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from baftd.convert._rounding import TORCH_NAMES, lossy_note, round_tensors
 from baftd.convert.consolidate import ConsolidatedTensor
 from baftd.convert.rank_files import PlannedFile, write_files
 from baftd.convert.shard_files import Progress, ShardLocation, open_export
@@ -21,6 +23,7 @@ from baftd.convert.torch_state import MODEL_PREFIX, TorchState
 from baftd.display import join_limited
 from baftd.errors import FormatError, UsageError
 from baftd.formats.pretrained import AUX_KEY, PretrainedModel, decode_models
+from baftd.text import parse_json
 
 __all__ = ["export_huggingface"]
 
@@ -50,6 +53,7 @@ def export_huggingface(
     model_key: str | None = None,
     file_limit: int = FILE_LIMIT,
     progress: Progress | None = None,
+    dtype: str | None = None,
 ) -> ExportResult:
     """Write a model's weights and configuration, or its PEFT adapters, to `out_dir`.
 
@@ -60,6 +64,7 @@ def export_huggingface(
         model_key: See `TorchState`.
         file_limit: Maximum tensor bytes per file of a full model.
         progress: Called with the bytes done and the total.
+        dtype: Round the weights to "BF16" or "F16", and mark the files as lossy.
 
     Raises:
         LayoutError: A weight cannot be reconstructed from the ranks' shards.
@@ -71,22 +76,39 @@ def export_huggingface(
         directories, notes = _plan(state, module)
         if directories[0].adapter is None:
             _refuse_quantized(state, directories[0])
-        planned = [(directory, _full_tensors(state, directory)) for directory in directories]
+        if dtype:
+            state.refuse_rounding_quantized(name for directory in directories for _, name in directory.tensors)
+            notes.append(lossy_note(dtype))
+            if config := directories[0].files.get("config.json"):
+                directories[0].files["config.json"] = _with_dtype(config, dtype)
+        planned = [(directory, round_tensors(_full_tensors(state, directory), dtype)) for directory in directories]
         nbytes = sum(tensor.nbytes for _, tensors in planned for tensor in tensors)
         export.count.total += nbytes
         names = []
         for directory, tensors in planned:
             if directory.adapter is None:
-                names += write_sharded(export, tensors, file_limit, {})
+                names += write_sharded(export, tensors, file_limit, {}, dtype)
             else:
                 names.append(directory.prefix + _ADAPTER_WEIGHTS)
-                write_safetensors(export, names[-1], tensors, {})
+                write_safetensors(export, names[-1], tensors, {}, dtype)
             configs = [PlannedFile(directory.prefix + name, [text.encode()]) for name, text in directory.files.items()]
             write_files(export, configs)
             names += [file.name for file in configs]
     paths = tuple(Path(os.path.abspath(out_dir), name) for name in names)
     notes += state.notes(adapters_only=directories[0].adapter is not None)
     return ExportResult(paths, sum(len(tensors) for _, tensors in planned), nbytes, tuple(notes))
+
+
+def _with_dtype(config: str, dtype: str) -> str:
+    """Return config.json with the dtype that `from_pretrained` loads the weights in."""
+    try:
+        fields = parse_json(config, "the checkpoint's config.json", FormatError)
+    except ValueError as error:
+        raise FormatError(f"the checkpoint's config.json is not valid JSON: {error}.") from error
+    if not isinstance(fields, dict):
+        raise FormatError("the checkpoint's config.json is not a JSON object.")
+    fields["torch_dtype" if "torch_dtype" in fields else "dtype"] = TORCH_NAMES[dtype]
+    return json.dumps(fields, indent=2) + "\n"
 
 
 def _refuse_quantized(state: TorchState, directory: _Directory) -> None:

@@ -14,10 +14,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeVar
 
+from baftd.convert._rounding import RoundedTensor, lossy_note, round_tensors
 from baftd.convert.consolidate import ConsolidatedTensor
 from baftd.convert.shard_files import ExportContext, Progress, ShardLocation, open_export
 from baftd.convert.tensor_reader import TensorReader
 from baftd.convert.torch_state import TorchState
+from baftd.formats._lossy import lossy_metadata
 from baftd.storage.io.file_ops import FileOps
 
 __all__ = ["FILE_LIMIT", "ExportResult", "export_shards", "group_by_size", "write_safetensors", "write_sharded"]
@@ -51,21 +53,27 @@ def export_shards(
     file_ops: FileOps | None = None,
     weights_only: bool = False,
     model_key: str | None = None,
+    dtype: str | None = None,
 ) -> ExportResult:
     """Export the consolidated tensors of one checkpoint. See `open_export` for the arguments and errors.
 
     `weights_only` selects the parameters and buffers of a PyTorch job. See `TorchState` for `model_key`.
+    `dtype` ("BF16" or "F16") implies `weights_only`, rounds the weights and marks the files as lossy.
     """
     with open_export(images, out_dir, progress=progress, file_ops=file_ops) as export:
         consolidator = export.consolidator
         names = None
-        if weights_only:
-            state = TorchState(export, "--weights-only", model_key)
+        if weights_only or dtype:
+            state = TorchState(export, "--dtype" if dtype else "--weights-only", model_key)
             names = state.stored_names(state.weights())
-        tensors = consolidator.consolidate(names)
+            if dtype:
+                state.refuse_rounding_quantized(names)
+        tensors = round_tensors(consolidator.consolidate(names), dtype)
         export.count.total += sum(tensor.nbytes for tensor in tensors)
-        files = write_sharded(export, tensors, file_limit, consolidator.aliases)
+        files = write_sharded(export, tensors, file_limit, consolidator.aliases, dtype)
     notes = [*consolidator.notes, "Auxiliary state (RNGs, schedulers, data position) is not exported."]
+    if dtype:
+        notes[-1] = lossy_note(dtype)
     foreign = sorted(tensor.name for tensor in tensors if not tensor.native)
     if foreign:
         notes.append(
@@ -80,12 +88,16 @@ def export_shards(
 
 
 def write_sharded(
-    export: ExportContext, tensors: Sequence[ConsolidatedTensor], file_limit: int, aliases: Mapping[str, str]
+    export: ExportContext,
+    tensors: Sequence[ConsolidatedTensor],
+    file_limit: int,
+    aliases: Mapping[str, str],
+    rounded_to: str | None = None,
 ) -> list[str]:
     """Write `tensors` to files of at most `file_limit` bytes, followed by the index. Return the file names."""
     files = _split(tensors, file_limit)
     for name, part in files.items():
-        write_safetensors(export, name, part, aliases)
+        write_safetensors(export, name, part, aliases, rounded_to)
     _write_index(export, files)
     return [*files, INDEX]
 
@@ -112,26 +124,34 @@ def _split(tensors: Sequence[ConsolidatedTensor], limit: int) -> dict[str, list[
 
 
 def write_safetensors(
-    export: ExportContext, name: str, tensors: Sequence[ConsolidatedTensor], aliases: Mapping[str, str]
+    export: ExportContext,
+    name: str,
+    tensors: Sequence[ConsolidatedTensor],
+    aliases: Mapping[str, str],
+    rounded_to: str | None = None,
 ) -> None:
-    """Write one safetensors file. `aliases` maps other names of tied tensors to their names in `tensors`."""
+    """Write one safetensors file. `aliases` maps other names of tied tensors to their names in `tensors`.
+
+    `rounded_to` is the dtype that `round_tensors` was called with. It marks the file as lossy.
+    """
     # Packing by descending element size keeps every tensor aligned without padding.
     tensors = sorted(tensors, key=lambda tensor: (-(tensor.itemsize if tensor.native else 1), tensor.name))
-    header = _header(tensors, aliases)
+    image = export.shards[0].image
+    header = _header(tensors, aliases, lossy_metadata(rounded_to, image.job, image.step) if rounded_to else {})
     reader = TensorReader(export.shards)
     with export.directory.file(name, len(header) + sum(tensor.nbytes for tensor in tensors)) as file:
         file.write(memoryview(header))
         for tensor in tensors:
-            for block in reader.blocks(tensor):
+            for block in tensor.blocks(reader) if isinstance(tensor, RoundedTensor) else reader.blocks(tensor):
                 file.write(block)
                 export.count.add(len(block))
 
 
-def _header(tensors: Sequence[ConsolidatedTensor], aliases: Mapping[str, str]) -> bytes:
+def _header(tensors: Sequence[ConsolidatedTensor], aliases: Mapping[str, str], marker: Mapping[str, str]) -> bytes:
     names = {tensor.name for tensor in tensors}
     # Store the aliases of tied tensors as metadata, like `safetensors.torch.save_model`.
     metadata = {alias: name for alias, name in sorted(aliases.items()) if name in names}
-    metadata["format"] = "pt"
+    metadata.update(marker, format="pt")
     foreign = {t.name: {"dtype": t.dtype, "shape": t.shape} for t in tensors if not t.native}
     if foreign:
         metadata["baft.foreign"] = json.dumps(foreign)

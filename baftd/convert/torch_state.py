@@ -172,6 +172,15 @@ class TorchState:
         prefixes = tuple(modules)
         return [key for key in keys if isinstance(key, str) and key.startswith(prefixes)]
 
+    def refuse_rounding_quantized(self, names: Iterable[str]) -> None:
+        """Raise `UsageError` if one of the given saved names is quantized. Its floats may be packed codes or scales."""
+        names = list(names)
+        if found := [self._wrapped[name] for name in names if name in self._wrapped] or self.quantization_keys(names):
+            raise UsageError(
+                f"--dtype cannot round quantized weights or tensor subclasses, such as {found[0]}.",
+                hint="Omit --dtype, or export only a PEFT adapter with --format huggingface.",
+            )
+
     def notes(self, *, adapters_only: bool = False) -> list[str]:
         """Return remarks for the user about the tensors that were assembled."""
         notes = []

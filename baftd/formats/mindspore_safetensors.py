@@ -14,6 +14,7 @@ from collections.abc import Sequence
 from typing import Any, NoReturn
 
 from baftd.errors import FormatError
+from baftd.formats._lossy import LOSSY_KEY
 from baftd.formats.mindspore_checkpoint import CheckpointFile, Parameter, Reading, check_parameter
 from baftd.formats.mindspore_types import tag_of, type_of
 from baftd.limits import LARGEST, MAX_DIMENSIONS
@@ -64,6 +65,8 @@ def read_header(read: Reading, size: int, source: str) -> CheckpointFile:
     metadata = header.pop("__metadata__", {})
     if not isinstance(metadata, dict) or not all(isinstance(value, str) for value in metadata.values()):
         fail("its metadata is not an object of strings")
+    if LOSSY_KEY in metadata:
+        fail("it is a lossy export (`baftd export --dtype`), which training cannot resume from. Use the checkpoint")
     begin = 8 + length
     parameters: list[Parameter] = []
     for name, entry in sorted(header.items()):

@@ -75,6 +75,15 @@ def test_from_pretrained_loads_every_weight(jobs: Jobs, cli: Cli, kind: str, wra
     assert architectures == ["LlamaForCausalLM" if kind == "llama" else "GPT2LMHeadModel"]
 
 
+@pytest.mark.full
+def test_from_pretrained_loads_rounded_weights_in_their_dtype(jobs: Jobs, cli: Cli) -> None:
+    run(jobs, "train", wrap="fsdp", world=2)
+    export(cli, "huggingface")
+    for dtype in ("bfloat16", "float16"):
+        succeed(cli, "export", "--job", "gpt", "--to", dtype, "--format", "huggingface", "--dtype", dtype)
+        assert run(jobs, "compare_rounded", exact="out", rounded=dtype) == {"dtype": f"torch.{dtype}", "equal": True}
+
+
 def test_module_selects_one_of_several_models(jobs: Jobs, cli: Cli) -> None:
     trained = run(jobs, "train", wrap="distillation")
     code, _, error = cli("restore", "--job", "gpt", "--to", "out", "--format", "huggingface")

@@ -10,6 +10,7 @@ import argparse
 
 from baftd.cli.common.options import add_json, add_settings, print_json, resolve_settings
 from baftd.cli.common.render import print_table
+from baftd.cli.common.setting_groups import ALSO_READ_BY_TRAINERS, group_settings
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -17,24 +18,33 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     from baftd.settings import SETTINGS
 
     actions = parser.add_subparsers(dest="action", metavar="ACTION", required=True)
-    show = actions.add_parser("show", help="print all settings", description=__doc__, allow_abbrev=False)
-    show.formatter_class = argparse.RawDescriptionHelpFormatter
+    show = actions.add_parser("show", help="print all settings", description=__doc__)
     form = show.add_mutually_exclusive_group()
     form.add_argument("--origin", action="store_true", help="print where each value comes from")
-    form.add_argument("--markdown", action="store_true", help="print the settings reference as a Markdown table")
+    form.add_argument("--markdown", action="store_true", help="print the settings reference as Markdown")
     add_json(form)
     add_settings(show, SETTINGS)
 
 
 def markdown() -> str:
-    """Return the settings reference as a Markdown table. A test checks that the documentation matches it."""
+    """Return the settings reference as one Markdown table per topic. A test checks that the documentation matches it."""
     from baftd.settings import SETTINGS
 
-    lines = ["| setting | value | default | read by | meaning |", "|---|---|---|---|---|"]
-    for name, setting in SETTINGS.items():
-        default = setting.default_text if "`" in setting.default_text else f"`{setting.default_text}`"
-        lines.append(f"| `{name}` | {setting.kind} | {default} | {setting.reader} | {setting.help} |")
-    return "\n".join(lines)
+    sections = []
+    for topic, names in group_settings(list(SETTINGS)).items():
+        lines = [
+            f"## {topic.capitalize()}",
+            "",
+            "| setting | value | default | read by | meaning |",
+            "|---|---|---|---|---|",
+        ]
+        for name in names:
+            setting = SETTINGS[name]
+            default = setting.default_text if "`" in setting.default_text else f"`{setting.default_text}`"
+            reader = "both" if name in ALSO_READ_BY_TRAINERS else setting.reader
+            lines.append(f"| `{name}` | {setting.kind} | {default} | {reader} | {setting.help} |")
+        sections.append("\n".join(lines))
+    return "\n\n".join(sections)
 
 
 def run(arguments: argparse.Namespace) -> int:

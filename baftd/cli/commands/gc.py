@@ -1,4 +1,4 @@
-"""Remove the slots of finished or expired jobs, and abandoned or superseded checkpoints.
+"""Free the shared memory of finished or expired jobs, and sweep leftovers from the durable tier.
 
 A checkpoint that exists only in memory is persisted first. If that is not possible it is kept,
 unless --force is given.

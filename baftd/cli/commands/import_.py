@@ -28,6 +28,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
+from baftd.cli.common.help import mark_advanced
 from baftd.cli.common.options import (
     add_json,
     add_settings,
@@ -85,6 +86,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         metavar="NAME=KEY",
         help="import the dict at KEY, such as a scheduler's state, for attach(extra={NAME: ...}); repeatable",
     )
+    mark_advanced(parser, ["--name", "--model-key", "--optimizer-key", "--optimizer-class"])
     add_json(parser)
     add_settings(parser, ["run_dir", "state_dir", "shm_dir", "durable_dir", "durable_url", "durable_endpoint", "node"])
 

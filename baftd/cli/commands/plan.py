@@ -1,17 +1,10 @@
 """Estimate the cost of checkpointing a job, and the node failures that it survives.
 
-The report covers the bytes that each rank holds and saves, the redundancy modes and the memory of
-each node. The input is a running job, a layout file, MindSpore strategy files or model dimensions:
-
     baftd plan --job gpt
     baftd plan --layout job.toml --ranks-per-node 8
-    baftd plan --preset gpt-175b --tp 8 --pp 16 --dp 16 --window-bytes 2GiB --node-memory 512GiB
-
-Add timings to estimate pipeline bubbles, the snapshot interval and the overhead:
-
     baftd plan --preset gpt-175b --tp 8 --pp 16 --dp 16 --micro 64 --forward-ms 40
-    baftd plan --job gpt --step-ms 400
 
+With timings, it also estimates pipeline bubbles, the snapshot interval and the overhead.
 Exits with 5 if the slots do not fit into a node's memory.
 """
 
@@ -25,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 from baftd.capacity.plan import CapacityPlan, available_slot_memory, default_nodes, failure_domains
 from baftd.capacity.reshard import estimate_reshard
 from baftd.capacity.sources import JobPacing, LayoutSource, layout_file
+from baftd.cli.common.help import mark_advanced
 from baftd.cli.common.options import add_json, add_settings, print_json, resolve_settings
 from baftd.cli.common.output_file import write_output
 from baftd.cli.common.render import print_line, print_stderr, print_table
@@ -40,6 +34,12 @@ _MODES = ("auto", "replicas", "peer", "parity", "none")
 _DEFAULT_RANKS_PER_NODE = 8
 """Ranks per node to assume if the layout does not assign ranks to nodes."""
 _MAX_LOST_NODES = 32
+_ADVANCED = """
+    --shapes --layers --hidden --heads --kv-heads --ffn --vocab --seq --experts --style --dtype --optimizer --cp --ep
+    --etp --vpp --order --world --stage-layers --nodes-per-domain --window-bytes --network-bytes --durable
+    --backward-ms --chunks --schedules --copy-rate --redundancy --copies --group --lose --onto --show-ranks --rank
+    --save-layout
+"""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -105,6 +105,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     output.add_argument("--rank", type=count_argument, metavar="R", help="list the tensor ranges that this rank saves")
     output.add_argument("--save-layout", metavar="FILE", help="save the layout for later use with --layout")
     add_json(output)
+    mark_advanced(parser, _ADVANCED.split())
     add_settings(parser, ["run_dir", "shm_dir", "interval", "overhead_budget", "memory_limit", "deduplicate"])
 
 

@@ -2,12 +2,7 @@
 
     baftd run --durable-dir /data/checkpoints -- torchrun --nproc-per-node 8 train.py
 
-A daemon is started if none is running, and keeps running afterward. Signals are forwarded, and the
-command is not restarted after SIGTERM, SIGINT, SIGHUP or SIGQUIT.
-
-The exit status is the command's, 128+N if signal N killed it, 124 after a hang or a lost rank,
-126 or 127 if it cannot be executed, and 5 if it succeeded but its last step could not be made
-durable.
+A daemon is started if none is running, and keeps running afterward. Signals are forwarded.
 """
 
 from __future__ import annotations
@@ -18,8 +13,10 @@ import os
 import sys
 from typing import TYPE_CHECKING
 
+from baftd.cli.common.help import Parser, mark_advanced
 from baftd.cli.common.options import add_settings, duration_argument, job_name, resolve_settings
 from baftd.cli.common.render import printable
+from baftd.cli.common.setting_groups import ALSO_READ_BY_TRAINERS
 from baftd.deadline import check_responsive
 from baftd.errors import UsageError
 
@@ -27,14 +24,18 @@ if TYPE_CHECKING:
     from baftd.settings import Settings
     from baftd.wire.messages import StatusReply
 
-_ALSO_READ_BY_TRAINERS = ("state_dir", "shm_dir", "overhead_budget", "rendezvous_timeout", "restore_wait")
+_EXIT_STATUS = """\
+The command is not restarted after SIGTERM, SIGINT, SIGHUP or SIGQUIT. The exit status is the
+command's, 128+N if signal N killed it, 124 after a hang or a lost rank, 126 or 127 if it cannot be
+executed, and 5 if it succeeded but its last step could not be made durable."""
 
 
-def add_arguments(parser: argparse.ArgumentParser) -> None:
+def add_arguments(parser: Parser) -> None:
     """Add the arguments of `baftd run`."""
     from baftd.settings import SETTINGS
 
     parser.usage = "baftd run [OPTIONS] [SETTINGS] -- COMMAND [ARGUMENT ...]"
+    parser.full_description = f"{__doc__}\n{_EXIT_STATUS}"
     parser.add_argument("--job", type=job_name, help="name of the job [the name that the script attaches with]")
     parser.add_argument("--max-restarts", type=_count, metavar="N", help="restart at most N times [no limit]")
     parser.add_argument(
@@ -76,8 +77,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--no-start-daemon", action="store_true", help="never start a daemon; wait for the node's own instead"
     )
+    mark_advanced(parser, ["--crash-loop-limit", "--restart-delay", "--start-timeout", "--no-start-daemon"])
     add_settings(parser, SETTINGS)
-    parser.add_argument("command", nargs=argparse.REMAINDER, metavar="COMMAND", help="the command and its arguments")
+    parser.add_argument("command", nargs=argparse.REMAINDER, metavar="COMMAND", help=argparse.SUPPRESS)
 
 
 def run(arguments: argparse.Namespace) -> int:
@@ -152,7 +154,7 @@ def _command_environment(settings: Settings) -> dict[str, str]:
     names = [
         name
         for name, setting in SETTINGS.items()
-        if settings.origin(name) == setting.flag and (setting.reader != "daemon" or name in _ALSO_READ_BY_TRAINERS)
+        if settings.origin(name) == setting.flag and (setting.reader != "daemon" or name in ALSO_READ_BY_TRAINERS)
     ]
     # The command may change its directory, and would then miss a baftd.toml that sets these two.
     names += ["run_dir", "save_signal"] if settings.save_signal else ["run_dir"]

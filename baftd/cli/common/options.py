@@ -9,8 +9,10 @@ import sys
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from baftd.cli.common.help import set_brief_help
 from baftd.cli.common.progress import ProgressLine
 from baftd.cli.common.render import print_stderr
+from baftd.cli.common.setting_groups import EVERYDAY, group_settings
 from baftd.errors import BaftError, FormatError, ProtocolError, UsageError
 from baftd.limits import LARGEST
 from baftd.text import shorten
@@ -42,6 +44,8 @@ JSON_VERSION = 1
 MAX_STEP = LARGEST
 """The largest step that a protocol message can carry."""
 
+_MAX_UNGROUPED = 20
+
 R = TypeVar("R")
 
 
@@ -54,18 +58,28 @@ def add_json(parser: argparse._ActionsContainer) -> None:
 
 
 def add_settings(parser: argparse.ArgumentParser, names: Iterable[str]) -> None:
-    """Add a flag for each of the named settings."""
+    """Add a flag for each of the named settings. A long list is grouped by topic."""
     from baftd.settings import SETTINGS
 
-    group = parser.add_argument_group("settings (flag > BAFTD_* > ./baftd.toml > /etc/baftd/baftd.toml > default)")
-    for name in names:
-        setting = SETTINGS[name]
-        several = "," in setting.kind or " or " in setting.kind
-        form = f" ({setting.kind})" if several else ""
-        text = f"{setting.help}{form} [{setting.default_text.replace('`', '')}]".replace("%", "%%")
-        metavar = "VALUE" if several else setting.kind.upper()
-        convert = _absolute_path if setting.kind.startswith("path") else str
-        group.add_argument(setting.flag, dest=f"setting_{name}", metavar=metavar, type=convert, help=text)
+    names = list(names)
+    for topic, members in (group_settings(names) if len(names) > _MAX_UNGROUPED else {"": names}).items():
+        group = parser.add_argument_group(f"settings: {topic}" if topic else "settings")
+        for name in members:
+            setting = SETTINGS[name]
+            several = "," in setting.kind or " or " in setting.kind
+            form = f" ({setting.kind})" if several else ""
+            default = f" [{setting.default_text.replace('`', '')}]"
+            forms = [each for each in setting.kind.split(" or ") if each not in ("auto", "off")]
+            action = group.add_argument(
+                setting.flag,
+                dest=f"setting_{name}",
+                metavar={"true": "BOOL"}.get(forms[0], "VALUE" if "," in forms[0] else forms[0].upper()),
+                type=_absolute_path if setting.kind.startswith("path") else str,
+                help=f"{setting.help}{form}{default}".replace("%", "%%"),
+            )
+            set_brief_help(action, (EVERYDAY[name] + default).replace("%", "%%") if name in EVERYDAY else None)
+    if len(names) > _MAX_UNGROUPED:
+        parser.epilog = "Settings are also read from BAFTD_* variables, then ./baftd.toml, then /etc/baftd/baftd.toml."
 
 
 def _absolute_path(text: str) -> str:

@@ -1,4 +1,4 @@
-"""Export a PyTorch checkpoint as a directory for `dcp.load` (`baftd restore --format dcp`).
+"""Export a PyTorch checkpoint as a directory for `dcp.load` (`baftd export --format dcp`).
 
 The state dict is `{"model": ..., "optimizer": ..., "extra": {name: ...}, "step": n}`. The first two have the layout of
 `torch.distributed.checkpoint.state_dict.get_state_dict`. Tensors are stored in full, so any world size can load them.

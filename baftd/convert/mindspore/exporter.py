@@ -1,4 +1,4 @@
-"""Export a checkpoint as per-rank files for `mindspore.load_checkpoint` (`baftd restore --format mindspore`).
+"""Export a checkpoint as per-rank files for `mindspore.load_checkpoint` (`baftd export --format mindspore`).
 
     DIR/rank_<r>/<job>-<step>.ckpt             or .safetensors
     DIR/strategy/strategy_rank_<r>.ckpt        the sharding of the parameters, for MindSpore's own tools

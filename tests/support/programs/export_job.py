@@ -151,6 +151,13 @@ def from_pretrained(path: str) -> None:
     )
 
 
+def compare_rounded(exact: str, rounded: str) -> None:
+    model = AutoModelForCausalLM.from_pretrained(rounded, dtype="auto")
+    expected = AutoModelForCausalLM.from_pretrained(exact).to(model.dtype).state_dict()
+    equal = all(torch.equal(tensor, expected[name]) for name, tensor in model.state_dict().items())
+    report(dtype=str(model.dtype), equal=equal)
+
+
 def load_adapter(path: str, vocabulary: int = 33) -> None:
     base = AutoModelForCausalLM.from_pretrained(peft.PeftConfig.from_pretrained(path).base_model_name_or_path)
     torch.manual_seed(1)

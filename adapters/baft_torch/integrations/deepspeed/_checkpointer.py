@@ -354,7 +354,7 @@ class DeepSpeedCheckpointer(Checkpointer):
         if changes:
             raise ModelMismatch(
                 f"DeepSpeed's optimizer state cannot be repartitioned: {'; '.join(changes)}.",
-                hint="Restore the original configuration. To change it, export the weights with `baftd restore --to` "
+                hint="Restore the original configuration. To change it, export the weights with `baftd export` "
                 "and start a new job from them.",
             )
 

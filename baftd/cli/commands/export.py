@@ -1,4 +1,13 @@
-"""Implement `baftd restore --to DIR`, which exports a checkpoint. Durable checkpoints need no running daemon."""
+"""Export a checkpoint as full tensors, for inference or for other tools.
+
+    baftd export --job J --to DIR                        all tensors, as safetensors files
+    baftd export --job J --to DIR --dtype bf16           only the weights, rounded to 16 bits
+    baftd export --job J --to DIR --format huggingface   a model or PEFT adapter for from_pretrained
+    baftd export --job J --to DIR --format dcp           for torch.distributed.checkpoint.load
+    baftd export --job J --to DIR --format mindspore     one file per rank for load_checkpoint
+
+The job is not changed. Without a daemon, pass --durable-dir or --durable-url.
+"""
 
 from __future__ import annotations
 
@@ -12,15 +21,16 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from baftd.checkpoint.model.ids import CheckpointId
+from baftd.cli.common.help import mark_advanced
 from baftd.cli.common.labels import resolve_label
-from baftd.cli.common.options import connect, print_json, request_reply
+from baftd.cli.common.options import add_json, add_settings, connect, job_name, print_json, request_reply, step_number
 from baftd.cli.common.progress import ProgressLine
 from baftd.cli.common.render import format_age, print_line
+from baftd.cli.common.source import SOURCE_SETTINGS, CheckpointSource
 from baftd.display import format_bytes
 from baftd.errors import BaftError, NothingRestorable, TryAgain, Unreachable, UsageError, VerificationFailed
 
 if TYPE_CHECKING:
-    from baftd.cli.common.source import CheckpointSource
     from baftd.convert.shard_files import ShardLocation
     from baftd.convert.to_safetensors import ExportResult
     from baftd.inspection.reader import DurableReader
@@ -28,20 +38,116 @@ if TYPE_CHECKING:
     from baftd.storage.base.interface import Tier
     from baftd.wire.messages import RestoreReply, RestoreSource
 
-__all__ = ["run_export"]
-
 _MAX_LISTED_FILES = 20
 """Maximum number of files that the text output lists."""
 _ATTEMPTS = 3
 """How many checkpoints are tried while a daemon's retention keeps deleting the selected one."""
+_FORMAT_OPTIONS = {
+    "files": ("mindspore",),
+    "onto": ("mindspore",),
+    "weights_only": ("safetensors", "huggingface", "dcp"),
+    "dtype": ("safetensors", "huggingface"),
+    "max_shard_size": ("safetensors", "huggingface", "dcp"),
+    "module": ("huggingface",),
+    "model_key": ("safetensors", "huggingface", "dcp"),
+    "optimizer_key": ("dcp",),
+}
+"""The export formats that accept each option."""
+_ADVANCED = ("--max-shard-size", "--module", "--model-key", "--optimizer-key", "--files", "--onto")
+_DTYPES = {"bf16": "BF16", "bfloat16": "BF16", "fp16": "F16", "float16": "F16"}
 
 
-def run_export(arguments: argparse.Namespace, source: CheckpointSource) -> int:
+def _file_size(text: str) -> int:
+    from baftd.settings import parse_size
+
+    try:
+        size = parse_size(text)
+    except ValueError as error:
+        raise argparse.ArgumentTypeError(str(error)) from None
+    if size < 1:
+        raise argparse.ArgumentTypeError("expected a positive size")
+    return size
+
+
+def _dtype(text: str) -> str:
+    if text.lower() not in _DTYPES:
+        raise argparse.ArgumentTypeError(f"cannot round to {text!r}: expected bf16 or fp16")
+    return _DTYPES[text.lower()]
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the arguments of `baftd export`."""
+    add_selection(parser, "export")
+    parser.add_argument("--to", metavar="DIR", required=True, help="the directory to create")
+    add_format_options(parser)
+    mark_advanced(parser, _ADVANCED)
+    add_json(parser)
+    add_settings(parser, SOURCE_SETTINGS)
+
+
+def add_selection(parser: argparse.ArgumentParser, verb: str) -> None:
+    """Add the options that select the checkpoint to `verb`."""
+    parser.add_argument("--job", type=job_name, required=True, help="name of the job")
+    which = parser.add_mutually_exclusive_group()
+    which.add_argument("--step", type=step_number, help=f"{verb} this step, even if abandoned or diverged [the newest]")
+    which.add_argument(
+        "--at-most", type=step_number, metavar="STEP", help=f"{verb} the newest restorable step up to STEP"
+    )
+    which.add_argument("--label", help=f"{verb} the checkpoint that is pinned with this label")
+    parser.add_argument("--epoch", type=step_number, help="the epoch that saved the step, if it exists in several")
+
+
+def add_format_options(parser: argparse._ActionsContainer) -> None:
+    """Add the options that say what an export writes."""
+    parser.add_argument(
+        "--format",
+        type=str.lower,
+        choices=["safetensors", "huggingface", "dcp", "mindspore"],
+        help="export format [safetensors]",
+    )
+    parser.add_argument("--weights-only", action="store_true", default=None, help="export only the model's tensors")
+    parser.add_argument(
+        "--dtype",
+        type=_dtype,
+        metavar="{bf16,fp16}",
+        help="export only the weights, rounded to this type; lossy, so no job can resume from the result",
+    )
+    parser.add_argument(
+        "--max-shard-size", type=_file_size, metavar="SIZE", help="maximum tensor bytes per exported file [5 GB]"
+    )
+    parser.add_argument("--module", metavar="PATH", help="with --format huggingface: the submodule to export")
+    parser.add_argument("--model-key", metavar="KEY", help="the model's key in a DCP state dict [model]")
+    parser.add_argument("--optimizer-key", metavar="KEY", help="with --format dcp: the optimizer's key [optimizer]")
+    parser.add_argument(
+        "--files", type=str.lower, choices=["ckpt", "safetensors"], help="file type for --format mindspore [ckpt]"
+    )
+    parser.add_argument(
+        "--onto",
+        type=Path,
+        metavar="PATH",
+        help="with --format mindspore: reshard to these strategy files (a directory or one file)",
+    )
+
+
+def check_options(arguments: argparse.Namespace) -> None:
+    """Raise `UsageError` for an option that does not apply to the format, or that needs --to."""
+    if arguments.epoch == 0:
+        raise UsageError("--epoch must be at least 1.", hint="`baftd list` shows steps and their epochs.")
+    export_format = None if arguments.to is None else arguments.format or "safetensors"
+    for option, formats in _FORMAT_OPTIONS.items():
+        if getattr(arguments, option) is not None and export_format not in formats:
+            raise UsageError(f"--{option.replace('_', '-')} requires --to DIR --format {' or '.join(formats)}.")
+    weights_only = arguments.weights_only or arguments.dtype
+    if export_format == "safetensors" and arguments.model_key is not None and not weights_only:
+        raise UsageError("--model-key requires --weights-only with --format safetensors.")
+
+
+def run(arguments: argparse.Namespace) -> int:
     """Select a checkpoint, export it and print the files that were written."""
+    source = CheckpointSource(arguments, export=True)
+    check_options(arguments)
     if not arguments.to:  # an empty path would mean the working directory
         raise UsageError("--to: the directory name is empty.", hint="Name a new directory: --to DIR.")
-    if arguments.dry_run or arguments.force:
-        raise UsageError("--dry-run and --force cannot be used with --to: an export does not modify the job.")
     begin = time.monotonic()
     resolve_label(arguments, source.list_checkpoints)
     try:
@@ -64,6 +170,7 @@ def run_export(arguments: argparse.Namespace, source: CheckpointSource) -> int:
                 "epoch": checkpoint.epoch,
                 "step": checkpoint.step,
                 "format": arguments.format or "safetensors",
+                "lossy": arguments.dtype is not None,
                 "files": [str(path) for path in result.files],
                 "tensors": result.tensors,
                 "bytes": result.nbytes,
@@ -129,6 +236,7 @@ def _write(
             images,
             arguments.to,
             module=arguments.module,
+            dtype=arguments.dtype,
             model_key=arguments.model_key,
             file_limit=file_limit,
             progress=progress,
@@ -149,6 +257,7 @@ def _write(
         images,
         arguments.to,
         weights_only=weights_only,
+        dtype=arguments.dtype,
         model_key=arguments.model_key,
         file_limit=file_limit,
         progress=progress,
