@@ -27,7 +27,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def markdown() -> str:
-    """Return the settings reference as one Markdown table per topic. A test checks that the documentation matches it."""
+    """Return the settings reference as one Markdown table per topic. A test compares it with the docs."""
     from baftd.settings import SETTINGS
 
     sections = []
