@@ -92,6 +92,7 @@ from baftd.wire.messages import (
     Leave,
     ListRequest,
     ManagementRequest,
+    PrefetchRequest,
     Request,
     RestoreRequest,
     Resume,
@@ -592,6 +593,8 @@ class Service:
             return lambda: self.garbage_collector.gc(peer, message)
         if isinstance(message, SupervisorRequest):
             return lambda: self.supervisors.handle(peer, message)
+        if isinstance(message, PrefetchRequest):
+            return lambda: self._handle_prefetch(peer, message)
         if isinstance(message, StopRequest):
             return lambda: self._handle_stop(peer, message)
         return lambda: self._handle_trainer_message(peer, message)
@@ -628,6 +631,12 @@ class Service:
             return  # queued before the trainer died; its sealed snapshots were read from the slots
         job = self.jobs.get(client.job) or await self.job(client.job)
         await self.trainers.handle(job, client, message)
+
+    async def _handle_prefetch(self, peer: Peer, message: PrefetchRequest) -> None:
+        check_job_name(message.job)
+        if not any(client.alive for client in self.clients.of_job(message.job)):
+            self.trainers.shards.prefetcher.start(message.job, self.job)
+        self.context.server.send(peer, Ack(id=message.id))
 
     async def _handle_stop(self, peer: Peer, message: StopRequest) -> None:
         # An earlier SIGTERM must be handled first, or the daemon would stop without waiting for its trainers.

@@ -12,7 +12,16 @@ from baftd.launch.liveness import AskFailures, Failures
 from baftd.settings import Settings
 from baftd.supervision.rank_state import RankState
 from baftd.wire.client import Connection
-from baftd.wire.messages import JobStatus, Message, Reply, SaveReply, SaveRequest, StatusReply, StatusRequest
+from baftd.wire.messages import (
+    JobStatus,
+    Message,
+    PrefetchRequest,
+    Reply,
+    SaveReply,
+    SaveRequest,
+    StatusReply,
+    StatusRequest,
+)
 from baftd.wire.messages.supervision import AttemptEnded, FailuresReply, FailuresRequest, HeadReply, HeadRequest
 
 __all__ = [
@@ -22,6 +31,7 @@ __all__ = [
     "query_head",
     "query_job",
     "query_remote_ranks",
+    "request_prefetch",
     "save_last_step",
 ]
 
@@ -36,6 +46,12 @@ def query_job(settings: Settings, job: str) -> JobStatus | None:
     with Connection(settings.socket) as connection:
         reply = connection.request(StatusRequest(job=job), 10.0)
     return reply.jobs[0] if isinstance(reply, StatusReply) and reply.jobs else None
+
+
+def request_prefetch(settings: Settings, job: str) -> None:
+    """Have the daemon of an empty node fetch the job's checkpoint while the command starts."""
+    # Only an optimization, which an older daemon refuses. `resume()` fetches what is missing and reports any fault.
+    _ask(settings, PrefetchRequest(job=job), 1.0)
 
 
 def query_remote_ranks(settings: Settings, local: Sequence[RankState]) -> list[RemoteRank] | None:

@@ -12,7 +12,7 @@ from baftd.errors import BaftError, Degraded
 from baftd.launch.attempt import Attempt, CannotExecute
 from baftd.launch.auto_attach import AttachReport, AutoAttach
 from baftd.launch.daemon_watch import DaemonWatch
-from baftd.launch.jobs import committed_step, query_head, query_job, save_last_step
+from baftd.launch.jobs import committed_step, query_head, query_job, request_prefetch, save_last_step
 from baftd.launch.liveness import LivenessMonitor
 from baftd.launch.monitor import HANG_STATUS, AttemptMonitor, Outcome
 from baftd.launch.private_directory import PrivateDirectory
@@ -127,6 +127,8 @@ class Supervisor:
         options = self._options
         policy = RestartPolicy(options.max_restarts, options.crash_loop_limit, options.restart_delay)
         initial = self._committed_steps()
+        if options.job is not None:
+            request_prefetch(self._settings, options.job)
         restarts = 0
         while True:
             self._has_progressed()

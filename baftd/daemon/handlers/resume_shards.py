@@ -38,6 +38,7 @@ class ResumeShards:
         self._context = context
         self._snapshots = snapshots
         self._loader = ShardLoader(context)
+        self.prefetcher = self._loader.prefetcher
         self._loaded: dict[str, LoadResult] = {}
         self._partial: dict[str, PartialShards] = {}
         """Job -> the partial shards among the loaded ones, while ranks read them."""
@@ -219,6 +220,7 @@ class ResumeShards:
         return damaged
 
     def close(self, job: LocalJob) -> None:
-        """Drop the job's load result."""
+        """Drop the job's load result and its prefetch."""
+        self.prefetcher.cancel(job.name)
         self._loaded.pop(job.name, None)
         self.close_partial_shards(job)

@@ -23,7 +23,8 @@ from baftd.checkpoint.serialization.header import header_length, parse_shard_hea
 from baftd.daemon.durable.allocation import allocate
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.recovery.retry import RetryWindow
-from baftd.daemon.recovery.shard_loader import describe_bad_shard, fetch_from_tier, is_locally_readable
+from baftd.daemon.recovery.shard_loader import describe_bad_shard
+from baftd.daemon.recovery.sources import fetch_from_tier, is_locally_readable
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.slots.fetch import ShardTransfer, run_until_stopped
 from baftd.damage import is_damage

@@ -8,9 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-import threading
 from collections.abc import Callable
-from contextlib import closing
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -22,9 +20,10 @@ from baftd.checkpoint.node.commands import ReceiveSlot, RefuseGrant
 from baftd.checkpoint.node.slots import DAEMON
 from baftd.checkpoint.recovery.parity_sources import ParityRebuild
 from baftd.checkpoint.recovery.planner import RestorePlan
-from baftd.checkpoint.serialization.shard import aux_capacity_for, root_digest
 from baftd.daemon.durable.allocation import allocate
 from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.recovery.prefetch import PrefetchedShard, Prefetcher
+from baftd.daemon.recovery.sources import fetch_from_tier, is_locally_readable, slot_capacity
 from baftd.daemon.replication.parity_decoder import PartUnavailable, fetch_from_parity
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.slots.fetch import fetch_shard, finish_fetch
@@ -32,24 +31,14 @@ from baftd.daemon.slots.verify import verify_slot
 from baftd.damage import is_damage, using_destination
 from baftd.errors import BaftError, NoRoom, UsageError, VerificationFailed
 from baftd.memory.slot_file import IMAGE_OFFSET, file_size
-from baftd.storage.base.interface import ChunkSelector, FetchedShard, FileSink
+from baftd.storage.base.interface import FileSink
 from baftd.wire.messages import RankShard, SlotShard
 from baftd.wire.messages.nodes import BadShard
 
-__all__ = [
-    "LoadResult",
-    "ProgressCallback",
-    "ShardLoader",
-    "describe_bad_shard",
-    "fetch_from_tier",
-    "is_locally_readable",
-]
+__all__ = ["LoadResult", "ProgressCallback", "ShardLoader", "describe_bad_shard"]
 
 ProgressCallback = Callable[[str, int, int], None]
 """Called with (description, bytes done, total bytes)."""
-
-MAX_VERIFY_THREADS = 4
-"""Maximum number of threads that verify one shard."""
 
 MAX_RECYCLED_SIZE = 1.25
 """Maximum size of another rank's slot that is reused for a shard, relative to a new slot."""
@@ -84,11 +73,6 @@ class LoadResult:
         return next((tier for tier in _FARTHEST_FIRST if tier in tiers), None)
 
 
-def _slot_capacity(held: StoredShard) -> int:
-    """Return the slot size for a fetched shard. Slots reserve more space for auxiliary state than files do."""
-    return held.shard.image_length + aux_capacity_for(1 << 19)
-
-
 def _recycle_slot(job: LocalJob, rank: int, index: int, held: StoredShard) -> bool:
     """Turn a free slot of a rank that has left this node into slot `index` of `rank`. Return False if none fits.
 
@@ -97,7 +81,7 @@ def _recycle_slot(job: LocalJob, rank: int, index: int, held: StoredShard) -> bo
     live = {client.rank for client in job.clients.of_job(job.name) if client.alive}
     if rank not in live or job.orphans:  # it is not known yet which ranks run here
         return False
-    largest = MAX_RECYCLED_SIZE * _slot_capacity(held)
+    largest = MAX_RECYCLED_SIZE * slot_capacity(held)
     for owner in sorted(job.machine.tables.keys() - live):
         active = [slot for slot in job.machine.tables[owner] if not slot.retired]
         capacities = job.files.find(owner)
@@ -121,47 +105,12 @@ def describe_bad_shard(rank: int, source: ShardAddress, error: BaftError | OSErr
     )
 
 
-async def fetch_from_tier(
-    context: DaemonContext,
-    job: str,
-    shard: ShardMetadata,
-    sink: FileSink,
-    progress: Callable[[int], None],
-    select: ChunkSelector | None = None,
-    stop: threading.Event | None = None,
-) -> FetchedShard:
-    """Read a shard, or its selected chunks, from the durable tier, and close `sink`.
-
-    Raises as `Tier.fetch` and `StorageReads.run`.
-    """
-    tier, cancel = context.tier, stop or context.workers.cancel
-    assert tier is not None
-
-    def read(on_progress: Callable[[int], None]) -> FetchedShard:
-        fetched = tier.fetch(
-            job, shard.checkpoint, shard.rank, sink, select=select, cancel=cancel, progress=on_progress
-        )
-        if root_digest(fetched.digests, fetched.record.nbytes) != shard.root_digest:
-            raise VerificationFailed(f"{fetched.record.path} is not the shard that the restore was planned with.")
-        return fetched
-
-    with closing(sink):
-        return await context.workers.storage_reads.run((job, shard.checkpoint), read, progress)
-
-
-async def is_locally_readable(context: DaemonContext, held: StoredShard) -> bool:
-    """Return True if a durable shard is in a directory that this node can read."""
-    tier, source = context.tier, held.source
-    if source.node in ("", context.node):
-        return True
-    return tier is not None and source.place.get("store") == await context.workers.query_storage(tier.identity)
-
-
 class ShardLoader:
     """Executes this node's part of restore plans."""
 
     def __init__(self, context: DaemonContext) -> None:
         self._context = context
+        self.prefetcher = Prefetcher(context)
 
     async def reverify(self, job: LocalJob, result: LoadResult, rank: int) -> list[BadSource]:
         """Reread the shards that `rank` was given, and return the slots that are damaged.
@@ -200,8 +149,6 @@ class ShardLoader:
 
         Return the loaded shards by rank, and the shards that failed. One failure does not affect the other shards.
         """
-        if plan.checkpoint is None:
-            return {}, []
         total = sum(held.shard.image_length for held in plan.sources.values())
         done: dict[int, int] = {}
 
@@ -209,15 +156,21 @@ class ShardLoader:
             done[rank] = count
             on_progress(f"step {plan.step}", sum(done.values()), total)
 
-        ranks = sorted(plan.sources)
+        images: dict[int, SlotShard] = {}
+        async with self.prefetcher.claim(job.name, plan.sources, progress) as prefetched:
+            for rank, shard in prefetched.items():
+                try:
+                    images[rank] = await self._adopt(job, plan.sources[rank], shard)
+                except (BaftError, OSError) as error:  # it is fetched as usual
+                    job.log.warning("prefetch_not_used", rank=rank, why=str(error))
+        ranks = sorted(plan.sources.keys() - images.keys())
         try:
             await allocate(self._context, job, lambda: self._check_free_space(job, plan))
         except OSError as error:
-            return {}, [describe_bad_shard(rank, plan.sources[rank].source, error) for rank in ranks]
+            return images, [describe_bad_shard(rank, plan.sources[rank].source, error) for rank in ranks]
         results = await asyncio.gather(
             *(self._load_shard(job, rank, plan.sources[rank], progress) for rank in ranks), return_exceptions=True
         )
-        images: dict[int, SlotShard] = {}
         bad: list[BadShard] = []
         for rank, result in zip(ranks, results, strict=True):
             if isinstance(result, SlotShard):
@@ -238,7 +191,7 @@ class ShardLoader:
             if known is not None and (capacity := job.files.find(rank).get(known.index)):
                 held += file_size(capacity)
             elif not self._usable_slots(job, rank, source.shard.image_length):
-                fetched += file_size(_slot_capacity(source))
+                fetched += file_size(slot_capacity(source))
         if not fetched:
             return
 
@@ -288,9 +241,8 @@ class ShardLoader:
 
     async def _verify(self, job: LocalJob, rank: int, slot: int) -> ShardMetadata:
         """Read a slot in full and check it against its header. The ranks are waiting, so use several threads."""
-        workers, threads = self._context.workers, min(MAX_VERIFY_THREADS, len(os.sched_getaffinity(0)))
-        file = job.files.get(rank, slot)
-        return (await workers.urgent(lambda: verify_slot(file, cancel=workers.cancel, threads=threads))).metadata
+        workers, file = self._context.workers, job.files.get(rank, slot)
+        return (await workers.urgent(lambda: verify_slot(file, cancel=workers.cancel, threads=0))).metadata
 
     async def _fetch(
         self, job: LocalJob, rank: int, held: StoredShard, progress: Callable[[int, int], None]
@@ -314,6 +266,29 @@ class ShardLoader:
         except BaseException:
             job.apply(job.machine.receive_failed(rank, command.slot, command.generation))
             raise
+        return self._accept(job, command, shard)
+
+    async def _adopt(self, job: LocalJob, held: StoredShard, prefetched: PrefetchedShard) -> SlotShard:
+        """Turn a prefetched shard into a verified slot."""
+        rank = held.shard.rank
+        async with self._context.allocation_lock:
+            slot = job.files.next_index(rank)
+            os.rename(prefetched.path, job.arena.slot_path(rank, slot))
+            ready = job.machine.receive(rank, [slot], created=[slot])
+            job.apply(ready)
+        command = next((action for action in ready.actions if isinstance(action, ReceiveSlot)), None)
+        if command is None:
+            raise NoRoom(f"job {job.name}: the new slot of rank {rank} was not granted.")
+        try:
+            shard = await self._context.workers.urgent(finish_fetch, job, command, held.shard, prefetched.digests)
+        except BaseException:
+            job.apply(job.machine.receive_failed(rank, command.slot, command.generation))
+            raise
+        return self._accept(job, command, shard)
+
+    def _accept(self, job: LocalJob, command: ReceiveSlot, shard: ShardMetadata) -> SlotShard:
+        """Hand a slot that has received `shard` to the state machine."""
+        rank = command.rank
         # A slot that holds the same step but could not be read has been kept until now.
         if job.machine.find_slot(rank, shard.checkpoint) is not None:
             job.apply(job.machine.damaged(rank, shard.checkpoint, "it was unreadable and has been fetched again"))
@@ -324,7 +299,7 @@ class ShardLoader:
 
     async def _reserve_slot(self, job: LocalJob, rank: int, held: StoredShard) -> ReceiveSlot:
         """Reserve a slot that the shard fits in, creating one if necessary."""
-        capacity = _slot_capacity(held)
+        capacity = slot_capacity(held)
         for attempt in range(2):
             usable = self._usable_slots(job, rank, held.shard.image_length)
             created: list[int] = []

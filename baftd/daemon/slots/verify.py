@@ -7,6 +7,7 @@ block and run in worker threads.
 
 from __future__ import annotations
 
+import os
 import threading
 from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
 __all__ = [
     "VerifiedSlot",
     "check_fetched_shard",
+    "digest_chunks",
     "metadata_from_header",
     "read_image_header",
     "read_sealed",
@@ -38,6 +40,7 @@ __all__ = [
 
 BATCH_CHUNKS = 16
 """Chunks that a thread digests at a time if several share a slot."""
+MAX_THREADS = 8
 
 
 @dataclass(frozen=True)
@@ -100,13 +103,13 @@ def verify_slot(
     """Check that the contents of a sealed slot match its header.
 
     Every chunk is read and digested. `pace` is called with each chunk's size first, and may block. Up to `threads`
-    threads share a large slot.
+    threads share a large slot; 0 uses the available CPUs.
 
     Raises `FormatError` for bad headers, `VerificationFailed` for bad data, and `Degraded` if cancelled.
     """
     header, image = read_sealed(slot)
     chunks = image.all_chunks()
-    digests = _digest_chunks(slot, chunks, None if cancel is None else cancel.is_set, pace, threads)
+    digests = digest_chunks(slot, chunks, None if cancel is None else cancel.is_set, pace, threads)
     if len(digests) != DIGEST_BYTES * len(chunks):
         raise Degraded(f"{slot.path}: verification was canceled because the daemon is shutting down.")
     root = root_digest(digests, image.length)
@@ -120,13 +123,15 @@ def verify_slot(
     return VerifiedSlot(header, image, shard_metadata(header, image, root, digests))
 
 
-def _digest_chunks(
+def digest_chunks(
     slot: SlotFile,
     chunks: Sequence[ShardChunk],
     cancel: Callable[[], bool] | None,
-    pace: Callable[[int], object] | None,
-    threads: int,
+    pace: Callable[[int], object] | None = None,
+    threads: int = 1,
 ) -> bytes:
+    """Like `SlotFile.digest_chunks`, in up to `threads` threads. 0 uses the available CPUs."""
+    threads = threads or min(MAX_THREADS, len(os.sched_getaffinity(0)))
     if threads == 1 or sum(length for _, length in chunks) <= BATCH_CHUNKS * CHUNK:
         return slot.digest_chunks(chunks, cancel, pace)
     batches = [chunks[first : first + BATCH_CHUNKS] for first in range(0, len(chunks), BATCH_CHUNKS)]

@@ -68,6 +68,7 @@ from baftd.wire.messages.operator import (
     ListRequest,
     NodeLossStatus,
     NodeStatus,
+    PrefetchRequest,
     Progress,
     RankLayout,
     RestoreReply,
@@ -163,6 +164,7 @@ __all__ = [
     "PinRequest",
     "Ping",
     "Pong",
+    "PrefetchRequest",
     "Progress",
     "RankImage",
     "RankLayout",
@@ -226,7 +228,7 @@ Request: TypeAlias = (
     Hello | Resume | FetchChunks | Restored | Declare | Begin | Seal | Skip | Save | Finish
     | TerminationNotice | TerminationRequest | SaveSignalNotice | Leave | Ping | Pong
     | Timings | StatusRequest | ListRequest | LayoutRequest | BubblesRequest | TraceRequest | VerifyRequest
-    | RestoreRequest | GcRequest | SupervisorRequest | StopRequest | ManagementRequest
+    | RestoreRequest | GcRequest | SupervisorRequest | PrefetchRequest | StopRequest | ManagementRequest
 )  # fmt: skip
 """Messages that a daemon accepts from clients."""
 

@@ -24,6 +24,7 @@ __all__ = [
     "ListRequest",
     "NodeLossStatus",
     "NodeStatus",
+    "PrefetchRequest",
     "Progress",
     "RankLayout",
     "RankProgress",
@@ -107,6 +108,12 @@ class HangReport(Message, tag="hang_report"):
 
     job: Job
     epoch: Count
+
+
+class PrefetchRequest(Message, tag="prefetch_request"):
+    """A job is about to start on this node, so fetch what it will probably resume from. Reply, at once: `Ack`."""
+
+    job: Job
 
 
 class StopRequest(Message, tag="stop_request"):

@@ -1,0 +1,233 @@
+"""Fetch the shards that an empty node is about to need, while its trainers are still starting.
+
+A prefetch is a guess, and decides nothing. It opens no epoch, quarantines nothing and frees no memory, and the state
+machine never sees its files. A restore takes one over as a slot only if it is exactly the shard that was planned.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import random
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
+from dataclasses import dataclass, field
+from functools import partial
+
+from baftd.checkpoint.model.metadata import StoredShard
+from baftd.checkpoint.recovery.parity_sources import ParityRebuild
+from baftd.checkpoint.recovery.planner import RestorePlan
+from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.recovery.sources import fetch_from_tier, is_locally_readable, slot_capacity
+from baftd.daemon.recovery.survey import QUICK_SURVEY_TIMEOUT, JobSurvey, Surveyor
+from baftd.daemon.runtime.context import DaemonContext
+from baftd.daemon.slots.fetch import ShardTransfer, run_until_stopped
+from baftd.daemon.slots.verify import digest_chunks, read_image_header
+from baftd.errors import BaftError, NothingRestorable
+from baftd.memory import freeing
+from baftd.memory.slot_file import IMAGE_OFFSET, SlotFile, file_size
+from baftd.peers.file_range import FileRange
+from baftd.storage.base.interface import FileSink
+from baftd.wire.messages.nodes import InventoryReply, InventoryRequest
+from baftd.wire.records import read_inventory
+
+__all__ = ["PrefetchedShard", "Prefetcher", "guess_local_shards"]
+
+RETENTION = 600.0
+"""Seconds for which prefetched shards wait for a restore."""
+LARGE_WORLD = 64
+"""In a job with more ranks, a node first asks a few others. If all are empty, each would otherwise query all."""
+SAMPLED_NODES = 8
+
+
+@dataclass
+class PrefetchedShard:
+    """A shard in a file that has the size and format of a free slot."""
+
+    source: StoredShard
+    path: str
+    digests: bytes = b""
+    """The chunk digests, once all chunks have arrived intact."""
+
+
+@dataclass
+class _Prefetch:
+    """The prefetch of one job. Its task removes the files that are left when it ends."""
+
+    task: asyncio.Task[None] | None = None
+    shards: dict[int, PrefetchedShard] = field(default_factory=dict)
+    fetched: asyncio.Event = field(default_factory=asyncio.Event)
+    on_progress: Callable[[int, int], None] = lambda rank, done: None
+
+
+def guess_local_shards(plan: RestorePlan, *, is_only_node: bool) -> dict[int, StoredShard]:
+    """Return the sources of the ranks that an empty node will probably run: those that are in no node's slots.
+
+    If they are more than one node has run, several nodes are new and it is unknown which ranks come here.
+    """
+    per_node = Counter(held.source.node for held in plan.sources.values() if held.source.tier == "memory")
+    lost = {rank: held for rank, held in plan.sources.items() if held.source.tier != "memory"}
+    if not is_only_node and len(lost) > max(per_node.values(), default=1):
+        return {}
+    # Rebuilding from parity would occupy the other nodes, for a guess.
+    return {rank: held for rank, held in lost.items() if ParityRebuild.from_source(held.source) is None}
+
+
+class Prefetcher:
+    """Prefetches for all jobs."""
+
+    def __init__(self, context: DaemonContext) -> None:
+        self._context = context
+        self._running: dict[str, _Prefetch] = {}
+
+    def start(self, name: str, open_job: Callable[[str], Awaitable[LocalJob]]) -> None:
+        """Start prefetching for a job that has no trainer on this node, unless it has slots here."""
+        if name not in self._running and not self._context.root.job(name).slots():
+            prefetch = self._running[name] = _Prefetch()
+            prefetch.task = self._context.tasks.start(self._run(name, open_job, prefetch), f"prefetch of {name}")
+            prefetch.task.add_done_callback(lambda _: self._running.pop(name).fetched.set())
+
+    def cancel(self, name: str) -> None:
+        """Stop a job's prefetch and remove its files soon."""
+        if (prefetch := self._running.get(name)) is not None and prefetch.task is not None:
+            prefetch.task.cancel()
+
+    @contextlib.asynccontextmanager
+    async def claim(
+        self, name: str, sources: Mapping[int, StoredShard], on_progress: Callable[[int, int], None]
+    ) -> AsyncIterator[dict[int, PrefetchedShard]]:
+        """Finish a job's prefetch, and yield those of `sources` that it has fetched. The block may move their files.
+
+        All other files are removed first, so that a wrong guess takes no memory from the restore.
+        """
+        prefetch = self._running.get(name)
+        if prefetch is None or prefetch.task is None:
+            yield {}
+            return
+        usable: dict[int, PrefetchedShard] = {}
+        try:
+            wanted = {
+                rank: shard
+                for rank, shard in prefetch.shards.items()
+                if rank in sources and sources[rank].shard.root_digest == shard.source.shard.root_digest
+            }
+            if wanted:
+                prefetch.on_progress, has_waited = on_progress, prefetch.fetched.is_set()
+                await prefetch.fetched.wait()
+                for rank, shard in wanted.items():
+                    if shard.digests and (not has_waited or await self._context.workers.urgent(self._is_intact, shard)):
+                        usable[rank] = shard
+            if not prefetch.task.done():
+                for rank in usable:
+                    del prefetch.shards[rank]
+                prefetch.task.cancel()
+                await asyncio.wait({prefetch.task})
+                yield usable
+            else:  # it has expired meanwhile
+                yield {}
+        finally:
+            _remove(usable.values())
+
+    def _is_intact(self, shard: PrefetchedShard) -> bool:
+        """Read a shard again, like any other that has waited in memory. Blocks."""
+        try:
+            with SlotFile.open_ro(shard.path) as file:
+                chunks = read_image_header(file).all_chunks()
+                return digest_chunks(file, chunks, self._context.workers.cancel.is_set, threads=0) == shard.digests
+        except (BaftError, OSError) as error:
+            self._context.log.warning("prefetch_unreadable", path=shard.path, why=str(error))
+            return False
+
+    async def _run(self, name: str, open_job: Callable[[str], Awaitable[LocalJob]], prefetch: _Prefetch) -> None:
+        try:
+            if sources := await self._find_sources(name):
+                job = await open_job(name)
+                prefetch.shards = {
+                    rank: PrefetchedShard(held, job.arena.partial_path(rank)) for rank, held in sources.items()
+                }
+                # Unlike `gather`'s default, this also waits for all threads after a cancellation.
+                fetches = [self._fetch(job, prefetch, shard) for shard in prefetch.shards.values()]
+                for result in await asyncio.gather(*fetches, return_exceptions=True):
+                    if result is not None:
+                        raise result
+                prefetch.fetched.set()
+                await asyncio.sleep(RETENTION)
+        except (BaftError, OSError) as error:  # the restore reports it, if it lasts
+            self._context.log.info("not_prefetched", job=name, why=str(error))
+        finally:
+            _remove(prefetch.shards.values())
+
+    async def _find_sources(self, name: str) -> dict[int, StoredShard]:
+        context = self._context
+        others = [one.info.name for one in await context.coordinator.nodes() if one.alive]
+        others = [node for node in others if node != context.node]
+        if others:
+            head = (await context.coordinator.history(name)).head
+            if head is None or (head.world > LARGE_WORLD and not await self._is_in_memory(name, others)):
+                return {}
+
+        async def skip_silent_nodes(survey: JobSurvey) -> bool:
+            return True
+
+        survey = await Surveyor(context).survey(name, hold=False, is_sufficient=skip_silent_nodes)
+        if not any(inventory.shards for inventory in survey.inventories):
+            return {}
+        try:
+            plan = await context.coordinator.plan(name, survey.inventories, world=None)
+        except NothingRestorable:
+            return {}
+        return guess_local_shards(plan, is_only_node=not others)
+
+    async def _is_in_memory(self, name: str, nodes: list[str]) -> bool:
+        """Return whether one of a random sample of `nodes` has shards of the job."""
+        context = self._context
+        request = InventoryRequest(node=context.node, job=name, rescue=True)
+        sample = random.sample(nodes, min(SAMPLED_NODES, len(nodes)))
+        replies = await asyncio.gather(
+            *(context.ask(node, request, timeout=QUICK_SURVEY_TIMEOUT) for node in sample), return_exceptions=True
+        )
+        records = (record for reply in replies if isinstance(reply, InventoryReply) for record in reply.inventories)
+        return any(read_inventory(record).shards for record in records)
+
+    async def _fetch(self, job: LocalJob, prefetch: _Prefetch, shard: PrefetchedShard) -> None:
+        context, held, started = self._context, shard.source, self._context.clock()
+        rank, step, capacity = held.shard.rank, held.shard.step, slot_capacity(held)
+
+        def progress(done: int) -> None:
+            prefetch.on_progress(rank, done)
+
+        try:
+            with (
+                context.memory.allocating(job.name, shard.path, own=file_size(capacity)),
+                SlotFile.create(shard.path, capacity, sparse=True) as file,
+            ):
+                job.arena.grant_access(shard.path)
+                if held.source.tier == "durable" and await is_locally_readable(context, held):
+                    sink = FileSink(file.fd, IMAGE_OFFSET, file.capacity)
+                    digests = (await fetch_from_tier(context, job.name, held.shard, sink, progress)).digests
+                else:
+                    transfer = ShardTransfer(context, job.name, held.source.node, held.shard, tier=held.source.tier)
+                    receive = partial(_receive, transfer, file, progress)
+                    digests = await run_until_stopped(context.workers.urgent, receive, transfer.stop)
+                # A slot has memory for all its pages, also those behind the shard.
+                end = IMAGE_OFFSET + held.shard.image_length
+                os.posix_fallocate(file.fd, end, file.size - end)
+        except (BaftError, OSError) as error:
+            job.log.info("not_prefetched", rank=rank, step=step, why=str(error))
+            _remove([shard])
+        else:
+            shard.digests = digests
+            seconds = round(context.clock() - started, 3)
+            job.log.info("prefetched", rank=rank, step=step, tier=held.source.tier, seconds=seconds)
+
+
+def _receive(transfer: ShardTransfer, file: SlotFile, progress: Callable[[int], None]) -> bytes:
+    target = FileRange(file.fd, IMAGE_OFFSET, file.capacity)
+    return transfer.receive(transfer.request_offer(), target, progress=progress).digests
+
+
+def _remove(shards: Collection[PrefetchedShard]) -> None:
+    for shard in shards:
+        with contextlib.suppress(FileNotFoundError):  # it has become a slot, or was never created
+            freeing.unlink(shard.path)
