@@ -262,7 +262,7 @@ class ShardLoader:
             elif decode_plan is not None:
                 shard = await fetch_from_parity(self._context, job, command, held, decode_plan, progress)
             else:
-                shard = await fetch_shard(self._context, job, command, held, progress)
+                shard = await fetch_shard(self._context, job, command, held, progress, job.replicas)
         except BaseException:
             job.apply(job.machine.receive_failed(rank, command.slot, command.generation))
             raise

@@ -15,6 +15,8 @@ from baftd.checkpoint.node.commands import ReceiveSlot
 from baftd.checkpoint.serialization.shard import root_digest
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.slots.files import SlotFiles
+from baftd.daemon.slots.replica_reuse import ReusableChunks
+from baftd.daemon.slots.replica_store import ReplicaStore
 from baftd.damage import using_destination
 from baftd.errors import Degraded, ProtocolError, Unreachable, VerificationFailed
 from baftd.memory.slot_file import IMAGE_OFFSET
@@ -57,24 +59,50 @@ async def fetch_shard(
     command: ReceiveSlot,
     shard_copy: StoredShard,
     progress: Callable[[int, int], None],
+    replicas: ReplicaStore | None = None,
 ) -> ShardMetadata:
     """Fetch `shard_copy` from another node's memory into the slot of `command`, and mark the slot VERIFIED.
+
+    Chunks that are intact in this node's `replicas` of the rank are copied from there, which costs less than half.
 
     Worker threads call `progress` with (rank, bytes received). Once this returns or raises, no thread writes to the
     slot, and the caller must report `received` or `receive_failed`. Raises as `ShardTransfer`.
     """
     shard, rank = shard_copy.shard, command.rank
     transfer = ShardTransfer(context, job.name, shard_copy.source.node, shard, tier=shard_copy.source.tier)
+    local = [] if replicas is None else replicas.of_rank(rank)
+    copied = 0
+
+    def on_chunk(nbytes: int) -> None:
+        nonlocal copied
+        if transfer.is_stopped():
+            raise Degraded(f"fetching the shard of rank {rank}, step {shard.step}, was canceled.")
+        copied += nbytes
+        progress(rank, copied)
+
+    def on_received(done: int) -> None:
+        progress(rank, copied + done)
 
     def run() -> ShardMetadata:
+        nonlocal copied
         with job.spans.span("fetch", rank=rank, step=shard.step, bytes=shard.image_length):
             with using_destination():
                 file = job.files.get(rank, command.slot)
             target = FileRange(file.fd, IMAGE_OFFSET, file.capacity)
-            digests = transfer.receive(
-                transfer.request_offer(), target, progress=lambda done: progress(rank, done)
-            ).digests
-            return finish_fetch(job, command, shard, digests)
+            offer = transfer.request_offer()
+            numbers = frozenset(range(len(offer.lengths)))
+            reusable = ReusableChunks(offer.lengths, offer.digests, numbers, None, local)
+            # Use the offer before any local work, so that its ticket does not expire.
+            copied = transfer.receive(offer, target, present=reusable.numbers, progress=on_received).done
+            if replicas is not None and reusable.numbers:
+                try:
+                    failed = reusable.fill(replicas.files, file.fd, on_chunk, start=IMAGE_OFFSET)
+                except OSError as error:  # the transfer then shows whether the slot is at fault
+                    context.log.warning("replica_not_reused", job=job.name, rank=rank, why=str(error))
+                    failed = set(reusable.numbers)
+                if failed:
+                    transfer.receive(transfer.request_offer(), target, present=numbers - failed, progress=on_received)
+            return finish_fetch(job, command, shard, offer.digests)
 
     return await run_until_stopped(context.workers.urgent, run, transfer.stop)
 
@@ -169,7 +197,8 @@ class ShardTransfer:
         transfer._patches = patches
         return transfer
 
-    def _is_stopped(self) -> bool:
+    def is_stopped(self) -> bool:
+        """Return whether the transfer was stopped or the daemon is shutting down."""
         return self.stop.is_set() or self._context.workers.cancel.is_set()
 
     def request_offer(self) -> FetchOffer:
@@ -189,7 +218,7 @@ class ShardTransfer:
         )
         future = asyncio.run_coroutine_threadsafe(context.ask(node, request, timeout=REQUEST_TIMEOUT), context.loop)
         while not wait({future}, timeout=CANCEL_POLL_INTERVAL).done:
-            if self._is_stopped():  # the event loop may be waiting for this thread
+            if self.is_stopped():  # the event loop may be waiting for this thread
                 future.cancel()
                 raise Degraded(
                     f"the request to node {node} for the shard of rank {shard.rank}, step {shard.step}, was canceled."
@@ -242,7 +271,7 @@ class ShardTransfer:
                     Peer(self._node, offer.address, offer.ticket, description, tls),
                     missing,
                     target,
-                    cancel=self._is_stopped,
+                    cancel=self.is_stopped,
                     progress=progress,
                     limiter=limiter,
                 )

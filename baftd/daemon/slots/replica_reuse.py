@@ -1,4 +1,4 @@
-"""Fill a replica buffer with the chunks that the rank's earlier replicas already hold."""
+"""Fill a replica buffer or a slot with the chunks that the rank's replicas on this node already hold."""
 
 from __future__ import annotations
 
@@ -52,11 +52,12 @@ class ReusableChunks:
         )
         """The indices of the chunks that `fill` is expected to provide."""
 
-    def fill(self, files: ReplicaFiles, fd: int, on_chunk: Callable[[int], None]) -> set[int]:
+    def fill(self, files: ReplicaFiles, fd: int, on_chunk: Callable[[int], None], *, start: int = 0) -> set[int]:
         """Verify the chunks that the target `fd` already has, and copy and verify the others.
 
         Return the indices of the chunks that are damaged or gone, which must be fetched. `on_chunk` is called with the
-        length of each reused chunk, and may raise to cancel. Blocks. Raises `OSError`.
+        length of each reused chunk, and may raise to cancel. The shard begins at byte `start` of the target.
+        Blocks. Raises `OSError`.
         """
         buffer = memoryview(bytearray(_BUFFER_BYTES))
         failed = set()
@@ -69,8 +70,8 @@ class ReusableChunks:
             for number in sorted(self.numbers):
                 chunk, offset = self._chunks[number]
                 index, source_offset = self._sources.get(chunk, (-1, 0))
-                if ((chunk, offset) in self._in_place and _verify(chunk, fd, offset, buffer)) or (
-                    index in fds and _verify(chunk, fds[index], source_offset, buffer, copy_to=(fd, offset))
+                if ((chunk, offset) in self._in_place and _verify(chunk, fd, start + offset, buffer)) or (
+                    index in fds and _verify(chunk, fds[index], source_offset, buffer, copy_to=(fd, start + offset))
                 ):
                     on_chunk(chunk[1])
                 else:

@@ -1,0 +1,32 @@
+"""A rank that moves to the node that holds its replica is restored from there, as far as the replica is intact."""
+
+from __future__ import annotations
+
+import pytest
+
+from scripts.harness.cluster import Cluster
+from scripts.harness.daemon import look_for, wait_until
+from scripts.harness.zygote import Zygote
+from tests.daemon.recovery.test_corruption import damage
+
+pytestmark = pytest.mark.slow
+
+A, B = "node-a", "node-b"
+
+
+def test_only_damaged_chunks_of_a_local_replica_are_transferred(node_zygote: Zygote) -> None:
+    with Cluster(2, zygote=node_zygote, durable_every="1000000 steps") as cluster:
+
+        def transferred() -> list[float]:
+            return [cluster[node].daemon.status().counters["bulk_fetched"] for node in (A, B)]
+
+        attempt = cluster.launch([A, B], steps=5, stuck_at=3, seal_first=True)
+        wait_until(lambda: all(cluster.committed(node, tier="peer") == 3 for node in (A, B)), "replicas", timeout=60)
+        attempt.kill()
+        for path in look_for(cluster[B].dirs.shm, "rank-00000.copy-[01]"):
+            damage(path, "flipped")
+        size, before = max(path.stat().st_size for path in look_for(cluster[A].dirs.shm, "*.copy-[01]")), transferred()
+        attempt = cluster.launch([B, A], steps=3, stuck_at=3)
+        assert attempt.resumed() == 3
+        intact, damaged = (after - start for after, start in zip(transferred(), before, strict=True))
+        assert intact < damaged < size / 2
