@@ -12,7 +12,7 @@ from typing import Protocol, TypeVar
 
 from baftd.checkpoint.model.metadata import ShardMetadata, StoredShard, TierName
 from baftd.checkpoint.node.commands import ReceiveSlot
-from baftd.checkpoint.serialization.shard import root_digest
+from baftd.checkpoint.serialization.shard import CHUNK, root_digest
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.slots.files import SlotFiles
 from baftd.daemon.slots.replica_reuse import ReusableChunks
@@ -43,6 +43,8 @@ REQUEST_TIMEOUT = 15.0
 """Seconds for the other daemon to answer a `FetchRequest`."""
 CANCEL_POLL_INTERVAL = 0.25
 """Seconds between cancellation checks while a thread waits for that answer."""
+MIN_REUSE_BYTES = 4 * CHUNK
+"""A shard up to this size is always transferred, which takes milliseconds."""
 
 
 class FetchingJob(Protocol):
@@ -63,14 +65,14 @@ async def fetch_shard(
 ) -> ShardMetadata:
     """Fetch `shard_copy` from another node's memory into the slot of `command`, and mark the slot VERIFIED.
 
-    Chunks that are intact in this node's `replicas` of the rank are copied from there, which costs less than half.
+    Chunks that are intact in this node's `replicas` of the rank are copied from there, which costs less CPU time.
 
     Worker threads call `progress` with (rank, bytes received). Once this returns or raises, no thread writes to the
     slot, and the caller must report `received` or `receive_failed`. Raises as `ShardTransfer`.
     """
     shard, rank = shard_copy.shard, command.rank
     transfer = ShardTransfer(context, job.name, shard_copy.source.node, shard, tier=shard_copy.source.tier)
-    local = [] if replicas is None else replicas.of_rank(rank)
+    local = [] if replicas is None or shard.image_length <= MIN_REUSE_BYTES else replicas.of_rank(rank)
     copied = 0
 
     def on_chunk(nbytes: int) -> None:

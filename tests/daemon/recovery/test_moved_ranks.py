@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
 
 from scripts.harness.cluster import Cluster
 from scripts.harness.daemon import look_for, wait_until
+from scripts.harness.numpy_trainer import state_digest
 from scripts.harness.zygote import Zygote
 from tests.daemon.recovery.test_corruption import damage
 
 pytestmark = pytest.mark.slow
 
 A, B = "node-a", "node-b"
+LARGE: dict[str, Any] = {"arrays": 6, "elements": 1 << 20}
 
 
 def test_only_damaged_chunks_of_a_local_replica_are_transferred(node_zygote: Zygote) -> None:
@@ -20,13 +24,15 @@ def test_only_damaged_chunks_of_a_local_replica_are_transferred(node_zygote: Zyg
         def transferred() -> list[float]:
             return [cluster[node].daemon.status().counters["bulk_fetched"] for node in (A, B)]
 
-        attempt = cluster.launch([A, B], steps=5, stuck_at=3, seal_first=True)
+        attempt = cluster.launch([A, B], steps=5, stuck_at=3, seal_first=True, **LARGE)
         wait_until(lambda: all(cluster.committed(node, tier="peer") == 3 for node in (A, B)), "replicas", timeout=60)
         attempt.kill()
         for path in look_for(cluster[B].dirs.shm, "rank-00000.copy-[01]"):
             damage(path, "flipped")
         size, before = max(path.stat().st_size for path in look_for(cluster[A].dirs.shm, "*.copy-[01]")), transferred()
-        attempt = cluster.launch([B, A], steps=3, stuck_at=3)
-        assert attempt.resumed() == 3
+        attempt = cluster.launch([B, A], steps=3, stuck_at=3, **LARGE)
+        for rank in attempt.ranks:
+            resumed = rank.wait_for("resumed", 60)
+            assert (resumed["step"], resumed["digest"]) == (3, state_digest(3, rank.rank, **LARGE))
         intact, damaged = (after - start for after, start in zip(transferred(), before, strict=True))
         assert intact < damaged < size / 2

@@ -100,5 +100,5 @@ def test_prefetch_creates_no_job(run_dirs: RunDirs) -> None:
         assert isinstance(daemon.request(PrefetchRequest(job="new")), Ack)
         with TrainerProcess(run_dirs, steps=1, job="other") as trainer:
             assert trainer.wait() == 0
-        assert not [path for base in (run_dirs.shm, run_dirs.state, run_dirs.durable) for path in look_for(base, "new*")]
+        assert not any(look_for(base, "new*") for base in (run_dirs.shm, run_dirs.state, run_dirs.durable))
         assert daemon.status().counters["internal_errors"] == 0
