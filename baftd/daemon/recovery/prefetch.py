@@ -49,6 +49,15 @@ class PrefetchedShard:
     path: str
     digests: bytes = b""
     """The chunk digests, once all chunks have arrived intact."""
+    finished: asyncio.Event = field(default_factory=asyncio.Event)
+    """Set when the fetch has succeeded, failed or been canceled."""
+
+    def serves(self, planned: StoredShard | None) -> bool:
+        """Return whether this is the planned shard. A restore does not wait for a source that it has not chosen."""
+        if planned is None or planned.shard.root_digest != self.source.shard.root_digest:
+            return False
+        ours, theirs = self.source.source, planned.source
+        return self.finished.is_set() or (ours.tier, ours.node) == (theirs.tier, theirs.node)
 
 
 @dataclass
@@ -57,8 +66,14 @@ class _Prefetch:
 
     task: asyncio.Task[None] | None = None
     shards: dict[int, PrefetchedShard] = field(default_factory=dict)
-    fetched: asyncio.Event = field(default_factory=asyncio.Event)
     on_progress: Callable[[int, int], None] = lambda rank, done: None
+    is_canceled: bool = False
+
+    def cancel(self) -> None:
+        """Cancel the task, only once: it must finish waiting for the threads that write to its files."""
+        if self.task is not None and not self.is_canceled:
+            self.is_canceled = True
+            self.task.cancel()
 
 
 def guess_local_shards(plan: RestorePlan, *, is_only_node: bool) -> dict[int, StoredShard]:
@@ -86,12 +101,12 @@ class Prefetcher:
         if name not in self._running and not self._context.root.job(name).slots():
             prefetch = self._running[name] = _Prefetch()
             prefetch.task = self._context.tasks.start(self._run(name, open_job, prefetch), f"prefetch of {name}")
-            prefetch.task.add_done_callback(lambda _: self._running.pop(name).fetched.set())
+            prefetch.task.add_done_callback(lambda _: self._running.pop(name))
 
     def cancel(self, name: str) -> None:
         """Stop a job's prefetch and remove its files soon."""
-        if (prefetch := self._running.get(name)) is not None and prefetch.task is not None:
-            prefetch.task.cancel()
+        if (prefetch := self._running.get(name)) is not None:
+            prefetch.cancel()
 
     @contextlib.asynccontextmanager
     async def claim(
@@ -107,25 +122,18 @@ class Prefetcher:
             return
         usable: dict[int, PrefetchedShard] = {}
         try:
-            wanted = {
-                rank: shard
-                for rank, shard in prefetch.shards.items()
-                if rank in sources and sources[rank].shard.root_digest == shard.source.shard.root_digest
-            }
-            if wanted:
-                prefetch.on_progress, has_waited = on_progress, prefetch.fetched.is_set()
-                await prefetch.fetched.wait()
-                for rank, shard in wanted.items():
-                    if shard.digests and (not has_waited or await self._context.workers.urgent(self._is_intact, shard)):
-                        usable[rank] = shard
-            if not prefetch.task.done():
-                for rank in usable:
-                    del prefetch.shards[rank]
-                prefetch.task.cancel()
-                await asyncio.wait({prefetch.task})
-                yield usable
-            else:  # it has expired meanwhile
-                yield {}
+            wanted = {rank: shard for rank, shard in prefetch.shards.items() if shard.serves(sources.get(rank))}
+            prefetch.on_progress, intact = on_progress, []
+            for rank, shard in wanted.items():
+                was_idle = shard.finished.is_set()
+                await shard.finished.wait()
+                if shard.digests and (not was_idle or await self._context.workers.urgent(self._is_intact, shard)):
+                    intact.append(rank)
+            # The task may have expired meanwhile, or a concurrent restore may have taken the files.
+            usable = {rank: prefetch.shards.pop(rank) for rank in intact if rank in prefetch.shards}
+            prefetch.cancel()
+            await asyncio.wait({prefetch.task})
+            yield usable
         finally:
             _remove(usable.values())
 
@@ -151,12 +159,14 @@ class Prefetcher:
                 for result in await asyncio.gather(*fetches, return_exceptions=True):
                     if result is not None:
                         raise result
-                prefetch.fetched.set()
                 await asyncio.sleep(RETENTION)
         except (BaftError, OSError) as error:  # the restore reports it, if it lasts
             self._context.log.info("not_prefetched", job=name, why=str(error))
         finally:
-            _remove(prefetch.shards.values())
+            left, prefetch.shards = prefetch.shards.values(), {}
+            for shard in left:
+                shard.finished.set()
+            _remove(left)
 
     async def _find_sources(self, name: str) -> dict[int, StoredShard]:
         context = self._context
@@ -220,6 +230,8 @@ class Prefetcher:
             shard.digests = digests
             seconds = round(context.clock() - started, 3)
             job.log.info("prefetched", rank=rank, step=step, tier=held.source.tier, seconds=seconds)
+        finally:
+            shard.finished.set()
 
 
 def _receive(transfer: ShardTransfer, file: SlotFile, progress: Callable[[int], None]) -> bytes:

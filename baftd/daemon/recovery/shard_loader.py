@@ -157,7 +157,10 @@ class ShardLoader:
             on_progress(f"step {plan.step}", sum(done.values()), total)
 
         images: dict[int, SlotShard] = {}
-        async with self.prefetcher.claim(job.name, plan.sources, progress) as prefetched:
+        absent = {
+            rank: held for rank, held in plan.sources.items() if not job.machine.find_slot(rank, held.shard.checkpoint)
+        }
+        async with self.prefetcher.claim(job.name, absent, progress) as prefetched:
             for rank, shard in prefetched.items():
                 try:
                     images[rank] = await self._adopt(job, plan.sources[rank], shard)

@@ -12,7 +12,7 @@ from scripts.harness.numpy_trainer import state_digest
 from scripts.harness.zygote import Zygote
 from tests.daemon.recovery.test_corruption import damage
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.full
 
 A, B = "node-a", "node-b"
 LARGE: dict[str, Any] = {"arrays": 6, "elements": 1 << 20}
