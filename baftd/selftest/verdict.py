@@ -131,7 +131,7 @@ def _warnings(result: Round) -> Iterator[Finding]:
         return
     if result.gate == "none":
         text = "no gate holds back the update, so each snapshot is copied before the next step starts"
-        yield Finding(name, "warn", text, "See docs/accelerators.md for the gates of this mode.")
+        yield Finding(name, "warn", text, "See docs/ascend.md for the gates of this mode.")
     elif result.measurements is None:
         yield Finding(name, "warn", "no copy was timed", "Raise --steps.")
     elif result.measurements.overlap < MIN_OVERLAP and result.host_memory != "pageable":

@@ -80,7 +80,7 @@ def test_the_pytorch_example_resumes_after_a_kill_with_the_same_losses(shell):
 def test_the_mindspore_example_trains_and_resumes(shell):
     if importlib.util.find_spec("mindspore") is None:
         pytest.skip("MindSpore is not installed")
-    (shell.cwd / "train.py").write_text(snippet("README.md", "mindspore"))
+    (shell.cwd / "train.py").write_text(snippet("docs/mindspore.md", "mindspore"))
     output = shell.run("baftd start; python train.py; sed -i 's/train(5/train(6/' train.py; python train.py")
     assert resumed_step(output) == 160
     assert re.findall(r"epoch: (\d) step", output) == list("123456")
@@ -93,9 +93,27 @@ def test_the_numpy_example_trains_and_resumes(shell):
     assert output.splitlines().count("100.0") == 2
 
 
+@pytest.mark.full
+def test_the_first_job_passes_its_check_and_recovers_from_a_kill(shell):
+    page = "docs/first-job.md"
+    (shell.cwd / "train.py").write_text(snippet(page, "script"))
+    assert "exact: job demo" in shell.run(snippet(page, "check"))
+    kill = """
+        until grep -qs 'step 40 ' run.log; do kill -0 $!; sleep 0.1; done
+        kill -9 $(grep -m1 -o 'pid [0-9]*' run.log | head -1 | cut -c5-)
+        wait $!; cat run.log
+    """
+    output = shell.run(f"{snippet(page, 'run').strip()} >run.log 2>&1 &{kill}")
+    assert resumed_step(output) > 0
+    assert "step 240 of job demo is durable" in output
+    shell.run(snippet(page, "inspect"))
+    assert list((shell.cwd / "weights").glob("*.safetensors"))
+
+
 @pytest.mark.slow
 def test_the_cluster_walkthrough_recovers_from_a_peer(shell):
-    output = shell.run(snippet("docs/clusters.md", "cluster"), cwd=ROOT)
-    assert 0 < resumed_step(output) <= 200
-    assert re.search(r"^step +300 ", output, re.M)
+    (shell.cwd / "train.py").write_text(snippet("docs/first-job.md", "script"))
+    output = shell.run(snippet("docs/first-cluster.md", "cluster"))
+    assert 0 < resumed_step(output) < 240
+    assert "step 240 " in output
     wait_until(lambda: not shell.processes(), "the walkthrough stops everything that it started")
