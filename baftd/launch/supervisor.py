@@ -95,6 +95,10 @@ class Supervisor:
         """The step from which each job first resumed in the current attempt."""
         self._finished: dict[str, int] = {}
         """The last step of each job that the current attempt has trained to the end."""
+        self._reached = 0
+        """The last step that the previous attempt's ranks finished."""
+        self._step = 0
+        """The same for the current attempt."""
         self._heads: dict[str, HeadReply] = {}
         """How far each job had come in the cluster when that was last asked."""
         self._reported: set[str] = set()
@@ -173,6 +177,7 @@ class Supervisor:
         options, save_signal = self._options, self._signals.save_signal
         grace = self._settings.exit_wait + EXIT_MARGIN
         self._resumed, self._finished = {}, {}
+        self._reached, self._step = self._step, 0
         directory = self._directory.path()
         probes = options.hang_timeout is not None or options.start_timeout is not None
         ranks = RankDirectory(directory / f"attempt-{restarts}", probes=probes)
@@ -196,6 +201,9 @@ class Supervisor:
 
     def _on_ranks(self, ranks: Sequence[RankState]) -> None:
         self._restart_costs.observe(ranks)
+        self._step = min((rank.step for rank in ranks), default=0)
+        if self._warm is not None:
+            self._warm.is_catching_up = bool(self._reached) and self._step <= self._reached
         expected = self._options.job
         is_first = not self._attached
         self._attached.update(rank.job for rank in ranks)

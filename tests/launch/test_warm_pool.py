@@ -338,3 +338,16 @@ def test_the_compile_cache_stays_when_tmpdir_changes(job: Job) -> None:
 )
 def test_the_program_of_a_command_line(arguments: str, program: str) -> None:
     assert Profile("python", ["python", *arguments.split()], {}, [], {}, {}).program == program
+
+
+@full
+def test_a_used_process_is_replaced_once_the_job_has_caught_up(job: Job, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("baftd.launch.warm.pool.CATCH_UP_DELAY", float("inf"))
+    job.write("import lib_a", lib_a="")
+    job.pool.is_catching_up = True  # a cold attempt is not held back
+    job.park()
+    assert job.start()["preloaded"] == ["lib_a"]
+    with pytest.raises(AssertionError):
+        wait_until(parked_pids, "a parked process", timeout=2)
+    job.pool.is_catching_up = False
+    job.wait_for("ready, with")

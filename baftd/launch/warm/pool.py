@@ -32,6 +32,8 @@ __all__ = ["WarmPool"]
 
 PARK_DELAY = 3.0
 """Seconds that a process must have run before one is parked for it. This skips helpers and spares the first steps."""
+CATCH_UP_DELAY = 15.0
+"""Seconds for which the replacement of a used process waits at most while the job catches up."""
 HANDOVER_TIMEOUT = 120.0
 """Seconds that a parked process may take to finish its current import."""
 MAX_LOSSES = 2
@@ -77,9 +79,13 @@ class WarmPool:
     Args:
         report: Prints a message.
         park_delay: See `PARK_DELAY`.
+
+    Attributes:
+        is_catching_up: Set this while a job is repeating what a failure has lost. Imports would slow that down.
     """
 
     def __init__(self, report: Callable[[str], None], park_delay: float = PARK_DELAY) -> None:
+        self.is_catching_up = False
         self._print = report
         self._park_delay = park_delay
         self._lock = threading.RLock()
@@ -388,6 +394,8 @@ class WarmPool:
             elif not role.established and now >= role.park_at:
                 self._establish(role)
         due = [one for one in self._roles if one.established and not (one.worker or one.problem) and now >= one.park_at]
+        if self.is_catching_up and self._was_warm:
+            due = [one for one in due if now >= one.park_at + CATCH_UP_DELAY]
         if self._spare is None and any(role.worker and role.worker.ready for role in self._roles):
             self._spare = self._new_shims()
         return due[0] if due else None
