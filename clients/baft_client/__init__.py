@@ -1,6 +1,7 @@
 """Framework-independent trainer library: session, I/O thread and copy engine.
 
-Use `attach_arrays` to checkpoint NumPy arrays. Framework adapters build on `Session`.
+Use `attach_arrays` to checkpoint NumPy arrays. Framework adapters
+subclass `LoopCheckpointer`, or use `Session` directly.
 
 Each sub-package imports only from those before it: `process`, `engine`, `restore`, `source`, `windows`, `connection`,
 `snapshot`, `adapter`, `session`. The `loop` and `arrays` modules are on top.
@@ -12,20 +13,26 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from baft_client.arrays import ArrayCheckpointer, Part, attach_arrays
+    from baft_client.loop import LoopCheckpointer
     from baft_client.session import Session
-    from baft_client.source import Outcome, OutcomeKind, Resumed, Source
+    from baft_client.source import Outcome, OutcomeKind, Resumed, Source, dtype_tag
+    from baftd.checkpoint.serialization.shard import TensorEntry
 
-__all__ = ["ArrayCheckpointer", "Outcome", "OutcomeKind", "Part", "Resumed", "Session", "Source", "attach_arrays"]
+__all__ = ["ArrayCheckpointer", "LoopCheckpointer", "Outcome", "OutcomeKind", "Part", "Resumed", "Session", "Source",
+           "TensorEntry", "attach_arrays", "dtype_tag"]  # fmt: skip
 
 _EXPORT_MODULES = {
     "ArrayCheckpointer": "arrays",
     "Part": "arrays",
     "attach_arrays": "arrays",
+    "LoopCheckpointer": "loop",
     "Session": "session",
     "Outcome": "source",
     "OutcomeKind": "source",
     "Resumed": "source",
     "Source": "source",
+    "TensorEntry": "source",
+    "dtype_tag": "source",
 }
 
 

@@ -37,7 +37,7 @@ from baft_client.restore.checkpoint_reader import SavedShards, split_aux_state
 from baft_client.restore.dedup_reader import DedupShardReader
 from baft_client.restore.shard_reader import ShardReader
 from baft_client.session import Session, check_pin
-from baft_client.source import Counters, Outcome, Source, SourceTable
+from baft_client.source import Counters, Outcome, Source, SourceTable, dtype_tag
 from baft_client.windows.tracker import Windows
 from baftd.checkpoint.serialization.shard import TensorEntry, check_entries
 from baftd.errors import LayoutError, UnsupportedTensor, UsageError
@@ -47,12 +47,6 @@ from baftd.telemetry import get_logger
 from baftd.wire.messages import Saved
 
 __all__ = ["ArrayCheckpointer", "Part", "attach_arrays"]
-
-_DTYPES = {
-    "bool": "BOOL", "uint8": "U8", "int8": "I8", "uint16": "U16", "int16": "I16", "uint32": "U32", "int32": "I32",
-    "uint64": "U64", "int64": "I64", "float16": "F16", "float32": "F32", "float64": "F64",
-    "complex64": "C64", "complex128": "C128",
-}  # fmt: skip
 
 _MISSING_PARTS_HINT = (
     "Sharded or replicated arrays must be described with attach_arrays(parts=...) when they are saved. To add that "
@@ -131,8 +125,8 @@ def attach_arrays(
 
 
 def _source(name: str, array: npt.NDArray[Any], volatile: bool, part: Part | None) -> Source:
-    tag = _DTYPES.get(array.dtype.name)
-    if tag is None or not array.dtype.isnative:
+    tag = dtype_tag(array.dtype)
+    if tag == array.dtype.name or not array.dtype.isnative:
         raise UnsupportedTensor(
             f"array {name!r} has unsupported dtype {array.dtype}: expected a native-endian numeric type."
         )

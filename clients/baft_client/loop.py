@@ -40,7 +40,7 @@ from baftd.pipeline.events import EventKind
 from baftd.pipeline.schedules import build
 from baftd.telemetry import get_logger
 
-__all__ = ["CaptureReason", "LoopCheckpointer", "Updates"]
+__all__ = ["CaptureReason", "LoopCheckpointer", "StepUpdates", "Updates"]
 
 FENCE_CHECK_STEPS = 100
 """Number of steps at the start of a run that are checked for writes after a manual `fence()`."""
@@ -74,8 +74,30 @@ class Updates(Protocol):
         """Set the update count after a checkpoint was loaded."""
 
 
+class StepUpdates:
+    """Implements `Updates` for a framework whose state is replaced instead of updated in place, which needs no hooks.
+
+    The adapter calls `by_hand` once per step, after the staging barrier.
+    """
+
+    updates = 0
+    hooked = True
+    inside = False
+
+    def forget(self) -> None:
+        """Do nothing, since there are no hooks."""
+
+    def by_hand(self) -> None:
+        """Count one update."""
+        self.updates += 1
+
+    def resumed(self, updates: int) -> None:
+        """Set the update count after a checkpoint was loaded."""
+        self.updates = updates
+
+
 class LoopCheckpointer(LegacyHooks, ABC):
-    """Base class of the PyTorch and MindSpore checkpointers.
+    """Base class of the PyTorch, MindSpore and JAX checkpointers.
 
     Call `resume()` once, then `step()` at the end of every training step. Snapshot errors are logged and never reach
     the training loop, except in strict mode, where the next call raises them.

@@ -380,6 +380,10 @@ class Session:
         """Record that collecting the state ran a collective, so that no rank may collect it at a step of its own."""
         self._on_demand.disable("a state_dict() or checkpoint hook communicates with other ranks")
 
+    def disable_standby(self) -> None:
+        """Stage no standby snapshots, because collecting the state slows training. A signal saves the next step."""
+        self._snapshots.standby.disable()
+
     @property
     def standby(self) -> Standby | None:
         """The standby snapshot that the next `fence` will withdraw, if any. See `pass_by`."""

@@ -6,16 +6,18 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, TypeAlias
 
-from baft_client.restore.checkpoint_reader import SavedShards
+from baft_client.restore.checkpoint_reader import SavedShards, split_aux_state
 from baft_client.restore.dedup_reader import DedupShardReader
 from baft_client.restore.shard_reader import ShardReader
-from baft_client.source import Source
+from baft_client.source import Resumed, Source
 from baftd.checkpoint.planning.reshard import ReadRequest, plan_reads
 from baftd.checkpoint.serialization.shard import TensorEntry
-from baftd.checkpoint.sharding.ranges import format_box
+from baftd.checkpoint.sharding.ranges import format_box, full_box
+from baftd.display import join_limited
 from baftd.errors import FormatError, ModelMismatch
 
-__all__ = ["Put", "copy_tensor", "in_host_memory", "load_own_shard", "load_resharded", "read_aux_states"]
+__all__ = ["Put", "copy_tensor", "in_host_memory", "load_aux_state", "load_own_shard", "load_resharded", "load_shards",
+           "read_aux_states"]  # fmt: skip
 
 
 Put: TypeAlias = Callable[[int, int, Callable[[int], None]], None]
@@ -84,6 +86,72 @@ def load_resharded(shards: SavedShards, sources: Sequence[Source], rank: int, pu
     shards.prefetch(fills)
     for fill, address in zip(fills, addresses, strict=True):
         put(address, fill.request.nbytes, partial(shards.read, fill))
+
+
+def load_shards(resumed: Resumed, sources: Sequence[Source], rank: int, world: int) -> None:
+    """Fill row-major sources in host memory from a checkpoint of any layout. Other saved tensors are ignored.
+
+    A source is read from this rank's shard if that has the same range, and is otherwise assembled from all shards.
+
+    Raises:
+        ModelMismatch: A source needs other ranges than this rank saved, and `reshard=True` was not passed.
+        LayoutError, VerificationFailed: See `load_resharded`.
+    """
+    shards = resumed.shards
+    image = shards.image(rank) if shards is not None and shards.world == world else resumed.image
+    saved = {} if image is None else {_position(entry): name for name, entry in image.entries.items()}
+    others = [source for source in sources if _position(source.entry) not in saved]
+    if others and shards is None:
+        names = list(dict.fromkeys(source.entry.name for source in others))
+        raise ModelMismatch(
+            f"the sharding of {join_limited(names, 20, ', ')} differs from the checkpoint of step {resumed.step}.",
+            hint="Use the shardings that it was saved with, or pass reshard=True to resume().",
+        )
+    if image is not None:
+        image.copy_all(
+            (name, source.address, source.entry.nbytes)
+            for source in sources
+            if source.entry.nbytes and (name := saved.get(_position(source.entry))) is not None
+        )
+        if not others:
+            image.verify_rest()
+    if others and shards is not None:
+        load_resharded(shards, others, rank)
+
+
+def _position(entry: TensorEntry) -> tuple[object, ...]:
+    """Identify the elements of an entry. A rank-local tensor equals a replica of a complete global tensor."""
+    return entry.name, entry.dtype, entry.global_shape or entry.shape, entry.ranges or full_box(entry.shape)
+
+
+def load_aux_state(
+    resumed: Resumed, rank: int, world: int, groups: Sequence[str] = ()
+) -> tuple[dict[str, Any], dict[str, Any], tuple[str, ...]]:
+    """Read the auxiliary state, a dict, for a rank of this run.
+
+    Args:
+        resumed: The checkpoint.
+        rank: This rank.
+        world: The number of ranks in this run.
+        groups: Items that are dicts, whose own items are carried separately.
+
+    Returns:
+        The state that this rank saved, or rank 0 if the world size has changed. The part of it that applies to this
+        rank: all of it, or what was equal on all ranks. The names of the rest, such as "rng" or "<group>.<name>".
+    """
+    shards = resumed.shards
+    if shards is None or shards.world == world:
+        own: Any = resumed.image.small if resumed.image is not None else shards and shards.small(rank)
+        if not isinstance(own, dict):
+            raise FormatError(f"the auxiliary state of rank {rank} is a {type(own).__name__}, not a dict.")
+        return own, own, ()
+    states = read_aux_states(shards)
+    carried, lost = split_aux_state(states)
+    names = [name for name in lost if name not in groups]
+    for group in groups:
+        carried[group], lost = split_aux_state({saver: state.get(group, {}) for saver, state in states.items()})
+        names += [f"{group}.{name}" for name in lost]
+    return states[0], carried, tuple(names)
 
 
 def read_aux_states(shards: SavedShards) -> dict[int, dict[str, Any]]:
