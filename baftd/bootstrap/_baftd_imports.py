@@ -36,7 +36,7 @@ PER_ATTEMPT_VARIABLES = frozenset(
 )  # fmt: skip
 """These may differ between a parked process and the attempt that uses it, unless an import has read them."""
 
-_OWN_PACKAGES = ("baftd", "baft_client", "baft_torch", "baft_mindspore")  # libraries even in a source checkout
+_OWN_PACKAGES = ("baftd", "baft_client", "baft_torch", "baft_mindspore", "baft_jax")  # even in a source checkout
 _PLUMBING = ("importlib", "_frozen_importlib", "_frozen_importlib_external", "os", "collections", "_baftd_imports")
 _STANDARD_LIBRARY = os.path.dirname(os.__file__)
 _PathFinder: Any = sys.modules["_frozen_importlib_external"].PathFinder

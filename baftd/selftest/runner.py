@@ -25,6 +25,8 @@ _PROCESSES: dict[str, list[tuple[str, list[RoundKind]]]] = {
     "torch": [("eager", _ALL_ROUNDS), ("eager", [])],
     # A compiled step is one launch, in which the loop cannot open windows.
     "mindspore": [("pynative", _ALL_ROUNDS), ("graph", ["audit", "overlap", "barrier"]), ("graph", [])],
+    # A donating step never waits for the copy, so every round races with it.
+    "jax": [("jit", ["audit", "overlap"]), ("jit", [])],
 }
 """The execution mode and the rounds of each trainer process, by framework."""
 _SLOT_OVERHEAD = 2 << 20
@@ -49,12 +51,13 @@ def choose_framework(requested: str | None, device: str | None) -> str:
     installed = [name for name in _PROCESSES if find_spec(name) is not None]
     if not installed or requested not in (None, *installed):
         raise UsageError(
-            f"{requested} is not installed." if requested else "neither torch nor mindspore is installed.",
+            f"{requested} is not installed." if requested else "none of torch, mindspore and jax is installed.",
             hint=f"Run baftd from the Python environment that you train in, or run `pip install "
             f"'.[{requested or 'torch'}]'` in the baftd checkout.",
         )
     wants_npu = device == "npu" or (device is None and os.path.exists(_ASCEND_DEVICE))
-    return requested or installed[-1 if wants_npu and find_spec("torch_npu") is None else 0]
+    needs_mindspore = wants_npu and "mindspore" in installed and find_spec("torch_npu") is None
+    return requested or ("mindspore" if needs_mindspore else installed[0])
 
 
 def run_selftest(
@@ -72,7 +75,7 @@ def run_selftest(
 
     Args:
         settings: The user's settings. Only those that select how snapshots are copied are used.
-        framework: "torch" or "mindspore".
+        framework: "torch", "mindspore" or "jax".
         device: "cpu", "cuda", "npu", or None for the best available.
         nbytes: Size of the training state.
         steps: Snapshots per round.

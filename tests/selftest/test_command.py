@@ -536,7 +536,7 @@ def test_the_framework_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(UsageError, match=r"mindspore is not installed.*\.\[mindspore\]"):
         runner.choose_framework("mindspore", None)
     installed.clear()
-    with pytest.raises(UsageError, match="neither"):
+    with pytest.raises(UsageError, match="none of torch"):
         runner.choose_framework(None, None)
 
 

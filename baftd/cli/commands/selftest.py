@@ -45,7 +45,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `baftd selftest`."""
     from baftd.selftest.sandbox import INHERITED_SETTINGS
 
-    parser.add_argument("--framework", choices=["torch", "mindspore"], help="framework to test [the installed one]")
+    parser.add_argument(
+        "--framework", choices=["torch", "mindspore", "jax"], help="framework to test [the installed one]"
+    )
     parser.add_argument("--device", choices=["cpu", "cuda", "npu"], help="device to test [the best available]")
     parser.add_argument(
         "--ranks",

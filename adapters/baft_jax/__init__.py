@@ -1,0 +1,13 @@
+"""Checkpointing for JAX training loops.
+
+Example:
+    with baft_jax.attach(job="gpt") as ckpt:
+        state = ckpt.resume(state)              # any pytree; returned unchanged for a new job
+        for step in range(ckpt.steps, 1000):
+            state = train_step(state, batch(step))
+            ckpt.step(state)
+"""
+
+from baft_jax._checkpointer import Checkpointer, attach
+
+__all__ = ["Checkpointer", "attach"]

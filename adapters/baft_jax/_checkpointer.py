@@ -1,0 +1,244 @@
+"""`attach` and the checkpointer that a JAX training loop calls."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, TypeVar
+
+import jax
+import numpy as np
+from jax.experimental import multihost_utils
+
+from baft_client import LoopCheckpointer, Outcome, Resumed, Session, Source
+from baft_client.adapter import rng
+from baft_client.adapter.extra import ExtraState
+from baft_client.adapter.loading import load_aux_state
+from baft_client.loop import CaptureReason, StepUpdates
+from baft_client.process.group import GroupIdentity, agree_on_identity
+from baft_jax._restore import Template, tree_record
+from baft_jax._state import StepState
+from baftd.errors import ModelMismatch, UsageError
+from baftd.settings import Settings
+
+__all__ = ["Checkpointer", "attach"]
+
+_Tree = TypeVar("_Tree")
+_FORMAT = 1
+"""Version of the auxiliary state and of the names of the leaves."""
+
+
+def attach(
+    *,
+    job: str,
+    extra: Mapping[str, Any] | None = None,
+    rank: int | None = None,
+    world: int | None = None,
+    settings: Settings | None = None,
+    strict: bool | None = None,
+    audit: int | None = None,
+) -> Checkpointer:
+    """Create a checkpointer. With several processes, call this in all of them, after `jax.distributed.initialize()`.
+
+    Args:
+        job: Name of the training job. A run with the same name resumes from its checkpoints.
+        extra: State outside the pytree, by name, which `resume()` restores in place. A value is a dict of plain data,
+            or an object such as a data iterator with `state_dict()` and `load_state_dict()`, or with `get_state()` and
+            `set_state()`.
+        rank: Rank of this process. Defaults to `jax.process_index()`, or else to the launcher's variables.
+        world: Number of processes.
+        settings: Settings to use. By default they are loaded the same way as for the CLI.
+        strict: Whether to raise an error instead of skipping a snapshot. Defaults to the `strict` setting.
+        audit: Compare every N-th snapshot with the state byte by byte; 0 disables audits. Defaults to the `audit`
+            setting (automatic).
+
+    Returns:
+        The checkpointer. Call its `resume()` before the first step.
+
+    Raises:
+        UsageError, StateTreeError: A value of `extra` cannot be saved.
+        RankError, JobNameError, SettingsError: See `baft_client.Session.attach`.
+    """
+    values = {name: _Accessors.wrap(value) for name, value in (extra or {}).items()}
+    extra_state = ExtraState(values, to_tree=lambda value, path: value, from_tree=lambda value: value)
+    identity = GroupIdentity(rank, world, None)
+    if jax.process_count() > 1:
+        identity = agree_on_identity(jax.process_index(), jax.process_count(), _broadcast, rank=rank, world=world)
+    session = Session.attach(
+        job, rank=identity.rank, world=identity.world, incarnation=identity.incarnation, settings=settings,
+        strict=strict, audit=audit, framework="jax",
+    )  # fmt: skip
+    return Checkpointer(session, extra_state)
+
+
+def _broadcast(data: bytes) -> bytes:
+    return np.asarray(multihost_utils.broadcast_one_to_all(np.frombuffer(data, np.uint8)), np.uint8).tobytes()
+
+
+class _Accessors:
+    """Gives an object with `get_state()` and `set_state()` the methods that `ExtraState` calls."""
+
+    def __init__(self, value: Any) -> None:
+        self.state_dict, self.load_state_dict = value.get_state, value.set_state
+
+    @classmethod
+    def wrap(cls, value: object) -> object:
+        applies = hasattr(value, "get_state") and hasattr(value, "set_state") and not hasattr(value, "state_dict")
+        return cls(value) if applies else value
+
+
+class Checkpointer(LoopCheckpointer):
+    """Checkpointer for a pytree. Create it with `attach`, and use it as a context manager.
+
+    Call `resume(state)` once, and `step(state)` at the end of every step. Arrays are immutable, so the loop needs no
+    `fence()` or `paused()`.
+    """
+
+    def __init__(self, session: Session, extra: ExtraState) -> None:
+        """Initialize the checkpointer. Use `attach` instead of calling this directly."""
+        self._updates = StepUpdates()
+        super().__init__(session, self._updates, framework="jax")
+        session.disable_standby()  # it would prevent donation, or copy from the devices, in every step
+        self._extra = extra
+        self._state = StepState(session.world)
+        self._template: Template | None = None
+        self._restored: Any = None
+        self._expected: dict[str, object] | None = None
+        """The layout of the template's leaves, until it has been compared with that of a step's result."""
+
+    def resume(  # type: ignore[override]
+        self,
+        state: _Tree,
+        *,
+        fresh: bool = False,
+        takeover: bool = False,
+        reshard: bool = False,
+        timeout: float | None = None,
+    ) -> _Tree:
+        """Load the newest checkpoint that all processes can restore, and set `steps`. Call it in all processes.
+
+        Args:
+            state: The template: a pytree of JAX or NumPy arrays, Python scalars, strings and `ShapeDtypeStruct`s.
+            fresh: Start at step 0 and ignore existing checkpoints.
+            takeover: Fence a previous run of the job that is still alive instead of waiting for it.
+            reshard: Allow shardings or a number of processes that differ from the checkpoint's. It has no effect if
+                they are unchanged. `not_carried` lists the per-process values that could not be restored.
+            timeout: Seconds to wait for the daemon. Defaults to the `connect_timeout` setting.
+
+        Returns:
+            `state` itself for a new job. Otherwise a new tree, whose arrays have the template's dtypes, weak types and
+            shardings.
+
+        Raises:
+            ModelMismatch: The tree, or without `reshard` a sharding, differs from the checkpoint's.
+            UnsupportedTensor: A leaf cannot be saved.
+            BaftError: See `baft_client.LoopCheckpointer.resume`.
+        """
+        template = self._template = Template(state, self.world)
+        self._restored = state
+        try:
+            super().resume(fresh=fresh, takeover=takeover, reshard=reshard, timeout=timeout)
+            specs = template.specs
+            self._expected = dict.fromkeys(template.names) | {n: (s.signature, [*s.entries]) for n, s in specs.items()}
+            restored: _Tree = self._restored
+            return restored
+        finally:
+            self._template = self._restored = None  # they would keep the arrays alive
+
+    def step(self, state: object) -> None:  # type: ignore[override]
+        """Mark the end of a training step and start its snapshot if one is due. The next step may donate `state`.
+
+        This waits for the previous step to be computed. Around a snapshot it waits for this one, and on an accelerator
+        also for the copy to host memory.
+
+        Args:
+            state: The pytree that the step returned.
+
+        Raises:
+            UsageError: Called before `resume()` or under `jit`, or `state` has already been donated.
+            BaftError: In strict mode, a snapshot failed.
+        """
+        step = self._completed_steps() + 1
+        self._state.update(state)
+        try:
+            # Wait here, or the computation would count as a cost of the snapshot.
+            if self._begun or self._session.undeclared or self._session.due(step, ended=True):
+                self._state.wait()
+            else:
+                self._state.wait_for_previous()
+        finally:  # even if the step has failed, the leaves are no longer those of the last boundary
+            self._before_update()
+            self._updates.by_hand()
+        super().step()
+        if not self._begun:
+            self._state.release()
+
+    def close(self) -> None:
+        """Disconnect from the daemon, keeping in-memory checkpoints. Safe to call twice."""
+        super().close()
+        self._state = StepState(self.world)
+
+    # ------------------------------------------------------------ LoopCheckpointer
+
+    def _collect(self) -> Sequence[Source]:
+        sources = self._state.collect()
+        if self._expected is not None:
+            self._compare_with_template(self._expected)
+            self._expected = None
+        return sources
+
+    def _compare_with_template(self, expected: Mapping[str, object]) -> None:
+        """Warn now about a difference that would make this script refuse its own checkpoint."""
+        specs, values = self._state.specs, self._state.values
+        differing = set(expected) ^ {*specs, *values}
+        differing |= {
+            n for n, spec in specs.items() if expected.get(n) not in (None, (spec.signature, [*spec.entries]))
+        }
+        if differing:
+            self._warn_once(
+                "template_differs",
+                f"{len(differing)} leaves, such as {min(differing)}, have another path, type or sharding in step() "
+                "than in resume(), so this script cannot resume exactly. Give both the same tree, and set the step's "
+                "out_shardings to the shardings of the initial state",
+            )
+
+    def _identities(self) -> Iterable[tuple[int, ...]]:
+        return [()] * sum(len(spec.entries) for spec in self._state.specs.values())
+
+    def _state_fingerprint(self) -> object:
+        return self._state.is_intact()
+
+    def _capture_aux_state(self, reason: CaptureReason) -> dict[str, object]:
+        return {
+            "framework": "jax",
+            "format": _FORMAT,
+            **tree_record(self._state.specs),
+            "values": self._state.values,
+            "rng": rng.capture(),
+            "extra": self._extra.state(),
+        }
+
+    def _end_copy(self) -> Outcome:
+        outcome = super()._end_copy()
+        self._state.release()
+        return outcome
+
+    def _load(self, resumed: Resumed) -> None:
+        assert self._template is not None
+        record, carried, self._not_carried = load_aux_state(resumed, self.rank, self.world, ("values", "extra"))
+        if record.get("framework") != "jax":
+            raise ModelMismatch(f"job {self.job} was not saved by baft_jax.", hint="Use another job name.")
+        if record["format"] != _FORMAT:
+            raise UsageError(
+                f"job {self.job} has JAX state format {record['format']}, but this baftd reads {_FORMAT}.",
+                hint="Upgrade baftd.",
+            )
+        self._restored = self._template.load(resumed, self.rank, record, carried["values"])
+        self._extra.load(carried["extra"], allow_missing=any(name.startswith("extra.") for name in self._not_carried))
+        if "rng" in carried:
+            rng.restore(carried["rng"])
+        if self._not_carried:
+            note = "these items differed between the processes that saved them, so they keep their initial values"
+            self._log.warning("not_carried", items=", ".join(self._not_carried), note=note)
+
+    def _detach(self) -> None:
+        """Do nothing, since nothing is installed on the script's objects."""

@@ -1,0 +1,163 @@
+"""Run JAX programs against real daemons. They run in processes of their own, because JAX needs another NumPy."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Sequence
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+import pytest
+from safetensors import deserialize
+
+from scripts.harness.cluster import Cluster
+from scripts.harness.daemon import ROOT, Daemon, RunDirs, wait_until
+from scripts.harness.redis_server import free_port
+from scripts.harness.zygote import Zygote
+from tests.support.framework_jobs import framework_path
+
+JOB = (sys.executable, str(ROOT / "tests/support/programs/jax_job.py"))
+CHECKS = (sys.executable, str(ROOT / "tests/support/programs/jax_checks.py"))
+BAFTD = (sys.executable, "-m", "baftd.cli.main")
+TIMEOUT = 200
+
+pytestmark = pytest.mark.timeout(600)
+
+
+def environment(dirs: RunDirs, **settings: str) -> dict[str, str]:
+    environ = dirs.environ(**settings)
+    return environ | {
+        "PYTHONPATH": f"{framework_path('jax')}{os.pathsep}{environ['PYTHONPATH']}",
+        "JAX_PLATFORMS": "cpu",
+        "JAX_DISABLE_MOST_OPTIMIZATIONS": "1",  # compilation takes most of a test's time
+    }
+
+
+def launch(nodes: Sequence[RunDirs], *command: str, code: int = 0, **variables: str) -> str:
+    """Run one process on each node until it exits with `code`, and return their output. "{rank}" is replaced."""
+    port, logs = str(free_port()), [dirs.base / f"rank-{rank}.log" for rank, dirs in enumerate(nodes)]
+    with ExitStack() as stack:
+        processes = []
+        for rank, (dirs, log) in enumerate(zip(nodes, logs, strict=True)):
+            ranks = {"RANK": str(rank), "WORLD_SIZE": str(len(nodes)), "MASTER_PORT": port} if len(nodes) > 1 else {}
+            process = subprocess.Popen(
+                [part.replace("{rank}", str(rank)) for part in command], env=environment(dirs) | ranks | variables,
+                cwd=dirs.base, stdout=stack.enter_context(log.open("wb")), stderr=subprocess.STDOUT,
+            )  # fmt: skip
+            stack.callback(process.wait, 30)
+            stack.callback(process.kill)
+            processes.append(process)
+        codes = [processes[0].wait(TIMEOUT)]
+        if not code:  # after a kill, the others are stopped as a launcher would stop them
+            codes += [process.wait(TIMEOUT) for process in processes[1:] if not codes[0]]
+    output = "\n".join(log.read_text(errors="replace") for log in logs)
+    assert set(codes) == {code}, output[-8000:]
+    return output
+
+
+def train(nodes: Sequence[RunDirs], *arguments: str) -> dict[str, Any]:
+    """Train to the end and return the report, on which all processes must agree."""
+    output = launch(nodes, *JOB, *arguments, "--report", "report-{rank}.json")
+    assert "template_differs" not in output
+    first, *others = (json.loads((dirs.base / f"report-{rank}.json").read_text()) for rank, dirs in enumerate(nodes))
+    assert others == [first] * len(others)
+    return first
+
+
+def check(dirs: RunDirs, *names: str, **variables: str) -> str:
+    output = launch([dirs], *CHECKS, *names, **variables)
+    assert [line.split()[1] for line in output.splitlines() if line.startswith("passed: ")] == list(names)
+    return output
+
+
+def test_types_donation_and_errors(daemon: Daemon, run_dirs: RunDirs) -> None:
+    names = ("leaf_types", "donation", "no_alias", "scalars", "mismatch", "reshard", "misuse", "python_state")
+    assert "template_differs" not in check(run_dirs, *names)
+
+
+def test_a_killed_loop_resumes(daemon: Daemon, run_dirs: RunDirs) -> None:
+    launch([run_dirs], *CHECKS, "killed_loop", code=-signal.SIGKILL)
+    check(run_dirs, "killed_loop")
+
+
+@pytest.mark.slow
+def test_two_processes_resume_exactly_and_reshard_to_one(daemon: Daemon, run_dirs: RunDirs) -> None:
+    two = [run_dirs, run_dirs]
+    expected = train(two, "--devices", "2", "--plain")
+    launch(two, *JOB, "--devices", "2", "--kill-at", "5", code=-signal.SIGKILL)
+    resumed = train(two, "--devices", "2")
+    assert resumed["resumed"] in (4, 5)
+    assert resumed == expected | {"resumed": resumed["resumed"], "traces": 1}
+    assert train([run_dirs], "--devices", "4", "--reshard") == expected | {"resumed": 8, "traces": 0}
+
+
+@pytest.mark.full
+def test_steps_without_a_snapshot(run_dirs: RunDirs) -> None:
+    with Daemon(run_dirs, durable_dir=str(run_dirs.durable), interval="1000 steps"):
+        check(run_dirs, "between_snapshots", "explicit_mesh", BAFTD_INTERVAL="1000 steps")
+
+
+@pytest.mark.full
+def test_a_step_that_changes_the_layout_is_reported(daemon: Daemon, run_dirs: RunDirs) -> None:
+    assert "1 leaves, such as w, have another path, type or sharding" in check(run_dirs, "changed_layout")
+
+
+@pytest.mark.full
+def test_arrays_of_one_process_are_not_replicas(run_dirs: RunDirs) -> None:
+    with Daemon(run_dirs, durable_dir=str(run_dirs.durable), deduplicate="always"):
+        launch([run_dirs] * 2, *CHECKS, "process_local", BAFTD_INCARNATION="1" * 32)
+        assert launch([run_dirs] * 2, *CHECKS, "process_local", BAFTD_INCARNATION="2" * 32).count("restored\n") == 2
+
+
+@pytest.mark.full
+def test_durable_tier_export_and_more_processes(daemon: Daemon, run_dirs: RunDirs, tmp_path: Path) -> None:
+    expected = train([run_dirs], "--devices", "4")
+    daemon.restart()
+    assert train([run_dirs] * 2, "--devices", "2", "--reshard") == expected | {"resumed": 8, "traces": 0}
+    launch([run_dirs], *BAFTD, "restore", "--job", "gpt", "--to", str(tmp_path / "out"), "--format", "safetensors")
+    exported = {
+        name: hashlib.sha256(tensor["data"]).hexdigest()
+        for path in (tmp_path / "out").glob("*.safetensors")
+        for name, tensor in deserialize(path.read_bytes())
+    }
+    assert exported == expected["digests"]
+
+
+@pytest.mark.full
+def test_a_lost_node_is_restored_from_its_peer(node_zygote: Zygote) -> None:
+    with Cluster(2, zygote=node_zygote, durable_every="1 h", node_lease="2 s") as cluster:
+        nodes = [cluster["node-a"].dirs, cluster["node-b"].dirs]
+        expected = train(nodes, "--devices", "2", "--plain")
+        launch(nodes, *JOB, "--devices", "2", "--kill-at", "5", "--pause", "0.5", code=-signal.SIGKILL)
+        wait_until(lambda: cluster.committed("node-a", "gpt", tier="peer") > 0, "a peer replica")
+        assert not cluster.committed("node-a", "gpt", tier="durable")
+        resumed = train([nodes[0], cluster.replace("node-b").dirs], "--devices", "2")
+        assert resumed["resumed"] > 0
+        assert resumed["digests"] == expected["digests"]
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("options", [(), ("--warm-restart",)], ids=["cold", "warm"])
+def test_baftd_run_restarts_the_script(daemon: Daemon, run_dirs: RunDirs, options: tuple[str, ...]) -> None:
+    expected = train([run_dirs], "--plain")
+    launch([run_dirs], *BAFTD, "run", *options, "--", *JOB, "--kill-at", "5", "--report", "run.json")
+    resumed = json.loads((run_dirs.base / "run.json").read_text())
+    assert resumed["resumed"] in (4, 5)
+    assert resumed["digests"] == expected["digests"]
+
+
+@pytest.mark.full
+def test_baftd_check(run_dirs: RunDirs) -> None:
+    assert "PASSED" in launch([run_dirs], *BAFTD, "check", "--", *JOB, "--devices", "2", "--steps", "30")
+
+
+@pytest.mark.full
+def test_baftd_selftest(run_dirs: RunDirs) -> None:
+    output = launch([run_dirs], *BAFTD, "selftest", "--framework", "jax", "--size", "8MiB", "--steps", "4")
+    assert "exact after SIGKILL" in output

@@ -1,0 +1,281 @@
+"""Checks of baft_jax that need no second process. The arguments name the ones to run. Each uses a job of its own."""
+
+from __future__ import annotations
+
+import gc
+import os
+import random
+import signal
+import sys
+import weakref
+from typing import Any
+
+import jax
+import jax.numpy as jnp
+import numpy as np
+import pytest
+from jax.sharding import Mesh, NamedSharding
+from jax.sharding import PartitionSpec as P
+
+import baft_jax
+from baftd.errors import Degraded, ModelMismatch, UnsupportedTensor, UsageError
+
+jax.config.update("jax_num_cpu_devices", 4)
+MESH = Mesh(np.array(jax.devices()).reshape(2, 2), ("x", "y"))
+increment = jax.jit(lambda tree: jax.tree.map(lambda x: x + 1, tree), donate_argnums=0)
+
+
+def put(value: Any, *spec: Any) -> Any:
+    return jax.device_put(value, NamedSharding(MESH, P(*spec)))
+
+
+def save(job: str, template: Any, state: Any, **options: Any) -> None:
+    with baft_jax.attach(job=job, **options) as ckpt:
+        assert ckpt.resume(template) is template
+        ckpt.step(state)
+
+
+def load(job: str, template: Any, **options: Any) -> Any:
+    with baft_jax.attach(job=job) as ckpt:
+        return ckpt.resume(template, **options)
+
+
+def addresses(array: Any) -> list[int]:
+    return [shard.data.unsafe_buffer_pointer() for shard in array.addressable_shards]
+
+
+def leaf_types() -> None:
+    def tree(n: int) -> dict[str, Any]:
+        matrix = np.arange(32).reshape(4, 8) % 5 + n
+        dtypes = ("float32", "bfloat16", "float8_e4m3fn", "int4", "complex64", "bool")
+        return {
+            **{name: put(matrix.astype(jnp.dtype(name)), "x", "y") for name in dtypes},
+            "partly replicated": put(matrix.astype(np.int32), None, "y"),
+            "committed": jax.device_put(np.float32(n), jax.devices()[3]),
+            "weak": [jnp.asarray(n + 0.5), put(jnp.full((4,), n), "x")],
+            "keys": (jax.random.key(n), put(jax.random.split(jax.random.key(n, impl="rbg"), 4), "x")),
+            "empty": jax.device_put(np.zeros((0, 3), np.float32)),
+            "numpy": [np.asfortranarray(matrix), np.float64(n)],
+            "python": [n, n / 3, bool(n), str(n), None, 1 << (70 * n)],
+        }
+
+    expected, template = tree(1), tree(0)
+    save("types", template, expected)
+    restored = load("types", template)
+    assert jax.tree.structure(restored) == jax.tree.structure(expected)
+    for (path, actual), wanted in zip(jax.tree.leaves_with_path(restored), jax.tree.leaves(expected), strict=True):
+        assert type(actual) is type(wanted), path
+        if isinstance(wanted, jax.Array):
+            assert jax.typeof(actual) == jax.typeof(wanted), path
+            assert (actual.sharding, actual.committed) == (wanted.sharding, wanted.committed), path
+            if jax.dtypes.issubdtype(wanted.dtype, jax.dtypes.prng_key):
+                actual, wanted = jax.random.key_data(actual), jax.random.key_data(wanted)
+        assert np.array_equal(actual, wanted), path
+
+
+def donation() -> None:
+    """The next steps donate the state while it is being copied. Steps without a snapshot still reuse its memory."""
+    start = np.arange(1 << 22, dtype=np.float32).reshape(4, -1)
+    counter = np.zeros(1)
+    with baft_jax.attach(job="donation", audit=1) as ckpt:
+        state = ckpt.resume({"w": increment(put(start - 1, "x")), "n": counter})
+        for _ in range(4):
+            state["w"] = increment(state["w"])
+            ckpt.step(state)
+            ckpt.save(durable=False)
+        state["w"] = increment(state["w"])
+        counter += 1
+        ckpt.step(state)
+        counter += 1
+        for _ in range(3):
+            state["w"] = increment(state["w"]).block_until_ready()
+        ckpt.save(durable=False)
+        assert (ckpt.counters.sealed, ckpt.counters.torn) == (5, 0)
+    restored = load("donation", state)
+    assert np.array_equal(restored["w"], start + 5)
+    assert restored["n"] == 1
+    with baft_jax.attach(job="reuse") as ckpt:
+        w = ckpt.resume(increment(put(start, "x", "y")))
+        ckpt.step(w)
+        ckpt.save(durable=False)
+        before, old = addresses(w), weakref.ref(w)
+        w = increment(w)
+        assert addresses(w) == before
+        ckpt.step(w)
+        gc.collect()
+        assert old() is None
+
+
+def no_alias() -> None:
+    """Restored arrays are outside shared memory, and replicas that share a host buffer can be donated."""
+    start = np.arange(1 << 18, dtype=np.float32)
+    save("alias", put(start * 0), put(start))
+    with baft_jax.attach(job="alias") as ckpt:
+        restored = ckpt.resume(put(start * 0))
+        state = restored + 0
+        for _ in range(6):  # every slot is written again
+            state = increment(state)
+            ckpt.step(state)
+            ckpt.save(durable=False)
+        with open("/proc/self/maps") as maps:
+            shared = [[int(n, 16) for n in line.split()[0].split("-")] for line in maps if "/dev/shm" in line]
+        assert shared
+        assert not any(low <= address < high for address in addresses(restored) for low, high in shared)
+    assert all(np.array_equal(shard.data, start + 1) for shard in increment(restored).addressable_shards)
+
+
+def scalars() -> None:
+    """A jitted step turns Python scalars into arrays, and `eval_shape` turns them into abstract ones."""
+    save("scalars", {"step": 0, "rate": 0.0, "n": 0}, {"step": increment(6), "rate": jnp.float32(0.1), "n": 3})
+    restored = load("scalars", {"step": 0, "rate": 0.0, "n": jax.ShapeDtypeStruct((), jnp.int32)})
+    assert [type(restored[name]) for name in ("step", "rate")] == [int, np.float32]
+    assert (restored["step"], restored["rate"], restored["n"].dtype, restored["n"]) == (7, np.float32(0.1), "int32", 3)
+
+
+def mismatch() -> None:
+    state = {"a": jnp.ones(4), "b": jnp.ones(4), "c": jnp.ones(4), "k": jax.random.key(0, impl="rbg"), "v": 1.5}
+    save("mismatch", state, state)
+    other = {"a": jnp.ones(5), "b": jnp.ones(4, "bfloat16"), "d": 1, "k": jax.random.key(0, impl="unsafe_rbg")}
+    with pytest.raises(ModelMismatch) as caught:
+        load("mismatch", {**other, "v": jnp.int32(0)}, reshard=True)
+    for text in ("a: float32[5] here, float32[4] in", "b: bfloat16[4] here", "c: only in", "d: not in", "k: ", "v: "):
+        assert text in str(caught.value)
+    with pytest.raises(ModelMismatch, match="counters is attached and was not saved"):  # noqa: SIM117
+        with baft_jax.attach(job="mismatch", extra={"counters": {}}) as ckpt:
+            ckpt.resume(state)
+
+
+def reshard() -> None:
+    matrix = np.arange(64, dtype=np.float32).reshape(8, 8)
+    save("reshard", {"w": put(matrix, "x", "y")}, {"w": put(matrix, "x", "y")})
+    sharding = NamedSharding(MESH, P(None, ("y", "x")))
+    template = {"w": jax.ShapeDtypeStruct((8, 8), np.float32, sharding=sharding)}
+    with pytest.raises(ModelMismatch, match=r"sharding of w differs(.|\n)*reshard=True"):
+        load("reshard", template)
+    restored = load("reshard", template, reshard=True)["w"]
+    assert restored.sharding == sharding
+    assert np.array_equal(restored, matrix)
+
+
+def misuse() -> None:
+    with baft_jax.attach(job="misuse") as ckpt:
+        with pytest.raises(UsageError, match="before resume"):
+            ckpt.step({})
+        with pytest.raises(UnsupportedTensor, match=r"leaf a\.f is a function"):
+            ckpt.resume({"a": {"f": put}})
+        with pytest.raises(UnsupportedTensor, match=r"same dotted path: a\.b"):
+            ckpt.resume({"a": {"b": 1}, "a.b": 2})
+        state = ckpt.resume({"w": increment(jnp.ones(4))})
+        new = increment(state)
+        with pytest.raises(UsageError, match="leaf w has been donated"):
+            ckpt.step(state)
+        with pytest.raises(UsageError, match="outside jit"):
+            jax.jit(ckpt.step)(new)
+        assert ckpt.steps == 0
+
+
+def python_state() -> None:
+    counters = {"tokens": 5}
+    save("python", 0, 1, extra={"counters": counters})
+    expected = random.random(), np.random.random()
+    counters["tokens"] = 0
+    with baft_jax.attach(job="python", extra={"counters": counters}) as ckpt:
+        assert ckpt.resume(0) == 1
+    assert (counters, (random.random(), np.random.random())) == ({"tokens": 5}, expected)
+
+
+def between_snapshots() -> None:
+    """With a long interval, every step donates, `save()` takes the last step, and a donated step is never saved."""
+    with baft_jax.attach(job="between") as ckpt:
+        state = ckpt.resume({"w": increment(put(np.full((4, 1 << 14), -1, np.float32), "x", "y")), "n": put(0)})
+        before = addresses(state["w"])
+        for _ in range(5):
+            state = increment(state)
+            ckpt.step(state)
+        assert addresses(state["w"]) == before
+        ckpt.save()
+        state = increment(state)
+        ckpt.step(state)
+        state = increment(state)
+        with pytest.raises(Degraded, match="has changed"):
+            ckpt.save(durable=False)
+        ckpt.close()
+    restored = load("between", state)
+    assert restored["n"] == 5
+    assert np.all(np.asarray(restored["w"]) == 5)
+
+
+def explicit_mesh() -> None:
+    """Flax NNX under `jax.set_mesh`, restored into the result of `eval_shape`."""
+    import optax
+    from flax import nnx
+
+    def create() -> Any:
+        init = nnx.with_partitioning(nnx.initializers.lecun_normal(), ("x", None))
+        model = nnx.Linear(4, 4, kernel_init=init, rngs=nnx.Rngs(0))
+        return nnx.state((model, nnx.Optimizer(model, optax.adam(0.1), wrt=nnx.Param)))
+
+    with jax.set_mesh(jax.make_mesh((4,), ("x",))):
+        with baft_jax.attach(job="nnx") as ckpt:
+            state = ckpt.resume(jax.jit(create)())
+            for _ in range(4):
+                state = increment(state)
+                ckpt.step(state)
+        restored = load("nnx", jax.eval_shape(create))
+        for actual, wanted in zip(jax.tree.leaves(restored), jax.tree.leaves(state), strict=True):
+            assert actual.sharding.is_equivalent_to(wanted.sharding, wanted.ndim)
+            assert np.array_equal(actual, wanted)
+
+
+def killed_loop() -> None:
+    """The first run is killed in its sixth step. The second compares its result with an uninterrupted loop's."""
+
+    def create() -> Any:
+        return {"w": put(np.ones((4, 8), np.float32), "x", "y"), "key": put(jax.random.key(0))}
+
+    def update(state: Any) -> Any:
+        key, noise = jax.random.split(state["key"])
+        return {"w": state["w"] * 0.9 + jax.random.uniform(noise, (4, 8)), "key": key}
+
+    step = jax.jit(update, donate_argnums=0, out_shardings=jax.tree.map(lambda x: x.sharding, create()))
+    with baft_jax.attach(job="killed") as ckpt:
+        state = ckpt.resume(create())
+        first = ckpt.steps
+        for number in range(first, 8):
+            state = step(state)
+            if number == 5 and not first:
+                os.kill(os.getpid(), signal.SIGKILL)
+            ckpt.step(state)
+            if ckpt.steps == 4:
+                ckpt.save(durable=False)
+    expected = create()
+    for _ in range(8):
+        expected = step(expected)
+    assert first in (4, 5)
+    assert np.array_equal(state["w"], expected["w"])
+
+
+def changed_layout() -> None:
+    save("changed", {"w": jnp.ones(4), "b": jnp.ones(4)}, {"w": put(jnp.ones(4), "x"), "b": put(jnp.ones(4))})
+
+
+def process_local() -> None:
+    """Two processes hold different values in arrays of their own, which must not be taken for replicas."""
+    rank = int(os.environ["RANK"])
+    values = np.arange(1 << 20, dtype=np.float32).reshape(4, -1)
+    template = {"w": put(values * 0, "x", "y"), "rank": -1}
+    with baft_jax.attach(job="local") as ckpt:
+        restored = ckpt.resume(template)
+        if ckpt.steps:
+            assert restored["rank"] == rank
+            assert restored["w"].sharding == template["w"].sharding
+            assert np.array_equal(restored["w"], values + rank)
+            print("restored")
+        else:
+            ckpt.step({"w": put(values + rank, "x", "y"), "rank": rank})
+
+
+if __name__ == "__main__":
+    for check in sys.argv[1:]:
+        globals()[check]()
+        print(f"passed: {check}", flush=True)
