@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -76,6 +77,7 @@ def check(dirs: RunDirs, *names: str, **variables: str) -> str:
     return output
 
 
+@pytest.mark.slow
 def test_types_donation_and_errors(daemon: Daemon, run_dirs: RunDirs) -> None:
     names = ("leaf_types", "donation", "no_alias", "scalars", "mismatch", "reshard", "misuse", "python_state")
     assert "template_differs" not in check(run_dirs, *names)
@@ -86,7 +88,7 @@ def test_a_killed_loop_resumes(daemon: Daemon, run_dirs: RunDirs) -> None:
     check(run_dirs, "killed_loop")
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_two_processes_resume_exactly_and_reshard_to_one(daemon: Daemon, run_dirs: RunDirs) -> None:
     two = [run_dirs, run_dirs]
     expected = train(two, "--devices", "2", "--plain")
@@ -154,7 +156,8 @@ def test_baftd_run_restarts_the_script(daemon: Daemon, run_dirs: RunDirs, option
 
 @pytest.mark.full
 def test_baftd_check(run_dirs: RunDirs) -> None:
-    assert "PASSED" in launch([run_dirs], *BAFTD, "check", "--", *JOB, "--devices", "2", "--steps", "30")
+    output = launch([run_dirs], *BAFTD, "check", "--json", "--", *JOB, "--devices", "2", "--steps", "30")
+    assert re.search(r'"result":\s*"exact"', output), output
 
 
 @pytest.mark.full

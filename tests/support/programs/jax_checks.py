@@ -223,7 +223,10 @@ def explicit_mesh() -> None:
                 ckpt.step(state)
         restored = load("nnx", jax.eval_shape(create))
         for actual, wanted in zip(jax.tree.leaves(restored), jax.tree.leaves(state), strict=True):
-            assert actual.sharding.is_equivalent_to(wanted.sharding, wanted.ndim)
+            if wanted.ndim:
+                assert actual.sharding.is_equivalent_to(wanted.sharding, wanted.ndim)
+            else:  # eval_shape gives these scalars no sharding, so jit must be free to move them
+                assert not actual.committed
             assert np.array_equal(actual, wanted)
 
 
