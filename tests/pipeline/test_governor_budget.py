@@ -162,6 +162,16 @@ def test_budget_is_confirmed_only_once_the_error_allows_it() -> None:
     assert "within the budget" in job.governor.decision.why
 
 
+@pytest.mark.parametrize("seed", range(6))
+def test_budget_is_not_confirmed_while_pairs_exceed_the_prediction(seed):
+    job = HiddenCosts(Governor(Interval(), BUDGET, 64), seed, held=1.8e-3, own=4e-3, after=4e-3)
+    job.run(24)
+    while job.every == 1 and job.step < 800:
+        assert "within the budget" not in job.governor.decision.why
+        job.run(8)
+    assert job.every > 1
+
+
 def test_stall_of_every_step_counts_against_the_budget() -> None:
     job = HiddenCosts(Governor(Interval(), BUDGET, 64), base=2.8e-3, held=20e-3)
     job.run(1000)

@@ -99,11 +99,14 @@ class JobCosts:
         """Return the standard error of an option's cost, in seconds.
 
         A constant factor is uncertain by its own size. A host rank has further costs, which only pairs see.
+        Their error is that of the cost only as far as they agree with it.
         """
         if on_device:
             return self.slowdown.error if self.slowdown.contradicted else option.slowdown
         measured = self.pairs.estimate()
-        return max(option.slowdown, UNMEASURED_ERROR * step) if measured is None else measured.error * step
+        if measured is None:
+            return max(option.slowdown, UNMEASURED_ERROR * step)
+        return max(measured.error * step, self.slowdown.unexplained)
 
     def track_options(self, copying: Mapping[int, tuple[int, Option]]) -> bool:
         """Restart pairing if a rank's snapshot size or option changed significantly. Return True if one did."""

@@ -50,6 +50,8 @@ class SlowdownEstimator:
         """Whether `correction` follows the current pairs."""
         self.error = 0.0
         """The standard error of the current pairs, in seconds."""
+        self.unexplained = 0.0
+        """Seconds by which the pairs exceed the corrected slowdown, while that is too unclear to be corrected."""
         self._pairs = OverheadEstimator(pairs)
         self._seconds: deque[float] = deque(maxlen=128)
 
@@ -61,7 +63,7 @@ class SlowdownEstimator:
     def forget(self) -> None:
         """Discard all pairs, after a change in what is copied or when. `correction` holds until new ones differ."""
         self._pairs.forget()
-        self.contradicted = False
+        self.contradicted, self.unexplained = False, 0.0
 
     def correct(self, factors: SecondCosts, step: float, inside: float, outside: float) -> SecondCosts:
         """Update `correction` from the pairs, and return `factors` with it applied.
@@ -79,7 +81,9 @@ class SlowdownEstimator:
             excess = seconds - self.correction[0] * predicted - self.correction[1]
             # The comparison is repeated as long as the job runs, and a false alarm costs most while the error is large.
             is_clear = abs(excess) > (2 + 8 / sqrt(pairs)) * self.error
+            self.unexplained = max(0.0, excess)
             if (self.contradicted or is_clear) and (seconds > predicted or pairs >= MIN_PAIRS_TO_LOWER):
+                self.unexplained = 0.0
                 self.contradicted = abs(seconds - predicted) > self.error
                 seconds = max(0.0, seconds) if self.contradicted else predicted
                 self.correction = (seconds / predicted, 0.0) if seconds < predicted else (1.0, seconds - predicted)
