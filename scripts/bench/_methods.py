@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import ctypes
 import importlib.util
 import mmap
 import os
 import shutil
 import tempfile
 from collections.abc import Mapping
+from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -132,6 +134,34 @@ class _Ungated(_NoCheckpoint):
         self._engine.stop()
 
 
+class _Memmove(_NoCheckpoint):
+    """Copies in a background thread of idle priority, without baftd. This is the cost of moving the bytes."""
+
+    def __init__(self, state: State) -> None:
+        self._memory = _SharedBuffer(state)
+        start = self._memory.bytes.ctypes.data
+        places = zip(self._memory.offsets, state.values(), strict=True)
+        self._copies = [(start + at, t.data_ptr(), t.nbytes) for at, t in places]
+        self._pool = ThreadPoolExecutor(
+            1, initializer=os.sched_setscheduler, initargs=(0, os.SCHED_IDLE, os.sched_param(0))
+        )
+        self._copying: Future[None] | None = None
+
+    def _copy(self) -> None:
+        for target, source, nbytes in self._copies:
+            ctypes.memmove(target, source, nbytes)
+
+    def begin(self, step: int) -> None:
+        self._copying = self._pool.submit(self._copy)
+
+    def fence(self) -> None:
+        assert self._copying is not None
+        self._copying.result(60)
+
+    def close(self) -> None:
+        self._pool.shutdown()
+
+
 class _TorchSave(_NoCheckpoint):
     """Calls torch.save, which writes to the page cache."""
 
@@ -219,6 +249,7 @@ def make_methods(names: list[str], state: State, directory: Path) -> tuple[dict[
         "clone": lambda: _Clone(state),
         "copy": lambda: _Copy(state),
         "ungated": lambda: _Ungated(state),
+        "memmove": lambda: _Memmove(state),
         "torch_save": lambda: _TorchSave(state, directory),
         "dcp_default": lambda: _AsyncSave(state, directory, "default"),
         "dcp_thread": lambda: _AsyncSave(state, directory, "thread"),

@@ -31,6 +31,8 @@ SETTLE_WITHOUT_BAFTD = 4
 """Unmeasured initial steps of a job without baftd."""
 GAP_SHARE = 0.08
 """Relative share of the run time for each gap prediction part."""
+FLOOR_SHARE = 0.04
+"""Relative share of the run time for each floor."""
 QUICK_SECONDS = 20.0
 """Seconds that a share of 1 gets with --quick."""
 OTHER_METHODS = ("clone", "copy", "torch_save", "dcp_default", "dcp_thread", "dcp_process", "dlrover", "ungated")
@@ -184,6 +186,18 @@ class Bench:
                     f"{overhead.error:.2f} % here, which does not clearly fail the goal"
                 )
 
+    def floor(self, case: Case, seconds: float) -> None:
+        """Report the overhead of only moving the state into shared memory at every step, without baftd."""
+        record = self._run(
+            case, seconds, settle=SETTLE_WITHOUT_BAFTD, methods=("memmove",), none_weight=1, settings=None
+        )
+        overhead = Series.from_ranks(record.ranks, SETTLE_WITHOUT_BAFTD).method_overhead("memmove")
+        if overhead is None:
+            self.report.note(f"floor_{case.figure}: too few clean steps; run longer or on a quieter machine")
+        else:
+            how = f"a memmove in an idle-priority thread at every step, without baftd; n={overhead.samples}"
+            self._add(f"floor_{case.figure}", overhead, None, how)
+
     def windows(self) -> None:
         """Report the stall and the share of bytes copied in bubbles, from the sleeping jobs."""
         if self.stalls:
@@ -281,6 +295,8 @@ def main() -> None:
     for case in CASES:
         if case.other_methods:
             parts[f"peers_{case.label}"] = case.other_methods_share, partial(bench.other_methods, case)
+        if case.spec is SLEEP and not case.settings:
+            parts[f"floor_{case.figure}"] = FLOOR_SHARE, partial(bench.floor, case)
     for kind in ("sleep", "matmul"):
         parts[f"gap_error_{kind}_percent"] = GAP_SHARE, partial(bench.gaps, kind)
     patterns = [pattern for pattern in options.only.split(",") if pattern] or [""]
