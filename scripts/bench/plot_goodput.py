@@ -1,9 +1,9 @@
 """Plot the wasted time of each method in a goodput.py report as an SVG.
 
-To reproduce docs/images/goodput.svg:
+Example:
 
     python scripts/bench/goodput.py --json > goodput.json
-    python scripts/bench/plot_goodput.py goodput.json -o docs/images/goodput.svg
+    python scripts/bench/plot_goodput.py goodput.json -o goodput.svg
 """
 
 from __future__ import annotations
