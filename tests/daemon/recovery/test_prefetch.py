@@ -16,7 +16,7 @@ from scripts.harness.zygote import Zygote
 from tests.daemon.recovery.test_corruption import damage, forget_memory
 from tests.support.supervised import SupervisedRun
 
-pytestmark = pytest.mark.full
+pytestmark = pytest.mark.slow
 
 A, B, C = "node-a", "node-b", "node-c"
 
