@@ -75,6 +75,22 @@ CATCHES: dict[Callable[[Trainer], None], set[str]] = {
 
 
 @pytest.mark.parametrize("engine", ["native", "python"])
+def test_audit_detects_a_write_between_the_digest_of_a_block_and_its_copy(where, daemon, engine):
+    with Trainer(where, witnesses=frozenset(), audit=1, engine=engine) as trainer:
+        trainer.join()
+        trainer.update()
+        assert trainer.boundary().kind is OutcomeKind.BEGAN
+        snapshots = trainer.session._snapshots
+        writer = snapshots._layout.writer
+        assert writer.flush(30)
+        by_pointer(trainer)
+        tensors, _ = writer.contents(snapshots.snapshot.slot, 0)
+        tensors["w1"][:] = trainer.arrays["w1"].reshape(-1).view("uint8")
+        del tensors
+        assert trainer.fence().kind is OutcomeKind.TORN
+
+
+@pytest.mark.parametrize("engine", ["native", "python"])
 @pytest.mark.parametrize("witness", [*sorted(ALL_MUTATION_CHECKS), "audit", "none"])
 @pytest.mark.parametrize("change", CATCHES, ids=lambda change: change.__name__)
 def test_each_witness_alone_catches_its_own_and_no_other(

@@ -490,15 +490,14 @@ class ShardWriter:
         return None
 
     def _first_changed_before_copy(self, snapshot: Snapshot) -> int | None:
-        """Return the index of the first stable tensor whose copy differs from its value at the boundary."""
-        if self._engine.digests and self._engine.chunk_digests() == b"".join(snapshot.audited or ()):
-            return None
-        target, placements = self._slots[snapshot.slot], self.layout.by_index
-        for index, before in enumerate(snapshot.audited or ()):
-            placement = placements[self._stable[index]]
-            if self._engine.digest(target.address + placement.offset, placement.nbytes) != before:
-                return index
-        return None
+        """Return the index of the first stable tensor whose copy differs from its value at the boundary.
+
+        The slot is hashed again, because a write can fall between the engine's digest of a block and its copy.
+        """
+        slot = self._slots[snapshot.slot].address
+        copies = [Segment(slot + each.offset, each.offset, each.nbytes, 1) for each in self._stable_segments()]
+        pairs = zip(digest_segments(self._engine, copies), snapshot.audited or (), strict=True)
+        return next((index for index, (found, before) in enumerate(pairs) if found != before), None)
 
     def _compare_identities(self, snapshot: Snapshot) -> Torn | None:
         if snapshot.recheck is not None:
