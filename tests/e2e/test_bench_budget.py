@@ -35,9 +35,9 @@ def run(monkeypatch: pytest.MonkeyPatch, script: str, *arguments: str) -> None:
 @pytest.mark.parametrize(
     ("only", "expected"),
     [
-        ("overhead_sleep_200mb", [300]),
+        ("overhead_sleep_200mb", [300 * 15 / 19, 300 * 4 / 19]),  # baftd and its floor
         ("gil", [300]),
-        ("sleep_200mb", [187.5, 112.5]),  # baftd and the other methods, 15:9
+        ("sleep_200mb", [300 * share / 28 for share in (15, 9, 4)]),  # baftd, the other methods and the floor
         ("gap_error_sleep", [60]),  # the first of five jobs
     ],
 )
