@@ -250,7 +250,8 @@ class IoThread:
     def post(self, message: Message) -> None:
         """Queue a one-way message. It is resent after each reconnect until `acknowledge` drops it."""
         self._inbox.append(message)
-        self._wake()
+        if not self._flush_at:  # the thread clears this before it drains the inbox
+            self._wake()
 
     def send_best_effort(self, make: Callable[[], Message], *, now: bool = False) -> None:
         """Queue a message that is sent at most once, and dropped if the daemon is unreachable.
