@@ -35,6 +35,7 @@ import sys
 from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
+from functools import lru_cache
 from math import prod
 from types import NoneType
 from typing import TYPE_CHECKING, Any, Final, cast
@@ -137,8 +138,19 @@ def validate(value: object, path: str = "") -> None:
     encode(value, path)
 
 
-def _encode_at(value: object, depth: int) -> bytes:
+def _encode_at(value: Any, depth: int) -> bytes:
+    is_array = type(value) is getattr(sys.modules.get("numpy"), "ndarray", None)
+    if is_array and value.ndim == 1 and value.size and value.dtype.isbuiltin == 1 and value.dtype.kind in "biuf":
+        return _vector_prefix(value.dtype.char, value.size) + cast("bytes", value.tobytes())
     return _pack(_to_wire(value, depth))
+
+
+@lru_cache(maxsize=64)
+def _vector_prefix(code: str, size: int) -> bytes:
+    """Return the bytes that precede the elements of a one-dimensional array. RNG state has one at every step."""
+    numpy = sys.modules["numpy"]
+    zeros = numpy.zeros(size, code)
+    return _pack(_array_to_wire(zeros, numpy))[: -zeros.nbytes]
 
 
 def _pack(value: object) -> bytes:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import enum
 import random
 from collections import OrderedDict
+from collections.abc import Callable
+from typing import Any
 
 import numpy as np
 import pytest
@@ -44,3 +46,16 @@ def test_errors_name_the_path() -> None:
     for value in (print, memoryview(b"a"), {(print,): 1}, cycle, nested(state_tree.MAX_DEPTH - 1)):
         with pytest.raises(StateTreeError, match=r"^extra\[1\]"):
             aux_state.AuxState({"extra": (0, value)})
+
+
+@pytest.mark.parametrize("dtype", [*"?bBhHiIlLqQefdFO", ">u4", "S2", np.dtype(float, metadata={"unit": "s"})], ids=str)
+def test_a_vector_with_a_cached_prefix_is_encoded_like_any_array(dtype: Any) -> None:
+    def outcome(encode: Callable[[], bytes]) -> bytes | str:
+        try:
+            return encode()
+        except StateTreeError as error:
+            return str(error)
+
+    for size in (0, 1, 2, 255, 624, 624, 70_000):
+        tree = {"key": (np.arange(2 * size) % 100).astype(dtype)[::-2]}
+        assert outcome(lambda: aux_state.AuxState(tree).encoded) == outcome(lambda: state_tree.encode(tree))  # noqa: B023
