@@ -88,7 +88,8 @@ _STEP_FIELDS = b'"baft.epoch":%%%ds,"baft.incarnation":"%%32s","baft.step":%%%ds
 class ShardLayout(ShardMap):
     """The byte layout of a rank's shard, planned once per registration.
 
-    `aux_capacity` is the number of bytes reserved for auxiliary state.
+    `aux_capacity` is the number of bytes reserved for auxiliary state. `header_tail` is the end of the header, which is
+    the same at every step.
     """
 
     job: str
@@ -96,7 +97,7 @@ class ShardLayout(ShardMap):
     world: int
     aux_capacity: int
     _head: bytes = field(repr=False)
-    _tail: bytes = field(repr=False)
+    header_tail: bytes = field(repr=False)
 
     @property
     def capacity(self) -> int:
@@ -106,7 +107,14 @@ class ShardLayout(ShardMap):
     def render_header(
         self, token: FencingToken, *, step: int, updates: int, aux_length: int, saved_at: int | None = None
     ) -> bytes:
-        """Render the first `data_offset` bytes of the shard of `step`. `saved_at` is in seconds since 1970.
+        """Render the first `data_offset` bytes of the shard of `step`. See `render_prefix`."""
+        prefix = self.render_prefix(token, step=step, updates=updates, aux_length=aux_length, saved_at=saved_at)
+        return prefix + self.header_tail
+
+    def render_prefix(
+        self, token: FencingToken, *, step: int, updates: int, aux_length: int, saved_at: int | None = None
+    ) -> bytes:
+        """Render the bytes before `header_tail`. `saved_at` is in seconds since 1970.
 
         Raises:
             UsageError: A number is out of range, typically because the auxiliary state has outgrown its capacity.
@@ -122,7 +130,7 @@ class ShardLayout(ShardMap):
             timed = fields.replace(b" ", b"") + b'"baft.time":"%d",' % max(0, saved_at)
             if len(timed) <= len(fields):  # true while epoch, step and updates have at most 35 digits together
                 fields = timed.ljust(len(fields))
-        return self._head % (aux_length, self.aux_offset - self.data_offset + aux_length, fields) + self._tail
+        return self._head % (aux_length, self.aux_offset - self.data_offset + aux_length, fields)
 
 
 @dataclass(frozen=True)
@@ -188,8 +196,8 @@ def plan_shard(
     if plan:
         check_entries(held)
         dedup_metadata = {"baft.plan": plan.hex(), "baft.held": _json([_all_attributes(entry) for entry in held])}
-    head = _render_head(flat.aux_offset, job, rank, world, flat.placements, dedup_metadata)
-    tail = _render_tensors(flat)
+    head = _render_head(flat.aux_offset, rank, world)
+    tail = _render_metadata(job, flat.placements, dedup_metadata) + _render_tensors(flat)
     filled = len(head % (0, 0, _STEP_FIELDS % (b"", b"", b"", b"")))
     length = filled + len(tail) + 1
     data_offset = -(-length // PAGE) * PAGE
@@ -214,30 +222,16 @@ def plan_shard(
         plan=plan,
         held=tuple(held) if plan else (),
         _head=head,
-        _tail=tail,
+        header_tail=tail,
     )
 
 
-def _render_head(
-    begin: int,
-    job: str,
-    rank: int,
-    world: int,
-    placements: Sequence[TensorPlacement],
-    dedup_metadata: dict[str, str],
-) -> bytes:
-    """Return a `%` template for the header's 8-byte length, its auxiliary state entry and its metadata.
+def _render_head(begin: int, rank: int, world: int) -> bytes:
+    """Return a `%` template for the header's 8-byte length, its auxiliary state entry and the start of its metadata.
 
     The placeholders are the auxiliary state's length and end offset, and `_STEP_FIELDS`. The rank and world size also
     have a fixed width. Shards with the same tree digest then have headers of equal length and can share one `ShardMap`.
     """
-    table = {p.stored_name: extra for p in placements if (extra := _extra_attributes(p))}
-    fixed = {
-        "baft.format": FORMAT,
-        "baft.job": job,
-        "baft.entries": _json(table),
-        **dedup_metadata,
-    }
     return b"".join(
         (
             bytes(8),
@@ -246,9 +240,13 @@ def _render_head(
             b"%s",
             b'"baft.rank":%*s,' % (_RANK_WIDTH, b'"%d"' % rank),
             b'"baft.world":%*s,' % (_RANK_WIDTH, b'"%d"' % world),
-            _json(fixed)[1:].encode().replace(b"%", b"%%"),
         )
     )
+
+
+def _render_metadata(job: str, placements: Sequence[TensorPlacement], dedup_metadata: dict[str, str]) -> bytes:
+    table = {p.stored_name: extra for p in placements if (extra := _extra_attributes(p))}
+    return _json({"baft.format": FORMAT, "baft.job": job, "baft.entries": _json(table), **dedup_metadata})[1:].encode()
 
 
 def _render_tensors(plan: ShardMap) -> bytes:

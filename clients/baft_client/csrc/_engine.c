@@ -430,6 +430,23 @@ static PyObject *common_digests(PyObject *module, PyObject *args) {
     return result;
 }
 
+static PyObject *put_digests(PyObject *module, PyObject *args) {
+    PyObject *table;
+    const char *indices, *digests;
+    Py_ssize_t length, other;
+    (void)module;
+    if (!PyArg_ParseTuple(args, "Yy#y#:put_digests", &table, &indices, &length, &digests, &other)) return NULL;
+    if (length / 8 * BAFT_DIGEST != other) return PyErr_Format(PyExc_ValueError, "expected one index per digest");
+    char *to = PyByteArray_AsString(table);
+    uint64_t index, size = (uint64_t)PyByteArray_Size(table) / BAFT_DIGEST;
+    for (Py_ssize_t i = 0; i < length / 8; i++) {
+        memcpy(&index, indices + 8 * i, 8);
+        if (index >= size) return PyErr_Format(PyExc_IndexError, "a digest's index is outside the table");
+        memcpy(to + index * BAFT_DIGEST, digests + i * BAFT_DIGEST, BAFT_DIGEST);
+    }
+    Py_RETURN_NONE;
+}
+
 /* Call a function of a device's runtime for each row of a table, until one fails. See Library.call_each. On the
  * supported ABIs, integers and pointers are passed alike, and a function ignores surplus arguments. */
 static PyObject *call_each(PyObject *module, PyObject *args) {
@@ -487,6 +504,7 @@ static PyMethodDef functions[] = {
     {"canary", canary, METH_VARARGS, "canary(table) -> 8 bytes for each segment"},
     {"compare", compare, METH_VARARGS, "compare(table, destination) -> (segment, byte) | None"},
     {"bulk", bulk, METH_VARARGS, "bulk(source, destination | 0, nbytes) -> digests"},
+    {"put_digests", put_digests, METH_VARARGS, "put_digests(table, indices, digests) -> None"},
     {"common_digests", common_digests, METH_VARARGS, "common_digests(a, b) -> the equal digests, and zeros"},
     {"call_each", call_each, METH_VARARGS, "call_each(function, table, length, width, arguments) -> error code"},
     {"isas", isas, METH_NOARGS, "instruction sets this CPU can run, best first"},

@@ -242,6 +242,9 @@ class CopyEngine(Protocol):
     def common_digests(self, first: bytes, second: bytes) -> bytes:
         """Return the digests that are equal in two tables, with zeros for the others. Empty if their sizes differ."""
 
+    def put_digests(self, table: bytearray, indices: bytes, digests: bytes) -> None:
+        """Write each digest into `table` at its index. `indices` are packed 64-bit integers."""
+
     def copy_digest(self, source: int, destination: int, nbytes: int) -> bytes:
         """Copy a range synchronously and return the 16-byte digest of each chunk."""
 

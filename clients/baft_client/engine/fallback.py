@@ -346,6 +346,11 @@ class PythonEngine:
         a, b = (np.frombuffer(table, dtype=f"S{DIGEST_BYTES}") for table in (first, second))
         return np.where(a == b, a, b"").tobytes()
 
+    def put_digests(self, table: bytearray, indices: bytes, digests: bytes) -> None:
+        """See `CopyEngine`."""
+        dtype = f"V{DIGEST_BYTES}"
+        np.frombuffer(table, dtype)[np.frombuffer(indices, np.uint64)] = np.frombuffer(digests, dtype)
+
     def copy_digest(self, source: int, destination: int, nbytes: int) -> bytes:
         """Copy a range synchronously and return its chunk digests."""
         ctypes.memmove(destination, source, nbytes)

@@ -181,6 +181,10 @@ class NativeEngine:
         """Return the digests that are equal in two tables, with zeros for the others."""
         return _engine.common_digests(first, second)
 
+    def put_digests(self, table: bytearray, indices: bytes, digests: bytes) -> None:
+        """See `CopyEngine`."""
+        _engine.put_digests(table, indices, digests)
+
     def copy_digest(self, source: int, destination: int, nbytes: int) -> bytes:
         """Copy a range synchronously and return its chunk digests."""
         digests = _engine.bulk(source, destination, nbytes)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import time
+from array import array
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 
@@ -45,7 +46,6 @@ __all__ = ["ALL_MUTATION_CHECKS", "Sealed", "ShardWriter", "Snapshot", "Torn"]
 
 ALL_MUTATION_CHECKS = frozenset({"updates", "identity", "canary"})
 """The mutation checks that run on every snapshot. Some snapshots are also audited (`baft_client.snapshot.audit`)."""
-_DIGEST = np.dtype(f"V{DIGEST_BYTES}")
 
 
 class ShardWriter:
@@ -96,7 +96,7 @@ class ShardWriter:
             ]
         )
         chunks = [placements[i].first_chunk + n for i in self._stable for n in range(placements[i].chunk_count)]
-        self._stable_chunks = np.array(chunks, dtype=np.intp)
+        self._stable_chunks = array("Q", chunks).tobytes()
         """The index in the shard of each of the engine's chunks."""
         self._addresses = [source.address for source in sources]
         self._unchanged = UnchangedChunks(engine, [placements[i].nbytes for i in self._stable])
@@ -352,16 +352,17 @@ class ShardWriter:
     def _write_header_and_aux(self, target: MappedSlot, header: SlotHeader, digests: bytearray, small: bytes) -> None:
         """Write the shard's header, padding and auxiliary state, and put their digests into `digests`."""
         layout, memory = self.layout, target.memory
-        head = layout.render_header(
+        prefix = layout.render_prefix(
             header.token, step=header.step, updates=header.updates, aux_length=len(small), saved_at=int(time.time())
         )
-        memory[: len(head)] = head
+        memory[: len(prefix)] = prefix
+        memory[len(prefix) : layout.data_offset] = layout.header_tail
         memory[layout.aux_offset : layout.aux_offset + len(small)] = small
         if not target.clean:
             for pad in layout.pads:
                 memory[pad.offset : pad.offset + pad.nbytes] = bytes(pad.nbytes)
             target.clean = True
-        found = _chunk_digests(head)
+        found = _chunk_digests(memory[: layout.data_offset])
         digests[: len(found)] = found
         digests[len(self._fixed_digests) :] = _chunk_digests(small)
 
@@ -411,8 +412,7 @@ class ShardWriter:
         root = NO_DIGEST
         if self._digests:
             if self._stable:
-                found = np.frombuffer(self._engine.chunk_digests(), _DIGEST)
-                np.frombuffer(snapshot.digests, _DIGEST).put(self._stable_chunks, found)
+                self._engine.put_digests(snapshot.digests, self._stable_chunks, self._engine.chunk_digests())
             digests = bytes(snapshot.digests)
             root = root_digest(digests, snapshot.header.image_length)
         header = snapshot.header.with_state(SlotState.SEALED, root_digest=root)
@@ -547,7 +547,7 @@ class ShardWriter:
             file.close()
 
 
-def _chunk_digests(data: bytes) -> bytes:
+def _chunk_digests(data: bytes | memoryview) -> bytes:
     if 0 < len(data) <= CHUNK:
         return digest(data)
     return b"".join(digest(data[offset : offset + CHUNK]) for offset in range(0, len(data), CHUNK))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from array import array
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -83,6 +84,14 @@ def test_a_canceled_copy_retains_only_the_chunks_that_it_did_not_write(rig: Rig)
     assert rig.engine.flush(20.0)
     rig.check()
     assert expected_digests(rig.arrays) == digests
+
+
+def test_put_digests_writes_only_the_given_entries(rig: Rig) -> None:
+    table, first, second = bytearray(48), b"a" * 16, b"b" * 16
+    rig.engine.put_digests(table, array("Q", [2, 0]).tobytes(), first + second)
+    assert table == second + bytes(16) + first
+    with pytest.raises(IndexError):
+        rig.engine.put_digests(table, array("Q", [3]).tobytes(), first)
 
 
 def test_common_digests_keeps_only_equal_entries(rig: Rig) -> None:
