@@ -12,6 +12,7 @@ Nodes share the loopback network. With `network=True` (root only), each gets a n
 from __future__ import annotations
 
 import itertools
+import os
 import shutil
 import signal
 import string
@@ -24,7 +25,7 @@ from types import TracebackType
 from typing import Any
 
 from baftd.wire.keys import make_keys
-from scripts.harness.daemon import Daemon, RunDirs, wait_until
+from scripts.harness.daemon import Daemon, RunDirs, freeze, wait_until
 from scripts.harness.namespaces import HostNamespaces, Namespace, new_clocks
 from scripts.harness.network import Network, needs_namespaces
 from scripts.harness.numpy_trainer import TrainerProcess, state_digest
@@ -87,16 +88,17 @@ class Node:
 
     def freeze(self) -> None:
         """Send SIGSTOP to every process. Use `daemon.freeze` to stop only the daemon."""
-        self._signal(signal.SIGSTOP)
+        for pid in self._pids():
+            freeze(pid)
 
     def thaw(self) -> None:
         """Send SIGCONT to every process."""
-        self._signal(signal.SIGCONT)
+        for pid in self._pids():
+            os.kill(pid, signal.SIGCONT)
 
-    def _signal(self, number: signal.Signals) -> None:
-        for process in (self.daemon.process, *(rank.process for rank in self.ranks)):
-            if process is not None:
-                process.send_signal(number)
+    def _pids(self) -> list[int]:
+        processes = (self.daemon.process, *(rank.process for rank in self.ranks))
+        return [process.pid for process in processes if process is not None and process.poll() is None]
 
 
 class Attempt:

@@ -46,6 +46,23 @@ def wait_until(
         pause = max(pause, min(0.05, pause * 1.5))
 
 
+def freeze(pid: int) -> None:
+    """Send SIGSTOP to a process, and wait until all its threads have stopped or ended.
+
+    `kill` returns at once. On a busy machine, the process's other threads keep running until the thread that was
+    chosen for the signal is scheduled.
+    """
+
+    def runs(thread: str) -> bool:
+        try:
+            return Path(f"/proc/{pid}/task/{thread}/stat").read_text().rpartition(")")[2].split()[0] not in "TtZX"
+        except (FileNotFoundError, ProcessLookupError):
+            return False
+
+    os.kill(pid, signal.SIGSTOP)
+    wait_until(lambda: not any(map(runs, os.listdir(f"/proc/{pid}/task"))), f"process {pid} stops")
+
+
 def look_for(base: Path, pattern: str) -> list[Path]:
     """Return the sorted paths under `base` that match `pattern`.
 
@@ -293,9 +310,8 @@ class Daemon:
         self._wait(timeout)
 
     def freeze(self) -> None:
-        """Send SIGSTOP. Connections stay open, but get no replies."""
-        assert self.process is not None
-        self.process.send_signal(signal.SIGSTOP)
+        """Stop the daemon with SIGSTOP. Connections stay open, but get no replies."""
+        freeze(self.pid)
 
     def thaw(self) -> None:
         """Send SIGCONT."""

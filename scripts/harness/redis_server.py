@@ -24,6 +24,8 @@ import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
+from scripts.harness.daemon import freeze
+
 PORTS = range(20_000, 32_000)
 """Candidate ports. They are below the kernel's ephemeral range, so that a restarted server finds its port free."""
 
@@ -207,21 +209,19 @@ class RedisServer:
         return self.start()
 
     def freeze(self) -> None:
-        """Send SIGSTOP. Connections stay open, but get no replies."""
-        self._signal(signal.SIGSTOP)
+        """Stop the server with SIGSTOP. Connections stay open, but get no replies."""
+        assert self.process is not None
+        freeze(self.process.pid)
 
     def thaw(self) -> None:
         """Send SIGCONT."""
-        self._signal(signal.SIGCONT)
+        assert self.process is not None
+        self.process.send_signal(signal.SIGCONT)
 
     def pause(self, seconds: float) -> None:
         """Delay all commands of all clients for `seconds` (CLIENT PAUSE). They are executed afterwards."""
         with self.client() as client:
             client.client_pause(round(seconds * 1000))
-
-    def _signal(self, number: signal.Signals) -> None:
-        assert self.process is not None
-        self.process.send_signal(number)
 
     def close(self) -> None:
         """Kill the process, even if it is frozen, and remove its directory."""

@@ -14,7 +14,6 @@ import os
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from signal import SIGSTOP
 from subprocess import TimeoutExpired
 
 import pytest
@@ -155,7 +154,7 @@ def test_a_start_waits_for_what_the_last_daemon_left_to_be_digested(run_dirs: Ru
     with Daemon(run_dirs, **settings) as first:
         with TrainerProcess(run_dirs, steps=STEPS, settle=False, wait_at=1, kill={"step": 2}, zygote=zygote) as trainer:
             trainer.wait_for("waiting", TIMEOUT)
-            first.process.send_signal(SIGSTOP)  # type: ignore[union-attr]
+            first.freeze()
             trainer.proceed()
             assert trainer.wait(TIMEOUT) == -9, trainer.events
         first.kill()

@@ -13,6 +13,7 @@ import pytest
 from baftd.errors import Degraded, Unreachable, VerificationFailed
 from baftd.peers.fetch import fetch
 from baftd.peers.timeouts import TransferTimeouts
+from scripts.harness.daemon import freeze
 from tests.support.bulk import SHORT_TIMEOUTS, FaultyProxy, offering, sender, shard
 from tests.support.corrupt_transfer import check_corrupt_chunk_is_resent
 from tests.support.images import IMAGE_OFFSET
@@ -97,7 +98,7 @@ def test_a_damaged_slot_is_an_error_that_names_the_chunk(shm_path: Path) -> None
 
 def test_a_frozen_node_is_named(shm_path: Path) -> None:
     with shard(shm_path, large=5 * MIB) as one, sender(one) as (process, address, (ticket,)):
-        process.send_signal(signal.SIGSTOP)
+        freeze(process.pid)
         with pytest.raises(Unreachable, match=rf"node-b \({address}\) made no progress for . s.*rank 0, step 8"):
             fetch(one.peer(address, ticket), one.missing(), one.part, timeouts=SHORT_TIMEOUTS)
         process.send_signal(signal.SIGCONT)

@@ -19,6 +19,7 @@ from baftd.errors import BaftError, NoRoom, ProtocolError, TryAgain
 from baftd.wire import codec, link, links
 from baftd.wire.messages import ErrorReply
 from baftd.wire.messages.nodes import InventoryReply, NodeReply, NodeRequest
+from scripts.harness.daemon import freeze
 from scripts.harness.zygote import Zygote
 from tests.support.fakes.linked_node import QUICK, Mesh, question, refusal, run, until
 
@@ -211,7 +212,7 @@ def test_a_frozen_peer(zygote: Zygote) -> None:
             asking = await mesh.add("a", heartbeat=QUICK)
             peer = await mesh.fork("b", zygote)
             await asking.request("b", question("a"), timeout=10)
-            peer.send_signal(signal.SIGSTOP)
+            freeze(peer.pid)
             begin = time.monotonic()
             error = await refusal(asking.request("b", question("a"), timeout=20))
             assert time.monotonic() - begin < 5

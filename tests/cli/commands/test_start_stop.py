@@ -185,7 +185,7 @@ def test_two_starts_at_once(shell: Shell) -> None:
 
 def test_a_hanging_daemon_is_named(daemon: Daemon) -> None:
     shell = Shell(daemon.dirs)
-    os.kill(daemon.pid, signal.SIGSTOP)
+    daemon.freeze()
     try:
         done = shell("start", **daemon.more)
         assert done.returncode == 6

@@ -14,7 +14,7 @@ from baftd.daemon.runtime.activity import JobActivity
 from baftd.daemon.status.tracker import FILE_NAME, MAX_JOBS, RETENTION
 from baftd.wire.messages import GcRequest, HangReport
 from scripts.harness.cluster import Cluster
-from scripts.harness.daemon import Daemon, wait_until
+from scripts.harness.daemon import Daemon, freeze, wait_until
 from scripts.harness.numpy_trainer import TrainerProcess
 from tests.support.prometheus import TIMEOUT, Scrape, get, scrape_until
 
@@ -177,7 +177,7 @@ def test_damaged_records_and_odd_accept_headers_do_not_break_a_scrape(run_dirs, 
 def test_a_restarted_daemon_is_ready_once_its_trainers_have_reconnected(daemon):
     with trainer(daemon, wait_at=3) as rank:
         rank.wait_for("waiting")
-        rank.process.send_signal(signal.SIGSTOP)
+        freeze(rank.process.pid)
         url = f"{daemon.restart().status().http_url}readyz"
         assert get(url) == (503, "Waiting for rank 0 of job gpt to reconnect.\n")
         rank.process.send_signal(signal.SIGCONT)
