@@ -202,7 +202,7 @@ class Checkpointer(LoopCheckpointer):
             )
 
     def _identities(self) -> Iterable[tuple[int, ...]]:
-        return [()] * sum(len(spec.entries) for spec in self._state.specs.values())
+        return [()] * len(self._state.sources)
 
     def _state_fingerprint(self) -> object:
         return self._state.is_intact()

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from math import prod
 from typing import Any, TypeAlias
 
@@ -40,8 +41,15 @@ class ArraySpec:
     """None for a NumPy array, and for a `ShapeDtypeStruct` without one."""
     key_dtype: Any = None
     weak_type: bool = False
+    devices: Sequence[Any] = ()
+    """A device that holds each entry. Empty if the array is read as a whole."""
 
-    @property
+    @cached_property
+    def needs_transfer(self) -> bool:
+        """Whether the array is on an accelerator."""
+        return self.sharding is not None and any(device.platform != "cpu" for device in self.sharding.device_set)
+
+    @cached_property
     def signature(self) -> str:
         """The global type, such as "float32[8,4]", which a checkpoint must match in any layout."""
         key = "" if self.key_dtype is None else f"{self.key_dtype} as "
@@ -93,14 +101,18 @@ def describe(name: str, leaf: Any, world: int) -> ArraySpec:
         )
     if not (dtype.isnative and (dtype == np.bool_ or jax.dtypes.issubdtype(dtype, np.number))):
         raise UnsupportedTensor(f"the leaf {name} has dtype {dtype}: expected a native-endian numeric type.")
+    holders = {}
     if world > 1 and (sharding is None or sharding.is_fully_addressable):
         # It may hold other values in each process. Shards with equal ranges would be taken for replicas.
         entry = TensorEntry(name, dtype_tag(dtype), shape, prod(shape) * dtype.itemsize)
         entries = {to_box((), shape): entry}
     else:
-        indices = [()] if sharding is None else sharding.addressable_devices_indices_map(leaf.shape).values()
-        entries = {box: _shard_entry(name, shape, dtype, box) for box in sorted({to_box(i, shape) for i in indices})}
-    return ArraySpec(name, shape, dtype, entries, sharding, key_dtype, getattr(leaf, "weak_type", False))
+        indices = {None: ()} if sharding is None else sharding.addressable_devices_indices_map(leaf.shape)
+        holders = {to_box(indices[device], shape): device for device in reversed(list(indices))}
+        entries = {box: _shard_entry(name, shape, dtype, box) for box in sorted(holders)}
+    is_split = holders and sharding is not None and not sharding.is_fully_replicated
+    devices = [holders[box] for box in entries] if is_split else []
+    return ArraySpec(name, shape, dtype, entries, sharding, key_dtype, getattr(leaf, "weak_type", False), devices)
 
 
 def _shard_entry(name: str, shape: tuple[int, ...], dtype: np.dtype[Any], box: Box) -> TensorEntry:

@@ -100,6 +100,11 @@ def test_two_processes_resume_exactly_and_reshard_to_one(daemon: Daemon, run_dir
 
 
 @pytest.mark.full
+def test_every_kind_of_array_may_be_donated(daemon: Daemon, run_dirs: RunDirs) -> None:
+    check(run_dirs, "donation_of_every_kind")
+
+
+@pytest.mark.full
 def test_steps_without_a_snapshot(run_dirs: RunDirs) -> None:
     with Daemon(run_dirs, durable_dir=str(run_dirs.durable), interval="1000 steps"):
         check(run_dirs, "between_snapshots", "explicit_mesh", BAFTD_INTERVAL="1000 steps")

@@ -106,6 +106,31 @@ def donation() -> None:
         assert old() is None
 
 
+def donation_of_every_kind() -> None:
+    """JAX exposes these arrays to NumPy in different ways. The audit drops a snapshot if a step overwrites one."""
+    start = np.arange(1 << 16).reshape(4, -1) % 4
+
+    def create() -> Any:
+        specs = {"replicated": (), "partly": ("y",), "split": ("x", "y")}
+        arrays = {dtype: start.astype(jnp.dtype(dtype)) for dtype in ("float32", "bfloat16", "int4")}
+        tree = {f"{name} {dtype}": put(arrays[dtype], *spec) for name, spec in specs.items() for dtype in arrays}
+        return increment(tree), increment(jax.tree.map(jnp.asarray, arrays)), put(jax.random.key(0))
+
+    fold = jax.jit(lambda key: jax.random.fold_in(key, 1), donate_argnums=0)
+    with baft_jax.attach(job="kinds", audit=1) as ckpt:
+        state = ckpt.resume((*create(), 0))
+        for number in (1, 1.0):  # the type of a Python leaf is no part of the registered layout
+            ckpt.step((*state[:3], number))
+            state = jax.block_until_ready((increment(state[0]), increment(state[1]), fold(state[2]), 0))
+            ckpt.save(durable=False)
+        assert (ckpt.counters.audits, ckpt.counters.torn, ckpt.counters.declares) == (2, 0, 1)
+    *arrays, key, number = load("kinds", state)
+    assert all(np.array_equal(shard.data, (start + 2)[shard.index]) for a in jax.tree.leaves(arrays)
+               for shard in a.addressable_shards)  # fmt: skip
+    assert key == fold(jax.random.key(0))
+    assert type(number) is float
+
+
 def no_alias() -> None:
     """Restored arrays are outside shared memory, and replicas that share a host buffer can be donated."""
     start = np.arange(1 << 18, dtype=np.float32)
