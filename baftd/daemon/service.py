@@ -636,6 +636,8 @@ class Service:
         check_job_name(message.job)
         if not any(client.alive for client in self.clients.of_job(message.job)):
             self.trainers.shards.prefetcher.start(message.job, self.job)
+            if (job := self.jobs.get(message.job)) is not None:
+                self.trainers.shards.early_verifier.start(job)
         self.context.server.send(peer, Ack(id=message.id))
 
     async def _handle_stop(self, peer: Peer, message: StopRequest) -> None:

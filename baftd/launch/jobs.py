@@ -49,7 +49,7 @@ def query_job(settings: Settings, job: str) -> JobStatus | None:
 
 
 def request_prefetch(settings: Settings, job: str) -> None:
-    """Have the daemon of an empty node fetch the job's checkpoint while the command starts."""
+    """Have the daemon fetch or verify the job's checkpoint while the command starts."""
     # Only an optimization, which an older daemon refuses. `resume()` fetches what is missing and reports any fault.
     _ask(settings, PrefetchRequest(job=job), 1.0)
 

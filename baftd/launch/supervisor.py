@@ -131,11 +131,11 @@ class Supervisor:
         options = self._options
         policy = RestartPolicy(options.max_restarts, options.crash_loop_limit, options.restart_delay)
         initial = self._committed_steps()
-        if options.job is not None:
-            request_prefetch(self._settings, options.job)
         restarts = 0
         while True:
             self._has_progressed()
+            for name in self._attached or set(filter(None, [options.job])):
+                request_prefetch(self._settings, name)
             began, heads = time.monotonic(), self._heads
             outcome = self._run_attempt(restarts)
             if outcome.status == HANG_STATUS:

@@ -39,6 +39,7 @@ class ResumeShards:
         self._snapshots = snapshots
         self._loader = ShardLoader(context)
         self.prefetcher = self._loader.prefetcher
+        self.early_verifier = self._loader.early_verifier
         self._loaded: dict[str, LoadResult] = {}
         self._partial: dict[str, PartialShards] = {}
         """Job -> the partial shards among the loaded ones, while ranks read them."""
@@ -81,6 +82,8 @@ class ResumeShards:
         # Do not verify again what the leader's previous request has just loaded.
         verified = {rank: image for rank, image in loaded.images.items() if message.chunk_sources and not image.partial}
         whole = {rank: held for rank, held in plan.sources.items() if rank not in remote and rank not in verified}
+        if message.reshard or plan.is_deduplicated:  # ranks then read parts of shards, and do not verify all of those
+            self.early_verifier.forget(job.name)
         images, bad = await self._loader.load(job, replace(plan, sources=whole), on_progress)
         images.update(verified)
         for source in bad:
@@ -220,7 +223,8 @@ class ResumeShards:
         return damaged
 
     def close(self, job: LocalJob) -> None:
-        """Drop the job's load result and its prefetch."""
+        """Drop the job's load result and what was prepared for its next restore."""
         self.prefetcher.cancel(job.name)
+        self.early_verifier.forget(job.name)
         self._loaded.pop(job.name, None)
         self.close_partial_shards(job)

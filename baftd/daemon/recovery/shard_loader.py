@@ -22,6 +22,7 @@ from baftd.checkpoint.recovery.parity_sources import ParityRebuild
 from baftd.checkpoint.recovery.planner import RestorePlan
 from baftd.daemon.durable.allocation import allocate
 from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.recovery.early_verification import EarlyVerifier
 from baftd.daemon.recovery.prefetch import PrefetchedShard, Prefetcher
 from baftd.daemon.recovery.sources import fetch_from_tier, is_locally_readable, slot_capacity
 from baftd.daemon.replication.parity_decoder import PartUnavailable, fetch_from_parity
@@ -111,6 +112,7 @@ class ShardLoader:
     def __init__(self, context: DaemonContext) -> None:
         self._context = context
         self.prefetcher = Prefetcher(context)
+        self.early_verifier = EarlyVerifier(context)
 
     async def reverify(self, job: LocalJob, result: LoadResult, rank: int) -> list[BadSource]:
         """Reread the shards that `rank` was given, and return the slots that are damaged.
@@ -222,7 +224,7 @@ class ShardLoader:
     ) -> SlotShard:
         if held.source.tier == "memory" and held.source.node == self._context.node:
             slot = int(held.source.place["slot"])
-            found = await self._verify(job, rank, slot)
+            found = await self.early_verifier.take(job, rank, slot) or await self._verify(job, rank, slot)
             if (found.root_digest, found.tree_digest) != (held.shard.root_digest, held.shard.tree_digest):
                 raise VerificationFailed(
                     f"{job.arena.slot_path(rank, slot)} no longer holds the data that was verified when it was sealed."

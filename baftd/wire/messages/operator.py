@@ -111,7 +111,7 @@ class HangReport(Message, tag="hang_report"):
 
 
 class PrefetchRequest(Message, tag="prefetch_request"):
-    """A job is about to start on this node, so fetch what it will probably resume from. Reply, at once: `Ack`."""
+    """A job is about to start here, so fetch or verify what it will probably resume from. Reply, at once: `Ack`."""
 
     job: Job
 
