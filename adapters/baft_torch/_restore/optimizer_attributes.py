@@ -33,7 +33,8 @@ def load_attributes(tree: OptimizerTree, saved: Sequence[Mapping[str, Any]]) -> 
     """
     small = {number: each.get("attribute_values", {}) for number, each in enumerate(saved)}
     if small and all_equal(small):
-        tree.attributes.load({None: from_tree(small[0])})
+        if small[0] or tree.custom_format:  # it makes the next check rescan the whole state
+            tree.attributes.load({None: from_tree(small[0])})
     elif names := sorted({attribute_of(key) for each in small.values() for key in each}):
         yield f"{tree.kind}'s attributes {names} differ between the saved ranks, so they keep their initial values"
     found, present = tree.attributes.scan(), {name for each in saved for name in each.get("attributes", ())}
