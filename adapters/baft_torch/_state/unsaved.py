@@ -39,7 +39,7 @@ __all__ = ["TorchObjects"]
 _MODULE_INTERNALS = frozenset(vars(nn.Module()))
 _OPTIMIZER_INTERNALS = frozenset({"state", "param_groups", "defaults"})
 
-_attributes = ObjectGraph.attributes
+_attributes, _attribute = ObjectGraph.attributes, ObjectGraph.attribute
 
 
 class TorchObjects(Framework):
@@ -77,7 +77,7 @@ class TorchObjects(Framework):
         for tree in self._state.optimizers:
             states += [tensor for name in tree.attributes.scan().names for tensor in tree.attributes.tensors_of(name)]
         known = [*(item.local for item in self._state.items), *params, *grads, *states]
-        self._storages = {_storage(each) for each in known if _is(each, torch.Tensor)}
+        self._storages = set(map(_storage, {id(each): each for each in known if _is(each, torch.Tensor)}.values()))
         self._trained_shapes = sorted(param.shape for param in params if param.requires_grad)
         sizes = [[param.numel() for param in group] for group in groups]
         self._sizes = {size for group in sizes for size in (*group, sum(group))} | {sum(map(sum, sizes))}
@@ -179,6 +179,7 @@ class TorchObjects(Framework):
 
 
 _NO_EXTRA_STATE = class_attribute(nn.Module, "get_extra_state")
+_NO_DISPATCH = class_attribute(torch.Tensor, "__torch_dispatch__")
 
 
 def _is(value: object, kind: Any) -> bool:
@@ -187,7 +188,7 @@ def _is(value: object, kind: Any) -> bool:
 
 
 def _direct_submodules(module: nn.Module) -> list[tuple[str, nn.Module]]:
-    children = _attributes(module).get("_modules", {})  # not a dict in a TorchScript module
+    children = _attribute(module, "_modules", {})  # not a dict in a TorchScript module
     return [(name, each) for name, each in children.items() if each is not None] if _is(children, dict) else []
 
 
@@ -204,9 +205,8 @@ def _submodules(root: nn.Module) -> Iterator[tuple[str, nn.Module]]:
 
 def _own_tensors(module: nn.Module) -> Iterator[tuple[str, torch.Tensor]]:
     """Yield the parameters and persistent buffers of one module."""
-    attributes = _attributes(module)
-    transient = attributes.get("_non_persistent_buffers_set", ())
-    for holder in (attributes.get("_parameters"), attributes.get("_buffers")):
+    transient = _attribute(module, "_non_persistent_buffers_set", ())
+    for holder in (_attribute(module, "_parameters"), _attribute(module, "_buffers")):
         if isinstance(holder, dict):
             yield from ((name, each) for name, each in holder.items() if each is not None and name not in transient)
 
@@ -224,9 +224,10 @@ def _flatten(value: Any, depth: int = 3) -> Iterator[Any]:
 
 def _plain(tensor: torch.Tensor) -> torch.Tensor | None:
     """Return a plain tensor with this rank's elements, or None if they are not stored as one."""
-    tensor = _attributes(tensor).get("_local_tensor", tensor)
-    if class_attribute(type(tensor), "__torch_dispatch__") is not class_attribute(torch.Tensor, "__torch_dispatch__"):
-        return None
+    if type(tensor) is not torch.Tensor and type(tensor) is not nn.Parameter:
+        tensor = _attributes(tensor).get("_local_tensor", tensor)
+        if class_attribute(type(tensor), "__torch_dispatch__") is not _NO_DISPATCH:
+            return None
     with torch._C.DisableTorchFunction():
         if tensor.layout is not torch.strided or tensor.is_quantized or tensor.is_nested:
             return None

@@ -195,12 +195,18 @@ class ObjectGraph:
                             found[name] = slot.__get__(value)
                         except AttributeError:  # the slot is empty
                             continue
-        descriptor = class_attribute(type(value), "__dict__")
-        if type(descriptor) in (GetSetDescriptorType, MemberDescriptorType):
-            namespace = descriptor.__get__(value)
-            if issubclass(type(namespace), dict):
-                found.update((name, each) for name, each in list(dict.items(namespace)) if type(name) is str)
-        return found
+        return found | {name: each for name, each in list(dict.items(_namespace(value))) if type(name) is str}
+
+    @staticmethod
+    def attribute(value: object, name: str, default: object = None) -> Any:
+        """Return one entry of an instance's `__dict__`. This is much faster than `attributes`."""
+        return dict.get(_namespace(value), name, default)
+
+
+def _namespace(value: object) -> dict[Any, Any]:
+    descriptor = class_attribute(type(value), "__dict__")
+    namespace = descriptor.__get__(value) if type(descriptor) in (GetSetDescriptorType, MemberDescriptorType) else None
+    return namespace if namespace is not None and issubclass(type(namespace), dict) else {}
 
 
 def class_attribute(kind: type, name: str) -> Any:
