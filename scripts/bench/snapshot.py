@@ -29,7 +29,7 @@ def main() -> None:
         compare_stall(report, options.baseline, nbytes=nbytes, rounds=3 if quick else 100, work=work, disk=options.disk)
     parts = [] if options.baseline else [options.only] if options.only else ["copying", "training", "host"]
     if "copying" in parts:
-        bench_copy_engine(report, nbytes=(32 if quick else 1024) * MIB, rounds=3 if quick else 15)
+        bench_copy_engine(report, nbytes=(32 if quick else 1024) * MIB, rounds=3 if quick else 60)
     if "training" in parts:
         bench_training(
             report,
