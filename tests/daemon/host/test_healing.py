@@ -27,7 +27,9 @@ def test_the_checkpoint_of_a_crashed_job_survives_an_emptied_shm_dir(run_dirs):
     with Daemon(run_dirs) as daemon:
         with start_of(run_dirs, 2, "1" * 32) as ranks:
             train(ranks, 1, 3)
+        daemon.freeze()  # Otherwise it can rebuild the directory while `rmtree` still removes it.
         shutil.rmtree(run_dirs.shm)
+        daemon.thaw()
         wait_until(lambda: daemon.log.count("event=started") == 2, "the arena is rebuilt")
         wait_until(lambda: not daemon.status().faults, "the fault ends")
         with start_of(run_dirs, 2, "2" * 32, takeover=True) as ranks:
