@@ -14,6 +14,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 from safetensors import deserialize
 
@@ -27,6 +28,9 @@ JOB = (sys.executable, str(ROOT / "tests/support/programs/jax_job.py"))
 CHECKS = (sys.executable, str(ROOT / "tests/support/programs/jax_checks.py"))
 BAFTD = (sys.executable, "-m", "baftd.cli.main")
 TIMEOUT = 200
+RARELY = {"interval": "1000 steps", "durable_every": "1 h"}
+FINISHED = {"resumed": 8, "traces": 0, "compiled": []}
+"""The report of a run that has no step left."""
 
 pytestmark = pytest.mark.timeout(600)
 
@@ -93,10 +97,34 @@ def test_two_processes_resume_exactly_and_reshard_to_one(daemon: Daemon, run_dir
     two = [run_dirs, run_dirs]
     expected = train(two, "--devices", "2", "--plain")
     launch(two, *JOB, "--devices", "2", "--kill-at", "5", code=-signal.SIGKILL)
-    resumed = train(two, "--devices", "2")
+    resumed = train(two, "--devices", "2", "--compile-first")
     assert resumed["resumed"] in (4, 5)
-    assert resumed == expected | {"resumed": resumed["resumed"], "traces": 1}
-    assert train([run_dirs], "--devices", "4", "--reshard") == expected | {"resumed": 8, "traces": 0}
+    assert expected["compiled"] == ["jit(train_step)"]
+    assert resumed == expected | {"resumed": resumed["resumed"], "traces": 1, "compiled": []}
+    assert train([run_dirs], "--devices", "4", "--reshard") == expected | FINISHED
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("world", [1, 2])
+def test_sigterm_saves_a_step_durably(run_dirs: RunDirs, world: int) -> None:
+    nodes, options = [run_dirs] * world, ("--devices", "2", "--steps", "60")
+    with Daemon(run_dirs, durable_dir=str(run_dirs.durable), **RARELY):
+        expected = train(nodes, *options, "--plain")
+        signaled = ("--kill-at", "5", "--signal", "SIGTERM", "--pause", "0.2")
+        launch(nodes, *JOB, *options, *signaled, code=-signal.SIGTERM, BAFTD_INTERVAL=RARELY["interval"])
+        resumed = train(nodes, *options, "--compile-first")
+    assert 5 < resumed["resumed"] < 60
+    assert (run_dirs.durable / "gpt" / f"step-{resumed['resumed']}.e1").is_dir()
+    assert resumed == expected | {"resumed": resumed["resumed"], "compiled": []}
+
+
+@pytest.mark.full
+def test_save_signal_saves_a_step_and_training_continues(run_dirs: RunDirs) -> None:
+    with Daemon(run_dirs, durable_dir=str(run_dirs.durable), **RARELY):
+        signaled = ("--steps", "40", "--kill-at", "5", "--signal", "SIGUSR1", "--pause", "0.1")
+        launch([run_dirs] * 2, *JOB, *signaled, BAFTD_INTERVAL=RARELY["interval"], BAFTD_SAVE_SIGNAL="USR1")
+        output = launch([run_dirs], *BAFTD, "export", "--job", "gpt", "--at-most", "39", "--to", "out", "--json")
+    assert int(re.findall(r'"step":\s*(\d+)', output)[0]) > 5
 
 
 @pytest.mark.full
@@ -126,8 +154,8 @@ def test_arrays_of_one_process_are_not_replicas(run_dirs: RunDirs) -> None:
 def test_durable_tier_export_and_more_processes(daemon: Daemon, run_dirs: RunDirs, tmp_path: Path) -> None:
     expected = train([run_dirs], "--devices", "4")
     daemon.restart()
-    assert train([run_dirs] * 2, "--devices", "2", "--reshard") == expected | {"resumed": 8, "traces": 0}
-    launch([run_dirs], *BAFTD, "restore", "--job", "gpt", "--to", str(tmp_path / "out"), "--format", "safetensors")
+    assert train([run_dirs] * 2, "--devices", "2", "--reshard") == expected | FINISHED
+    launch([run_dirs], *BAFTD, "export", "--job", "gpt", "--to", str(tmp_path / "out"))
     exported = {
         name: hashlib.sha256(tensor["data"]).hexdigest()
         for path in (tmp_path / "out").glob("*.safetensors")
@@ -157,6 +185,20 @@ def test_baftd_run_restarts_the_script(daemon: Daemon, run_dirs: RunDirs, option
     resumed = json.loads((run_dirs.base / "run.json").read_text())
     assert resumed["resumed"] in (4, 5)
     assert resumed["digests"] == expected["digests"]
+
+
+@pytest.mark.full
+def test_the_documented_example(run_dirs: RunDirs) -> None:
+    script, commands = re.findall(
+        r"<!-- tested: \w+ -->\n```\w+\n(.*?)^```", (ROOT / "docs/jax.md").read_text(), re.S | re.M
+    )
+    (run_dirs.base / "train.py").write_text(script)
+    path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+    output = launch([run_dirs], "bash", "-ec", f"unset BAFTD_INTERVAL\n{commands}", PATH=path)
+    assert "exact: job demo-jax" in output
+    exported = dict(deserialize((run_dirs.base / "exported/model.safetensors").read_bytes()))
+    assert set(exported) == {"key", "w"}
+    assert str(np.frombuffer(exported["w"]["data"], np.float32)[0]) in output.splitlines()
 
 
 @pytest.mark.full

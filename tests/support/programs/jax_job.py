@@ -91,6 +91,8 @@ def main() -> None:
     parser.add_argument("--devices", type=int, default=1, help="in each process")
     parser.add_argument("--steps", type=int, default=8)
     parser.add_argument("--kill-at", type=int, help="die in the step after this one, unless the run resumed")
+    parser.add_argument("--signal", default="SIGKILL", help="what --kill-at sends")
+    parser.add_argument("--compile-first", action="store_true", help="run the step once before resume()")
     parser.add_argument("--pause", type=float, default=0.0)
     parser.add_argument("--reshard", action="store_true")
     parser.add_argument("--plain", action="store_true", help="train without baftd")
@@ -106,22 +108,33 @@ def main() -> None:
     shardings = jax.tree.map(lambda x: NamedSharding(mesh, P("data", "model") if x.ndim == 2 else P()), abstract)
     step = jax.jit(train_step, donate_argnums=0, out_shardings=shardings)
     state, batches = jax.jit(create, out_shardings=shardings)(), Batches()
+
+    def place(tokens: Any) -> Any:
+        return jax.make_array_from_callback(tokens.shape, NamedSharding(mesh, P("data")), tokens.__getitem__)
+
+    def record_compilation(event: str, seconds: float, **details: Any) -> None:
+        if event == "/jax/core/compile/backend_compile_duration":
+            compiled.append(details["fun_name"])
+
+    if arguments.compile_first:
+        jax.block_until_ready(step(jax.jit(create, out_shardings=shardings)(), place(next(Batches()))))
+    compiled: list[str] = []  # from the end of resume() to the end of the loop
     with nullcontext() if arguments.plain else baft_jax.attach(job="gpt", extra={"data": batches}) as ckpt:
         if ckpt is not None:
             state = ckpt.resume(state, reshard=arguments.reshard)
+        jax.monitoring.register_event_duration_secs_listener(record_compilation)
         first = 0 if ckpt is None else ckpt.steps
         for number in range(first, arguments.steps):
-            tokens = next(batches)
-            batch = jax.make_array_from_callback(tokens.shape, NamedSharding(mesh, P("data")), tokens.__getitem__)
-            state = step(state, batch)
+            state = step(state, place(next(batches)))
             if number == arguments.kill_at and not first:
-                os.kill(os.getpid(), signal.SIGKILL)
+                os.kill(os.getpid(), signal.Signals[arguments.signal])
             if ckpt is not None:
                 ckpt.step(state)
                 if number + 2 == arguments.kill_at:  # one step is certain to be committed, and the next is being copied
                     ckpt.save(durable=False)
             time.sleep(arguments.pause)
-        result = {"resumed": first, "position": batches.position, "digests": digests(state, mesh)}
+        result = {"resumed": first, "position": batches.position, "compiled": compiled.copy()}
+        result["digests"] = digests(state, mesh)
     if arguments.report:
         arguments.report.write_text(json.dumps({**result, "traces": len(TRACES)}))
 
