@@ -52,6 +52,16 @@ def test_durable_write_finds_what_sampling_misses(node_zygote):
         assert site.train(size=LARGE).value == 2
 
 
+@pytest.mark.full
+def test_a_restart_keeps_the_baseline(node_zygote):
+    with deploy("single", node_zygote) as site:
+        options = {"size": LARGE, "poison": (0, 5, 99, "nan", 7)}
+        site.train(until=6, save=[2], **options)
+        assert site.train(until=9, save=[8], **options).start == 6
+        assert site.rows()[2, 8]["state"] == "diverged"
+        assert site.train(size=LARGE).value == 2
+
+
 @pytest.mark.parametrize("kind", ["memory", "cluster"])
 def test_job_that_repairs_itself_is_trusted_again(node_zygote, kind):
     with deploy(kind, node_zygote) as site:

@@ -2,7 +2,8 @@
 
 Every snapshot is sampled before it is reported, so a mark reaches all nodes no later than the commit that would
 displace the last finite checkpoint. Every shard that becomes durable is scanned in full. Values that were non-finite
-in a tensor's first checkpoint of the attempt (its baseline) are masks or placeholders, not divergence.
+in a tensor's first checkpoint of the attempt (its baseline) are masks or placeholders, not divergence. An attempt that
+continues one without divergence keeps its baseline, because a new one would read the whole shard in the first steps.
 """
 
 from __future__ import annotations
@@ -224,9 +225,9 @@ class DivergenceMonitor:
     def _baseline(self, slot: int, shard: ShardMetadata) -> _Baseline:
         """Return the rank's baseline. Build it from the last finite checkpoint, and from `shard` for new tensors."""
         key = (shard.token, shard.tree_digest)
-        baseline = self._baselines.get(shard.rank)
-        if baseline is not None and baseline.key == key:
-            return baseline
+        previous = self._baselines.get(shard.rank)
+        if previous is not None and previous.key == key:
+            return previous
         regions = self._regions(slot, shard)
         references = self._references(shard)
         baseline = _Baseline(key, regions, sample_regions(regions), references[0][1].step if references else shard.step)
@@ -236,10 +237,21 @@ class DivergenceMonitor:
         for index, reference in references:
             shared = [region for region in self._regions(index, reference) if region.tensor in names]
             covered.update(region.tensor for region in shared)
-            self._learn(baseline, index, reference, shared)
+            if previous is not None and self._continues(previous, reference, shard):
+                baseline.expected, baseline.scans = previous.expected, previous.scans
+                baseline.expected.update(scan(self._files.get(shard.rank, index), baseline.samples))
+            else:
+                self._learn(baseline, index, reference, shared)
         self._learn(baseline, slot, shard, [region for region in regions if region.tensor not in covered])
         self._baselines[shard.rank] = baseline
         return baseline
+
+    def _continues(self, previous: _Baseline, reference: ShardMetadata, shard: ShardMetadata) -> bool:
+        """Return whether `shard` follows `reference` unchanged in layout, and `previous` has held up until then."""
+        epoch = self._machine.history.find(reference.token.epoch)
+        same = (reference.rank, reference.world, reference.tree_digest) == (shard.rank, shard.world, shard.tree_digest)
+        covers = previous.key == (reference.token, reference.tree_digest)
+        return same and covers and epoch is not None and not epoch.divergences
 
     def _references(self, shard: ShardMetadata) -> list[tuple[int, ShardMetadata]]:
         """Return (slot, shard) of the rank's last accepted snapshot, or of all resumed shards after a reshard."""
