@@ -12,7 +12,14 @@ from baftd.errors import BaftError, Degraded
 from baftd.launch.attempt import Attempt, CannotExecute
 from baftd.launch.auto_attach import AttachReport, AutoAttach
 from baftd.launch.daemon_watch import DaemonWatch
-from baftd.launch.jobs import committed_step, query_head, query_job, request_prefetch, save_last_step
+from baftd.launch.jobs import (
+    committed_step,
+    query_head,
+    query_job,
+    query_remote_ranks,
+    request_prefetch,
+    save_last_step,
+)
 from baftd.launch.liveness import LivenessMonitor
 from baftd.launch.monitor import HANG_STATUS, AttemptMonitor, Outcome
 from baftd.launch.private_directory import PrivateDirectory
@@ -34,6 +41,8 @@ _INCARNATION_VARIABLE = "BAFTD_INCARNATION"
 
 EXIT_MARGIN = 10.0
 """Seconds that a process gets after SIGTERM in addition to `exit_wait`."""
+LAUNCHER_EXIT_TIME = 1.0
+"""Seconds by which a launcher may outlive its ranks. A cold launcher takes longer than that to start."""
 ATTACH_NOTICE_DELAY = 30.0
 """Seconds after which a command that has not attached is mentioned."""
 
@@ -99,6 +108,8 @@ class Supervisor:
         """The last step that the previous attempt's ranks finished."""
         self._step = 0
         """The same for the current attempt."""
+        self._ranks: Sequence[RankState] = ()
+        """The local ranks of the current attempt."""
         self._heads: dict[str, HeadReply] = {}
         """How far each job had come in the cluster when that was last asked."""
         self._reported: set[str] = set()
@@ -167,11 +178,34 @@ class Supervisor:
             when = f"in {format_duration(decision.delay)}" if decision.delay else "now"
             self._report(f"{outcome.description}. Restart {restarts}{limit} {when}.")
             restart_at = time.monotonic() + decision.delay
+            if self._wait_for_rank_zero() and self._warm is not None:
+                restart_at = max(restart_at, time.monotonic() + LAUNCHER_EXIT_TIME)
             while self._signals.termination is None and time.monotonic() < restart_at:
                 time.sleep(0.05)
             if self._signals.termination is not None:
                 self._report(f"received {signal_name(self._signals.termination)}. Not restarting.")
                 return outcome.status
+
+    def _wait_for_rank_zero(self) -> bool:
+        """Wait until rank 0 of the failed attempt is gone, and return whether it ran on another node.
+
+        That node usually hosts the launchers' store. A launcher that joins the old store never meets the new one.
+        """
+        members = [rank for rank in self._ranks if rank.epoch]
+        if not members or any(rank.rank == 0 for rank in members):
+            return False
+        deadline, first_step = time.monotonic() + self._settings.rendezvous_timeout, None
+        while self._signals.termination is None and time.monotonic() < deadline:
+            zero = next((one for one in query_remote_ranks(self._settings, members) or () if one.rank == 0), None)
+            if zero is None:
+                break
+            if first_step is None:
+                first_step = zero.step
+                self._report(f"waiting for the attempt to end on node {zero.node}, which has rank 0.")
+            elif zero.step > first_step + 1:  # it trains without this node
+                break
+            time.sleep(0.2)
+        return True
 
     def _run_attempt(self, restarts: int) -> Outcome:
         options, save_signal = self._options, self._signals.save_signal
@@ -200,6 +234,7 @@ class Supervisor:
             ).run()  # fmt: skip
 
     def _on_ranks(self, ranks: Sequence[RankState]) -> None:
+        self._ranks = ranks
         self._restart_costs.observe(ranks)
         self._step = min((rank.step for rank in ranks), default=0)
         if self._warm is not None:

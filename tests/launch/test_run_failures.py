@@ -168,6 +168,23 @@ def test_a_death_restarts_the_other_node(fault: str, nodes: Nodes) -> None:
         assert run.events("finished")[0]["digest"] == state_digest(8, rank)
 
 
+@pytest.mark.full
+def test_a_node_restarts_only_after_rank_zero_has_ended(nodes: Nodes) -> None:
+    """Its launcher would otherwise join the store of the failed attempt."""
+    first, second = nodes.lockstep(pause=0.1)
+    first.wait_for("training")
+    victim = second.wait_for("training")[0]["pid"]
+    first.process.send_signal(signal.SIGSTOP)  # its rank stays blocked
+    try:
+        next(one for one in second.processes() if one.pid == victim).send(signal.SIGKILL)
+        second.wait_for_text("waiting for the attempt to end on node node-a")
+        time.sleep(1)
+        assert len(second.processes()) == 1
+    finally:
+        first.process.send_signal(signal.SIGCONT)
+    wait_until(lambda: len(second.events("resumed")) == 2, "the next attempt", timeout=TIMEOUT)
+
+
 @pytest.mark.parametrize(
     "what", [pytest.param("node", marks=pytest.mark.slow), pytest.param("run", marks=pytest.mark.full)]
 )
