@@ -127,7 +127,7 @@ class RestartingJob:
         self._launched: list[float] = []
         """When the job was started, and when the ranks of each failed attempt had exited."""
         self._restarted: dict[int, float] = {}
-        """After a node loss, when the survivor announced its restart, by failed attempt."""
+        """With two nodes, when the survivor announced its restart, by failed attempt."""
         spec = {**dataclasses.asdict(setup), "directory": str(directory / "checkpoints")}
         (directory / "spec.json").write_text(json.dumps(spec))
 
@@ -196,7 +196,7 @@ class RestartingJob:
                 for process in ranks if self._setup.method != "baftd" else ():
                     process.send(signal.SIGKILL)
                 self._nodes.append(self._start_node(1))
-            if failure.kind == "node_loss" and self._setup.is_supervised and index not in self._restarted:
+            if self._setup.launch == "nodes" and self._setup.is_supervised and index not in self._restarted:
                 if self._nodes[0][0].restarts() <= index:
                     return False
                 self._restarted[index] = time.monotonic()

@@ -18,12 +18,12 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from itertools import pairwise
+from itertools import pairwise, zip_longest
 from pathlib import Path
 
 sys.path.append(str(Path(__file__).resolve().parents[2]))
 
-from _goodput_analysis import WARM_UP_STEPS
+from _goodput_analysis import WARM_UP_STEPS, Attempt
 from _goodput_model import MethodModel
 from _goodput_run import available_peers, start_fork_server
 from _recovery_analysis import PHASES, Recovery, SeededFailure, mean, mean_ratio, seeded_failures
@@ -37,7 +37,7 @@ from scripts.harness.zygote import Zygote
 GOALS = {"python": 0.25, "torchrun": 0.4}
 """For the ratio to the best other method after a SIGKILL."""
 RESTART_MARGIN = 5.0
-"""Seconds after `node_lease` within which the survivor of a node loss should restart."""
+"""Seconds within which the other node should restart after a rank's death, or after a lost node's lease has ended."""
 RUN_UP = 2
 """Steps before a failure, at least, which put background saves in flight again after the wait."""
 AUTO_INTERVAL = 4
@@ -106,7 +106,10 @@ class Comparison:
             models.keys() - {"baftd"}, key=lambda peer: (models[peer].lost_steps(setups[peer].interval), peer)
         )
         main = {"baftd": replace(setups["baftd"], warm=True), **{peer: setups[peer] for peer in peers[:1]}}
-        self.run({name: arm(setup, count, exceptions) for name, setup in main.items()})
+        arms = {name: arm(setup, count, exceptions) for name, setup in main.items()}
+        if self.launch == "nodes":  # the first node must also notice that only the other one's rank has died
+            arms["baftd"].failures += [replace(one, rank=1) for one in seeded_failures("sigkill", half, 2, seed)]
+        self.run(arms)
         default = replace(setups["baftd"], interval=0, first_steps=max(WARM_UP_STEPS, self.bench.scale.warm_up))
         if not brief:
             self.run({"baftd_default": arm(default, half)})
@@ -127,17 +130,25 @@ class Comparison:
                 arm.recoveries.append(Recovery.measure(failure.kind, failed, restarted))
             self.arms[name] = arm
             self.add_arm(name, arm)
-            if name == "baftd" and (delays := [one.restarted - one.failed_at for one in attempts if one.restarted]):
-                how = f"from the loss until the survivor's `baftd run` restarts; the longest took {max(delays):.1f} s"
-                self.add("survivor_restart_s", mean(delays), "s", how, NODE_LEASE + RESTART_MARGIN)
+            if name == "baftd" and self.launch == "nodes":
+                self._add_survivor_restarts(arm, attempts)
+
+    def _add_survivor_restarts(self, arm: Arm, attempts: Sequence[Attempt]) -> None:
+        for prefix, kind, lease in (("", "node_loss", NODE_LEASE), ("sigkill_", "sigkill", 0.0)):
+            failed = [one for failure, one in zip(arm.failures, attempts, strict=False) if failure.kind == kind]
+            delays = [one.restarted - one.failed_at for one in failed if one.restarted]
+            how = f"from the failure until the survivor's `baftd run` restarts; the longest took {max(delays):.1f} s"
+            self.add(f"{prefix}survivor_restart_s", mean(delays), "s", how, lease + RESTART_MARGIN)
 
     def _fail_in_turn(self, arms: Mapping[str, Arm]) -> Runs:
         """Alternate between the jobs, so that they share any drift of the machine."""
         with contextlib.ExitStack() as stack:
             jobs = {name: stack.enter_context(restarting_job(arm.setup, self.bench.disk)) for name, arm in arms.items()}
             runs = {name: job.run() for name, job in jobs.items()}
-            for failures in zip(*(arm.failures for arm in arms.values()), strict=True):
+            for failures in zip_longest(*(arm.failures for arm in arms.values())):
                 for (name, arm), failure in zip(arms.items(), failures, strict=True):
+                    if failure is None:
+                        continue
                     if busy := [other for other, job in jobs.items() if not job.wait_until_idle()]:
                         self.report.note(f"{self.launch}: {', '.join(busy)} still used the CPU when {name} failed")
                     step = runs[name][-1].finished_step
@@ -219,7 +230,8 @@ def run(report: Report, zygote: Zygote, launch: str, peers: list[str], options: 
         report.note(
             f"nodes: both run on this machine, and the lost one is stopped with SIGSTOP. Its replacement starts cold "
             f"{NODE_LEASE:g} s later (node_lease), when a watchdog also kills the other methods' surviving rank. Their "
-            "files are on shared storage that never loses a write."
+            "files are on shared storage that never loses a write. After a SIGKILL, the other rank blocks, as it would "
+            "with NCCL."
         )
         if "dlrover" in peers:
             peers = [peer for peer in peers if peer != "dlrover"]

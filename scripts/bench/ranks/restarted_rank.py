@@ -53,8 +53,13 @@ def main() -> None:
             interrupted = int((directory / f"failed.{index - 1}").read_text() or 0) + 1 if index else 0
             rank.train(max(spec["steps"] if index else spec["first_steps"], interrupted - rank.step))
             failure = wait_for_failure()
-        rank.train(failure["steps"])
-        rank.fail(failure, on_failure)
+        try:
+            rank.train(failure["steps"])
+            rank.fail(failure, on_failure)
+        except RuntimeError:
+            if spec["launch"] == "nodes" and failure["kind"] == "sigkill":
+                time.sleep(WAIT_TIMEOUT)  # Gloo notices a dead peer, but NCCL would block until `baftd run` steps in
+            raise
 
 
 if __name__ == "__main__":
