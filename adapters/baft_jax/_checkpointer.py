@@ -15,7 +15,9 @@ from baft_client.adapter.extra import ExtraState
 from baft_client.adapter.loading import load_aux_state
 from baft_client.loop import CaptureReason, StepUpdates
 from baft_client.process.group import GroupIdentity, agree_on_identity
-from baft_jax._restore import Template, tree_record
+from baft_jax._extra import extra_state
+from baft_jax._leaves import ArraySpec
+from baft_jax._restore import Template, is_promoted, tree_record
 from baft_jax._state import StepState
 from baftd.errors import ModelMismatch, UsageError
 from baftd.settings import Settings
@@ -42,8 +44,8 @@ def attach(
     Args:
         job: Name of the training job. A run with the same name resumes from its checkpoints.
         extra: State outside the pytree, by name, which `resume()` restores in place. A value is a dict of plain data,
-            or an object such as a data iterator with `state_dict()` and `load_state_dict()`, or with `get_state()` and
-            `set_state()`.
+            a NumPy generator, or an object such as a data iterator with `state_dict()` and `load_state_dict()`, or with
+            `get_state()` and `set_state()`. JAX arrays in it are restored as NumPy arrays.
         rank: Rank of this process. Defaults to `jax.process_index()`, or else to the launcher's variables.
         world: Number of processes.
         settings: Settings to use. By default they are loaded the same way as for the CLI.
@@ -58,8 +60,7 @@ def attach(
         UsageError, StateTreeError: A value of `extra` cannot be saved.
         RankError, JobNameError, SettingsError: See `baft_client.Session.attach`.
     """
-    values = {name: _Accessors.wrap(value) for name, value in (extra or {}).items()}
-    extra_state = ExtraState(values, to_tree=lambda value, path: value, from_tree=lambda value: value)
+    values = extra_state(extra or {})
     identity = GroupIdentity(rank, world, None)
     if jax.process_count() > 1:
         identity = agree_on_identity(jax.process_index(), jax.process_count(), _broadcast, rank=rank, world=world)
@@ -67,23 +68,11 @@ def attach(
         job, rank=identity.rank, world=identity.world, incarnation=identity.incarnation, settings=settings,
         strict=strict, audit=audit, framework="jax",
     )  # fmt: skip
-    return Checkpointer(session, extra_state)
+    return Checkpointer(session, values)
 
 
 def _broadcast(data: bytes) -> bytes:
     return np.asarray(multihost_utils.broadcast_one_to_all(np.frombuffer(data, np.uint8)), np.uint8).tobytes()
-
-
-class _Accessors:
-    """Gives an object with `get_state()` and `set_state()` the methods that `ExtraState` calls."""
-
-    def __init__(self, value: Any) -> None:
-        self.state_dict, self.load_state_dict = value.get_state, value.set_state
-
-    @classmethod
-    def wrap(cls, value: object) -> object:
-        applies = hasattr(value, "get_state") and hasattr(value, "set_state") and not hasattr(value, "state_dict")
-        return cls(value) if applies else value
 
 
 class Checkpointer(LoopCheckpointer):
@@ -102,8 +91,10 @@ class Checkpointer(LoopCheckpointer):
         self._state = StepState(session.world)
         self._template: Template | None = None
         self._restored: Any = None
-        self._expected: dict[str, object] | None = None
-        """The layout of the template's leaves, until it has been compared with that of a step's result."""
+        self._initial: Mapping[str, ArraySpec] = {}
+        """The template's arrays."""
+        self._unchecked: Sequence[str] | None = None
+        """The names of the template's leaves, until it has been compared with a step's result."""
 
     def resume(  # type: ignore[override]
         self,
@@ -126,7 +117,7 @@ class Checkpointer(LoopCheckpointer):
 
         Returns:
             `state` itself for a new job. Otherwise a new tree, whose arrays have the template's dtypes, weak types and
-            shardings.
+            shardings. If training changed a dtype of this template, the array has the type that was saved.
 
         Raises:
             ModelMismatch: The tree, or without `reshard` a sharding, differs from the checkpoint's.
@@ -137,8 +128,7 @@ class Checkpointer(LoopCheckpointer):
         self._restored = state
         try:
             super().resume(fresh=fresh, takeover=takeover, reshard=reshard, timeout=timeout)
-            specs = template.specs
-            self._expected = dict.fromkeys(template.names) | {n: (s.signature, [*s.entries]) for n, s in specs.items()}
+            self._initial, self._unchecked = template.specs, template.names
             restored: _Tree = self._restored
             return restored
         finally:
@@ -181,24 +171,28 @@ class Checkpointer(LoopCheckpointer):
 
     def _collect(self) -> Sequence[Source]:
         sources = self._state.collect()
-        if self._expected is not None:
-            self._compare_with_template(self._expected)
-            self._expected = None
+        if self._unchecked is not None:
+            self._compare_with_template(self._unchecked)
+            self._unchecked = None
         return sources
 
-    def _compare_with_template(self, expected: Mapping[str, object]) -> None:
+    def _compare_with_template(self, names: Sequence[str]) -> None:
         """Warn now about a difference that would make this script refuse its own checkpoint."""
-        specs, values = self._state.specs, self._state.values
-        differing = set(expected) ^ {*specs, *values}
-        differing |= {
-            n for n, spec in specs.items() if expected.get(n) not in (None, (spec.signature, [*spec.entries]))
-        }
-        if differing:
+        specs, now = self._state.specs, {*self._state.specs, *self._state.values}
+        problems = [f"{name} is only in resume()" for name in names if name not in now]
+        problems += [f"{name} is only in step()" for name in sorted(now.difference(names))]
+        for name, before in self._initial.items():
+            after = specs.get(name, before)
+            if before.signature != after.signature and not is_promoted(before, after):
+                problems.append(f"{name} is {before.signature} in resume() and {after.signature} in step()")
+            elif [*before.entries] != [*after.entries]:
+                problems.append(f"{name} has another sharding in step(), which jax.jit(out_shardings=...) prevents")
+        if problems:
+            more = f", and {len(problems) - 1} more leaves differ" if len(problems) > 1 else ""
             self._warn_once(
                 "template_differs",
-                f"{len(differing)} leaves, such as {min(differing)}, have another path, type or sharding in step() "
-                "than in resume(), so this script cannot resume exactly. Give both the same tree, and set the step's "
-                "out_shardings to the shardings of the initial state",
+                f"this script cannot resume exactly: {problems[0]}{more}. Give resume() and step() the same tree, and "
+                "keep values that change their structure in attach(extra=...)",
             )
 
     def _identities(self) -> Iterable[tuple[int, ...]]:
@@ -211,7 +205,7 @@ class Checkpointer(LoopCheckpointer):
         return {
             "framework": "jax",
             "format": _FORMAT,
-            **tree_record(self._state.specs),
+            **tree_record(self._state.specs, self._initial),
             "values": self._state.values,
             "rng": rng.capture(),
             "extra": self._extra.state(),

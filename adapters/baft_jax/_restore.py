@@ -15,7 +15,7 @@ from baft_client.adapter.loading import load_shards
 from baft_jax._leaves import VALUE_TYPES, ArraySpec, Box, describe, leaf_names, to_box
 from baftd.errors import LayoutError, ModelMismatch
 
-__all__ = ["Template", "tree_record"]
+__all__ = ["Template", "is_promoted", "tree_record"]
 
 _ALIGNMENT = 64
 """XLA adopts a CPU buffer with this alignment instead of copying it."""
@@ -26,9 +26,24 @@ _LOCAL_HINT = (
 )
 
 
-def tree_record(specs: Mapping[str, ArraySpec]) -> dict[str, object]:
-    """Return the auxiliary state that describes the arrays of a checkpoint, whichever processes hold them."""
+def is_promoted(initial: ArraySpec | None, spec: ArraySpec) -> bool:
+    """Return whether training has changed an array's dtype but not its shape, as Optax does for bfloat16 moments."""
+    if initial is None or initial.key_dtype is not None or spec.key_dtype is not None:
+        return False
+    return initial.dtype != spec.dtype and initial.shape == spec.shape
+
+
+def tree_record(specs: Mapping[str, ArraySpec], initial: Mapping[str, ArraySpec]) -> dict[str, object]:
+    """Return the auxiliary state that describes the arrays of a checkpoint, whichever processes hold them.
+
+    `initial` describes the template of the run that saves them.
+    """
     return {
+        "promoted": {
+            name: (initial[name].signature, spec.dtype.name, spec.weak_type)
+            for name, spec in specs.items()
+            if is_promoted(initial.get(name), spec)
+        },
         "arrays": {name: spec.signature for name, spec in specs.items()},
         "scalars": {name: (spec.dtype.name, spec.weak_type) for name, spec in specs.items() if not spec.shape},
     }
@@ -42,7 +57,7 @@ class Template:
         leaves, self._structure = jax.tree_util.tree_flatten(tree)
         self._leaves = dict(zip(leaf_names(tree), leaves, strict=True))
         self._world = world
-        self.names = set(self._leaves)
+        self.names = list(self._leaves)
         self.specs = {
             name: describe(name, leaf, world) for name, leaf in self._leaves.items() if type(leaf) not in VALUE_TYPES
         }
@@ -59,11 +74,14 @@ class Template:
         Raises:
             ModelMismatch, LayoutError: The checkpoint has another tree or layout.
         """
-        self._check(record, resumed.step)
         specs = {name: spec for name, spec in self.specs.items() if name in record["arrays"]}
+        for name, (signature, dtype, weak_type) in record["promoted"].items():
+            if name in specs and specs[name].signature == signature:  # the saving run began with this type too
+                specs[name] = describe(name, _with_dtype(self._leaves[name], dtype, weak_type), self._world)
+        self._check(self.specs | specs, record, resumed.step)
         # A jitted step turns a Python scalar, such as `TrainState.step`, into an array.
-        promoted = {name: record["scalars"][name] for name in record["arrays"] if name not in specs}
-        specs |= {name: describe(name, np.zeros((), dtype), self._world) for name, (dtype, _) in promoted.items()}
+        scalars = {name: record["scalars"][name] for name in record["arrays"] if name not in specs}
+        specs |= {name: describe(name, np.zeros((), dtype), self._world) for name, (dtype, _) in scalars.items()}
         buffers = {name: {box: _allocate(box, spec.dtype) for box in spec.entries} for name, spec in specs.items()}
         sources = [
             Source(specs[name].entries[box], buffer.ctypes.data, keep=buffer, itemsize=buffer.itemsize)
@@ -77,9 +95,9 @@ class Template:
             raise
         leaves = []
         for name, leaf in self._leaves.items():
-            if name in promoted:
+            if name in scalars:
                 scalar = buffers[name][()]
-                leaves.append(scalar.item() if promoted[name][1] else scalar[()])  # only Python scalars are weak
+                leaves.append(scalar.item() if scalars[name][1] else scalar[()])  # only Python scalars are weak
             elif name in specs:
                 leaves.append(_build(specs[name], leaf, buffers[name]))
             elif name in self.specs and name in values:
@@ -89,11 +107,11 @@ class Template:
                 leaves.append(values.get(name, leaf))
         return jax.tree_util.tree_unflatten(self._structure, leaves)
 
-    def _check(self, record: Mapping[str, Any], step: int) -> None:
+    def _check(self, specs: Mapping[str, ArraySpec], record: Mapping[str, Any], step: int) -> None:
         arrays, values = record["arrays"], record["values"]
         problems = [f"{name}: only in the checkpoint" for name in (*arrays, *values) if name not in self._leaves]
         for name, leaf in self._leaves.items():
-            spec = self.specs.get(name)
+            spec = specs.get(name)
             if name not in arrays and name not in values:
                 problems.append(f"{name}: not in the checkpoint")
                 continue
@@ -113,6 +131,13 @@ class Template:
                 f"the state does not match the checkpoint of step {step}: {'; '.join(problems[:_MAX_LISTED])}{more}.",
                 hint="Pass resume() a tree like the one that step() was given, or use another job name.",
             )
+
+
+def _with_dtype(leaf: Any, dtype: str, weak_type: bool) -> Any:
+    """Return a leaf without data that differs from `leaf` only in its type."""
+    if isinstance(leaf, np.ndarray | np.generic):
+        return np.broadcast_to(np.zeros((), dtype), leaf.shape)
+    return jax.ShapeDtypeStruct(leaf.shape, np.dtype(dtype), sharding=leaf.sharding, weak_type=weak_type)
 
 
 def _can_hold(spec: ArraySpec, value: Any) -> bool:

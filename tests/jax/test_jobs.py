@@ -84,7 +84,7 @@ def check(dirs: RunDirs, *names: str, **variables: str) -> str:
 @pytest.mark.slow
 def test_types_donation_and_errors(daemon: Daemon, run_dirs: RunDirs) -> None:
     names = ("leaf_types", "donation", "no_alias", "scalars", "mismatch", "reshard", "misuse", "python_state")
-    assert "template_differs" not in check(run_dirs, *names)
+    assert "template_differs" not in check(run_dirs, *names, "promotion", "extra_values")
 
 
 def test_a_killed_loop_resumes(daemon: Daemon, run_dirs: RunDirs) -> None:
@@ -140,7 +140,7 @@ def test_steps_without_a_snapshot(run_dirs: RunDirs) -> None:
 
 @pytest.mark.full
 def test_a_step_that_changes_the_layout_is_reported(daemon: Daemon, run_dirs: RunDirs) -> None:
-    assert "1 leaves, such as w, have another path, type or sharding" in check(run_dirs, "changed_layout")
+    assert "cannot resume exactly: w has another sharding in step()" in check(run_dirs, "changed_layout")
 
 
 @pytest.mark.full

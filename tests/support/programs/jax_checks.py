@@ -157,6 +157,36 @@ def scalars() -> None:
     assert (restored["step"], restored["rate"], restored["n"].dtype, restored["n"]) == (7, np.float32(0.1), "int32", 3)
 
 
+def promotion() -> None:
+    """A step that changes a dtype must not make the script refuse its own checkpoint, in any number of restarts."""
+    step = jax.jit(lambda tree: jax.tree.map(lambda x: x + jnp.float32(1 / 3), tree))
+    template = {"mu": put(jnp.ones((4, 2), "bfloat16"), "x"), "n": jnp.asarray(0), "host": np.zeros(3)}
+    expected = template
+    for _ in range(3):
+        with baft_jax.attach(job="promotion") as ckpt:
+            state = ckpt.resume(template)
+            assert state["mu"].sharding.is_equivalent_to(template["mu"].sharding, 2)
+            for name, value in expected.items():
+                assert (state[name].dtype, state[name].tolist()) == (value.dtype, value.tolist()), name
+            ckpt.step(step(state))
+        expected = step(expected)
+    with pytest.raises(ModelMismatch, match=r"mu: float16\[4,2\] here, float32"):
+        load("promotion", template | {"mu": template["mu"].astype("float16")})
+
+
+def extra_values() -> None:
+    state, generator = {"w": jnp.ones(2)}, np.random.default_rng(0)
+    generator.random(3)
+    save("extra", state, state, extra={"rng": generator, "log": {"losses": [jnp.float32(0.1), jnp.bfloat16(2)]}})
+    restored = {"rng": np.random.default_rng(1), "log": {}}
+    with baft_jax.attach(job="extra", extra=restored) as ckpt:
+        ckpt.resume(state)
+    assert restored["rng"].random() == generator.random()
+    assert restored["log"] == {"losses": [np.float32(0.1), 2]}
+    with pytest.raises(UsageError, match=r"extra\.log\.key holds a PRNG key"):
+        baft_jax.attach(job="extra", extra={"log": {"key": jax.random.key(0)}})
+
+
 def mismatch() -> None:
     state = {"a": jnp.ones(4), "b": jnp.ones(4), "c": jnp.ones(4), "k": jax.random.key(0, impl="rbg"), "v": 1.5}
     save("mismatch", state, state)
