@@ -101,6 +101,8 @@ class Governor:
         """Standard error of the snapshot cost, in seconds."""
         self._durable_bytes = self._trained_seconds = 0.0
         """Totals over all ranks."""
+        self._inherited: dict[int, OverheadBreakdown] = {}
+        """The previous attempt's overhead at its last interval."""
         self.refused = 0
         """Number of out-of-range values that were clipped."""
 
@@ -185,6 +187,11 @@ class Governor:
         """Return the total overhead at `interval`, as a fraction of the run time."""
         return self.breakdown(interval).total
 
+    def reported_overhead(self, interval: int) -> OverheadBreakdown:
+        """Return `breakdown`, or the previous attempt's while the slow first snapshots of this one would distort it."""
+        inherited = self._inherited.get(interval) if self._snapshots < WARMUP_SNAPSHOTS else None
+        return inherited or self.breakdown(interval)
+
     def breakdown(self, interval: int, now: float | None = None) -> OverheadBreakdown:
         """Return the parts of the overhead at `interval`. See `ReplicationCostEstimator.round_cost` for `now`."""
         step, periods = self._step_seconds, self._strides.periods(interval)
@@ -266,8 +273,10 @@ class Governor:
             self._interval = Hysteresis(round(self._strides.periods(self._every)))
 
     def inherit(self, previous: Governor) -> None:
-        """Keep the slowdown that the previous attempt measured, without which its interval would look too long."""
+        """Keep the previous attempt's overhead, and its slowdown, without which its interval would look too long."""
         self._costs.slowdown.correction = previous._costs.slowdown.correction
+        interval, is_measured = max(previous._every, previous.stride), previous._snapshots >= WARMUP_SNAPSHOTS
+        self._inherited = {interval: previous.breakdown(interval)} if is_measured else previous._inherited
 
     def add_durable_write(self, nbytes: int) -> None:
         """Record that one rank's snapshot of `nbytes` was written to the durable tier."""

@@ -84,3 +84,16 @@ def test_durable_writes_count_in_the_overhead_but_not_in_the_interval() -> None:
     assert run.intervals == [1, 3]
     assert run.governor.decision is not None
     assert "in total with durable writes): over the budget" in run.governor.decision.why
+
+
+def test_the_slow_first_snapshots_after_a_restart_do_not_distort_the_reported_overhead() -> None:
+    run = plain_job(0.1)
+    run.steps(60)
+    before = run.governor.reported_overhead(run.every)
+    for _ in range(2):  # the second restart follows an attempt that was too short to measure
+        run = restarted(run)
+        run.steps(2 * run.every)
+        assert run.governor.breakdown(run.every).total > 1.5 * before.total
+        assert run.governor.reported_overhead(run.every) == before
+    run.steps(30)
+    assert run.governor.reported_overhead(run.every) == run.governor.breakdown(run.every)

@@ -47,7 +47,7 @@ def pacing_status(job: LocalJob, timings: AttemptTimings | None = None) -> Pacin
     measured = timings.governor.estimate
     stride = timings.governor.stride
     interval = max(cadence.every, stride)
-    overhead = timings.governor.breakdown(interval)
+    overhead = timings.governor.reported_overhead(interval)
     decided_here = by is None or by.node == job.context.node
     next_interval, from_step = published.every, published.from_step
     if decision.interval > published.every:
