@@ -96,7 +96,13 @@ def committed_step(status: JobStatus | None) -> int:
 
 
 def save_last_step(
-    settings: Settings, job: str, epoch: int | None, *, report: Callable[[str], None], check: Callable[[], None]
+    settings: Settings,
+    job: str,
+    epoch: int | None,
+    *,
+    reached: int,
+    report: Callable[[str], None],
+    check: Callable[[], None],
 ) -> bool:
     """Make the newest checkpoint of a job durable after its local ranks have exited, and report the result.
 
@@ -106,6 +112,7 @@ def save_last_step(
         settings: Selects the daemon.
         job: The job.
         epoch: The epoch in which this run last trained it, or None if none of its trainers was seen.
+        reached: The last step that its local ranks finished, or 0 if that is unknown.
         report: Prints a message.
         check: Called regularly. It may raise to cancel the wait.
 
@@ -127,7 +134,7 @@ def save_last_step(
             if status is not None and _belongs_to_another_run(status, epoch):
                 report(f"job {job} now belongs to another run, and was left alone.")
                 return True
-            report(_describe(_save(settings, job, on_wait)))
+            report(_describe(_save(settings, job, on_wait), reached))
             return True
         except (NothingRestorable, UsageError):  # UsageError: the daemon does not know the job
             report(f"job {job} has no checkpoint to save.")
@@ -154,8 +161,9 @@ def _save(settings: Settings, job: str, on_wait: Callable[[], None]) -> SaveRepl
     return reply
 
 
-def _describe(reply: SaveReply) -> str:
+def _describe(reply: SaveReply, reached: int) -> str:
     subject = f"step {reply.step} of job {reply.job}"
+    behind = f" Training had reached step {reached}, which was not saved." if reached > reply.step else ""
     if reply.tier != "durable":
-        return f"{subject} is only in memory: {reply.note}."
-    return f"{subject} is durable in {reply.path}." if reply.path else f"{subject} is durable."
+        return f"{subject} is only in memory: {reply.note}.{behind}"
+    return f"{subject} is durable in {reply.path}.{behind}" if reply.path else f"{subject} is durable.{behind}"

@@ -312,10 +312,13 @@ class Supervisor:
             if self._signals.interrupts > interrupts:
                 raise KeyboardInterrupt
 
+        def reached(job: str) -> int:
+            return min((rank.step for rank in self._ranks if rank.job == job), default=0)
+
         self._daemon.expedite()
         try:
             results = [
-                save_last_step(self._settings, job, epoch, report=self._report, check=check)
+                save_last_step(self._settings, job, epoch, reached=reached(job), report=self._report, check=check)
                 for job, epoch in sorted(self._jobs().items())
             ]
         except KeyboardInterrupt:

@@ -12,6 +12,7 @@ from baft_client.connection.handshake import Handshake
 from baft_client.connection.io_thread import LinkState
 from baft_client.device.copier import StreamCopier
 from baft_client.process import fork_hooks, sigterm
+from baft_client.process.exit_reason import UNFINISHED_EXIT
 from baft_client.saving import StepSaver
 from baft_client.snapshot.registrar import RankDescription
 from baft_client.snapshot.save_log import log_finished
@@ -91,6 +92,10 @@ class Shutdown:
                     runner.clock_windows.called_off()
                 runner.check_gate()
                 runner.on_demand.before_leave()
+                is_unsaved = state.steps.current > max(state.steps.last_sealed, state.steps.resumed)
+                if is_unsaved and reason == UNFINISHED_EXIT:
+                    hint = "End the script with ckpt.finish(), or use `with attach(...) as ckpt`."
+                    self.log.warning("last_step_not_saved", step=state.steps.current, why=reason, hint=hint)
                 runner.close_step()
                 try:
                     sigterm.wait_if_signaled(self.session)

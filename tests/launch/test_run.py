@@ -51,8 +51,25 @@ def test_a_killed_job_is_restarted_and_ends_with_the_right_weights(launch: Launc
     assert len(re.findall(r"job demo has caught up. The restart cost .*, redo .* and 0 steps redone", run.output)) == 2
     assert "--job is typo, but the command attached as demo" in run.output
     assert f"step 12 of job demo is durable in {run_dirs.durable}/demo/step-12" in run.output
+    assert "not saved" not in run.output
     assert not is_gone(daemon_pid(run_dirs))
     assert not list(run_dirs.run.glob("baftd-run-*"))
+
+
+def test_a_script_that_does_not_finish_is_told_what_it_lost(launch: Launch, run_dirs: RunDirs) -> None:
+    script = (
+        "import numpy, baft_client\n"
+        "ckpt = baft_client.attach_arrays('demo', {'w': numpy.zeros(4)})\n"
+        "ckpt.resume()\n"
+        "ckpt.step()\n"
+        "ckpt.save(durable=False)\n"
+        "ckpt.step()\n"
+    )
+    settings = {"BAFTD_INTERVAL": "1000 steps", "BAFTD_ON_DEMAND": "false"}
+    run = launch([sys.executable, "-c", script], durable(run_dirs), env=settings)
+    assert run.wait() == 0
+    assert re.search(r"last_step_not_saved.*step=2.*ckpt\.finish\(\)", run.output)
+    assert re.search(r"step 1 of job demo is durable .* Training had reached step 2, which was not saved", run.output)
 
 
 def test_a_healthy_start_prints_one_line(launch: Launch, run_dirs: RunDirs) -> None:

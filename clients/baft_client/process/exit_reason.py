@@ -5,7 +5,9 @@ from __future__ import annotations
 import sys
 import traceback
 
-__all__ = ["current_error", "describe_error", "is_interrupted"]
+__all__ = ["UNFINISHED_EXIT", "current_error", "describe_error", "is_interrupted"]
+
+UNFINISHED_EXIT = "the process exited without calling finish() or close()"
 
 
 def current_error() -> BaseException | None:

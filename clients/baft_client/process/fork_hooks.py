@@ -15,7 +15,7 @@ import weakref
 from typing import Protocol
 
 from baft_client.process import sigterm
-from baft_client.process.exit_reason import current_error, describe_error
+from baft_client.process.exit_reason import UNFINISHED_EXIT, current_error, describe_error
 
 __all__ = ["active_sessions", "register", "unregister"]
 
@@ -75,4 +75,4 @@ def _after_process_target() -> None:
 
 def _at_exit() -> None:
     for session in list(_sessions):
-        session.leave(describe_error(current_error()) or "the process is exiting")
+        session.leave(describe_error(current_error()) or UNFINISHED_EXIT)

@@ -242,5 +242,6 @@ def test_the_interpreter_ends_cleanly_without_close(where: Places, daemon: Scrip
     assert "Traceback" not in done.stderr
     from baftd.wire.messages import Leave
 
-    assert daemon.wait_for(Leave)[0].reason == "the process is exiting"
+    assert daemon.wait_for(Leave)[0].reason == "the process exited without calling finish() or close()"
+    assert "last_step_not_saved" not in done.stderr
     assert daemon.wait_for(Seal, count=2)[1].step == 2
