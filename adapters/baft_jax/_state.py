@@ -7,6 +7,7 @@ step writes to new memory instead. On an accelerator it is a finished copy in ho
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import lru_cache
 from typing import Any, Literal
 
@@ -129,12 +130,14 @@ class StepState:
         ]
 
 
-@lru_cache(maxsize=64)
-def _kind(leaf_type: type) -> Literal["abstract", "jax", "numpy", "other"]:
-    """Classify a type of leaf once, since `isinstance` is slow for JAX's types."""
+def _classify(leaf_type: type) -> Literal["abstract", "jax", "numpy", "other"]:
     if issubclass(leaf_type, jax.core.Tracer | jax.ShapeDtypeStruct):
         return "abstract"
     return "jax" if issubclass(leaf_type, jax.Array) else "numpy" if issubclass(leaf_type, np.ndarray) else "other"
+
+
+_kind: Callable[[type], str] = lru_cache(maxsize=64)(_classify)
+"""Classifies a type of leaf once, since `isinstance` is slow for JAX's types."""
 
 
 def _layout(leaf: Any) -> object:

@@ -8,6 +8,7 @@ own history. The weaker the evidence, the more is required:
     another node's run ended   longest recent step      the ranks are handling SIGTERM
     a node is lost             longest step so far      the same, or a rank is paused
     a rank has died            longest step so far      the same, or the launcher has restarts of its own
+    a crashed rank lingers     longest step so far      the same
 
 A lost node looks the same as a node whose daemon is down. It counts only if it fell silent when the steps stopped.
 """
@@ -15,7 +16,7 @@ A lost node looks the same as a node whose daemon is down. It counts only if it 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from baftd.checkpoint.recovery.planner import format_ranks
@@ -34,6 +35,8 @@ CLOCK_SLACK = 2.0
 """Seconds by which a node's last sign of life may precede the last step that it contributed to."""
 LAUNCHER_MARGIN = 15.0
 """Seconds that a launcher gets to restart its workers, in addition to their time to exit."""
+EXIT_HANDLER_TIME = 10.0
+"""Seconds that a crashed rank gets to exit. JAX's exit handler waits for the other ranks, which wait for this one."""
 MIN_POLL_INTERVAL, MAX_POLL_INTERVAL = 0.2, 1.0
 """Between these limits, the daemon is asked at a tenth of the time for which steps have stopped."""
 REMOTE_FRACTION = 0.25
@@ -167,6 +170,8 @@ class LivenessMonitor:
         self._launcher_timeout = grace + LAUNCHER_MARGIN
         self._now: float | None = None
         self._paces: dict[tuple[int, str, str], _Pace] = {}
+        self._lingering: dict[tuple[int, str, str], float] = {}
+        """Seconds for which each crashed rank has been exiting."""
         self._failures: dict[tuple[str, int], tuple[AskFailures, Failures]] = {}
         """The answers since the last step, by job and epoch."""
         self._ask_failures_at: dict[tuple[str, int], float] = {}
@@ -192,7 +197,9 @@ class LivenessMonitor:
             for rank in members:
                 if rank.is_attached and self._pace(rank).observe(rank, elapsed, paused=paused):
                     self._failures.clear()
-        return self._find_failure(running) or self._check_timeouts(now) or self._ask_for_failures(now, running)
+        self._lingering = {_key(r): self._lingering.get(_key(r), 0.0) + elapsed for r in ranks if r.is_lingering}
+        broken = self._find_failure(running) or self._find_stuck_exit(groups.values())
+        return broken or self._check_timeouts(now) or self._ask_for_failures(now, running)
 
     def on_failures(self, now: float, question: AskFailures, answer: Failures | None) -> None:
         """Record the answer to `AskFailures`, which is None if the daemon cannot tell."""
@@ -224,6 +231,23 @@ class LivenessMonitor:
         if verdicts and all(pid in stuck and pace.is_late for (pid, _, _), pace in self._paces.items()):
             return verdicts[0]
         return None
+
+    def _find_stuck_exit(self, groups: Iterable[Sequence[RankState]]) -> Broken | None:
+        """Return a verdict if a crashed rank of a distributed job does not exit, and no process trains without it."""
+        for members in groups if self._lingering else ():
+            attached = [rank for rank in members if rank.is_attached]
+            if len(attached) < len(self._paces) or not all(map(self._is_stuck, attached)):
+                continue
+            for rank in members:
+                allowed = self._launcher_timeout if rank.is_restartable else EXIT_HANDLER_TIME
+                if rank.world > 1 and self._lingering.get(_key(rank), 0.0) >= allowed:
+                    return Broken(members, f"rank {rank.rank} (pid {rank.pid}) has crashed but not exited", rank.rank)
+        return None
+
+    def _is_stuck(self, rank: RankState) -> bool:
+        pace = self._pace(rank)
+        is_saving = rank.is_signaled and pace.signaled < self._launcher_timeout
+        return pace.active >= pace.limit and not _is_paused(rank) and not is_saving
 
     def _judge(self, members: Sequence[RankState]) -> Broken | None:
         attached = [rank for rank in members if rank.is_attached]

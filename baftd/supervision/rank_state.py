@@ -63,6 +63,11 @@ class RankState:
         return self.phase is not Phase.LEFT or self.has_crashed
 
     @property
+    def is_lingering(self) -> bool:
+        """Whether an exception has ended its session and its script, but its exit handlers are still running."""
+        return bool(self.process_state) and self.has_crashed and self.phase is Phase.LEFT
+
+    @property
     def is_attached(self) -> bool:
         """Whether the process is running and its session has not ended."""
         return bool(self.process_state) and self.phase not in (Phase.FINISHED, Phase.LEFT)

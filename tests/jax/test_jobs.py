@@ -188,6 +188,19 @@ def test_baftd_run_restarts_the_script(daemon: Daemon, run_dirs: RunDirs, option
 
 
 @pytest.mark.full
+def test_an_exception_in_one_process_restarts_both_nodes(node_zygote: Zygote) -> None:
+    """JAX's exit handler would wait five minutes for the other process."""
+    with Cluster(2, zygote=node_zygote) as cluster:
+        nodes = [cluster["node-a"].dirs, cluster["node-b"].dirs]
+        expected = train(nodes, "--plain")
+        job = (*JOB, "--raise-at", "5", "--pause", "0.2", "--report", "run.json")
+        assert "has crashed but not exited" in launch(nodes, *BAFTD, "run", "--no-start-daemon", "--", *job)
+        resumed = json.loads((nodes[0].base / "run.json").read_text())
+        assert resumed["resumed"] > 0
+        assert resumed["digests"] == expected["digests"]
+
+
+@pytest.mark.full
 def test_the_documented_example(run_dirs: RunDirs) -> None:
     script, commands = re.findall(
         r"<!-- tested: \w+ -->\n```\w+\n(.*?)^```", (ROOT / "docs/jax.md").read_text(), re.S | re.M

@@ -180,6 +180,25 @@ def test_a_rank_that_left_has_died_only_if_it_crashed(has_crashed: bool, is_ende
     assert (simulate(lambda now: [*stops_at(20)(now), gone]) is not None) == is_ended
 
 
+@pytest.mark.parametrize(
+    ("fields", "others", "ended_at"),
+    [
+        ({}, lambda now: [], 10),
+        ({}, stops_at(20), 23),
+        ({"is_restartable": True}, lambda now: [], GRACE + 15),
+        ({"world": 1}, lambda now: [], None),
+        ({"has_crashed": False}, stops_at(20), None),
+        ({}, stops_at(1000), None),
+        ({}, stops_at(5, phase=Phase.WAITING), None),
+        ({}, lambda now: [rank(pid=200, job="other", world=1)], None),
+    ],
+)
+def test_a_crashed_rank_that_does_not_exit(fields, others, ended_at) -> None:
+    crashed = replace(rank(1, phase=Phase.LEFT, has_crashed=True), **fields)
+    verdict = simulate(lambda now: [*others(now), crashed])
+    assert (verdict and verdict[0]) == ended_at
+
+
 def test_the_dead_ranks_of_a_launchers_earlier_attempt_are_ignored() -> None:
     earlier = [rank(number, step=9, process_state="") for number in range(2)]
     assert simulate(lambda now: [*earlier, rank(pid=200, attempt_id="b", epoch=2)]) is None

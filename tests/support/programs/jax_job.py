@@ -91,6 +91,7 @@ def main() -> None:
     parser.add_argument("--devices", type=int, default=1, help="in each process")
     parser.add_argument("--steps", type=int, default=8)
     parser.add_argument("--kill-at", type=int, help="die in the step after this one, unless the run resumed")
+    parser.add_argument("--raise-at", type=int, help="the same with an exception, in the last process only")
     parser.add_argument("--signal", default="SIGKILL", help="what --kill-at sends")
     parser.add_argument("--compile-first", action="store_true", help="run the step once before resume()")
     parser.add_argument("--pause", type=float, default=0.0)
@@ -126,6 +127,8 @@ def main() -> None:
         first = 0 if ckpt is None else ckpt.steps
         for number in range(first, arguments.steps):
             state = step(state, place(next(batches)))
+            if number == arguments.raise_at and not first and jax.process_index() == jax.process_count() - 1:
+                raise RuntimeError("injected")
             if number == arguments.kill_at and not first:
                 os.kill(os.getpid(), signal.Signals[arguments.signal])
             if ckpt is not None:
