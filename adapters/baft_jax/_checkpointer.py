@@ -93,6 +93,9 @@ class Checkpointer(LoopCheckpointer):
         self._restored: Any = None
         self._initial: Mapping[str, ArraySpec] = {}
         """The template's arrays."""
+        self._record: dict[str, object] = {}
+        self._recorded: object = None
+        """The specs that `_record` describes."""
         self._unchecked: Sequence[str] | None = None
         """The names of the template's leaves, until it has been compared with a step's result."""
 
@@ -202,10 +205,12 @@ class Checkpointer(LoopCheckpointer):
         return self._state.is_intact()
 
     def _capture_aux_state(self, reason: CaptureReason) -> dict[str, object]:
+        if self._recorded is not self._state.specs:
+            self._recorded, self._record = self._state.specs, tree_record(self._state.specs, self._initial)
         return {
             "framework": "jax",
             "format": _FORMAT,
-            **tree_record(self._state.specs, self._initial),
+            **self._record,
             "values": self._state.values,
             "rng": rng.capture(),
             "extra": self._extra.state(),
