@@ -110,6 +110,8 @@ class Supervisor:
         """The same for the current attempt."""
         self._ranks: Sequence[RankState] = ()
         """The local ranks of the current attempt."""
+        self._audited: set[str] = set()
+        """The jobs whose local ranks have all passed an audit, and have not failed one since."""
         self._heads: dict[str, HeadReply] = {}
         """How far each job had come in the cluster when that was last asked."""
         self._reported: set[str] = set()
@@ -214,7 +216,9 @@ class Supervisor:
         self._reached, self._step = self._step, 0
         directory = self._directory.path()
         probes = options.hang_timeout is not None or options.start_timeout is not None
-        ranks = RankDirectory(directory / f"attempt-{restarts}", probes=probes)
+        self._audited |= {r.job for r in self._ranks} - {r.job for r in self._ranks if not r.passed_audit}
+        self._audited -= {rank.job for rank in self._ranks if rank.failed_audit}
+        ranks = RankDirectory(directory / f"attempt-{restarts}", probes=probes, audited=self._audited)
         environment = {**self._environment, DIRECTORY_VARIABLE: str(ranks.path), RESTART_VARIABLE: str(restarts)}
         if self._auto_attach is not None:
             self._auto_attach.use_directory(directory / "auto-attach")

@@ -6,6 +6,7 @@ This works without a daemon and in any container that holds both processes, and 
     NAME.rank    the words below, followed by the rank's identity as JSON
     NAME.probe   the rank's answer to a probe, as JSON
     probes       exists if `baftd run` may ask for probes
+    JOB.audited  exists if the job's ranks on this node passed their audits in an earlier attempt
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ import json
 import mmap
 import os
 import secrets
+from collections.abc import Iterable
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
@@ -23,11 +25,20 @@ from baftd.deadline import call_with_deadline
 from baftd.supervision.rank_state import Phase, Probe, RankState
 from baftd.system.processes import Process, find_process
 
-__all__ = ["DIRECTORY_VARIABLE", "PROBES_MARKER", "RankDirectory", "RankFile", "RankFlag", "RankIdentity"]
+__all__ = [
+    "AUDITED_SUFFIX",
+    "DIRECTORY_VARIABLE",
+    "PROBES_MARKER",
+    "RankDirectory",
+    "RankFile",
+    "RankFlag",
+    "RankIdentity",
+]
 
 DIRECTORY_VARIABLE = "BAFT_RUN_DIR"
 _SCAN_TIMEOUT = 1.0
 PROBES_MARKER = "probes"
+AUDITED_SUFFIX = ".audited"
 
 _STEP, _PHASE, _RESUMED_STEP, _EPOCH, _PROBE_REQUESTED = range(5)
 _HEADER_BYTES = 64
@@ -40,6 +51,8 @@ class RankFlag(enum.IntEnum):
     RESTARTABLE = 56
     SIGNALED = 57
     CRASHED = 58
+    PASSED_AUDIT = 59
+    FAILED_AUDIT = 60
 
 
 @dataclass(frozen=True)
@@ -136,8 +149,11 @@ class RankFile:
 class RankDirectory:
     """The rank files of one attempt."""
 
-    def __init__(self, path: Path, *, probes: bool) -> None:
-        """Create the directory. With `probes`, trainers start the thread that answers them."""
+    def __init__(self, path: Path, *, probes: bool, audited: Iterable[str] = ()) -> None:
+        """Create the directory.
+
+        With `probes`, trainers start the thread that answers them. Those of the `audited` jobs postpone their audit.
+        """
         self.path = path
         self._files: dict[Path, RankFile] = {}
         self._closed: set[Path] = set()
@@ -145,6 +161,8 @@ class RankDirectory:
         path.mkdir(mode=0o700, parents=True)
         if probes:
             (path / PROBES_MARKER).touch()
+        for job in audited:
+            (path / f"{job}{AUDITED_SUFFIX}").touch()
 
     def files(self) -> list[RankFile]:
         """Return the files of the ranks that were running at the last `read`."""

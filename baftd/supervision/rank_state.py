@@ -39,6 +39,8 @@ class RankState:
         is_restartable: Whether its launcher restarts failed workers by itself.
         is_signaled: Whether it has received SIGTERM.
         has_crashed: Whether an uncaught exception has ended its script.
+        passed_audit: Whether an audit has found a snapshot equal to the state.
+        failed_audit: Whether one has found a write that the other mutation checks miss.
     """
 
     job: str
@@ -54,6 +56,8 @@ class RankState:
     is_restartable: bool = False
     is_signaled: bool = False
     has_crashed: bool = False
+    passed_audit: bool = False
+    failed_audit: bool = False
 
     @property
     def has_died(self) -> bool:

@@ -15,6 +15,7 @@ from collections.abc import Callable
 
 import pytest
 
+from baft_client.snapshot.audit import POSTPONED_SNAPSHOTS
 from baftd.system.processes import find_process
 from baftd.wire.messages import StopRequest
 from scripts.harness.daemon import Daemon, RunDirs, wait_until
@@ -70,6 +71,33 @@ def test_a_script_that_does_not_finish_is_told_what_it_lost(launch: Launch, run_
     assert run.wait() == 0
     assert re.search(r"last_step_not_saved.*step=2.*ckpt\.finish\(\)", run.output)
     assert re.search(r"step 1 of job demo is durable .* Training had reached step 2, which was not saved", run.output)
+
+
+AUDITED = """
+import os, numpy, baft_client
+state = {"w": numpy.zeros(1 << 16)}
+with baft_client.attach_arrays("demo", state) as ckpt:
+    first = ckpt.resume()
+    while not ckpt.counters.audits:
+        with ckpt.update():
+            state["w"] += 1
+        ckpt.step()
+        state["w"][777] += int(os.environ["HIDDEN_WRITE"])
+    print("first audit after", ckpt.counters.began, flush=True)
+    ckpt.save(durable=False)
+    if not first:
+        os.kill(os.getpid(), 9)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("writes", [False, True])
+def test_a_restart_postpones_only_an_audit_that_has_passed(writes: bool, launch: Launch) -> None:
+    run = launch([sys.executable, "-c", AUDITED], env={"BAFTD_INTERVAL": "1 steps", "HIDDEN_WRITE": str(int(writes))})
+    assert run.wait() == 0
+    first, second = map(int, re.findall(r"first audit after (\d+)", run.output))
+    assert first <= 2
+    assert (second > POSTPONED_SNAPSHOTS) != writes
 
 
 def test_a_healthy_start_prints_one_line(launch: Launch, run_dirs: RunDirs) -> None:

@@ -14,7 +14,14 @@ from functools import partial
 from pathlib import Path
 
 from baftd.deadline import call_with_deadline
-from baftd.supervision.rank_file import DIRECTORY_VARIABLE, PROBES_MARKER, RankFile, RankFlag, RankIdentity
+from baftd.supervision.rank_file import (
+    AUDITED_SUFFIX,
+    DIRECTORY_VARIABLE,
+    PROBES_MARKER,
+    RankFile,
+    RankFlag,
+    RankIdentity,
+)
 from baftd.supervision.rank_state import Phase, Probe
 from baftd.system.fast_exit import exit_after_handlers, has_crashed
 from baftd.telemetry import Logger, get_logger
@@ -34,10 +41,12 @@ class RunReporter:
 
     Attributes:
         collective_counts: Returns the number of collectives entered in each process group. Any thread may call it.
+        was_audited: Whether an earlier attempt of the same `baftd run` passed its audits.
     """
 
     def __init__(self, identity: RankIdentity) -> None:
         self.collective_counts: Callable[[], Mapping[str, int]] = dict
+        self.was_audited = False
         self._counts_at_boundary: Mapping[str, int] = {}
         self._file: RankFile | None = None
         self._set_flag: Callable[[RankFlag], None] = lambda flag: None
@@ -56,6 +65,7 @@ class RunReporter:
         self._set_flag = partial(_set_flag, self._file, self._log)
         if os.environ.get("TORCHELASTIC_MAX_RESTARTS", "0") != "0":
             self._set_flag(RankFlag.RESTARTABLE)
+        self.was_audited = Path(directory, f"{identity.job}{AUDITED_SUFFIX}").exists()
         atexit.register(_report_crash, self._file, self._log)
         exit_after_handlers()
         if Path(directory, PROBES_MARKER).exists():
@@ -84,6 +94,10 @@ class RunReporter:
     def signaled(self) -> None:
         """Report that the process has received SIGTERM. Any thread may call this."""
         self._set_flag(RankFlag.SIGNALED)
+
+    def audited(self, passed: bool) -> None:
+        """Report the first audit that has passed, or has found an untracked write. Any thread may call this."""
+        self._set_flag(RankFlag.PASSED_AUDIT if passed else RankFlag.FAILED_AUDIT)
 
     def is_waiting(self) -> bool:
         """Return whether the rank is paused or waits for the daemon. Any thread may call this."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from math import ceil, log2
 
 from baft_client._parallel import map_parallel, split_range
@@ -17,6 +17,8 @@ MIN_PERIOD = 16
 """Fewest snapshots per automatic audit, on average."""
 EARLY_ATTEMPTS = 3
 """Tries for the first audit, whose snapshot may be dropped before it is compared."""
+POSTPONED_SNAPSHOTS = 8
+"""Snapshots without an audit at the start of an attempt whose predecessor passed its audits."""
 _SALT = 1 << 40
 """Keeps the audited steps independent of those that the automatic interval leaves out."""
 
@@ -30,9 +32,14 @@ class AuditPolicy:
 
     def __init__(self, every: int, budget: float) -> None:
         """Audit every N-th snapshot if `every` is positive, never if it is 0, and within `budget` if it is negative."""
-        self.automatic = every < 0
+        self.is_enabled, self.automatic = every != 0, every < 0
         self.blocking = False
         """An automatic audit found a write that sampling missed, so snapshots must be copied before step() returns."""
+        self.on_verdict: Callable[[bool], None] = lambda passed: None
+        """Called when the first audit passes, and with False when the first one finds a write."""
+        self._verdicts: set[bool] = set()
+        self._first_audited = 0
+        """The index of the first snapshot that may be audited automatically."""
         self._every = every
         self._budget = budget * BUDGET_SHARE
         self._snapshots = 0
@@ -41,6 +48,15 @@ class AuditPolicy:
         """Moving average of the time between snapshots."""
         self._cost = 0.0
         self._early = EARLY_ATTEMPTS
+
+    def postpone(self) -> None:
+        """Keep automatic audits off the first steps, because the same script has already passed one."""
+        self._first_audited = POSTPONED_SNAPSHOTS if self.automatic else 0
+
+    @property
+    def is_postponed(self) -> bool:
+        """Whether `postpone` applies to the next snapshot."""
+        return self._snapshots < self._first_audited
 
     def should_audit(self, step: int, now: float, *, forced: bool) -> bool:
         """Record a new snapshot and return whether to audit it.
@@ -53,7 +69,7 @@ class AuditPolicy:
         if index:
             self._interval += (now - self._last - self._interval) / min(index, MIN_PERIOD)
         self._last = now
-        if forced or self.blocking:
+        if forced or self.blocking or index < self._first_audited:
             return False
         if self._early:
             self._early -= 1
@@ -70,6 +86,14 @@ class AuditPolicy:
             self._early = 0
         if mutated and self.automatic:
             self.blocking = True
+        if passed or mutated:
+            self.record_verdict(passed)
+
+    def record_verdict(self, passed: bool) -> None:
+        """Record that an audit has passed, or has found a write."""
+        if passed not in self._verdicts:
+            self._verdicts.add(passed)
+            self.on_verdict(passed)
 
 
 def digest_segments(engine: CopyEngine, segments: Sequence[Segment]) -> list[bytes]:

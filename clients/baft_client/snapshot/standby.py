@@ -181,7 +181,7 @@ class StandbyStager:
                 standby.sources = SourceTable.of(standby.sources).detach()
             else:
                 self._write(standby, grant)
-                if self._needs_audit and not self._counters.audits:
+                if self._needs_audit and not self._counters.audits and not self._audit.is_postponed:
                     standby.reference = self._writer.digest_stable()
             self._steps.standby = standby
 
@@ -215,6 +215,7 @@ class StandbyStager:
             self._needs_audit = False
             if self._writer.digest_stable() != reference:
                 self._enabled = False
+                self._audit.record_verdict(passed=False)
                 self.report("audit", "a tensor is written after ckpt.step() through .data, a NumPy view or a pointer")
 
     # ------------------------------------------------------------ in any thread, with the lock held
