@@ -207,7 +207,7 @@ def test_the_documented_example(run_dirs: RunDirs) -> None:
     )
     (run_dirs.base / "train.py").write_text(script)
     path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
-    output = launch([run_dirs], "bash", "-ec", f"unset BAFTD_INTERVAL\n{commands}", PATH=path)
+    output = launch([run_dirs], "bash", "-ec", f"unset BAFTD_INTERVAL\n{commands}baftd stop", PATH=path)
     assert "exact: job demo-jax" in output
     exported = dict(deserialize((run_dirs.base / "exported/model.safetensors").read_bytes()))
     assert set(exported) == {"key", "w"}
