@@ -100,7 +100,7 @@ def save_last_step(
     job: str,
     epoch: int | None,
     *,
-    reached: int,
+    reached: int = 0,
     report: Callable[[str], None],
     check: Callable[[], None],
 ) -> bool:

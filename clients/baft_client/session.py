@@ -47,7 +47,6 @@ from baft_client.process.exit_reason import current_error, describe_error, is_in
 from baft_client.process.launcher import find_attempt_id, find_rank
 from baft_client.process.run_reporter import RunReporter
 from baft_client.saving import SAVE_TIMEOUT, StepSaver
-from baft_client.snapshot.audit import AuditPolicy
 from baft_client.snapshot.clock_windows import ClockWindows
 from baft_client.snapshot.controller import SnapshotController
 from baft_client.snapshot.records import Capture
@@ -164,10 +163,9 @@ class Session:
         self.windows = Windows(self.recorder)
         """Copy windows: periods in which the training thread is blocked anyway."""
         self._timings = StepTimings(self.rank, self.recorder, self.windows, send=self._link.send_best_effort)
-        audits = AuditPolicy(audit, settings.overhead_budget)
         self._snapshots = SnapshotController(
             identity, settings, self._rank_info, layout=self._layout, state=self._state, link=self._link,
-            skips=self._skips, counters=self._counters, windows=self.windows, timings=self._timings, audit=audits,
+            skips=self._skips, counters=self._counters, windows=self.windows, timings=self._timings, audit=audit,
             clock=clock,
         )  # fmt: skip
         self.clock_windows = ClockWindows(self._snapshots, self._layout, self.windows, self._timings, log=self._log)
@@ -180,9 +178,10 @@ class Session:
             RankIdentity(self.job, self.incarnation, self.rank, self.world, identity.pid, identity.pid_start)
         )
         """Reports this rank's progress to `baftd run`."""
-        self._state.is_waiting, audits.on_verdict = self.run_reporter.is_waiting, self.run_reporter.audited
+        self._state.is_waiting = self.run_reporter.is_waiting
+        self._snapshots.audit_policy.on_verdict = self.run_reporter.audited
         if self.run_reporter.was_audited:
-            audits.postpone()
+            self._snapshots.audit_policy.postpone()
         probe = CheckProbe.create(self.job, self.rank, self.world)
         self._check = CheckedRun(probe, self._rank_info, self._layout, self._saver, self._log) if probe else None
         self._runner = StepRunner(

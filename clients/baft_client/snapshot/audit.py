@@ -32,7 +32,7 @@ class AuditPolicy:
 
     def __init__(self, every: int, budget: float) -> None:
         """Audit every N-th snapshot if `every` is positive, never if it is 0, and within `budget` if it is negative."""
-        self.is_enabled, self.automatic = every != 0, every < 0
+        self.automatic = every < 0
         self.blocking = False
         """An automatic audit found a write that sampling missed, so snapshots must be copied before step() returns."""
         self.on_verdict: Callable[[bool], None] = lambda passed: None

@@ -73,10 +73,10 @@ class SnapshotController:
         counters: Counters,
         windows: Windows,
         timings: StepTimings,
-        audit: AuditPolicy,
+        audit: int,
         clock: Callable[[], float],
     ) -> None:
-        """Initialize the controller. `clock` returns monotonic seconds."""
+        """Initialize the controller. `audit` configures the `AuditPolicy`, and `clock` returns monotonic seconds."""
         self.steps: StepState[Snapshot, Standby] = state.steps
         self._aux_state: AuxState | None = None
         """The auxiliary state of the newest snapshot."""
@@ -92,7 +92,7 @@ class SnapshotController:
         self._counters = counters
         self._windows = windows
         self._timings = timings
-        self._audit = audit
+        self._audit = AuditPolicy(audit, settings.overhead_budget)
         self._clock = clock
         self._grant: Grant | None = None
         """The grant taken for a snapshot that has not started yet."""
@@ -124,9 +124,14 @@ class SnapshotController:
         self._lock = threading.RLock()
         """Held while a snapshot is started, sealed or dropped."""
         self.standby = StandbyStager(
-            settings, rank_info, layout, state, self._audit, self._lock, counters, audited=audit.is_enabled
+            settings, rank_info, layout, state, self._audit, self._lock, counters, audited=audit != 0
         )
         self._log = get_logger("client").bind(job=identity.job, rank=identity.rank)
+
+    @property
+    def audit_policy(self) -> AuditPolicy:
+        """Decides which snapshots are audited."""
+        return self._audit
 
     @property
     def snapshot(self) -> Snapshot | None:
