@@ -246,20 +246,22 @@ class LivenessMonitor:
 
     def _is_stuck(self, rank: RankState) -> bool:
         pace = self._pace(rank)
-        is_saving = rank.is_signaled and pace.signaled < self._launcher_timeout
-        return pace.active >= pace.limit and not _is_paused(rank) and not is_saving
+        return pace.active >= pace.limit and not _is_paused(rank) and not self._is_saving(rank)
+
+    def _is_saving(self, rank: RankState) -> bool:
+        return rank.is_signaled and self._pace(rank).signaled < self._launcher_timeout
 
     def _judge(self, members: Sequence[RankState]) -> Broken | None:
         attached = [rank for rank in members if rank.is_attached]
         paces = [self._pace(rank) for rank in attached]
-        if any(rank.is_signaled and self._pace(rank).signaled < self._launcher_timeout for rank in attached):
+        if any(map(self._is_saving, attached)):
             return None
         question, failures = self._failures.get((members[0].job, _epoch(members)), (None, Failures()))
         died = failures.died
         if failures.ended_on:
             rank = died[0] if died is not None else attached[0].rank
             return Broken(members, f"its attempt on node {failures.ended_on} has ended", rank)
-        if any(_is_paused(rank) for rank in attached) or any(pace.active < pace.limit for pace in paces):
+        if not all(map(self._is_stuck, attached)):
             return None
         if (
             question is not None

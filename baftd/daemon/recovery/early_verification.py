@@ -11,7 +11,6 @@ import os
 from dataclasses import dataclass
 
 from baftd.checkpoint.model.metadata import ShardMetadata
-from baftd.checkpoint.model.slot_state import SlotState
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.slots.verify import verify_slot
@@ -73,7 +72,7 @@ class EarlyVerifier:
         await job.salvager.wait()
         newest = {}
         for rank, table in job.machine.tables.items():
-            slots = [slot for slot in table if slot.state is SlotState.VERIFIED and not slot.obsolete]
+            slots = [slot for slot in table.verified_slots() if not slot.obsolete]
             if held := [(slot.shard.checkpoint, slot.index) for slot in slots if slot.shard is not None]:
                 newest[rank] = max(held)[1]
         await asyncio.gather(*(self._verify(job, rank, slot, results) for rank, slot in newest.items()))
