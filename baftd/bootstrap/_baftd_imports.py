@@ -17,7 +17,7 @@ import sys
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
     from types import FrameType
     from typing import Any
 
@@ -102,33 +102,38 @@ class ImportWatcher:
         return self._installed[directory]
 
 
-def random_state() -> object:
+def _random_state() -> object:
     """Return the state of the generator of `random`, or None until that module is imported."""
     getstate = getattr(sys.modules.get("random"), "getstate", None)
     return getstate and getstate()
+
+
+def spec_with_callback(name: str, path: Sequence[str] | None, on_loaded: Callable[[], object]) -> Any:
+    """Find a module for a finder, and arrange for a call right after its code has run."""
+    spec = _PathFinder.find_spec(name, path)
+    if spec is not None and spec.loader is not None:
+
+        def exec_module(module: object) -> None:
+            del spec.loader.exec_module
+            spec.loader.exec_module(module)
+            on_loaded()
+
+        spec.loader.exec_module = exec_module
+    return spec
 
 
 class _RandomWatcher:
     """Follows the state of `random`. It is a finder so that it sees the state before the script can seed it."""
 
     def __init__(self) -> None:
-        self._state = random_state()
+        self._state = _random_state()
 
     def find_spec(self, name: str, path: Sequence[str] | None = None, target: object = None) -> Any:
-        spec = _PathFinder.find_spec(name, path) if name == "random" else None
-        if spec is not None and spec.loader is not None:
-
-            def exec_module(module: object) -> None:
-                del spec.loader.exec_module
-                spec.loader.exec_module(module)
-                self._state = random_state()
-
-            spec.loader.exec_module = exec_module
-        return spec
+        return spec_with_callback(name, path, self.has_changed) if name == "random" else None
 
     def has_changed(self) -> bool:
         """Return whether the state has changed since the last call."""
-        previous, self._state = self._state, random_state()
+        previous, self._state = self._state, _random_state()
         return previous != self._state
 
 

@@ -1,7 +1,7 @@
 """A parked process: repeat the imports of a journal, wait, and then take the place of a process that is starting.
 
-It has the command line of that process and waits inside `sitecustomize`. After the handover it simply returns, and the
-interpreter runs the script as it always does.
+It has the command line of that process and waits inside `sitecustomize`. At the handover it simply returns, or a fork
+of it does, and the interpreter runs the script as it always does.
 """
 
 from __future__ import annotations
@@ -20,9 +20,11 @@ if TYPE_CHECKING:
     from typing import Any, NoReturn
 
 if TYPE_CHECKING or __package__:
+    from baftd.bootstrap import _baftd_fork as fork
     from baftd.bootstrap import _baftd_imports as imports
     from baftd.bootstrap import _baftd_warm as warm
 else:
+    import _baftd_fork as fork
     import _baftd_imports as imports
     import _baftd_warm as warm
 
@@ -51,6 +53,8 @@ class _Parked(imports.ImportWatcher):
         self._stopped = ""
         """Why nothing more is preloaded."""
         self._omitted = False
+        self._collected = 0
+        """The number of modules when the process last became ready, or 0."""
         self._importing = ""
         self._is_random_seeded = False
         self._path = list(sys.path)
@@ -66,29 +70,45 @@ class _Parked(imports.ImportWatcher):
         title = warm.set_title(b"baft-parked")
         warm.set_name("baft-parked")
         environ_class = self._watch_reads()
-        sys.meta_path.insert(0, self)
-        settled_at = time.monotonic()
+        forker = fork.Forker()
+        sys.meta_path[:0] = [self, forker]
+        while True:
+            self._wait()
+            (kind, *fields), streams = warm.receive(self._channel)
+            if kind != "run":
+                os._exit(0)
+            name, *variables = fields
+            self._check_unchanged(variables)
+            # A process that is still importing would compete with its copy, which imports the same.
+            pid = forker.fork() if self._collected and forker.is_safe(streams) else None
+            if pid != 0:
+                warm.send(self._channel, "running", pid or os.getpid())
+            if not pid:
+                break
+            for descriptor in streams:
+                os.close(descriptor)
+        forker.close()
+        sys.meta_path[:] = [finder for finder in sys.meta_path if finder is not self and finder is not forker]
+        os.environ.__class__ = environ_class
+        self._take_environment(variables)
+        warm.set_title(title)
+        warm.set_name(name)
+        _take_streams(streams)
+        imports.Recorder(self._journal).install()
+
+    def _wait(self) -> None:
+        """Follow the journal until a message arrives."""
+        settled_at = time.monotonic() + SETTLE_TIME * bool(self._collected)
         while not self._is_wanted(0):
             if self._follow():
                 settled_at = time.monotonic() + SETTLE_TIME
             elif time.monotonic() >= settled_at:
                 settled_at = float("inf")
-                gc.collect()  # or the first step would pay for it
+                if len(sys.modules) != self._collected:
+                    gc.collect()  # or the first step would pay for it
+                    self._collected = len(sys.modules)
                 warm.send(self._channel, "ready", self._stopped if self._omitted else "")
             self._is_wanted(FOLLOW_INTERVAL)
-        sys.meta_path.remove(self)
-        os.environ.__class__ = environ_class
-        (kind, *fields), streams = warm.receive(self._channel)
-        if kind != "run":
-            os._exit(0)
-        name, *variables = fields
-        self._take_environment(variables)
-        self._check_files()
-        warm.set_title(title)
-        warm.set_name(name)
-        warm.send(self._channel, "running")
-        _take_streams(streams)
-        imports.Recorder(self._journal).install()
 
     def _is_wanted(self, timeout: float) -> bool:
         poller = select.poll()
@@ -101,12 +121,12 @@ class _Parked(imports.ImportWatcher):
             file.seek(self._position)
             entries = file.read().split(imports.END_OF_ENTRY)[:-1]
         for entry in entries:
+            if self._is_wanted(0):
+                break
             self._position += len(entry) + len(imports.END_OF_ENTRY)
             kind, *fields = warm.decode(entry)
             if kind == "import" and fields[0] == self._limit:
                 self._stopped = self._stopped or self._limit_reason
-            if self._is_wanted(0):
-                break
             if self._stopped:
                 self._omitted |= kind == "import" and fields[0] not in sys.modules
             elif kind == "import":
@@ -130,7 +150,7 @@ class _Parked(imports.ImportWatcher):
         for directory in set(self._path) - self._distributions.keys():
             self._distributions[directory] = imports.distributions(directory)
         base, sys.path[:] = list(sys.path), self._path
-        self._importing, generators = name, _generator_states()
+        self._importing, generators = name, fork.generator_states()
         if not self._is_random_seeded:  # a draw is then as arbitrary as in a cold start. `rich` makes one
             generators.pop("random", None)
         try:
@@ -140,7 +160,7 @@ class _Parked(imports.ImportWatcher):
                 self._give_up(f"importing {name} raises {type(error).__name__}")
         if device := _open_device():
             self._give_up(f"importing {name} opens {device}")
-        if not generators.items() <= _generator_states().items():
+        if not generators.items() <= fork.generator_states().items():
             self._give_up(f"importing {name} uses a global random number generator")
         self._importing = ""
         known = [index for index, entry in enumerate(sys.path) if entry in self._path] or [0]
@@ -194,11 +214,11 @@ class _Parked(imports.ImportWatcher):
             _set_variable(name, value)
         for variable in variables:
             name, is_set, text = variable.partition("=")
-            if name in self._read:
-                self._refuse(f"{name} has changed, and a library reads it when it is imported")
             _set_variable(name, text if is_set else None)
 
-    def _check_files(self) -> None:
+    def _check_unchanged(self, variables: Sequence[str]) -> None:
+        for name in sorted(self._read.intersection(variable.partition("=")[0] for variable in variables)):
+            self._refuse(f"{name} has changed, and a library reads it when it is imported")
         for directory, installed in self._distributions.items():
             if imports.distributions(directory) != installed:
                 self._refuse(f"packages were installed or removed in {directory}")
@@ -235,19 +255,6 @@ def _open_device() -> str | None:
         if target.startswith(DEVICES):
             return target
     return None
-
-
-def _generator_states() -> dict[str, object]:
-    """Return the states of the global generators, which an import after the script's seed must not touch."""
-    states: dict[str, object] = {}
-    if state := imports.random_state():
-        states["random"] = state
-    if module := sys.modules.get("numpy.random"):
-        _, keys, *rest = module.get_state()
-        states["numpy"] = (keys.tobytes(), *rest)
-    if module := sys.modules.get("torch.random"):
-        states["torch"] = module.get_rng_state().tolist()
-    return states
 
 
 def _take_streams(streams: Sequence[int]) -> None:

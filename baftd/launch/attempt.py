@@ -153,15 +153,21 @@ class Attempt:
     def take_recipients(self, number: int, processes: Collection[Process]) -> list[Process]:
         """Return which of `processes` the sender of a signal has reached itself, since the previous call."""
         shim.send(self._group, "query", number)
-        shim.send(self._session, "query", number)
+        reached_all = self._query_session(number)
         reply = shim.receive(self._group) if select.select([self._group], [], [], _REPLY_TIMEOUT)[0] else None
         reached_group = reply is not None and reply[1]
+        return [one for one in processes if reached_all or (reached_group and one.group == os.getpgrp())]
+
+    def collect_exits(self) -> None:
+        """Wait until `exits` has every process that has exited by now."""
+        self._query_session(signal.SIGKILL)  # which is never pending
+
+    def _query_session(self, number: int) -> bool:
+        shim.send(self._session, "query", number)
         deadline = time.monotonic() + _REPLY_TIMEOUT
         while (reply := self._read(max(0.0, deadline - time.monotonic()))) is not None and reply[0] != "signal":
             pass
-        if reply is not None and reply[1]:
-            return list(processes)
-        return [process for process in processes if reached_group and process.group == os.getpgrp()]
+        return reply is not None and bool(reply[1])
 
     def forget_signals(self) -> None:
         """Make `take_recipients` disregard the signals so far."""

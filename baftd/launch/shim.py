@@ -142,6 +142,7 @@ def _run_command(channel: socket.socket, specification: dict[str, Any]) -> None:
             if request is None:
                 _terminate_orphans(channel, specification)
                 return
+            _reap(channel)  # an answer follows the reports of all earlier exits
             _answer(channel, request)
     send(channel, "empty")
     while (request := receive(channel)) is not None:  # closing with a request unread would discard the reports

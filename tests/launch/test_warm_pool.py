@@ -37,6 +37,15 @@ while not os.path.exists("end"):
 exec(open("end").read())
 """
 
+UNSAFE_TO_FORK = {
+    "descriptor": "log = open('log', 'a')",
+    "thread": "import threading, time; threading.Thread(target=time.sleep, args=(600,), daemon=True).start()",
+    "native thread": "from ctypes import *; c = CDLL(None); c.pthread_create(byref(c_ulong()), None, c.pause, None)",
+    "shared memory": "import mmap; shared = mmap.mmap(-1, 4096)",
+    "temporary directory": "import tempfile; kept = tempfile.TemporaryDirectory()",
+    "child": "import subprocess; child = subprocess.Popen(['sleep', '600'])",
+}
+
 
 class Job:
     """The attempts of one script. Modules named lib_* are installed, and those named own_* are next to the script."""
@@ -276,6 +285,59 @@ if open("/proc/self/comm").read() == "baft-parked\\n":
     assert job.start()["preloaded"] == ["lib_a", "lib_b"]
 
 
+@slow
+def test_forks_of_one_parked_process_serve_restarts_in_quick_succession(job: Job) -> None:
+    library = "import os, tempfile; PID = os.getpid(); tempfile.TemporaryDirectory().cleanup()"
+    job.write("import lib_a; seen.update(importer=lib_a.PID, port=os.getenv('MASTER_PORT'))", lib_a=library)
+    job.park()
+    (parked,) = parked_pids()
+    for status, port in enumerate(["1", "1", None]):
+        warm = job.start(**({"MASTER_PORT": port} if port else {}))
+        assert (warm["importer"], warm["port"], os.getsid(warm["pid"])) == (parked, port, warm["pid"])
+        assert job.end(f"sys.exit({status})") == status
+    assert parked_pids() == [parked]
+
+
+@full
+def test_a_fork_outlives_its_parked_process(job: Job) -> None:
+    job.write("import lib_a", lib_a="")
+    job.park()
+    job.park()
+    job.messages.clear()
+    os.kill(parked_pids()[0], signal.SIGKILL)
+    job.wait_for("ready, with")
+    assert job.end("sys.exit(7)") == 7
+    assert job.start()["preloaded"] == ["lib_a"]
+
+
+@pytest.mark.parametrize(
+    "kind", [pytest.param(kind, marks=slow if kind == "thread" else full) for kind in UNSAFE_TO_FORK]
+)
+def test_a_process_that_is_unsafe_to_fork_runs_the_script_itself(job: Job, kind: str) -> None:
+    job.write(
+        "import lib_a; seen['importer'] = lib_a.PID", lib_a=f"{UNSAFE_TO_FORK[kind]}\nimport os; PID = os.getpid()"
+    )
+    job.park(TMPDIR=str(job.root))
+    warm = job.start(TMPDIR=str(job.root))
+    assert (warm["preloaded"], warm["importer"]) == (["lib_a"], warm["pid"])
+
+
+@full
+@pytest.mark.parametrize(
+    ("library", "distinct"),
+    [("random.random()", 3), ("random.seed(1); numpy.random.seed(1); torch.manual_seed(1); random.random()", 1)],
+)
+def test_forks_draw_the_same_numbers_only_if_an_import_has_seeded_them(job: Job, library: str, distinct: int) -> None:
+    body = """
+    import lib_a, random, numpy, torch
+    seen.update(forked=lib_a.PID != os.getpid(), drawn=[random.random(), numpy.random.rand(), torch.rand(4).tolist()])
+    """
+    job.write(body, lib_a=f"import os, random, numpy.random, torch; PID = os.getpid(); {library}")
+    results = [job.park(), job.start(), job.start()]
+    assert [one["forked"] for one in results] == [False, True, True]
+    assert [len({str(one["drawn"][index]) for one in results}) for index in range(3)] == [distinct] * 3
+
+
 @full
 def test_a_parked_process_that_dies_is_replaced_once(job: Job) -> None:
     job.write("import lib_a", lib_a="")
@@ -343,7 +405,7 @@ def test_the_program_of_a_command_line(arguments: str, program: str) -> None:
 @full
 def test_a_used_process_is_replaced_once_the_job_has_caught_up(job: Job, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("baftd.launch.warm.pool.CATCH_UP_DELAY", float("inf"))
-    job.write("import lib_a", lib_a="")
+    job.write("import lib_a", lib_a=UNSAFE_TO_FORK["descriptor"])
     job.pool.is_catching_up = True  # a cold attempt is not held back
     job.park()
     assert job.start()["preloaded"] == ["lib_a"]

@@ -3,10 +3,11 @@
 Every Python process of the command asks the pool at startup, in `sitecustomize`. The first time, it starts cold and
 records its imports. The pool then starts a parked process with the same command line and environment, which repeats
 those imports and waits. In the next attempt, the new process hands its standard streams to the parked one and remains
-as a stand-in, which forwards signals and mirrors the exit status, so launchers need no change. Nothing is forked.
+as a stand-in, which forwards signals and mirrors the exit status, so launchers need no change.
+If that is safe, the parked process forks at the handover and stays. Otherwise it is used once, and then replaced.
 
     baftd run -> shims -> stand-in
-              -> shims -> parked process, later the worker
+              -> shims -> parked process, and later the worker
 
 The code that runs in the command's interpreter is in `baftd.bootstrap`.
 """

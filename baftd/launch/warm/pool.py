@@ -261,7 +261,7 @@ class WarmPool:
             worker, difference = role.worker, role.profile.difference(profile)
             if difference is None and worker is not None and worker.channel is not None:
                 environment = profile.environment
-                changed = role.profile.changed_variables(profile)
+                changed = worker.profile.changed_variables(profile)
                 variables = [f"{name}={environment[name]}" if name in environment else name for name in changed]
                 send(worker.channel, "run", profile.name, *variables, descriptors=streams)
                 worker.stand_in = (process.pid, caller)
@@ -326,7 +326,7 @@ class WarmPool:
             if all(ready) and not was_ready:
                 self._print(f"warm restart: ready, with {len(ready)} parked process{'es' * (len(ready) > 1)}.")
         elif kind == "running":
-            self._hand_over(role, worker, channel)
+            self._hand_over(role, worker, int(fields[0]))
         elif role.request is not None:
             self._refuse(role, fields[-1] if fields else "its parked process has died")
         else:
@@ -338,21 +338,20 @@ class WarmPool:
             else:
                 self._give_up(role, f"its parked process has died {losses} times")
 
-    def _hand_over(self, role: _Role, worker: Worker, channel: socket.socket) -> None:
+    def _hand_over(self, role: _Role, parked: Worker, pid: int) -> None:
         assert role.request is not None
-        assert worker.stand_in is not None
+        assert parked.stand_in is not None
         assert self._attempt is not None
         if find_process(role.request[1].pid) != role.request[1]:  # its attempt may be over
             self._discard_worker(role)
             return
-        channel.close()
-        worker.channel, worker.running = None, True
-        worker.tree.forget_signals()
-        send(worker.stand_in[1], "running", worker.tree.pid)
+        send(parked.stand_in[1], "running", pid)
+        worker = parked.hand_over(pid)
         self._attempt.workers.append(worker)
         self._was_warm = True
-        role.profile, role.process = role.request[0], find_process(worker.tree.pid) or role.request[1]
-        role.request, role.worker, role.attempt, role.losses = None, None, self._number, 0
+        role.profile, role.process = role.request[0], find_process(pid) or role.request[1]
+        role.request, role.attempt, role.losses = None, self._number, 0
+        role.worker = None if worker is parked else parked
         for one in self._roles:  # the launcher's replacement must not slow down the first steps either
             if one.attempt == self._number:
                 one.park_at = time.monotonic() + self._park_delay

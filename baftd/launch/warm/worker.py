@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import copy
 import os
 import signal
 import socket
@@ -23,7 +24,9 @@ class Worker:
     """A process that resembles `profile` and parks. It has its own shims, which end it if `baftd run` dies.
 
     Attributes:
-        tree: The process and its descendants.
+        profile: The process that it resembles.
+        tree: The parked process, its forks and their descendants.
+        pid: The parked process, or the fork that this object stands for.
         channel: The connection from it, until it runs the script.
         ready: Whether it has preloaded the whole journal at least once.
         stand_in: The PID of the process whose place it takes, and the connection from that process.
@@ -36,16 +39,53 @@ class Worker:
             profile.arguments, {**profile.environment, PARKED_VARIABLE: "1"}, directory=None, grace=grace,
             ignored_signals=profile.ignored_signals, shims=shims, context=profile.context,
         )  # fmt: skip
+        self.profile, self.pid = profile, self.tree.pid
+        self._sharers = {self}
+        """The open workers with this `tree`."""
         self.channel: socket.socket | None = None
         self.ready = False
         self.stand_in: tuple[int, socket.socket] | None = None
         self.running = False
         self.signals: dict[int, float] = {}
 
+    def hand_over(self, pid: int) -> Worker:
+        """Return the worker for the process that now runs the script: this one, or a fork while this one stays."""
+        worker = self
+        if pid != self.pid:
+            worker = copy.copy(self)
+            worker.pid, worker.signals, self.stand_in, self.ready = pid, {}, None, False
+            self._sharers.add(worker)
+        elif self.channel is not None:
+            self.channel.close()
+        worker.channel, worker.running = None, True
+        self.tree.forget_signals()
+        return worker
+
+    def processes(self) -> list[Process]:
+        """Return the running processes, parents first, without a parked one that this was forked from."""
+        parked, found = {self.tree.pid} - {self.pid}, []
+        for process in self.tree.processes():
+            if not parked.isdisjoint((process.pid, process.parent)):
+                parked.add(process.pid)
+            elif process.pid == self.pid and self.stand_in is not None:
+                found.append(replace(process, parent=self.stand_in[0]))
+            else:
+                found.append(process)
+        return found
+
+    def has_ended(self) -> bool:
+        """Return whether all its processes have exited, and `tree.exits` has them."""
+        if self.tree.is_over or self.pid == self.tree.pid:
+            return self.tree.is_over
+        if self.returncode is None or self.processes():
+            return False
+        self.tree.collect_exits()
+        return True
+
     @property
     def returncode(self) -> int | None:
         """The exit status at the last `poll`, negative for a signal."""
-        return self.tree.exits.get(self.tree.pid, -signal.SIGKILL if self.tree.shim_died else None)
+        return self.tree.exits.get(self.pid, -signal.SIGKILL if self.tree.shim_died else None)
 
     def poll(self) -> None:
         """Collect exits, and let the stand-in exit in the same way."""
@@ -63,7 +103,7 @@ class Worker:
     def forward(self, number: int) -> None:
         """Pass on a signal that the stand-in has received, to the processes that it would have reached."""
         stand_in = find_process(self.stand_in[0]) if self.stand_in else None
-        process = Process(self.tree.pid, 0, group=self.tree.pid)
+        process = Process(self.pid, 0, group=self.pid)
         reached = self.tree.take_recipients(number, [process, *filter(None, [stand_in])])
         if process not in reached:  # otherwise the sender has signaled every process
             self.send(number, group=bool(reached))
@@ -74,16 +114,20 @@ class Worker:
         self.tree.poll()
         if self.returncode is None:
             with contextlib.suppress(ProcessLookupError):
-                os.kill(-self.tree.pid if group else self.tree.pid, number)
+                os.kill(-self.pid if group else self.pid, number)
 
     def close(self) -> None:
-        """Kill the process if it is still parked, and release the shims, which terminate what is left."""
+        """Kill the process if it is still parked, and release unshared shims, which terminate what is left."""
         if not self.running:
             self.send(signal.SIGKILL)
         if self.channel is not None:
             self.channel.close()
         self.release_stand_in()
-        self.tree.close()
+        self._sharers.discard(self)
+        if not self._sharers:
+            self.tree.close()
+        elif not any(one.running for one in self._sharers):  # a later attempt may get the same PIDs
+            self.tree.exits = {pid: code for pid, code in self.tree.exits.items() if pid == self.tree.pid}
 
 
 class WarmAttempt(Attempt):
@@ -105,20 +149,17 @@ class WarmAttempt(Attempt):
         """Update `exits` without blocking."""
         with self._lock:
             super().poll()
+            self._workers_over = super().is_over and all(worker.has_ended() for worker in self.workers)
             for worker in self.workers:
                 worker.poll()
                 self.exits.update(worker.tree.exits)
-            self._workers_over = all(worker.tree.is_over for worker in self.workers)
 
     def processes(self) -> list[Process]:
         """Return the running processes of the attempt, parents first."""
         with self._lock:
             found = list(super().processes())
             for worker in self.workers:
-                for process in worker.tree.processes():
-                    if process.pid == worker.tree.pid:
-                        process = replace(process, parent=worker.stand_in[0] if worker.stand_in else process.parent)
-                    found.append(process)
+                found += worker.processes()
             self.poll()
             return list(dict.fromkeys(found))
 
@@ -134,7 +175,7 @@ class WarmAttempt(Attempt):
         with self._lock:
             for worker in self.workers:
                 if worker.stand_in and worker.stand_in[0] in pids:
-                    pids |= {process.pid for process in processes if process.group == worker.tree.pid}
+                    pids |= {process.pid for process in processes if process.group == worker.pid}
         return [process for process in processes if process.pid in pids]
 
     def close(self) -> None:
