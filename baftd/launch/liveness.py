@@ -5,7 +5,7 @@ attempt is ended only if there is evidence of a failure *and* the steps of every
 own history. The weaker the evidence, the more is required:
 
     Evidence                   No step for twice the    Not while
-    another node's run ended   longest recent step      the ranks are handling SIGTERM
+    another node's run ended   median recent step       the ranks are handling SIGTERM
     a node is lost             longest step so far      the same, or a rank is paused
     a rank has died            longest step so far      the same, or the launcher has restarts of its own
     a crashed rank lingers     longest step so far      the same
@@ -15,6 +15,7 @@ A lost node looks the same as a node whose daemon is down. It counts only if it 
 
 from __future__ import annotations
 
+import statistics
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -145,7 +146,7 @@ class _Pace:
     @property
     def is_late(self) -> bool:
         """Whether the next step is overdue, judging by the recent ones."""
-        return self.idle >= max(MIN_IDLE, STEP_FACTOR * max(self._recent, default=0.0))
+        return self.idle >= max(MIN_IDLE, STEP_FACTOR * statistics.median_high(self._recent or [0.0]))
 
     @property
     def limit(self) -> float:

@@ -82,7 +82,7 @@ def test_a_job_that_makes_steps_is_never_ended(seed: int) -> None:
             pauses.append((start, start := start + rng.uniform(1, 60)))
         ends.append(start + base * rng.uniform(1, 1.8))
     trouble = rng.uniform(ends[0], 100)
-    kind = rng.choice(["daemon", "redis", "remote rank", "local rank"])
+    kind = rng.choice(["daemon", "redis", "remote rank", "local rank"] + ["ended"] * (not pauses and base > 1))
 
     def ranks(now: float) -> list[RankState]:
         step = sum(end <= now for end in ends)
@@ -93,7 +93,8 @@ def test_a_job_that_makes_steps_is_never_ended(seed: int) -> None:
     def failures(now: float) -> Failures | None:
         if now < trouble or kind == "local rank":
             return Failures()
-        return {"daemon": silent_since(trouble)(now), "redis": None, "remote rank": Failures(died=(2, "b"))}[kind]
+        reports = {"redis": None, "remote rank": Failures(died=(2, "b")), "ended": Failures(ended_on="b")}
+        return reports.get(kind, silent_since(trouble)(now))
 
     assert simulate(ranks, failures) is None
 
@@ -150,6 +151,15 @@ def test_a_broken_job_is_ended_in_time(seed: int) -> None:
 def test_what_delays_or_prevents_the_end(fields: dict[str, Any], failures: Failures, expected: int | None) -> None:
     verdict = simulate(stops_at(20, **fields), lambda now: failures if now > 20 else Failures())
     assert (verdict and verdict[0]) == expected
+
+
+def test_one_long_step_does_not_delay_the_end_after_another_run_has_ended() -> None:
+    def ranks(now: float) -> list[RankState]:
+        return [rank(step=sum(end <= now for end in (1, 2, 3, 4, 34, 35, 36)))]
+
+    verdict = simulate(ranks, lambda now: Failures(ended_on="b" * (now > 36)))
+    assert verdict is not None
+    assert verdict[0] == 38
 
 
 @pytest.mark.parametrize("change", [{"missing": []}, {"waiting": True}])
