@@ -168,6 +168,7 @@ class SnapshotController:
             The budgets of the period's windows.
         """
         granted, sources = self._windows.end(), self._windows.sources
+        self._timings.record_cpu_time()
         self._windows_seen, self._window_sources = bool(granted) or sources != self._window_sources, sources
         if 0 <= self._timings.step != step:  # a forced snapshot of the same step continues the period
             length = (time.monotonic_ns() - self._timings.started_at) * 1e-9

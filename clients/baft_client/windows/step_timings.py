@@ -121,7 +121,11 @@ class StepTimings:
         self._stall_ns = 0
         self._barrier_wait_ns = 0
         self._fenced = False
-        self._cpu_ns, self._cores = 0, len(os.sched_getaffinity(0))
+        self._cpu_ns, self._cpu_at_boundary, self._cores = 0, 0, len(os.sched_getaffinity(0))
+
+    def record_cpu_time(self) -> None:
+        """Read the CPU time for `advance`, before a copy starts. Reading it can hand the core to a waiting thread."""
+        self._cpu_at_boundary = time.process_time_ns()
 
     def record_barrier(self, began: int, *, left: int, waited: int) -> None:
         """Record a staging barrier that started at `began` and waited `waited` ns for the `left` remaining bytes."""
@@ -163,7 +167,7 @@ class StepTimings:
             self._plan = plan
             return
         events, lost = self._recorder.take()
-        cpu_before, self._cpu_ns = self._cpu_ns, time.process_time_ns()
+        cpu_before, self._cpu_ns = self._cpu_ns, self._cpu_at_boundary
         report = None
         if self.step >= 0 and token is not None:
             message = Timings(
