@@ -151,17 +151,18 @@ class Checkpointer(LoopCheckpointer):
             BaftError: In strict mode, a snapshot failed.
         """
         step = self._completed_steps() + 1
-        self._state.update(state)
-        try:
-            # Wait here, or the computation would count as a cost of the snapshot.
-            if self._begun or self._session.undeclared or self._session.due(step, ended=True):
-                self._state.wait()
-            else:
-                self._state.wait_for_previous()
-        finally:  # even if the step has failed, the leaves are no longer those of the last boundary
-            self._before_update()
-            self._updates.by_hand()
-        super().step()
+        with self._state.freeing_in_background():
+            self._state.update(state)
+            try:
+                # Wait here, or the computation would count as a cost of the snapshot.
+                if self._begun or self._session.undeclared or self._session.due(step, ended=True):
+                    self._state.wait()
+                else:
+                    self._state.wait_for_previous()
+            finally:  # even if the step has failed, the leaves are no longer those of the last boundary
+                self._before_update()
+                self._updates.by_hand()
+            super().step()
         if not self._begun:
             self._state.release()
 

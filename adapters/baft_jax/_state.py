@@ -7,20 +7,25 @@ step writes to new memory instead. On an accelerator it is a finished copy in ho
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from functools import lru_cache
-from typing import Any, Literal
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from itertools import compress
+from operator import attrgetter, methodcaller
+from typing import Any
 
 import jax
 import numpy as np
 
 from baft_client import Source
+from baft_client.adapter.watch import array_addresses
 from baft_jax._leaves import VALUE_TYPES, ArraySpec, describe, is_key, leaf_names
 from baftd.errors import UnsupportedTensor, UsageError
 
 __all__ = ["StepState"]
 
 _MAX_MARKER_ELEMENTS = 1 << 14
+_AVAL, _SHARDING, _is_deleted = attrgetter("aval"), attrgetter("sharding"), methodcaller("is_deleted")
 
 
 class StepState:
@@ -32,54 +37,49 @@ class StepState:
         self.values: dict[str, object] = {}
         """The other leaves at the last `collect`."""
         self._world = world
-        self._structure: Any = None
-        self._names: list[str] = []
+        self._tree = _TreeShape(None, [], [])
         self._leaves: list[Any] = []
         self._arrays: list[Any] = []
         self._fresh: list[Any] = []
         """The arrays that the last step produced."""
-        self._layouts: list[object] | None = None
+        self._layouts: object = None
         """The leaves' layouts for which `specs` and the sources were built. The session compares them by identity."""
+        self._plain: list[int] | None = None
+        """The index of each source's leaf, if each of those is one array in host memory."""
         self.sources: list[Source] = []
         self._views: list[np.ndarray[Any, Any]] = []
         self._marker: Any = None
+        self._releaser = ThreadPoolExecutor(1, "baft-release")
 
     def update(self, tree: object) -> None:
         """Replace the leaves. Raise UsageError, and change nothing, unless all arrays have values."""
         leaves, structure = jax.tree_util.tree_flatten(tree)
-        is_same_tree = self._structure is not None and structure == self._structure
-        names = self._names if is_same_tree else leaf_names(tree)
-        arrays = []
-        for index, leaf in enumerate(leaves):
-            kind = _kind(type(leaf))
-            if kind == "jax":
-                if leaf.is_deleted():
-                    raise UsageError(
-                        f"the leaf {names[index]} has been donated or deleted.",
-                        hint="Pass ckpt.step() the state that the training step returned, before the next step.",
-                    )
-                arrays.append(leaf)
-            elif kind == "numpy":
-                leaves[index] = leaf.copy()  # the script may write to it
-            elif kind == "abstract":
-                raise UsageError(
-                    f"the leaf {names[index]} is a {type(leaf).__name__}, which has no value.",
-                    hint="Call ckpt.step() outside jit, with the state that the training step returned.",
-                )
-        if not is_same_tree:
-            self._layouts = None
+        shape, types = self._tree, list(map(type, leaves))
+        if shape.structure is None or structure != shape.structure or types != shape.types:
+            shape = _TreeShape(structure, leaf_names(tree), types)
+        arrays = list(compress(leaves, shape.is_jax))
+        if any(map(_is_deleted, arrays)):
+            name = next(compress(compress(shape.names, shape.is_jax), map(_is_deleted, arrays)))
+            raise UsageError(
+                f"the leaf {name} has been donated or deleted.",
+                hint="Pass ckpt.step() the state that the training step returned, before the next step.",
+            )
+        for index in shape.others:
+            if isinstance(leaves[index], np.ndarray):
+                leaves[index] = leaves[index].copy()  # the script may write to it
         previous = set(map(id, self._arrays))
         self._fresh = [array for array in arrays if id(array) not in previous]
-        self._structure, self._names, self._leaves, self._arrays = structure, names, leaves, arrays
+        self._tree, self._leaves, self._arrays = shape, leaves, arrays
 
     def is_intact(self) -> bool:
         """Return whether no array has been donated or deleted since `update`."""
-        return not any(array.is_deleted() for array in self._arrays)
+        return not any(map(_is_deleted, self._arrays))
 
     def wait(self) -> None:
         """Wait until the step has been computed."""
         self._marker = None
-        jax.block_until_ready(self._fresh)
+        for array in self._fresh:
+            array.block_until_ready()
 
     def wait_for_previous(self) -> None:
         """Wait until the step before has been computed, so that step boundaries follow the devices' pace.
@@ -97,54 +97,71 @@ class StepState:
 
     def collect(self) -> list[Source]:
         """Return this process's shards in host memory, which stays valid and unchanged until `release`."""
-        leaves = dict(zip(self._names, self._leaves, strict=True))
-        layouts = list(map(_layout, self._leaves))
+        shape, leaves = self._tree, self._leaves
+        # An abstract value has the shape, the dtype and the weak type.
+        layouts = shape, list(map(_AVAL, self._arrays)), list(map(_SHARDING, self._arrays)), [
+            (getattr(leaves[index], "shape", None), getattr(leaves[index], "dtype", None)) for index in shape.others
+        ]  # fmt: skip
         if layouts != self._layouts:
-            self._describe(leaves)
+            self._describe()
             self._layouts = layouts
-        self.values = {name: leaves[name] for name in self.values}
-        parts = []
-        for name, spec in self.specs.items():
-            parts += _start_transfers(spec, leaves[name])
-        for source, part in zip(self.sources, parts, strict=True):  # all transfers are under way before the first wait
-            view, entry = np.asarray(part, order="C"), source.entry
-            if view.nbytes != entry.nbytes:
+        self.values = {name: leaves[shape.indices[name]] for name in self.values}
+        if self._plain is not None:
+            parts = [leaves[index] for index in self._plain]
+        else:  # all transfers are under way before the first wait
+            parts = [
+                one for name, spec in self.specs.items() for one in _start_transfers(spec, leaves[shape.indices[name]])
+            ]
+        views = list(map(np.ascontiguousarray, parts))
+        self._views += views
+        for source, view, address in zip(self.sources, views, array_addresses(views), strict=True):
+            if view.nbytes != (entry := source.entry).nbytes:
                 raise UnsupportedTensor(f"a shard of {entry.name} has {view.nbytes} bytes, not {entry.nbytes}.")
-            self._views.append(view)
-            source.address = view.ctypes.data
+            source.address = address
         return self.sources
 
     def release(self) -> None:
         """Drop the host memory of the last `collect`. No copy may be in progress."""
         self._views.clear()
 
-    def _describe(self, leaves: dict[str, Any]) -> None:
+    @contextmanager
+    def freeing_in_background(self) -> Iterator[None]:
+        """Leave it to another thread to free the arrays of a snapshot that the block releases."""
+        held = [*self._views, self._leaves] if self._views else []
+        yield
+        if held:
+            with suppress(RuntimeError):  # the interpreter is exiting
+                self._releaser.submit(held.clear)
+
+    def _describe(self) -> None:
+        leaves = dict(zip(self._tree.names, self._leaves, strict=True))
         values = {name: leaf for name, leaf in leaves.items() if type(leaf) in VALUE_TYPES}
         self.specs = {name: describe(name, leaf, self._world) for name, leaf in leaves.items() if name not in values}
-        self.values = values
+        self.values, specs = values, self.specs.values()
         # The session may keep a source longer than it reads it, so each refers to the list and not to its view.
         self.sources = [
             Source(entry, 0, keep=self._views, itemsize=spec.dtype.itemsize)
-            for spec in self.specs.values()
+            for spec in specs
             for entry in spec.entries.values()
         ]
+        is_plain = not any(spec.devices or spec.needs_transfer or spec.key_dtype is not None for spec in specs)
+        self._plain = [self._tree.indices[source.entry.name] for source in self.sources] if is_plain else None
 
 
-def _classify(leaf_type: type) -> Literal["abstract", "jax", "numpy", "other"]:
-    if issubclass(leaf_type, jax.core.Tracer | jax.ShapeDtypeStruct):
-        return "abstract"
-    return "jax" if issubclass(leaf_type, jax.Array) else "numpy" if issubclass(leaf_type, np.ndarray) else "other"
+class _TreeShape:
+    """What the trees of consecutive steps have in common. Raises UsageError for a leaf without a value."""
 
-
-_kind: Callable[[type], str] = lru_cache(maxsize=64)(_classify)
-"""Classifies a type of leaf once, since `isinstance` is slow for JAX's types."""
-
-
-def _layout(leaf: Any) -> object:
-    """Return a value that changes whenever the description of `leaf` does."""
-    if _kind(type(leaf)) == "jax":
-        return "jax", leaf.aval, leaf.sharding  # the abstract value has the shape, dtype and weak type
-    return type(leaf), getattr(leaf, "shape", None), getattr(leaf, "dtype", None)
+    def __init__(self, structure: Any, names: list[str], types: list[type]) -> None:
+        self.structure, self.names, self.types = structure, names, types
+        self.indices = {name: index for index, name in enumerate(names)}
+        for name, kind in zip(names, types, strict=True):
+            if issubclass(kind, jax.core.Tracer | jax.ShapeDtypeStruct):
+                raise UsageError(
+                    f"the leaf {name} is a {kind.__name__}, which has no value.",
+                    hint="Call ckpt.step() outside jit, with the state that the training step returned.",
+                )
+        self.is_jax = [issubclass(kind, jax.Array) for kind in types]
+        self.others = [index for index, is_jax in enumerate(self.is_jax) if not is_jax]
 
 
 def _start_transfers(spec: ArraySpec, leaf: Any) -> list[Any]:

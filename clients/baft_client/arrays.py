@@ -31,7 +31,7 @@ import numpy as np
 import numpy.typing as npt
 
 from baft_client.adapter.loading import load_own_shard, load_resharded, read_aux_states
-from baft_client.adapter.watch import hash_arrays
+from baft_client.adapter.watch import array_addresses, hash_arrays
 from baft_client.process.exit_reason import describe_error
 from baft_client.restore.checkpoint_reader import SavedShards, split_aux_state
 from baft_client.restore.dedup_reader import DedupShardReader
@@ -337,7 +337,7 @@ class ArrayCheckpointer:
         """Re-read all addresses, and return each stable array's with its size. NumPy has no version counters."""
         before, self._hash = self._hash, self._hash_arrays(self._in_order) if self._hash_arrays else None
         if before is None or before != self._hash:  # `resize(refcheck=False)` can move an array
-            self._addresses = [array.ctypes.data for array in self._in_order]
+            self._addresses = array_addresses(self._in_order)
             self._identities = [(self._addresses[i], self._in_order[i].nbytes) for i in range(self._stable)]
         return self._identities
 

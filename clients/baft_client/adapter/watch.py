@@ -6,7 +6,9 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sized
 from operator import is_
 from typing import Any
 
-__all__ = ["SlotWatch", "has_members", "hash_arrays", "read_tensors"]
+import numpy as np
+
+__all__ = ["SlotWatch", "array_addresses", "has_members", "hash_arrays", "read_tensors"]
 
 
 def _get(holder: Any, key: Any) -> object:
@@ -18,13 +20,23 @@ def _same_slots(sized: Any, lengths: Any, holders: Any, keys: Any, values: Any, 
     return tuple(map(len, sized)) == lengths and all(map(is_, map(_get, holders, keys), values))
 
 
+def _read_addresses(arrays: list[Any], /) -> list[int]:
+    return [array.ctypes.data for array in arrays]
+
+
 hash_arrays: Callable[[list[Any]], int] | None
 read_tensors: Callable[[list[Any], int, bytes, tuple[int, ...]], tuple[bytes, ...]] | None
 same_members: Callable[[Any, tuple[Any, ...]], bool] | None
 try:
-    from baft_client._engine import hash_arrays, read_tensors, same_members, same_slots
+    from baft_client._engine import hash_arrays, read_addresses, read_tensors, same_members, same_slots
 except ImportError:  # `engine.native` records the reason
     hash_arrays, read_tensors, same_members, same_slots = None, None, None, _same_slots
+    read_addresses = _read_addresses
+
+
+def array_addresses(arrays: list[Any]) -> list[int]:
+    """Return `array.ctypes.data` for each NumPy array, without creating those objects."""
+    return (read_addresses if set(map(type, arrays)) == {np.ndarray} else _read_addresses)(arrays)
 
 
 def has_members(container: Collection[Any], members: tuple[Any, ...]) -> bool:

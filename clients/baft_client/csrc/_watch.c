@@ -124,7 +124,18 @@ static PyObject *hash_arrays(PyObject *Py_UNUSED(module), PyObject *arrays) {
     return n < 0 ? NULL : PyLong_FromUnsignedLongLong(hash);
 }
 
+static PyObject *read_addresses(PyObject *Py_UNUSED(module), PyObject *arrays) {
+    Py_ssize_t n = PyList_Size(arrays);
+    PyObject *result = n < 0 ? NULL : PyList_New(n);
+    for (Py_ssize_t i = 0; result && i < n; i++) {
+        PyObject *address = PyLong_FromSize_t(((ndarray *)PyList_GetItem(arrays, i))->data);
+        if (!address || PyList_SetItem(result, i, address)) Py_CLEAR(result);
+    }
+    return result;
+}
+
 PyMethodDef baft_watch_functions[] = {
+    {"read_addresses", read_addresses, METH_O, "read_addresses(ndarrays) -> the address of each"},
     {"hash_arrays", hash_arrays, METH_O, "hash_arrays(ndarrays) -> a hash of their addresses, shapes and dtypes"},
     {"same_slots", same_slots, METH_VARARGS, "same_slots(sized, lengths, holders, keys, values) -> bool"},
     {"same_members", same_members, METH_VARARGS, "same_members(list | dict, members) -> bool"},
