@@ -74,7 +74,8 @@ class Forker:
         with open("/proc/self/maps", "rb") as maps:
             shares_memory = any(line.split(None, 2)[1] in (b"rw-s", b"rwxs") for line in maps)
         # The first copy to exit would remove a temporary directory.
-        entries = " ".join(os.listdir(sys.modules["tempfile"].gettempdir())) if self._temporary else ""
+        directory = sys.modules["tempfile"].tempdir if self._temporary else None
+        entries = " ".join(os.listdir(directory)) if directory else ""
         return not (
             shares_memory
             or _descriptors() - self._descriptors - set(own)

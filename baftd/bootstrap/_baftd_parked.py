@@ -79,6 +79,8 @@ class _Parked(imports.ImportWatcher):
                 os._exit(0)
             name, *variables = fields
             self._check_unchanged(variables)
+            for stream in (sys.stdout, sys.stderr):  # or each fork would add the same text to their shared files
+                stream.flush()
             # A process that is still importing would compete with its copy, which imports the same.
             pid = forker.fork() if self._collected and forker.is_safe(streams) else None
             if pid != 0:
@@ -259,8 +261,6 @@ def _open_device() -> str | None:
 
 def _take_streams(streams: Sequence[int]) -> None:
     """Switch to the standard streams of the stand-in, and print what the imports have printed."""
-    for stream in (sys.stdout, sys.stderr):
-        stream.flush()
     printed = [os.pread(number, os.fstat(number).st_size, 0) for number in (1, 2)]
     for number, descriptor in enumerate(streams):
         os.dup2(descriptor, number)

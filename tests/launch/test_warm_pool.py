@@ -287,7 +287,7 @@ if open("/proc/self/comm").read() == "baft-parked\\n":
 
 @slow
 def test_forks_of_one_parked_process_serve_restarts_in_quick_succession(job: Job) -> None:
-    library = "import os, tempfile; PID = os.getpid(); tempfile.TemporaryDirectory().cleanup()"
+    library = "import os, tempfile; PID = os.getpid(); tempfile.TemporaryDirectory().cleanup(); print('once')"
     job.write("import lib_a; seen.update(importer=lib_a.PID, port=os.getenv('MASTER_PORT'))", lib_a=library)
     job.park()
     (parked,) = parked_pids()
@@ -295,6 +295,7 @@ def test_forks_of_one_parked_process_serve_restarts_in_quick_succession(job: Job
         warm = job.start(**({"MASTER_PORT": port} if port else {}))
         assert (warm["importer"], warm["port"], os.getsid(warm["pid"])) == (parked, port, warm["pid"])
         assert job.end(f"sys.exit({status})") == status
+        assert job.read("out") == "once\n"
     assert parked_pids() == [parked]
 
 
