@@ -145,7 +145,7 @@ class BatchCursor:
         if layout_change and position.index:
             position.first_batch = None
             self._replay.inexact(
-                f"{layout_change}, so epoch {position.epoch} continues by its number of batches alone, and some "
+                f"{layout_change}, so epoch {position.epoch} continues without the loader's state, and some "
                 "samples may be repeated or skipped"
             )
 
