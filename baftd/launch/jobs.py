@@ -27,6 +27,7 @@ from baftd.wire.messages.supervision import AttemptEnded, FailuresReply, Failure
 __all__ = [
     "announce_end",
     "committed_step",
+    "has_finished",
     "query_failures",
     "query_head",
     "query_job",
@@ -75,6 +76,12 @@ def query_head(settings: Settings, job: str) -> HeadReply | None:
     """Return how far a job has come in the cluster, or None if the daemon cannot tell."""
     reply = _ask(settings, HeadRequest(job))
     return reply if isinstance(reply, HeadReply) else None
+
+
+def has_finished(settings: Settings, job: str) -> bool:
+    """Return whether a job is known to have finished in the cluster. This may ask every node."""
+    reply = _ask(settings, HeadRequest(job, ask_nodes=True))
+    return isinstance(reply, HeadReply) and reply.finished
 
 
 def announce_end(settings: Settings, members: Sequence[RankState], rank: int) -> None:

@@ -14,6 +14,7 @@ from baftd.launch.auto_attach import AttachReport, AutoAttach
 from baftd.launch.daemon_watch import DaemonWatch
 from baftd.launch.jobs import (
     committed_step,
+    has_finished,
     query_head,
     query_job,
     query_remote_ranks,
@@ -159,7 +160,7 @@ class Supervisor:
                 self._has_progressed()
                 if any(head != heads.get(job, head) for job, head in self._heads.items()):  # this node is a spare
                     standby = time.monotonic() - began
-                    if all(head.finished for head in self._heads.values()):
+                    if all(head.finished or has_finished(self._settings, job) for job, head in self._heads.items()):
                         self._report(f"{outcome.description}, but its job has finished on other nodes.")
                         return 0
             committed = self._committed_steps() if outcome.status and not terminated else {}
@@ -261,7 +262,13 @@ class Supervisor:
             self._report_once(f"auto-attach: {line}")
         if time.monotonic() >= self._notice_at:
             self._notice_at = float("inf")
-            if not self._attached and not report.refused:
+            if self._attached or report.refused:
+                return
+            if elsewhere := [
+                job for job, head in self._heads.items() if query_head(self._settings, job) not in (None, head)
+            ]:
+                self._report(f"job {elsewhere[0]} is training on other nodes. This node waits as a spare.")
+            else:
                 self._report(
                     f"no trainer has attached in the first {ATTACH_NOTICE_DELAY:g} s. Until one does, no checkpoints "
                     "are saved and no hang is detected."

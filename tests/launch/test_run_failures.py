@@ -60,7 +60,11 @@ class Nodes:
 @pytest.fixture
 def nodes(request: pytest.FixtureRequest, node_zygote: Zygote) -> Iterator[Nodes]:
     count = getattr(request, "param", 2)
-    with Cluster(count, zygote=node_zygote, node_lease=f"{LEASE} s") as cluster, contextlib.ExitStack() as stack:
+    count, settings = count if isinstance(count, tuple) else (count, {})
+    with (
+        Cluster(count, zygote=node_zygote, node_lease=f"{LEASE} s", **settings) as cluster,
+        contextlib.ExitStack() as stack,
+    ):
         yield Nodes(cluster, stack)
 
 
@@ -255,8 +259,11 @@ def assert_finished(run: SupervisedRun, world: int) -> None:
 
 @pytest.mark.full
 @pytest.mark.timeout(400)
-@pytest.mark.parametrize("nodes", [3], indirect=True)
-@pytest.mark.parametrize("is_needed", [True, False])
+@pytest.mark.parametrize(
+    ("is_needed", "nodes"),
+    [(True, 3), (False, 3), pytest.param(False, (3, {"durable_url": ""}), id="no durable tier")],
+    indirect=["nodes"],
+)
 def test_a_spare_node(is_needed: bool, nodes: Nodes) -> None:
     elastic(nodes, "2")
     first, second, spare = nodes.runs.values()
@@ -269,6 +276,7 @@ def test_a_spare_node(is_needed: bool, nodes: Nodes) -> None:
     else:
         assert [run.wait() for run in (first, second, spare)] == [0, 0, 0]
         assert not spare.events("resumed")
+        assert "its job has finished on other nodes" in spare.output
 
 
 @pytest.mark.full

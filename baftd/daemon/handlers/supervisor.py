@@ -12,6 +12,8 @@ from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.recovery.rank_failures import RankFailureNotifier
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.wire_convert import wire_token
+from baftd.daemon.status.peers import REPORT_TIMEOUT, PeerReports
+from baftd.daemon.status.progress import summarize_job
 from baftd.errors import Unreachable
 from baftd.wire.messages import Ack, HangReport, SupervisorRequest
 from baftd.wire.messages.nodes import NodeSnapshotReply, NodeSnapshotRequest
@@ -37,7 +39,7 @@ class SupervisorHandler:
         reply: Ack | FailuresReply | HeadReply = Ack()
         job = self._jobs.get(message.job)
         if isinstance(message, HeadRequest):
-            reply = await self._head(message.job)
+            reply = await self._head(message.job, ask_nodes=message.ask_nodes)
         elif isinstance(message, HangReport):
             if job is not None:
                 job.recorder.on_hang(message.epoch)
@@ -50,12 +52,20 @@ class SupervisorHandler:
         reply.id = message.id
         self._context.server.send(peer, reply)
 
-    async def _head(self, name: str) -> HeadReply:
+    async def _head(self, name: str, *, ask_nodes: bool) -> HeadReply:
         if not self._context.coordinator.is_multi_node:
             return HeadReply()
         view = await self._context.coordinator.view(check_job_name(name))
         newest = max(filter(None, (view.committed, view.durable)), default=None)
-        return HeadReply(committed=(newest.epoch, newest.step) if newest else (0, 0), finished=view.finished)
+        finished = view.finished or (ask_nodes and await self._has_finished_elsewhere(name))
+        return HeadReply(committed=(newest.epoch, newest.step) if newest else (0, 0), finished=finished)
+
+    async def _has_finished_elsewhere(self, name: str) -> bool:
+        peers = PeerReports(self._context)
+        peers.set_nodes(await self._context.coordinator.nodes())
+        await peers.refresh(wait=REPORT_TIMEOUT)
+        reports = {node: one for node, reply in peers.reports().items() for one in reply.jobs or () if one.job == name}
+        return summarize_job(reports, self._context.node, is_complete=peers.is_complete).state == "finished"
 
     async def _failures(self, job: LocalJob, token: FencingToken, max_downtime: float) -> FailuresReply:
         context, reply = self._context, FailuresReply()

@@ -39,6 +39,8 @@ class HeadRequest(Message, tag="head_request"):
     """Ask how far a job has come in the cluster, even if this node has no part in it. Reply: `HeadReply`."""
 
     job: Job
+    ask_nodes: bool = False
+    """Also ask every node whether it has finished. Redis records that only if the last step became durable."""
 
 
 class HeadReply(Message, tag="head_reply"):
