@@ -561,6 +561,7 @@ def test_timings_report_the_cpu_time_of_their_period() -> None:
     steps = StepTimings(0, recorder, Windows(recorder), send=lambda report: reports.append(report()))
     before = time.process_time_ns()
     for step in (1, 2):
+        steps.record_cpu_time()
         steps.advance(step, time.monotonic_ns(), (), None, WireToken(1, INCARNATION))
     (report,) = reports
     assert 0 < report.cpu_ns <= time.process_time_ns() - before
