@@ -177,7 +177,8 @@ def cpu_offload(device: str, *, first: int, last: int, reshard: bool = False, ki
     model = nn.Linear(8, 6).to(device)
     fully_shard(model, mesh=init_device_mesh(device, (dist.get_world_size(),)), offload_policy=CPUOffloadPolicy())
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.1)
-    ckpt = baft_torch.attach(model, optimizer, job="offload" if first or kill else "reference", strict=True)
+    # Not strict: these steps can be faster than the daemon frees slots.
+    ckpt = baft_torch.attach(model, optimizer, job="offload" if first or kill else "reference")
     assert ckpt.resume(reshard=reshard) == first
     for _ in range(first, last):
         model(torch.arange(16.0, device=device).view(2, 8)).square().mean().backward()
@@ -185,6 +186,7 @@ def cpu_offload(device: str, *, first: int, last: int, reshard: bool = False, ki
         optimizer.zero_grad()
         ckpt.step()
     ckpt.save(durable=False)
+    assert ckpt.counters.torn == 0
     if kill:
         dist.barrier()
         kill_self()
