@@ -89,7 +89,8 @@ class Forker:
 
         The copy is an orphan, so the shim above this process adopts it and reports its exit.
         """
-        unseeded, states = self._unseeded(), generator_states()
+        states = generator_states()
+        unseeded = self._unseeded(states)
         (permit, grant), (report, announce) = os.pipe(), os.pipe()
         with open(report, "rb") as answer, open(permit, "rb") as permission:
             with open(announce, "wb") as announcement:
@@ -109,9 +110,8 @@ class Forker:
             os.waitpid(helper, 0)
             return int(answer.read() or 0) or None
 
-    def _unseeded(self) -> set[str]:
+    def _unseeded(self, states: dict[str, Any]) -> set[str]:
         """Return the generators that no import has seeded. They would have other states in each cold start."""
-        states = generator_states()
         found = {name for name, state in states.items() if state == self._initial.get(name)}
         if "random" in self._initial:  # imports draw from this one, and the first draw replaces all of its words
             drawn = sys.modules["random"].Random()

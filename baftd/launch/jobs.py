@@ -72,16 +72,16 @@ def query_failures(settings: Settings, question: AskFailures) -> Failures | None
     return Failures(reply.ended_on, reply.died, reply.lost, reply.missing, reply.waiting)
 
 
-def query_head(settings: Settings, job: str) -> HeadReply | None:
+def query_head(settings: Settings, job: str, *, ask_nodes: bool = False) -> HeadReply | None:
     """Return how far a job has come in the cluster, or None if the daemon cannot tell."""
-    reply = _ask(settings, HeadRequest(job))
+    reply = _ask(settings, HeadRequest(job, ask_nodes))
     return reply if isinstance(reply, HeadReply) else None
 
 
 def has_finished(settings: Settings, job: str) -> bool:
     """Return whether a job is known to have finished in the cluster. This may ask every node."""
-    reply = _ask(settings, HeadRequest(job, ask_nodes=True))
-    return isinstance(reply, HeadReply) and reply.finished
+    head = query_head(settings, job, ask_nodes=True)
+    return head is not None and head.finished
 
 
 def announce_end(settings: Settings, members: Sequence[RankState], rank: int) -> None:
