@@ -81,6 +81,8 @@ class SnapshotSalvager:
     def __init__(self, job: SalvagingJob) -> None:
         self._job = job
         self._running: dict[asyncio.Task[None], _SalvageTask] = {}
+        self.digested: dict[int, tuple[ShardMetadata, float]] = {}
+        """Rank -> its last salvaged shard whose digests were all computed from its slot, and when that ended."""
 
     def start(self, order: SalvageSlot) -> None:
         """Complete the slot of a dead rank, or free it if that is impossible."""
@@ -164,7 +166,9 @@ class _SalvageTask:
         job, command, workers = self._job, self._command, self._job.context.workers
         partial = await workers.urgent(read_partial, job.files.get(command.rank, command.slot))
         if partial.stable_bytes == command.copied:
-            return await self._copy(complete_in_place, partial)
+            shard = await self._copy(complete_in_place, partial)
+            job.salvager.digested[command.rank] = shard, job.context.clock()
+            return shard
         self.needs_replica = True
         unreplicated = [place.entry.name for place in plan_salvage(partial.image, {command.rank: partial.image}).unique]
         while True:

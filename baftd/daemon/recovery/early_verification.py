@@ -21,6 +21,8 @@ __all__ = ["EarlyVerifier"]
 
 MAX_AGE = 120.0
 """Seconds for which a result is used, counted from the start of its verification."""
+MAX_SALVAGE_AGE = 2.0
+"""Seconds for which a slot is not read again after salvaging has computed all its digests."""
 
 
 @dataclass(frozen=True)
@@ -79,10 +81,15 @@ class EarlyVerifier:
 
     async def _verify(self, job: LocalJob, rank: int, slot: int, results: dict[int, _Verified]) -> None:
         workers, path, started = self._context.workers, job.arena.slot_path(rank, slot), self._context.clock()
+        salvaged, salvaged_at = job.salvager.digested.pop(rank, (None, 0.0))
+        if started - salvaged_at > MAX_SALVAGE_AGE:
+            salvaged = None
 
         def run() -> _Verified:
             with SlotFile.open_ro(path) as file:  # nothing holds the slot, so it may be removed meanwhile
                 version = _version(file)
+                if salvaged and (header := file.read_header()) and header.root_digest == salvaged.root_digest:
+                    return _Verified(salvaged, version, salvaged_at)
                 return _Verified(verify_slot(file, cancel=workers.cancel, threads=0).metadata, version, started)
 
         try:
