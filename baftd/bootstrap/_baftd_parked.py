@@ -35,7 +35,7 @@ SETTLE_TIME = 1.0
 """Seconds without new entries after which the process counts as ready."""
 CPU_SLICE = 0.05
 BUSY_SHARE = 1 / 3
-"""The share of one core that imports take while other processes compete for it."""
+"""The share of one core that the preparation takes while other processes compete for it."""
 
 
 def park(channel: socket.socket, journal: str, limit: str, limit_reason: str) -> None:
@@ -83,6 +83,8 @@ class _Parked(imports.ImportWatcher):
                 stream.flush()
             # A process that is still importing would compete with its copy, which imports the same.
             pid = forker.fork() if self._collected and forker.is_safe(streams) else None
+            if pid and (reserve := _memory_reserve()):
+                reserve.hand_to_fork()
             if pid != 0:
                 warm.send(self._channel, "running", pid or os.getpid())
             if not pid:
@@ -90,6 +92,8 @@ class _Parked(imports.ImportWatcher):
             for descriptor in streams:
                 os.close(descriptor)
         forker.close()
+        if reserve := _memory_reserve():
+            reserve.release()
         sys.meta_path[:] = [finder for finder in sys.meta_path if finder is not self and finder is not forker]
         os.environ.__class__ = environ_class
         self._take_environment(variables)
@@ -110,6 +114,8 @@ class _Parked(imports.ImportWatcher):
                     gc.collect()  # or the first step would pay for it
                     self._collected = len(sys.modules)
                 warm.send(self._channel, "ready", self._stopped if self._omitted else "")
+            elif self._collected and (reserve := _memory_reserve()):
+                reserve.fill_while_parked(self._yield_cpu)
             self._is_wanted(FOLLOW_INTERVAL)
 
     def _is_wanted(self, timeout: float) -> bool:
@@ -177,12 +183,17 @@ class _Parked(imports.ImportWatcher):
         """Keep the user's modules out, and yield the CPU to the training."""
         if self._importing and path is None and self.is_own(name) and imports.is_on_path(name, self._path):
             self._give_up(f"importing {self._importing} imports {name}, which is not an installed library")
+        self._yield_cpu()
+
+    def _yield_cpu(self) -> bool:
+        """Pause if other processes compete for the CPU, and return whether a message has arrived."""
         elapsed, used = time.monotonic() - self._slice[0], time.process_time() - self._slice[1]
         if used >= CPU_SLICE:
             # A lower priority would be simpler, but an unprivileged process cannot raise it again.
             if elapsed > 1.25 * used:
                 self._is_wanted(max(0.0, used / BUSY_SHARE - elapsed))
             self._slice = (time.monotonic(), time.process_time())
+        return self._is_wanted(0)
 
     def _give_up(self, reason: str) -> NoReturn:
         """Ask for a replacement that stops before the current import."""
@@ -231,6 +242,11 @@ class _Parked(imports.ImportWatcher):
     def _refuse(self, reason: str) -> NoReturn:
         warm.send(self._channel, "refused", reason)
         os._exit(0)
+
+
+def _memory_reserve() -> Any:
+    """Return the module that prepares memory for the restore, if the script has imported an adapter."""
+    return sys.modules.get("baft_client.process.memory_reserve")
 
 
 def _set_variable(name: str, value: str | None = None) -> None:

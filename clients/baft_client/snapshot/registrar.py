@@ -10,6 +10,7 @@ from baft_client.connection.io_thread import IoThread, LinkState
 from baft_client.connection.state import SessionState
 from baft_client.device.blocking import DeviceCopier
 from baft_client.device.copier import StreamCopier
+from baft_client.process import memory_reserve
 from baft_client.snapshot.aux_state import AuxState
 from baft_client.snapshot.registration import RegisteredLayout
 from baft_client.snapshot.skips import SkipReporter
@@ -151,4 +152,5 @@ class LayoutRegistrar:
         self._layout.publish(step=self._state.steps.entered)
         self._state.end_registration(reply)
         self._on_registered()
+        memory_reserve.record_size(sum(source.entry.nbytes for source in sources if not source.device))
         return None
