@@ -178,6 +178,7 @@ class Session:
             RankIdentity(self.job, self.incarnation, self.rank, self.world, identity.pid, identity.pid_start)
         )
         """Reports this rank's progress to `baftd run`."""
+        self._layout.on_host_bytes = memory_reserve.record_size
         self._state.is_waiting = self.run_reporter.is_waiting
         self._snapshots.audit_policy.on_verdict = self.run_reporter.audited
         if self.run_reporter.was_audited:

@@ -46,7 +46,7 @@ def test_large_allocations_use_a_released_block_without_new_pages():
 
 
 def test_the_kernel_takes_back_only_pages_that_were_not_written():
-    assert run("""
+    found = run("""
         block.fill(lambda: False)
         block.release()
         array = np.full(50 * MIB, 7, np.uint8)
@@ -54,7 +54,8 @@ def test_the_kernel_takes_back_only_pages_that_were_not_written():
         size = resident()
         ctypes.CDLL(None).madvise(ctypes.c_size_t(start), ctypes.c_size_t(110 * MIB), 21)  # MADV_PAGEOUT
         print(size - resident() > 30 * MIB, is_inside(array), (array == 7).all())
-    """) == ["True"] * 3
+    """)
+    assert found == ["True"] * 3
 
 
 def test_filling_stops_when_asked_and_continues_later():
@@ -70,7 +71,7 @@ def test_filling_stops_when_asked_and_continues_later():
 
 
 def test_a_fork_keeps_the_pages_that_its_parent_drops():
-    assert run("""
+    found = run("""
         block.fill(lambda: False)
         size, (wait, go) = resident(), os.pipe()
         if not (child := os.fork()):
@@ -83,7 +84,8 @@ def test_a_fork_keeps_the_pages_that_its_parent_drops():
         print(size - resident() > 100 * MIB)
         block.fill(lambda: False)
         print(resident() > 100 * MIB)
-    """) == ["True"] * 3
+    """)
+    assert found == ["True"] * 3
 
 
 def test_there_is_no_block_if_large_allocations_never_use_the_heap():

@@ -10,7 +10,6 @@ from baft_client.connection.io_thread import IoThread, LinkState
 from baft_client.connection.state import SessionState
 from baft_client.device.blocking import DeviceCopier
 from baft_client.device.copier import StreamCopier
-from baft_client.process import memory_reserve
 from baft_client.snapshot.aux_state import AuxState
 from baft_client.snapshot.registration import RegisteredLayout
 from baft_client.snapshot.skips import SkipReporter
@@ -152,5 +151,6 @@ class LayoutRegistrar:
         self._layout.publish(step=self._state.steps.entered)
         self._state.end_registration(reply)
         self._on_registered()
-        memory_reserve.record_size(sum(source.entry.nbytes for source in sources if not source.device))
+        if not rank_info.caller_copies:  # only the caller knows where such state is
+            self._layout.on_host_bytes(sum(source.entry.nbytes for source in sources if not source.device))
         return None
