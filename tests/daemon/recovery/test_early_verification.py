@@ -69,3 +69,23 @@ def test_the_trainer_finds_later_damage_that_leaves_no_trace(run_dirs: RunDirs, 
     assert failed is not None
     assert "does not match its digest" in failed["text"]
     assert resume_and_finish(run_dirs) in (3, 4)
+
+
+@pytest.mark.parametrize("damaged", [False, True])
+def test_a_salvaged_slot_is_restored_only_if_it_is_intact(run_dirs: RunDirs, damaged: bool) -> None:
+    """The daemon does not read such a slot again, so it may be the trainer that finds the damage."""
+    with Daemon(run_dirs, durable_dir=str(run_dirs.durable), durable_every="3 steps") as daemon:
+        with TrainerProcess(run_dirs, steps=9, stuck_at=5, pause=0.15) as trainer:
+            trainer.wait_for("stuck")
+            trainer.kill()
+        wait_until(lambda: "event=step_rescued" in daemon.log, lambda: daemon.log)
+        plan = daemon.request(RestoreRequest(job="fault", dry_run=True))
+        assert isinstance(plan, RestoreReply)
+        if damaged:
+            damage(Path(plan.sources[0].where), "flipped")
+        daemon.request(PrefetchRequest(job="fault"))
+        wait_until(lambda: "verified_early" in daemon.log, lambda: daemon.log)
+        if damaged and "not_verified_early" not in daemon.log:
+            with TrainerProcess(run_dirs, steps=9) as trainer:
+                assert trainer.wait() != 0
+        assert resume_and_finish(run_dirs) in ((3, 4) if damaged else (5,))
