@@ -21,7 +21,7 @@ import mindspore.mint.distributed as dist
 import numpy as np
 import pangu_mindspore as pangu
 from _cpu import machine_cpu_seconds, process_cpu_seconds
-from mindspore import Tensor, amp, nn
+from mindspore import Tensor, amp, nn, runtime
 from pangu_model import Config, decay_groups, text
 
 import baft_mindspore
@@ -87,6 +87,7 @@ class Rank:
     def train(self) -> None:
         """Run forward, backward and the update."""
         pangu.train_step(self.pipeline, self.optimizer, self.scaler, self.batch)
+        runtime.synchronize()  # or the update's queued operations would count as time in `ckpt.step()`
 
     def step(self, number: int) -> dict[str, Any]:
         """Run one step and return its measurements."""
