@@ -115,7 +115,7 @@ class _Parked(imports.ImportWatcher):
                     self._collected = len(sys.modules)
                 warm.send(self._channel, "ready", self._stopped if self._omitted else "")
             elif self._collected and (reserve := _memory_reserve()):
-                reserve.fill_while_parked(self._yield_cpu)
+                reserve.fill_while_parked(self._should_stop_filling)
             self._is_wanted(FOLLOW_INTERVAL)
 
     def _is_wanted(self, timeout: float) -> bool:
@@ -185,15 +185,18 @@ class _Parked(imports.ImportWatcher):
             self._give_up(f"importing {self._importing} imports {name}, which is not an installed library")
         self._yield_cpu()
 
-    def _yield_cpu(self) -> bool:
-        """Pause if other processes compete for the CPU, and return whether a message has arrived."""
+    def _should_stop_filling(self) -> bool:
+        self._yield_cpu()
+        return self._is_wanted(0)
+
+    def _yield_cpu(self) -> None:
+        """Pause if other processes compete for the CPU."""
         elapsed, used = time.monotonic() - self._slice[0], time.process_time() - self._slice[1]
         if used >= CPU_SLICE:
             # A lower priority would be simpler, but an unprivileged process cannot raise it again.
             if elapsed > 1.25 * used:
                 self._is_wanted(max(0.0, used / BUSY_SHARE - elapsed))
             self._slice = (time.monotonic(), time.process_time())
-        return self._is_wanted(0)
 
     def _give_up(self, reason: str) -> NoReturn:
         """Ask for a replacement that stops before the current import."""
