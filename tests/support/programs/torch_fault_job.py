@@ -132,6 +132,21 @@ def watch(ckpt: baft_torch.Checkpointer) -> list[Timings]:
     return told
 
 
+def watch_backoff(ckpt: baft_torch.Checkpointer) -> list[int]:
+    """Return a list that collects the steps which the rank skips without a report, because its daemon is slow."""
+    steps: list[int] = []
+    skips = ckpt._session._skips
+    skip = skips.skip
+
+    def both(step: int, *args: Any, notify: bool = True, **kwargs: Any) -> Any:
+        if not notify:
+            steps.append(step)
+        return skip(step, *args, notify=notify, **kwargs)
+
+    skips.skip = both  # type: ignore[method-assign]
+    return steps
+
+
 def events_of(message: Timings) -> list[tuple[str, int, int, int]]:
     """Return (kind, begin, end, amount) of window, barrier and copy events, in ns since the step began."""
     kinds = (EventKind.WINDOW, EventKind.FENCE, EventKind.COPY_INSIDE, EventKind.COPY_OUTSIDE, EventKind.COPY_FENCE)
@@ -156,7 +171,7 @@ def main() -> None:
     mine = Rank(args.kind, rank)
     ckpt = baft_torch.attach(mine.model, mine.optimizer, job="faulty", audit=1)
     ckpt._session.windows.register("turns")
-    told = watch(ckpt)
+    told, backed_off = watch(ckpt), watch_backoff(ckpt)
     assert ckpt.resume() == 0
     had: dict[int, str] = {}
     third = args.steps // 3
@@ -165,7 +180,10 @@ def main() -> None:
         ckpt.step()
         had[ckpt.steps] = mine.digest()
     ckpt.fence()
-    assert ckpt._session.settle(20.0)
+    last_sealed: list[int | None] = [None, None]
+    dist.all_gather_object(last_sealed, ckpt._session._snapshots.last_sealed)
+    if last_sealed[0] == last_sealed[1]:  # a step that only one rank had a slot for is never committed
+        assert ckpt._session.settle(20.0)
     counters = ckpt.counters
     ckpt.close()
     dist.barrier()  # wait until all ranks have detached
@@ -175,7 +193,7 @@ def main() -> None:
     result: dict[str, Any] = {
         "told": [{**{name: getattr(each, name) for name in FIELDS}, "events": events_of(each)} for each in told],
         "sealed": counters.sealed, "torn": counters.torn, "audits": counters.audits,
-        "skipped": dict(counters.skipped), "boundaries": counters.boundaries,
+        "skipped": dict(counters.skipped), "backed_off": len(backed_off), "boundaries": counters.boundaries,
         "resumed": resumed, "same": again.digest() == had[resumed],
     }  # fmt: skip
     (args.out / f"steps-{rank}.json").write_text(json.dumps(result))
