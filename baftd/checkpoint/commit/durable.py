@@ -2,7 +2,8 @@
 
 The coordinator selects the newest step committed in memory, while every rank still holds it. It publishes the choice in
 the same view that lets ranks free older steps, so the step cannot be freed in between. One write runs at a time. It is
-never superseded by a newer step, and is aborted only if one of its shards cannot be written.
+never superseded by a newer step, and is aborted only if one of its shards cannot be written. A write that a new epoch
+fences is repeated in that epoch.
 """
 
 from __future__ import annotations
@@ -41,18 +42,17 @@ class DurableCommitTracker:
         """If set, persist the first committed step at or after this one, regardless of the schedule."""
         self.selected_step = 0
         """The step from which `CommitPolicy.durable_steps` is counted."""
-        self._selected_at = self._previously_selected_at = now
-        """When the last two writes were selected. The timer runs across attempts; otherwise a job that restarts more
-        often than the interval would never be persisted. The earlier time applies if a restart interrupts the write.
+        self._selected_at = now
+        """When the last write was selected. The timer runs across attempts; otherwise a job that restarts more often
+        than the interval would never be persisted.
         """
 
     def begin_epoch(self) -> None:
-        """Discard the write and the request of the previous epoch."""
+        """Replace an unfinished write or request of the previous epoch with a request in the new one."""
         head = self._history.head
-        if self.pending is not None:
-            self.pending, self._selected_at = None, self._previously_selected_at
-        self.requested_step = None
+        is_owed = self.pending is not None or self.requested_step is not None
         self.selected_step = head.parent.step if head and head.parent else 0
+        self.pending, self.requested_step = None, self.selected_step if is_owed else None
         self.drop_abandoned()
 
     def drop_abandoned(self) -> None:
@@ -78,7 +78,7 @@ class DurableCommitTracker:
             return False
         self.pending = DurableWrite(candidate)
         self.selected_step = candidate.step
-        self._previously_selected_at, self._selected_at = self._selected_at, now
+        self._selected_at = now
         if requested:
             self.requested_step = None
         return True

@@ -14,7 +14,7 @@ local function choose_durable()
   end
   put('pending', state.committed)
   put('decided_step', step)
-  put('decided_before', state.decided_at)
+  put('decided_before', state.decided_at) -- Read by the scripts of releases 0.1.0 and 0.2.0.
   put('decided_at', now())
   if wanted then
     put('wanted', nil)

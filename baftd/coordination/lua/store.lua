@@ -1,14 +1,14 @@
 -- Store identity. Whenever data may have been lost (missing keys, a server restart or a failover), the job gets a new
 -- store ID that sorts after all earlier ones. Nodes that see a new ID report everything again.
 
--- Discard the state of the previous epoch.
+-- Discard the state of the previous epoch. An unfinished durable write or request becomes a request in the new one.
 local function reset_epoch()
+  local is_owed = state.pending or state.wanted
   for step in pairs(steps()) do
     drop_step(step)
   end
   if state.pending then
     call('UNLINK', key('written:' .. state.pending))
-    put('decided_at', state.decided_before)
   end
   for _, name in ipairs({ 'ranks', 'standings', 'seats', 'committed', 'loaded', 'brought', 'copied', 'finishing' }) do
     call('UNLINK', key(name))
@@ -21,6 +21,9 @@ local function reset_epoch()
     put(name, nil)
   end
   put('decided_step', select(2, parse(state.parent)) or 0)
+  if is_owed then
+    put('wanted', state.decided_step)
+  end
   if state.cadence_epoch ~= state.epoch then
     put('cadence_epoch', state.epoch)
     local current = cadence()
@@ -46,6 +49,7 @@ local function new_store()
   call('UNLINK', key('nodes'), key('proposals'), key('news'))
   put('news', nil)
   reset_epoch()
+  put('wanted', nil)
   put('decided_at', now())
   if is_own(state.durable) then
     put('decided_step', select(2, parse(state.durable)))

@@ -54,6 +54,24 @@ def report(rank: int, step: int, store: str = STORE, **changes: object) -> Shard
     return ShardReport(store, "n0", NODE, shard(1, rank, step, **changes), "memory", step, (step,))
 
 
+@pytest.mark.parametrize(("wanted", "is_repeated"), [(None, False), (3, True), (4, True)])
+def test_a_new_epoch_takes_over_an_unfinished_durable_write_or_request(wanted, is_repeated):
+    core = JobCoordinator("job", store=STORE, policy=CommitPolicy(durable=True))
+    core.open_epoch(token(1).incarnation, plan_restore(core.history, []), world=2, expected=0, now=0.0)
+    core.join("n0", NODE, None, 0.0)
+    for rank in range(2):
+        core.report(report(rank, 3), 0.0)
+    if wanted:
+        core.want_durable(token(1), wanted, 0.0)
+    assert core.view.persist == ((3,) if wanted == 3 else ())
+    for epoch in (2, 3):  # the second attempt commits nothing
+        plan = plan_restore(core.history, [inventory(shard(1, 0, 3), shard(1, 1, 3))])
+        core.open_epoch(token(epoch).incarnation, plan, world=2, expected=epoch - 1, now=0.0)
+    for rank in range(2):
+        core.report(ShardReport(STORE, "n0", NODE, shard(3, rank, 4), "memory", 4, (4,)), 0.0)
+    assert core.view.persist == ((4,) if is_repeated else ())
+
+
 def test_what_is_beyond_the_branching_point_is_abandoned() -> None:
     found = history(None, (1, 5), (1, 3))
     assert [facts.token.epoch for facts in found.lineage] == [3, 1]
