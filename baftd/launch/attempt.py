@@ -128,6 +128,10 @@ class Attempt:
         """Return a descriptor that is readable when `poll` has something to read."""
         return self._session.fileno()
 
+    def is_command(self, pid: int) -> bool:
+        """Return whether a process is the command itself, so that no wrapper or launcher sees it exit."""
+        return pid == self.pid
+
     def poll(self) -> None:
         """Update `exits` without blocking."""
         while self._read(0.0) is not None:

@@ -22,10 +22,18 @@ from baftd.wire.messages import (
     StatusReply,
     StatusRequest,
 )
-from baftd.wire.messages.supervision import AttemptEnded, FailuresReply, FailuresRequest, HeadReply, HeadRequest
+from baftd.wire.messages.supervision import (
+    AttemptEnded,
+    FailuresReply,
+    FailuresRequest,
+    HeadReply,
+    HeadRequest,
+    RestartNotice,
+)
 
 __all__ = [
     "announce_end",
+    "announce_restart",
     "committed_step",
     "has_finished",
     "query_failures",
@@ -88,6 +96,11 @@ def announce_end(settings: Settings, members: Sequence[RankState], rank: int) ->
     """Tell all nodes that the attempt of `members` is over. Without a daemon, they notice only that ranks are gone."""
     if epoch := max(member.epoch or 0 for member in members):
         _ask(settings, AttemptEnded(members[0].job, epoch, rank))
+
+
+def announce_restart(settings: Settings, job: str, epoch: int) -> None:
+    """Let the terminating trainers of an attempt exit early. Without this notice, they wait for their durable write."""
+    _ask(settings, RestartNotice(job, epoch), 1.0)
 
 
 def _ask(settings: Settings, message: Message, timeout: float = QUERY_TIMEOUT) -> Reply | None:

@@ -12,7 +12,7 @@ from baftd.display import join_limited
 from baftd.errors import BaftError
 from baftd.launch.attempt import Attempt
 from baftd.launch.hang_detection import diagnose
-from baftd.launch.jobs import announce_end, query_failures, query_remote_ranks
+from baftd.launch.jobs import announce_end, announce_restart, query_failures, query_remote_ranks
 from baftd.launch.liveness import AskFailures, AskProgress, AskRanks, Broken, Hung, LivenessMonitor, NotStarted
 from baftd.launch.signals import SignalInbox, signal_name
 from baftd.settings import Settings, format_duration
@@ -92,6 +92,7 @@ class AttemptMonitor:
         self._states: Sequence[RankState] = ()
         self._verdict: Outcome | None = None
         self._asked_to_exit: set[Process] = set()
+        self._released: set[tuple[str, int]] = set()
 
     def run(self) -> Outcome:
         """Wait for the attempt to end, and terminate what is left of it.
@@ -123,13 +124,22 @@ class AttemptMonitor:
         if now < self._observe_at:
             return
         self._observe_at = now + OBSERVE_INTERVAL
-        known, self._states = len(self._states), self._read_ranks()
+        known, self._states = self._states, self._read_ranks()
         self._on_ranks(self._states)
-        if now >= self._scan_at or len(self._states) != known:
+        self._release_signaled(known)  # by now, a signal to the whole node has reached this process too
+        if now >= self._scan_at or len(self._states) != len(known):
             self._scan_at = now + SCAN_INTERVAL
             self._attempt.processes()
         if judge and self._signals.termination is None and not self._attempt.exits.get(self._attempt.pid):
             self._judge()
+
+    def _release_signaled(self, ranks: Sequence[RankState]) -> None:
+        """Overlap the restart with the durable write after SIGTERM, unless other code may rely on that write."""
+        for rank in ranks if self._signals.termination is None else ():
+            is_unobserved = self._verdict is not None or self._attempt.is_command(rank.pid)
+            if rank.is_signaled and rank.epoch and is_unobserved and (rank.job, rank.epoch) not in self._released:
+                self._released.add((rank.job, rank.epoch))
+                announce_restart(self._settings, rank.job, rank.epoch)
 
     def _read_ranks(self) -> list[RankState]:
         """Return the state of the ranks. One that is known to have exited with 0 has not died, whatever it skipped."""

@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from baft_client.connection.io_thread import IoThread, LinkState
 from baft_client.connection.state import SessionState
+from baft_client.process.sigterm import is_terminating
 from baft_client.snapshot.controller import SnapshotController
 from baftd.errors import BaftError
 from baftd.settings import Settings
@@ -256,7 +257,7 @@ class OnDemandSaver:
         self._secured_step = step
         if not self._training or token is None or self._link.state is not LinkState.UP or self._state.fenced:
             return
-        message = TerminationRequest(token=token, rank=self._state.identity.rank, step=step)
+        message = TerminationRequest(token=token, rank=self._state.identity.rank, step=step, exits=is_terminating())
         try:
             reply = self._link.request(message, max(0.0, timeout), patient=False)
         except BaftError as error:

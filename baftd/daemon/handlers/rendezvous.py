@@ -102,6 +102,7 @@ class RendezvousClient:
         """Report to the leader and relay its replies to the ranks, until the attempt trains or fails."""
         unreachable_since: float | None = None
         try:
+            await self._wait_for_final_writes(job, attempt)
             while not job.closed:
                 attempt.changed.clear()
                 members = job.clients.of_attempt(job.name, attempt.attempt_id)
@@ -131,6 +132,14 @@ class RendezvousClient:
                     return
         finally:
             self._attempts.pop((job.name, attempt.attempt_id), None)
+
+    async def _wait_for_final_writes(self, job: LocalJob, attempt: _LocalAttempt) -> None:
+        """Keep the epoch from opening until the previous attempt's last step is durable, or its time is up."""
+        context, began = self._context, self._context.clock()
+        while job.final_writes and (await asyncio.wait(job.final_writes, timeout=1.0))[1]:
+            text, waited = "the last step of the previous attempt is being made durable", context.clock() - began
+            reply = RendezvousReply(phase="waiting", text=text, waited=waited, deadline=context.settings.exit_wait)
+            self._send_waiting(job, attempt, reply)
 
     async def _report_to_leader(
         self, job: LocalJob, attempt: _LocalAttempt, members: list[Client]

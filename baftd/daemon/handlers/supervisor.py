@@ -17,7 +17,14 @@ from baftd.daemon.status.progress import summarize_job
 from baftd.errors import Unreachable
 from baftd.wire.messages import Ack, HangReport, SupervisorRequest
 from baftd.wire.messages.nodes import NodeSnapshotReply, NodeSnapshotRequest
-from baftd.wire.messages.supervision import AttemptEnded, FailuresReply, FailuresRequest, HeadReply, HeadRequest
+from baftd.wire.messages.supervision import (
+    AttemptEnded,
+    FailuresReply,
+    FailuresRequest,
+    HeadReply,
+    HeadRequest,
+    RestartNotice,
+)
 from baftd.wire.server import Peer
 
 __all__ = ["SupervisorHandler"]
@@ -47,6 +54,8 @@ class SupervisorHandler:
             reply = FailuresReply() if isinstance(message, FailuresRequest) else reply
         elif isinstance(message, AttemptEnded):
             self._notifier.on_attempt_ended(job, job.token, message.rank)
+        elif isinstance(message, RestartNotice):
+            job.expect_restart()
         else:
             reply = await self._failures(job, job.token, message.max_downtime)
         reply.id = message.id

@@ -6,11 +6,15 @@ If a rank has died, the others are being terminated for a restart, and the check
 job is being preempted, by an operator or because the node and its memory are being reclaimed, and the newest complete
 step is made durable regardless of the schedule. A node that shuts down signals its daemon at the same time, and the
 daemon keeps running until its trainers' state is safe.
+
+If `baftd run` announces a restart, the trainers exit once the write has begun, and the next attempt starts meanwhile.
+Its resume waits for the write for as long as they would have.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from functools import partial
 
 from baftd.checkpoint.model.ids import FencingToken
@@ -97,7 +101,7 @@ class TerminationHandler:
 
     async def _secure_last_step(self, job: LocalJob, client: Client, message: TerminationRequest) -> None:
         """Persist the newest step if the job is being preempted. The trainer's seals have already been processed."""
-        context = self._context
+        context, deadline = self._context, self._context.clock() + self._context.settings.exit_wait
         token = self._snapshots.authorize(job, client, message.token, message.rank)
         step = self.request_snapshot(job, client, message.step)  # the notice may have been lost
         job.recorder.on_termination_request(client, step)
@@ -112,7 +116,7 @@ class TerminationHandler:
         if durable:
             step = max(known, self._persistable_step(job, client)) if job.token == token else 0
             if step > 0:
-                watch = partial(self._watch_request, job, client, message.id)
+                watch = partial(self._watch_request, job, client, message, deadline)
                 await self._waiters.request(job, client, message.id, token, step, watch=watch)
                 return
         context.server.send(client.peer, Ack(id=message.id))
@@ -137,12 +141,27 @@ class TerminationHandler:
         if is_pending():
             job.log.warning("last_step_not_committed", rank=client.rank, step=step, committed=committed_step(job))
 
-    async def _watch_request(self, job: LocalJob, client: Client, id: int) -> None:
-        """Wait until the request is answered, and release the trainer if shards of the step are lost."""
+    async def _watch_request(self, job: LocalJob, client: Client, message: TerminationRequest, deadline: float) -> None:
+        """Wait until the request is answered, or until a restart lets the trainer exit before that."""
+        context, id = self._context, message.id
+
+        def may_exit() -> bool:
+            return message.exits and job.restart_expected_in == client.token
+
+        await self._watch_write(job, client, id, lambda: client.alive and not may_exit())
+        if may_exit() and self._waiters.is_waiting(job, client.peer, id):
+            watch = self._watch_write(job, client, id, lambda: context.clock() < deadline)
+            task = context.tasks.start(watch, f"final write of {job.name}")
+            job.final_writes.add(task)
+            task.add_done_callback(job.final_writes.discard)
+            context.server.send(client.peer, Ack(id=id))
+
+    async def _watch_write(self, job: LocalJob, client: Client, id: int, should_wait: Callable[[], bool]) -> None:
+        """Wait for the write of a request while `should_wait` holds, and release the trainer if shards are lost."""
         context = self._context
 
         def is_pending() -> bool:
-            return self._waiters.is_waiting(job, client.peer, id) and client.alive
+            return self._waiters.is_waiting(job, client.peer, id) and should_wait()
 
         while is_pending():
             await job.wait_until(lambda: not is_pending(), RECHECK_INTERVAL)

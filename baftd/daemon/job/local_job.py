@@ -138,6 +138,10 @@ class LocalJob:
         """The rank that died."""
         self.failure: RankFailure | None = None
         """The strongest evidence, from any node, that an attempt cannot continue."""
+        self.restart_expected_in: FencingToken | None = None
+        """The attempt, if any, after which `baftd run` stays on this node."""
+        self.final_writes: set[asyncio.Task[None]] = set()
+        """Waits for the last step of an ended attempt to become durable. A new epoch would fence that write."""
         self.withdrawn_in: FencingToken | None = None
         """The attempt, if any, that has not committed since the loss of a node that its last committed step needs."""
         self.log = context.log.bind(job=name)
@@ -242,6 +246,11 @@ class LocalJob:
             else:
                 self._execute(command)
         self._record_first_commit()
+
+    def expect_restart(self) -> None:
+        """Record that `baftd run` stays on this node after the current attempt."""
+        self.restart_expected_in = self.token
+        self._changed.set()
 
     async def wait_until(self, condition: Callable[[], object], timeout: float) -> None:
         """Wait until `condition` holds, for at most `timeout` seconds. It is evaluated after every `apply`."""

@@ -145,6 +145,11 @@ class WarmAttempt(Attempt):
         self.workers: list[Worker] = []
         super().__init__(command, environment, **options)
 
+    def is_command(self, pid: int) -> bool:
+        """Return whether a process is the command itself, or has taken its place."""
+        with self._lock:
+            return pid in (self.pid, *(one.pid for one in self.workers if one.stand_in and one.stand_in[0] == self.pid))
+
     def poll(self) -> None:
         """Update `exits` without blocking."""
         with self._lock:

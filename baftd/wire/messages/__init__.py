@@ -97,7 +97,14 @@ from baftd.wire.messages.pipeline import (
 )
 from baftd.wire.messages.restoring import FetchChunks
 from baftd.wire.messages.saving import SaveReply, SaveRequest, SaveSignalNotice, SnapshotRequest
-from baftd.wire.messages.supervision import AttemptEnded, FailuresReply, FailuresRequest, HeadReply, HeadRequest
+from baftd.wire.messages.supervision import (
+    AttemptEnded,
+    FailuresReply,
+    FailuresRequest,
+    HeadReply,
+    HeadRequest,
+    RestartNotice,
+)
 from baftd.wire.messages.training import (
     Begin,
     Declare,
@@ -222,7 +229,7 @@ __all__ = [
 ]
 
 ManagementRequest: TypeAlias = PinRequest | UnpinRequest | ForkRequest | RemoveRequest | SaveRequest
-SupervisorRequest: TypeAlias = HangReport | AttemptEnded | FailuresRequest | HeadRequest
+SupervisorRequest: TypeAlias = HangReport | AttemptEnded | RestartNotice | FailuresRequest | HeadRequest
 
 Request: TypeAlias = (
     Hello | Resume | FetchChunks | Restored | Declare | Begin | Seal | Skip | Save | Finish

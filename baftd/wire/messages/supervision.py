@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from baftd.wire.messages.common import Count, Job, Message, Name, Rank, Text
 
-__all__ = ["AttemptEnded", "FailuresReply", "FailuresRequest", "HeadReply", "HeadRequest"]
+__all__ = ["AttemptEnded", "FailuresReply", "FailuresRequest", "HeadReply", "HeadRequest", "RestartNotice"]
 
 
 class AttemptEnded(Message, tag="attempt_ended"):
@@ -14,6 +14,13 @@ class AttemptEnded(Message, tag="attempt_ended"):
     epoch: Count
     rank: Rank
     """One of the ranks that are gone."""
+
+
+class RestartNotice(Message, tag="restart_notice"):
+    """This node stays, so its terminating trainers may exit while their last step is being persisted. Reply: `Ack`."""
+
+    job: Job
+    epoch: Count
 
 
 class FailuresRequest(Message, tag="failures_request"):

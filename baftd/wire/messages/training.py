@@ -252,6 +252,8 @@ class TerminationRequest(Message, tag="ending"):
     token: WireToken
     rank: Rank
     step: Count
+    exits: bool = False
+    """The signal ends the process right after the reply, so none of its code can depend on the durable write."""
 
 
 class Leave(Message, tag="leave"):

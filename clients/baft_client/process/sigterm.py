@@ -31,6 +31,7 @@ from baftd.telemetry import get_logger
 __all__ = [
     "Terminable",
     "handle_wakeup",
+    "is_terminating",
     "listen",
     "pause_if_terminating",
     "release",
@@ -211,6 +212,11 @@ def _save_and_terminate(process: _SignalState) -> None:
         time.sleep(KILL_GRACE)
         get_logger("client").warning("not_ended", why="SIGTERM did not terminate this process", note="it continues")
         process.terminating = False
+
+
+def is_terminating() -> bool:
+    """Return whether SIGTERM has arrived, and will end the process without running any more of its code."""
+    return _process is not None and _process.terminating
 
 
 def wait_if_signaled(session: Terminable) -> None:
