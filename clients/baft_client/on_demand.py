@@ -257,7 +257,9 @@ class OnDemandSaver:
         self._secured_step = step
         if not self._training or token is None or self._link.state is not LinkState.UP or self._state.fenced:
             return
-        message = TerminationRequest(token=token, rank=self._state.identity.rank, step=step, exits=is_terminating())
+        message = TerminationRequest(token=token, rank=self._state.identity.rank, step=step)
+        if is_terminating():
+            message.exits_within = max(0.0, timeout)
         try:
             reply = self._link.request(message, max(0.0, timeout), patient=False)
         except BaftError as error:

@@ -61,8 +61,8 @@ def test_the_step_is_durable_before_the_next_attempt_resumes(how, flags, is_over
     command = [sys.executable, "-c", SCRIPT, how]
     if how in ("wrapper", "hang"):
         command = ["sh", "-c", f"{shlex.join(command)}; exit $?"]
-    with Daemon(run_dirs, durable_dir=str(run_dirs.durable), durable_rate=WRITE_RATE) as daemon:
-        run = launch(command, *flags)
+    with Daemon(run_dirs, durable_dir=str(run_dirs.durable), durable_rate=WRITE_RATE, exit_wait="1 s") as daemon:
+        run = launch(command, *flags, "--exit-wait=30s")  # the trainer's setting applies
         if how == "warm":
             run.wait_for_text("warm restart: ready")
             (run_dirs.base / "parked").touch()
@@ -87,8 +87,8 @@ def test_the_step_is_durable_when_the_run_ends(how, launch, run_dirs):
 
 @pytest.mark.full
 def test_a_write_that_outlasts_exit_wait_is_repeated_after_the_resume(launch, run_dirs):
-    with Daemon(run_dirs, durable_dir=str(run_dirs.durable), durable_rate="1 MB/s", exit_wait="2 s") as daemon:
-        run = launch([sys.executable, "-c", SCRIPT, "default"])
+    with Daemon(run_dirs, durable_dir=str(run_dirs.durable), durable_rate="1 MB/s") as daemon:
+        run = launch([sys.executable, "-c", SCRIPT, "default"], "--exit-wait=2s")
         run.wait_for_text("resumed from 1 with 1.0")
         assert order(daemon) == ["exit"]
         wait_until(lambda: "event=durable " in daemon.log, "a durable checkpoint", timeout=50)

@@ -136,10 +136,10 @@ class RendezvousClient:
     async def _wait_for_final_writes(self, job: LocalJob, attempt: _LocalAttempt) -> None:
         """Keep the epoch from opening until the previous attempt's last step is durable, or its time is up."""
         context, began = self._context, self._context.clock()
-        while job.final_writes and (await asyncio.wait(job.final_writes, timeout=1.0))[1]:
+        limit = max(job.final_writes.values(), default=began) - began
+        while job.final_writes and (await asyncio.wait(set(job.final_writes), timeout=1.0))[1]:
             text, waited = "the last step of the previous attempt is being made durable", context.clock() - began
-            reply = RendezvousReply(phase="waiting", text=text, waited=waited, deadline=context.settings.exit_wait)
-            self._send_waiting(job, attempt, reply)
+            self._send_waiting(job, attempt, RendezvousReply(phase="waiting", text=text, waited=waited, deadline=limit))
 
     async def _report_to_leader(
         self, job: LocalJob, attempt: _LocalAttempt, members: list[Client]

@@ -101,7 +101,7 @@ class TerminationHandler:
 
     async def _secure_last_step(self, job: LocalJob, client: Client, message: TerminationRequest) -> None:
         """Persist the newest step if the job is being preempted. The trainer's seals have already been processed."""
-        context, deadline = self._context, self._context.clock() + self._context.settings.exit_wait
+        context, deadline = self._context, self._context.clock() + message.exits_within
         token = self._snapshots.authorize(job, client, message.token, message.rank)
         step = self.request_snapshot(job, client, message.step)  # the notice may have been lost
         job.recorder.on_termination_request(client, step)
@@ -146,14 +146,14 @@ class TerminationHandler:
         context, id = self._context, message.id
 
         def may_exit() -> bool:
-            return message.exits and job.restart_expected_in == client.token
+            return message.exits_within > 0 and job.restart_expected_in == client.token
 
         await self._watch_write(job, client, id, lambda: client.alive and not may_exit())
         if may_exit() and self._waiters.is_waiting(job, client.peer, id):
             watch = self._watch_write(job, client, id, lambda: context.clock() < deadline)
             task = context.tasks.start(watch, f"final write of {job.name}")
-            job.final_writes.add(task)
-            task.add_done_callback(job.final_writes.discard)
+            job.final_writes[task] = deadline
+            task.add_done_callback(job.final_writes.pop)
             context.server.send(client.peer, Ack(id=id))
 
     async def _watch_write(self, job: LocalJob, client: Client, id: int, should_wait: Callable[[], bool]) -> None:

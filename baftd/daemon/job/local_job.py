@@ -140,8 +140,8 @@ class LocalJob:
         """The strongest evidence, from any node, that an attempt cannot continue."""
         self.restart_expected_in: FencingToken | None = None
         """The attempt, if any, after which `baftd run` stays on this node."""
-        self.final_writes: set[asyncio.Task[None]] = set()
-        """Waits for the last step of an ended attempt to become durable. A new epoch would fence that write."""
+        self.final_writes: dict[asyncio.Task[None], float] = {}
+        """Waits for the durable write of an ended attempt, which a new epoch would fence -> their deadlines."""
         self.withdrawn_in: FencingToken | None = None
         """The attempt, if any, that has not committed since the loss of a node that its last committed step needs."""
         self.log = context.log.bind(job=name)

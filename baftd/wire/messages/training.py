@@ -252,8 +252,8 @@ class TerminationRequest(Message, tag="ending"):
     token: WireToken
     rank: Rank
     step: Count
-    exits: bool = False
-    """The signal ends the process right after the reply, so none of its code can depend on the durable write."""
+    exits_within: float = 0.0
+    """Seconds for which the trainer waits, if the signal then ends it without running any of its code. Otherwise 0."""
 
 
 class Leave(Message, tag="leave"):
