@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections import defaultdict
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
 
@@ -62,15 +61,13 @@ class SlotBacker:
         self._log = context.log.bind(job=machine.job)
         self._backing: dict[tuple[int, int], _Backing] = {}
         """The work in progress, by (rank, slot)."""
-        self._turns: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
-        """A rank's slots are backed in turn. It then takes one core from training, and delays no other rank's first."""
         self._cancelling: set[asyncio.Task[None]] = set()
         self._releasing: set[asyncio.Task[None]] = set()
         self._timer = context.loop.call_later(TICK_SECONDS, self._tick)
 
     def back(self, command: BackSlot, *, numa_node: int = -1) -> None:
         """Start backing a slot. The work is throttled until the rank runs out of slots."""
-        self._context.tasks.start(self._back_in_turn(command, numa_node), f"back a slot of {self._job_name}")
+        self._context.tasks.start(self._back(command, numa_node), f"back a slot of {self._job_name}")
 
     def expedite(self, rank: int) -> None:
         """Stop throttling the work for a rank that has no slot."""
@@ -130,13 +127,10 @@ class SlotBacker:
         """Return the ranks that have slots but no process."""
         return [rank for rank in self._allocator.unregistered_ranks() if not self._has_process(rank)]
 
-    async def _back_in_turn(self, command: BackSlot, numa_node: int) -> None:
-        async with self._turns[command.rank]:
-            if self._allocator.is_pending(command) and not self._timer.cancelled():
-                await self._back(command, numa_node)
-
     async def _back(self, command: BackSlot, numa_node: int) -> None:
         rank, slot, context = command.rank, command.slot, self._context
+        if not self._allocator.is_pending(command):
+            return
         try:
             # A descriptor of its own stays valid if the slot is removed meanwhile.
             with SlotFile.open_rw(self._files.arena.slot_path(rank, slot)) as file:

@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import itertools
 import threading
-import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -80,22 +79,6 @@ def test_two_slots_in_steady_state(run_dirs: RunDirs, node_zygote: Zygote) -> No
         status = daemon.status().jobs[0]
         assert 2 * STATE <= status.slot_bytes <= 2.1 * STATE
         assert len(status.clients[0].slots) == 2
-
-
-def test_the_slots_of_a_rank_are_backed_in_turn(run_dirs: RunDirs, monkeypatch: pytest.MonkeyPatch) -> None:
-    back, events = SlotFile.back, []
-
-    def slow_back(file: SlotFile, **options: Any) -> None:
-        events.append("begin")
-        time.sleep(0.2)
-        back(file, **options)
-        events.append("end")
-
-    monkeypatch.setattr(SlotFile, "back", slow_back)
-    with own_daemon(run_dirs.settings(interval="1 steps"), ServiceHooks()), trainer(run_dirs) as rank:
-        rank.train()
-        wait_until(lambda: len(events) >= 4, "two slots are backed", timeout=60)
-    assert events[:4] == ["begin", "end"] * 2
 
 
 @pytest.mark.parametrize("strict", [False, True])
