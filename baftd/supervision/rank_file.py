@@ -18,7 +18,7 @@ import mmap
 import os
 import secrets
 from collections.abc import Iterable
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
 from baftd.deadline import call_with_deadline
@@ -40,7 +40,7 @@ _SCAN_TIMEOUT = 1.0
 PROBES_MARKER = "probes"
 AUDITED_SUFFIX = ".audited"
 
-_STEP, _PHASE, _RESUMED_STEP, _EPOCH, _PROBE_REQUESTED = range(5)
+_STEP, _PHASE, _RESUMED_STEP, _EPOCH, _PROBE_REQUESTED, _IMPORT_MILLISECONDS = range(6)
 _HEADER_BYTES = 64
 _WORD_MASK = (1 << 64) - 1
 
@@ -90,6 +90,10 @@ class RankFile:
         self._words[_RESUMED_STEP] = self._words[_STEP] = step
         self._words[_EPOCH] = epoch + 1
 
+    def set_import_time(self, seconds: float) -> None:
+        """Record how long the rank's imports have taken."""
+        self._words[_IMPORT_MILLISECONDS] = round(1000 * seconds)
+
     def set_step(self, step: int) -> None:
         """Record that the rank has finished `step`."""
         self._words[_STEP] = step & _WORD_MASK
@@ -113,11 +117,12 @@ class RankFile:
         """Return the rank's current state."""
         who, words, process = self.identity, self._words, self.process
         epoch = words[_EPOCH] - 1 if words[_EPOCH] else None
-        return RankState(
+        state = RankState(
             who.job, who.attempt_id, who.rank, who.world, who.pid, Phase(words[_PHASE]), words[_STEP],
             words[_RESUMED_STEP], epoch, process.state if process is not None else "",
             *(bool(self._map[flag]) for flag in RankFlag),
         )  # fmt: skip
+        return replace(state, import_seconds=words[_IMPORT_MILLISECONDS] / 1000)
 
     @property
     def probe_requested(self) -> bool:

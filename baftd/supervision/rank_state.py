@@ -41,6 +41,7 @@ class RankState:
         has_crashed: Whether an uncaught exception has ended its script.
         passed_audit: Whether an audit has found a snapshot equal to the state.
         failed_audit: Whether one has found a write that the other mutation checks miss.
+        import_seconds: An estimate of the time that its imports took before it attached, or 0.
     """
 
     job: str
@@ -58,6 +59,7 @@ class RankState:
     has_crashed: bool = False
     passed_audit: bool = False
     failed_audit: bool = False
+    import_seconds: float = 0.0
 
     @property
     def has_died(self) -> bool:
