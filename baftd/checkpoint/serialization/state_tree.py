@@ -401,9 +401,14 @@ def decode(data: BytesLike, *, enums: Iterable[type[enum.Enum]] = ()) -> Any:
         raise FormatError(f"auxiliary state cannot be read: {type(error).__name__}: {error}") from error
 
 
+def decode_lossless(data: bytes) -> Any:
+    """Decode a result of `encode` so that it can be encoded again without losing the classes of enums."""
+    return _LosslessDecoder({}).read(memoryview(data)[len(MAGIC) :])
+
+
 def transform(data: bytes, change: Callable[[Any], object]) -> bytes:
     """Decode a result of `encode`, apply `change` to it, and encode it again without losing the classes of enums."""
-    return encode(change(_LosslessDecoder({}).read(memoryview(data)[len(MAGIC) :])))
+    return encode(change(decode_lossless(data)))
 
 
 class _TreeDecoder:
