@@ -6,7 +6,7 @@ sends the events that concern only slot memory to the allocator directly.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken, WriterId
 from baftd.checkpoint.model.records import (
@@ -84,6 +84,10 @@ class SlotAllocator:
         """Return why the rank cannot get a slot that it needs, or an empty string."""
         return self._pools[rank].denial if rank in self._state.trainers else ""
 
+    def is_below_minimum(self, rank: int) -> bool:
+        """Return True if the rank's trainer has fewer slots with memory than it registered for."""
+        return rank in self._state.trainers and self._pools[rank].backed < self._pools[rank].minimum
+
     def ranks_short_of_memory(self) -> list[int]:
         """Return the ranks that have lacked a slot since they were denied one."""
         return [rank for rank in sorted(self._state.trainers) if self._pools[rank].is_short]
@@ -148,12 +152,14 @@ class SlotAllocator:
         self._drop_unused(rank, table, writer, out)
         return self.reconcile(out)
 
-    def evict_other_ranks(self, ranks: Collection[int]) -> Effects[NodeCommand]:
-        """Free space to fetch the shards of `ranks`: retire the slots of all other ranks that have no trainer here."""
-        for rank, table in self._state.tables.items():
-            if rank not in ranks and rank not in self._state.trainers:
-                table.set_active(())
-        return self.reconcile(EffectsBuilder())
+    def evict(self, slots: Iterable[tuple[int, int]]) -> Effects[NodeCommand]:
+        """Remove the (rank, slot) pairs that `LeftoverPolicy.select` has just returned, with their contents."""
+        out = EffectsBuilder()
+        for rank, index in slots:
+            slot = self._state.tables[rank].slots[index]
+            slot.retired = True
+            self._state.clear(rank, slot, out)
+        return self.reconcile(out)
 
     def remove_free_slots(self) -> Effects[NodeCommand]:
         """Remove all empty slots. The caller guarantees that no trainer of the job is running on this node."""
@@ -188,15 +194,6 @@ class SlotAllocator:
         if table is None:
             return set()
         return {slot.index for slot in table if self._reason(table, slot) is DispositionReason.UNDO}
-
-    def drop_undo(self) -> Effects[NodeCommand]:
-        """Free the undo slots of all ranks because the new branch needs their memory."""
-        out = EffectsBuilder()
-        for rank, table in self._state.tables.items():
-            for index in sorted(self.undo_slots(rank)) if not self.restore_holds else ():
-                table.slots[index].retired |= rank not in self._state.trainers
-                self._state.clear(rank, table.slots[index], out)
-        return self.reconcile(out)
 
     # ------------------------------------------------------------ calls from the state machine
 

@@ -53,6 +53,7 @@ from baftd.checkpoint.node.commands import (
     VerifySlot,
 )
 from baftd.checkpoint.node.durable import NodeDurableWrites
+from baftd.checkpoint.node.leftovers import LeftoverPolicy
 from baftd.checkpoint.node.replication import NodeReplication
 from baftd.checkpoint.node.reporter import NodeReporter
 from baftd.checkpoint.node.slots import (
@@ -80,6 +81,7 @@ class NodeStateMachine:
     table_class: Callable[[int], SlotTable] = SlotTable
     state_class: type[NodeState] = NodeState
     allocator_class: type[SlotAllocator] = SlotAllocator
+    leftover_class: type[LeftoverPolicy] = LeftoverPolicy
     replication_class: type[NodeReplication] = NodeReplication
 
     def __init__(self, job: str, node: str, incarnation: str, *, history: History | None = None) -> None:
@@ -91,6 +93,7 @@ class NodeStateMachine:
         self.tables = state.tables
         self._reporter = NodeReporter(state)
         self.allocator = self.allocator_class(state, self._reporter)
+        self.leftovers = self.leftover_class(state, self._reporter)
         self._replication = self.replication_class(state, self._reporter)
         self._durable = NodeDurableWrites(state, self._reporter)
 

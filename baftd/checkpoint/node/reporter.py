@@ -168,9 +168,8 @@ class NodeReporter:
         return {"k": "loaded", "rank": rank, "token": token_record(self._state.token), "checkpoint": checkpoint}
 
     def _send_restored(self, rank: int, token: FencingToken, checkpoint: CheckpointId, out: EffectsBuilder) -> None:
-        held = tuple(
-            sorted(owner for owner in self._state.tables if self._state.find_slot(owner, checkpoint) is not None)
-        )
+        owners = (owner for owner in sorted(self._state.tables) if not self._state.is_redundant(owner))
+        held = tuple(owner for owner in owners if self._state.find_slot(owner, checkpoint) is not None)
         out.actions.append(
             SendRestored(
                 RestoreReport(self.store, self._state.node, self._state.incarnation, token, rank, checkpoint, held)

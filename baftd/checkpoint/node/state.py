@@ -56,12 +56,19 @@ class NodeState:
         self.tables: dict[int, SlotTable] = {}
         self.trainers: dict[int, RegisteredTrainer] = {}
         """`SlotAllocator` adds and removes them."""
+        self.redundant: set[tuple[FencingToken, CheckpointId | None, int]] = set()
+        """(attempt, resume checkpoint, rank). See `LeftoverPolicy.mark_redundant`."""
         self._table_class = table_class
 
     @property
     def token(self) -> FencingToken | None:
         """The job's newest fencing token known to this node."""
         return self.history.token
+
+    def is_redundant(self, rank: int) -> bool:
+        """Return True if the current attempt relies on another node's copy of the rank's resume shard."""
+        head = self.history.head
+        return head is not None and (head.token, head.parent, rank) in self.redundant
 
     def table(self, rank: int) -> SlotTable:
         """Return the rank's slots, starting an empty table if it has none."""

@@ -10,7 +10,7 @@ from baftd.checkpoint.model.metadata import ShardAddress, ShardInventory, Stored
 from baftd.checkpoint.recovery.parity_sources import ParityRebuild
 from baftd.checkpoint.recovery.planner import RestorePlan
 
-__all__ = ["assign_shards", "chunk_sources", "split_plan"]
+__all__ = ["assign_shards", "chunk_sources", "count_placed", "redundant_slots", "split_plan"]
 
 _NEAREST_FIRST = ("memory", "peer", "durable")
 
@@ -30,6 +30,32 @@ def assign_shards(plan: RestorePlan, rank_nodes: Mapping[int, str] | None, local
         for rank, source in sources.items()
         if len(rank_nodes) == plan.world or ParityRebuild.from_source(source) is not None
     }
+
+
+def count_placed(plan: RestorePlan, rank_nodes: Mapping[int, str]) -> int:
+    """Return the number of shards that are already in a slot on the node of their rank."""
+    sources = ((rank, stored.source) for rank, stored in plan.sources.items())
+    return sum((source.tier, source.node) == ("memory", rank_nodes.get(rank)) for rank, source in sources)
+
+
+def redundant_slots(
+    plan: RestorePlan, holders: Mapping[int, str], inventories: Iterable[ShardInventory]
+) -> dict[str, list[int]]:
+    """Return, by node, the ranks whose shard is in a slot there that is neither a source nor a destination.
+
+    Attempts that move ranks and end before their first commit leave such slots. Nothing is returned while a shard
+    comes from a replica or parity, which may rely on any slot of its step.
+    """
+    redundant: dict[str, list[int]] = {}
+    if any(stored.source.tier == "peer" for stored in plan.sources.values()):
+        return redundant
+    for stored in (stored for one in inventories for stored in one.shards):
+        rank, source = stored.shard.rank, stored.source
+        if source.tier == "memory" and stored.shard.checkpoint == plan.checkpoint and rank in plan.sources:
+            planned = plan.sources[rank].source
+            if planned.tier == "memory" and source.node not in (planned.node, holders.get(rank)):
+                redundant.setdefault(source.node, []).append(rank)
+    return redundant
 
 
 def split_plan(plan: RestorePlan, holders: Mapping[int, str], nodes: Iterable[str] = ()) -> dict[str, RestorePlan]:

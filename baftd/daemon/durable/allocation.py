@@ -5,8 +5,10 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
+from baftd.checkpoint.node.leftovers import Purpose
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.runtime.context import DaemonContext
+from baftd.daemon.slots.eviction import evict_leftovers
 from baftd.errors import NoRoom
 
 __all__ = ["allocate"]
@@ -17,7 +19,7 @@ MAX_JOBS_LISTED = 5
 
 
 async def allocate(
-    context: DaemonContext, job: LocalJob, attempt: Callable[[], Awaitable[T]], *, replica: bool = False
+    context: DaemonContext, job: LocalJob, attempt: Callable[[], Awaitable[T]], purpose: Purpose = Purpose.RESTORE
 ) -> T:
     """Call `attempt` until it succeeds or no more memory can be reclaimed.
 
@@ -25,7 +27,7 @@ async def allocate(
 
     Args:
         attempt: Allocates memory for `job`, or raises `NoRoom`.
-        replica: The memory is for another node's data, which does not justify dropping the job's undo slots.
+        purpose: Decides which of the job's own leftovers may go if other jobs cannot free enough.
 
     Raises:
         NoRoom: The allocation does not fit. The message lists what other jobs hold.
@@ -40,18 +42,8 @@ async def allocate(
                 # Retry even if this call frees nothing: a concurrent call for another rank may have.
                 freed, holders = await context.reclaim(job.name, max(1, error.missing))
                 exhausted = not freed
-            elif replica or not _drop_undo(job, error.missing):
+            elif not await evict_leftovers(job, max(1, error.missing), purpose):
                 raise _denial(context, error, holders) from error
-
-
-def _drop_undo(job: LocalJob, missing: int) -> bool:
-    """Free the job's undo slots and return True, provided that they can cover the shortage."""
-    size = sum(ref.bytes for ref in job.arena.slots() if ref.index in job.machine.allocator.undo_slots(ref.rank))
-    if size < max(1, missing) or job.machine.is_planning_restore:
-        return False
-    job.log.warning("abandoned_checkpoint_dropped", bytes=size, why="the new branch needs the memory")
-    job.apply(job.machine.allocator.drop_undo())
-    return True
 
 
 def _denial(context: DaemonContext, error: NoRoom, holders: list[str]) -> NoRoom:

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
 from baftd.checkpoint.model.slot_state import SlotState
+from baftd.checkpoint.node.leftovers import Purpose
 from baftd.daemon.durable.allocation import allocate
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.runtime.clients import Client
@@ -71,10 +72,27 @@ class SlotProvisioner:
         self._on_device = message.device is not None or bool(message.uncut)
         self._pinned = self._on_device or not message.sparse_slots
         self._settle_deadline = context.loop.time() + SETTLE_TIMEOUT
+        self._deferring = False
+        """Reserve only what the first commit needs. The other slots get the memory that it frees."""
 
     async def provision(self) -> RankSlots:
         """Reuse or create the slots. Register them with the state machine before the next `await`. Raises `NoRoom`."""
-        return await allocate(self._context, self._job, self._try_provision)
+        try:
+            return await allocate(self._context, self._job, self._try_provision, Purpose.SNAPSHOT)
+        except NoRoom:
+            if not self._can_defer():
+                raise
+        self._deferring = True
+        return await allocate(self._context, self._job, self._try_provision, Purpose.SNAPSHOT)
+
+    def _can_defer(self) -> bool:
+        """Return True if the required slots fit once the first commit has freed the resume checkpoint."""
+        context, job = self._context, self._job
+        if not self._message.sparse_slots or not job.restored_slots():
+            return False
+        others = (rank for rank in self._local_ranks() - {self._rank} if job.is_registered(rank))
+        sizes = [job.files.find(rank).get(job.layouts[rank]["slots"][0], 0) for rank in others]
+        return context.required_slots * (self._size + sum(sizes)) <= context.available_memory(job.name)
 
     async def _try_provision(self) -> RankSlots:
         try:
@@ -159,7 +177,11 @@ class SlotProvisioner:
         inherited = [] if old is None or old.index in reusable else [old.index]
         margin = self._margin()
         # Until it has to, a rank leaves one slot for each of the others, which may need no more than that.
-        floor = 0 if tight else self._size * len(self._unregistered_ranks())
+        required = self._context.required_slots
+        fewest = min(required, job.machine.leftovers.slots_for_first_commit(rank, reusable))
+        deferring = tight and self._deferring
+        has_to = deferring or (tight and (required - len(inherited) <= fewest or not self._can_defer()))
+        floor = 0 if has_to else self._size * len(self._unregistered_ranks())
 
         def run() -> RankSlots:
             context = self._context
@@ -168,6 +190,9 @@ class SlotProvisioner:
                 preferred = context.required_slots
             counts = range(preferred, (preferred if exact else context.required_slots) - 1, -1)
             candidates = [*reusable, *range(first, first + files)][:files]
+            if deferring:
+                self._reserve(candidates, [], range(fewest, fewest + 1), held, margin, floor)
+                return self._create_files(candidates, reusable, required, deferred=required - fewest)
             minimum = self._reserve(candidates, inherited, counts, held, margin, floor)
             return self._create_files(candidates, reusable, minimum, deferred=len(inherited))
 

@@ -73,6 +73,7 @@ class ResumeShards:
         def on_progress(what: str, done: int, total: int) -> None:
             self._context.call_in_loop(self._send_load_progress, job, token.incarnation, what, done, total, started)
 
+        job.machine.leftovers.mark_redundant(message.redundant.get(self._context.node, ()))
         loaded = self._loaded.get(job.name)
         if loaded is None or (loaded.token, loaded.plan.checkpoint) != (token, plan.checkpoint):
             self.close_partial_shards(job)
@@ -114,7 +115,8 @@ class ResumeShards:
         sources: dict[int, list[StoredShard]] = {}
         for stored in read_inventory(record).shards:
             rank, planned = stored.shard.rank, plan.sources.get(stored.shard.rank)
-            if planned is not None and job.machine.find_slot(rank, planned.shard.checkpoint) is None:
+            slot = job.machine.find_slot(rank, stored.shard.checkpoint)
+            if planned is not None and (slot is None or job.machine.leftovers.is_redundant(rank)):
                 sources.setdefault(rank, []).append(stored)
         return sources
 

@@ -38,6 +38,7 @@ from baftd.checkpoint.node.commands import (
     StartReplication,
     VerifySlot,
 )
+from baftd.checkpoint.node.leftovers import Purpose
 from baftd.checkpoint.node.machine import NodeStateMachine
 from baftd.daemon.job.divergence import DivergenceMonitor
 from baftd.daemon.job.journal import JobJournal
@@ -53,6 +54,7 @@ from baftd.daemon.scheduling.planner import SnapshotPlanner
 from baftd.daemon.scheduling.progress import StepProgress
 from baftd.daemon.scheduling.step_stats import StepStats
 from baftd.daemon.slots.backing import SlotBacker
+from baftd.daemon.slots.eviction import evict_leftovers
 from baftd.daemon.slots.files import SlotFiles
 from baftd.daemon.slots.margin import slot_margin
 from baftd.daemon.slots.parity_store import ParityStore
@@ -185,8 +187,9 @@ class LocalJob:
             counters=self.counters,
             spans=self.spans,
         )
+        evict = partial(evict_leftovers, self, purpose=Purpose.SNAPSHOT)
         self.backer = SlotBacker(
-            context, machine, self.apply, self.files, self._has_process, partial(slot_margin, self)
+            context, machine, self.apply, self.files, self.has_process, partial(slot_margin, self), evict
         )
         self._notifier = ClientNotifier(context, machine, clients, self.counters)
         self._outbox = CoordinatorOutbox(context, machine, self.apply)
@@ -429,7 +432,7 @@ class LocalJob:
             return self.has_device(rank)
         return self.arena.is_running(*pinned_by)
 
-    def _has_process(self, rank: int) -> bool:
+    def has_process(self, rank: int) -> bool:
         """Return True if a process of the rank is alive, or may be about to reconnect to a restarted daemon."""
         if self.orphans or any(client.alive and client.rank == rank for client in self.clients.of_job(self.name)):
             return True

@@ -28,7 +28,13 @@ from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.model.metadata import ShardInventory, StoredShard
 from baftd.checkpoint.recovery.availability import RestoreRefused, find_unavailable_step, restore_command
 from baftd.checkpoint.recovery.codec import inventory_record, plan_record
-from baftd.checkpoint.recovery.distribution import assign_shards, chunk_sources, split_plan
+from baftd.checkpoint.recovery.distribution import (
+    assign_shards,
+    chunk_sources,
+    count_placed,
+    redundant_slots,
+    split_plan,
+)
 from baftd.checkpoint.recovery.parity_sources import ParityRebuild
 from baftd.checkpoint.recovery.planner import RestorePlan, has_newest_commit, restorable
 from baftd.daemon.durable.persist import persist_newest
@@ -41,6 +47,7 @@ from baftd.errors import (
     BaftError,
     Degraded,
     Fenced,
+    NoRoom,
     NothingRestorable,
     ProtocolError,
     TryAgain,
@@ -498,8 +505,22 @@ class Restorer(Surveyor):
             return usable, other
 
         usable = survey
-        while bad := await self._load_plan(job, token, plan, usable, rank_nodes, reshard, on_progress):
+        while True:
             before = plan.checkpoint
+            try:
+                bad = await self._load_plan(job, token, plan, usable, rank_nodes, reshard, on_progress)
+            except NoRoom:
+                if before is None or rank_nodes is None:
+                    raise
+                # The shards that other nodes have fetched meanwhile may be redundant on the node that is full.
+                placed = count_placed(plan, rank_nodes)
+                survey = await self._survey_for_resume(job.name, set(rank_nodes.values()))
+                usable, plan = await plan_again(before)
+                if plan.checkpoint != before or count_placed(plan, rank_nodes) <= placed:
+                    raise
+                continue
+            if not bad:
+                break
             assert before is not None
             unavailable.update(await self._record_failures(job, token, plan, bad))
             causes = [f"step {before.step}: {cause}" for cause in unavailable.values()]
@@ -562,6 +583,11 @@ class Restorer(Surveyor):
         context = self._context
         request = LoadShardsRequest(node=context.node, job=job.name, token=wire_token(token), plan=b"", reshard=reshard)
         holders, nodes = assign_shards(plan, rank_nodes, context.node), set((rank_nodes or {}).values())
+        if rank_nodes is not None and (redundant := redundant_slots(plan, holders, survey.inventories)):
+            kept = {rank: plan.sources[rank].source.node for ranks in redundant.values() for rank in ranks}
+            if bad := await self._load_parts(job, request, split_plan(plan, kept), on_progress):
+                return bad
+            request.redundant = redundant
         if rank_nodes is None or not (reshard or plan.is_deduplicated):
             return await self._load_parts(job, request, split_plan(plan, holders, nodes), on_progress)
         if context.coordinator.is_multi_node:

@@ -197,19 +197,9 @@ class ShardLoader:
                 held += file_size(capacity)
             elif not self._usable_slots(job, rank, source.shard.image_length):
                 fetched += file_size(slot_capacity(source))
-        if not fetched:
-            return
-
-        def check() -> None:
-            self._context.memory.check(held=held, fetched=fetched)
-
-        async with self._context.allocation_lock:
-            try:
-                check()
-                return
-            except NoRoom:  # first free the slots of ranks that have moved to other nodes
-                job.apply(job.machine.allocator.evict_other_ranks(plan.sources))
-            check()
+        if fetched:
+            async with self._context.allocation_lock:
+                self._context.memory.check(held=held, fetched=fetched)
 
     def _usable_slots(self, job: LocalJob, rank: int, capacity: int) -> list[int]:
         """Return the rank's slots that can be overwritten and are large enough."""

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field, replace
 
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.model.metadata import ShardMetadata
+from baftd.checkpoint.node.leftovers import Purpose
 from baftd.checkpoint.redundancy.parity import ChunkedShard, ParityBlock
 from baftd.daemon.durable.allocation import allocate
 from baftd.daemon.job.local_job import LocalJob
@@ -105,7 +106,7 @@ class ParityEncoder:
         work.check(node, group)  # this node may have agreed on another group meanwhile
         if work.task is None:
             work.task = start_optional_task(
-                allocate(context, job, lambda: self._encode(job, group, work), replica=True)
+                allocate(context, job, lambda: self._encode(job, group, work), Purpose.REPLICA)
             )
         task = work.task
         await asyncio.wait({task}, timeout=LONG_POLL_TIMEOUT)

@@ -13,6 +13,7 @@ from functools import partial
 from baftd.checkpoint.model.ids import CheckpointId
 from baftd.checkpoint.model.metadata import ShardMetadata
 from baftd.checkpoint.model.records import replicated_from_record
+from baftd.checkpoint.node.leftovers import Purpose
 from baftd.checkpoint.serialization.shard import DIGEST_BYTES
 from baftd.daemon.durable.allocation import allocate
 from baftd.daemon.job.local_job import LocalJob
@@ -82,6 +83,8 @@ class ReplicaReceiver:
         """Fetch the requested shards and report the progress. Errors go to the requesting node."""
         shards = await validate_shards(self._context, job, message)
         aux = message.light
+        if not aux:
+            job.replicas.requested_in.update((shard.rank, message.token.epoch) for shard in shards)
         if all(job.replicas.find(shard.rank, shard.checkpoint, shard.root_digest, aux=aux) for shard in shards):
             return ReplicateReply(complete=True)
         key, checkpoint = (job.name, message.node, aux), shards[0].checkpoint
@@ -120,9 +123,11 @@ class ReplicaReceiver:
         self, job: LocalJob, message: ReplicateRequest, shards: list[ShardMetadata], work: _ReceiveTask
     ) -> None:
         own = [] if message.whole else job.replicas.local_shards(work.checkpoint)
+        own = [one for one in own if not job.machine.leftovers.is_duplicate(one.shard)]  # Those may be evicted.
         for shard in shards:
             if job.replicas.find(shard.rank, shard.checkpoint, shard.root_digest, aux=message.light) is None:
-                await allocate(self._context, job, partial(self._fetch, job, message, shard, own, work), replica=True)
+                fetch = partial(self._fetch, job, message, shard, own, work)
+                await allocate(self._context, job, fetch, Purpose.REPLICA)
 
     async def _fetch(
         self, job: LocalJob, message: ReplicateRequest, shard: ShardMetadata, own: list[LocalShard], work: _ReceiveTask

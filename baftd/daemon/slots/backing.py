@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Callable, Collection
+from collections.abc import Awaitable, Callable, Collection
 from dataclasses import dataclass
 
 from baftd.checkpoint.model.records import Effects
@@ -45,12 +45,14 @@ class SlotBacker:
         files: SlotFiles,
         has_process: Callable[[int], bool],
         margin: Callable[[int, int], int],
+        evict: Callable[[int], Awaitable[bool]],
     ) -> None:
         """Create the backer.
 
         Args:
             has_process: Returns whether a live process may have a rank's slots mapped.
             margin: Returns the bytes that an additional slot of a rank, with the given size, must leave available.
+            evict: Frees a number of bytes of the job's leftovers, and returns whether it could.
         """
         self._context = context
         self._job_name, self._allocator = machine.job, machine.allocator
@@ -58,6 +60,7 @@ class SlotBacker:
         self._files = files
         self._has_process = has_process
         self._margin = margin
+        self._evict = evict
         self._log = context.log.bind(job=machine.job)
         self._backing: dict[tuple[int, int], _Backing] = {}
         """The work in progress, by (rank, slot)."""
@@ -128,7 +131,7 @@ class SlotBacker:
         return [rank for rank in self._allocator.unregistered_ranks() if not self._has_process(rank)]
 
     async def _back(self, command: BackSlot, numa_node: int) -> None:
-        rank, slot, context = command.rank, command.slot, self._context
+        rank, slot = command.rank, command.slot
         if not self._allocator.is_pending(command):
             return
         try:
@@ -142,13 +145,19 @@ class SlotBacker:
             self._apply(self._allocator.backing_failed(rank, slot, command.generation, str(error)))
             if not repeated:
                 self._log.warning("slot_denied", rank=rank, slot=slot, why=str(error))
-                if isinstance(error, NoRoom) and context.reclaim is not None:
-                    freed, _ = await context.reclaim(self._job_name, max(1, error.missing))
-                    if freed and not self._timer.cancelled():
-                        self._apply(self._allocator.retry_backing(rank))
+            if isinstance(error, NoRoom):
+                await self._free_memory(rank, max(1, error.missing), repeated=repeated)
         else:
             self._log.debug("slot_backed", rank=rank, slot=slot, bytes=file.size)
             self._apply(self._allocator.backed(rank, slot, command.generation))
+
+    async def _free_memory(self, rank: int, missing: int, *, repeated: bool) -> None:
+        """Free memory for a slot that was denied, and retry. Only a required slot displaces the job's own data."""
+        freed = 0
+        if not repeated and self._context.reclaim is not None:
+            freed, _ = await self._context.reclaim(self._job_name, missing)
+        if freed or (self._allocator.is_below_minimum(rank) and await self._evict(missing)):
+            self._apply(self._allocator.retry_backing(rank))
 
     async def _fill(self, command: BackSlot, file: SlotFile, numa_node: int) -> None:
         """Reserve memory for the slot and allocate it. Raises `NoRoom`, `Degraded` if cancelled, or `OSError`."""

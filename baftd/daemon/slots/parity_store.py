@@ -7,9 +7,11 @@ import contextlib
 import mmap
 import os
 from collections import Counter, deque
+from collections.abc import Iterator
 
 from baftd.checkpoint.model.ids import CheckpointId
 from baftd.checkpoint.model.metadata import ShardAddress, StoredShard
+from baftd.checkpoint.node.leftovers import Buffer
 from baftd.checkpoint.node.machine import NodeStateMachine
 from baftd.checkpoint.redundancy.parity import ParityBlock, relevant_parity
 from baftd.checkpoint.redundancy.replica_buffers import NUM_BUFFERS, choose_buffer
@@ -150,16 +152,29 @@ class ParityStore:
             return
         if all(parity.checkpoint < view.peer for parity in self._blocks.values()):
             for index in range(NUM_BUFFERS):
-                self._blocks.pop(index, None)
-                self._accumulators.pop(index, None)
-                self._files.remove(index)
+                self.remove(index)
 
     def drop(self, checkpoint: CheckpointId) -> None:
         """Discard the parity of a checkpoint."""
         for index in [index for index, parity in self._blocks.items() if parity.checkpoint == checkpoint]:
-            del self._blocks[index]
-            self._accumulators.pop(index, None)
-            self._files.remove(index)
+            self.remove(index)
+
+    def idle_buffers(self) -> Iterator[Buffer]:
+        """Iterate over the buffers that are not being read or written."""
+        for index in range(NUM_BUFFERS):
+            if index == self._filling or self._readers[index]:
+                continue
+            parity, accumulator = self._blocks.get(index), self._accumulators.get(index)
+            if parity is not None:
+                yield Buffer("parity", -1, index, parity.length, parity.checkpoint, parity.attempt_epoch)
+            elif accumulator is not None:
+                yield Buffer("parity", -1, index, accumulator.capacity)
+
+    def remove(self, index: int) -> None:
+        """Free a buffer."""
+        self._blocks.pop(index, None)
+        self._accumulators.pop(index, None)
+        self._files.remove(index)
 
     # ------------------------------------------------------------------ decoding
 

@@ -13,6 +13,7 @@ from itertools import accumulate
 
 from baftd.checkpoint.model.ids import CheckpointId
 from baftd.checkpoint.model.metadata import ShardAddress, ShardMetadata, StoredShard
+from baftd.checkpoint.node.leftovers import Buffer
 from baftd.checkpoint.node.machine import NodeStateMachine
 from baftd.checkpoint.redundancy.replica_buffers import AUX_BUFFERS, NUM_BUFFERS, are_obsolete, choose_buffer
 from baftd.checkpoint.serialization.shard import DIGEST_BYTES
@@ -34,6 +35,10 @@ SAMPLE_CHUNKS = 64
 def digests_of(shard: ShardMetadata) -> Iterator[bytes]:
     """Iterate over a shard's chunk digests in order."""
     return (shard.digests[at : at + DIGEST_BYTES] for at in range(0, len(shard.digests), DIGEST_BYTES))
+
+
+def _stored_bytes(copy: StoredReplica) -> int:
+    return sum(sum(copy.lengths[first:end]) for first, end in copy.stored_runs)
 
 
 @dataclass(frozen=True)
@@ -63,6 +68,8 @@ class ReplicaStore:
         self._replicas: dict[tuple[int, int], StoredReplica] = {(c.shard.rank, c.buffer): c for c in self.files.load()}
         self._filling: set[tuple[int, int]] = set()
         self._readers: Counter[tuple[int, int]] = Counter()
+        self.requested_in: dict[int, int] = {}
+        """Rank -> the epoch of the last attempt that asked this node to hold its replica."""
         self._digest_cache: tuple[frozenset[bytes], frozenset[bytes]] = (frozenset(), frozenset())
         """The root digests of the shards last examined, and the digests of all their chunks."""
 
@@ -76,7 +83,7 @@ class ReplicaStore:
     @property
     def nbytes(self) -> int:
         """Return the bytes that the replicas occupy, excluding chunks shared with local slots."""
-        return sum(sum(copy.lengths[first:end]) for copy in self for first, end in copy.stored_runs)
+        return sum(map(_stored_bytes, self))
 
     def find(self, rank: int, checkpoint: CheckpointId, root: bytes, *, aux: bool = True) -> StoredReplica | None:
         """Return the replica of the shard with digest `root`. With `aux`, an auxiliary-state replica also matches."""
@@ -142,16 +149,26 @@ class ReplicaStore:
             ):
                 continue
             for index in (*range(NUM_BUFFERS), *AUX_BUFFERS):
-                self._replicas.pop((rank, index), None)
-                self.files.remove(rank, index)
+                self.remove(rank, index)
+
+    def idle_buffers(self) -> Iterator[Buffer]:
+        """Iterate over the buffers that are not being read or written."""
+        for (rank, index), copy in self._replicas.items():
+            if not self._readers[rank, index] and not self._reserved_buffers(rank):  # A transfer reuses their chunks.
+                checkpoint = copy.shard.checkpoint if self._is_complete(copy) else None
+                yield Buffer("replica", rank, index, _stored_bytes(copy), checkpoint, self.requested_in.get(rank, 0))
+
+    def remove(self, rank: int, index: int) -> None:
+        """Free a buffer."""
+        self._replicas.pop((rank, index), None)
+        self.files.remove(rank, index)
 
     def drop(self, copy: StoredReplica) -> bool:
         """Remove a corrupt replica. Return False if it has already been replaced."""
         rank, index = copy.shard.rank, copy.buffer
         if self._replicas.get((rank, index)) is not copy:
             return False
-        del self._replicas[rank, index]
-        self.files.remove(rank, index)
+        self.remove(rank, index)
         return True
 
     def _checkpoints_by_buffer(self, rank: int) -> dict[int, CheckpointId]:

@@ -70,22 +70,6 @@ def test_slots_of_a_layout_that_is_left_make_room() -> None:
     assert sorted(machine.headers) == sorted(process.slots)
 
 
-def test_slots_of_ranks_that_do_not_train_here_make_room_for_what_a_start_fetches() -> None:
-    """All but what may be wanted; a rank that is laid out here keeps its own."""
-    machine = NodeMachine()
-    machine.begin_job(4)
-    machine.steps_everywhere(2)
-    before = sorted(machine.headers)
-    machine.do("evict_other_ranks", {1})
-    assert sorted(machine.headers) == before
-    committed = [slot.index for slot in machine.core.tables[0].verified_slots()]
-    machine.process_dies(0)
-    machine.do("evict_other_ranks", {0})
-    assert sorted(machine.headers) == before
-    machine.do("evict_other_ranks", {1})
-    assert sorted(machine.headers) == committed
-
-
 @pytest.mark.parametrize("restart", [False, True])
 @pytest.mark.parametrize("seal_lost", [False, True])
 def test_busy_slot_goes_to_nobody_else_until_its_process_exits(restart: bool, seal_lost: bool) -> None:
