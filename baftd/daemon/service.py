@@ -259,8 +259,8 @@ class Service:
         self.restorer = Restorer(context)
         rank_failures, requester = RankFailureNotifier(context), SnapshotRequester(context, self.jobs)
         self.leader = RendezvousLeader(context, self.restorer, self.job)
-        local = LocalOperations(context, self.clients, self.jobs, self.release, self._forget)
-        self.manager = CheckpointManager(context, self.restorer, local, self.job, requester)
+        self._local = LocalOperations(context, self.clients, self.jobs, self.release, self._forget)
+        self.manager = CheckpointManager(context, self.restorer, self._local, self.job, requester)
         self.trainers = TrainerHandler(context, self.waiters, rank_failures, requester, self.manager)
         context.handle_peer_request = PeerHandler(
             context, self.clients, self.trainers.shards, self.leader, rank_failures, self.job,
@@ -601,7 +601,8 @@ class Service:
 
     async def _guard(self, peer: Peer, message: Request, handler: Callable[[], Awaitable[None]]) -> None:
         try:
-            await handler()
+            if self.clients.of_peer(peer) is None or self.context.server.admit(peer, message):
+                await handler()
         except BaftError as error:
             self.context.counters.add("errors_answered")
             reply = error_reply(error, id=message.id)
@@ -618,7 +619,12 @@ class Service:
 
     async def _hello(self, peer: Peer, message: Hello) -> None:
         await self.host.require_arena()
-        await self.trainers.hello(await self.job(message.job), peer, message)
+        client = self.clients.find(message.job, message.incarnation, message.rank)
+        was_released = message.token and client is not None and client.has_ended and message.job not in self.jobs
+        job = await self.job(message.job)
+        await self.trainers.hello(job, peer, message)
+        if was_released:  # the trainer has only missed the reply to its `Finish`
+            self._local.close_if_empty(job)
 
     async def _handle_trainer_message(self, peer: Peer, message: Request) -> None:
         client = self.clients.of_peer(peer)

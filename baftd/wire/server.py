@@ -16,6 +16,7 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
+from weakref import WeakKeyDictionary
 
 import zmq
 import zmq.asyncio
@@ -26,6 +27,7 @@ from baftd.system import acl
 from baftd.system.procfs import file_id
 from baftd.telemetry import get_logger
 from baftd.wire import codec, messages
+from baftd.wire._duplicates import DuplicateFilter
 from baftd.wire.credentials import check_socket_path, parse_peer_address, prepare_run_dir
 from baftd.wire.lock import DaemonLock
 from baftd.wire.messages import Reply, Request
@@ -128,6 +130,8 @@ class Server:
         """Builds the reply to a heartbeat. It must not block or raise."""
         self._clock = clock
         self._peers: dict[bytes, _PeerState] = {}
+        self._filters: WeakKeyDictionary[Peer, DuplicateFilter] = WeakKeyDictionary()
+        """An entry outlives its connection for as long as a handler may still reply to that peer."""
         self._context: zmq.asyncio.Context | None = None
         self._socket: zmq.asyncio.Socket | None = None
         self._lock: DaemonLock | None = None
@@ -276,9 +280,24 @@ class Server:
         if times in (1, 10, 100) or times % 1000 == 0:
             self._log.warning("refused", field=name, why=f"{text} {hint}".rstrip(), times=times)
 
+    def filter_duplicates(self, peer: Peer, duplicates: DuplicateFilter) -> None:
+        """Make the connection one of those of a trainer, which share `duplicates`."""
+        self._filters.pop(peer, None)  # an equal key may be about to expire
+        self._filters[peer] = duplicates
+
+    def admit(self, peer: Peer, message: Request) -> bool:
+        """Return whether a trainer's message must be handled. A duplicate gets the original's reply, now or later."""
+        duplicates = self._filters.get(peer)
+        is_new, reply = (True, None) if duplicates is None else duplicates.admit(peer.identity, message)
+        if reply is not None:
+            self._send(peer.identity, reply)
+        return is_new
+
     def send(self, peer: Peer, message: Reply) -> bool:
         """Queue a reply without blocking. If the peer is gone or not reading, count the drop and return False."""
-        return self._send(peer.identity, message)
+        duplicates = self._filters.get(peer)
+        identities = {peer.identity} if duplicates is None else duplicates.route(peer.identity, message)
+        return sum(self._send(identity, message) for identity in identities) > 0
 
     def _send(self, identity: bytes, message: Reply) -> bool:
         if self._socket is None:

@@ -60,6 +60,8 @@ class HelloHandler:
             ]
             validate_new_rank(job.name, client.rank, client.pid, client.world, self._context.node, others)
         client = job.clients.add(client)
+        client.duplicates.on_hello(message)
+        self._context.server.filter_duplicates(peer, client.duplicates)
         job.on_orphan_reconnect(job.writer_of(client))
         if token is not None:
             self._context.counters.add("reconnects")
@@ -80,7 +82,7 @@ class HelloHandler:
         )
         self._context.server.send(peer, welcome)
         job.log.info("hello", rank=client.rank, pid=client.pid, world=client.world, token=token is not None)
-        if token is not None and not fenced:
+        if token is not None and not fenced and not client.has_ended:
             self._reattach(job, client)
         elif token is None:
             self._rendezvous.update(job, client.attempt_id)

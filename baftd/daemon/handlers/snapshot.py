@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field, replace
 from functools import partial
 from types import MappingProxyType
+from weakref import WeakKeyDictionary
 
 import msgspec
 
@@ -116,6 +119,15 @@ def layout_record(
     return record
 
 
+@dataclass
+class _Registration:
+    """A trainer's latest `Declare` without its ID, the digest of the resulting layout, and the slots that it got."""
+
+    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+    request: tuple[Declare, bytes] | None = None
+    slots: RankSlots | None = None
+
+
 class SnapshotHandler:
     """Handles the messages of trainers that have a fencing token."""
 
@@ -123,6 +135,7 @@ class SnapshotHandler:
         self._context = context
         self._waiters = waiters
         self._dedup = DedupHandler(context)
+        self._registrations: WeakKeyDictionary[Client, _Registration] = WeakKeyDictionary()
 
     # ------------------------------------------------------------------ authorization
 
@@ -152,6 +165,11 @@ class SnapshotHandler:
 
         Raises `TryAgain` if tensors are deduplicated and not all ranks have registered yet.
         """
+        # A trainer that has timed out asks again while its first request is still being handled.
+        async with self._registrations.setdefault(client, _Registration()).lock:
+            await self._register(job, client, message)
+
+    async def _register(self, job: LocalJob, client: Client, message: Declare) -> None:
         token = self.authorize(job, client, message.token, message.rank)
         workers = self._context.workers
         aux_capacity = aux_capacity_for(message.small_bytes)
@@ -172,9 +190,7 @@ class SnapshotHandler:
 
         layout = await workers.urgent(plan_layout)
         job.files.layouts[layout.tree_digest] = layout
-        check_active = partial(self._check_active, job, client, message)
-        provisioner = SlotProvisioner(self._context, job, client, message, layout.capacity, check_active)
-        slots = await provisioner.provision()
+        slots = await self._provision(job, client, message, layout)
         record = layout_record(
             client, token, layout, slots, message.stages, message.coordinates,
             held=sum(entry.nbytes for entry in held if entry.kind == "stable") if plan else 0,
@@ -221,6 +237,21 @@ class SnapshotHandler:
             "declared", rank=client.rank, tensors=len(held), bytes=layout.capacity, slots=slots.minimum,
             plan=plan.hex()[:8] or None,
         )  # fmt: skip
+
+    async def _provision(self, job: LocalJob, client: Client, message: Declare, layout: ShardLayout) -> RankSlots:
+        """Provide the layout's slots. An unchanged request keeps its slots, including those still being backed."""
+        check_active = partial(self._check_active, job, client, message)
+        last, request = self._registrations[client], (msgspec.structs.replace(message, id=0), layout.tree_digest)
+        if last.slots is not None and last.request == request:
+            check_active()
+            active = {slot.index for slot in job.machine.tables.get(client.rank) or () if not slot.retired}
+            sizes = job.files.find(client.rank)
+            if all(slot in active and sizes.get(slot, 0) >= layout.capacity for slot in last.slots.indices):
+                return replace(last.slots, unbacked=[])
+        last.request, last.slots = request, None
+        provisioner = SlotProvisioner(self._context, job, client, message, layout.capacity, check_active)
+        last.slots = await provisioner.provision()
+        return last.slots
 
     def _check_active(self, job: LocalJob, client: Client, message: Declare) -> None:
         """Raise if the process has exited or was fenced: a slot granted after its exit would never be released."""

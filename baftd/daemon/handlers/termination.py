@@ -149,7 +149,7 @@ class TerminationHandler:
             return message.exits_within > 0 and job.restart_expected_in == client.token
 
         await self._watch_write(job, client, id, lambda: client.alive and not may_exit())
-        if may_exit() and self._waiters.is_waiting(job, client.peer, id):
+        if may_exit() and self._waiters.is_waiting(job, client, id):
             watch = self._watch_write(job, client, id, lambda: context.clock() < deadline)
             task = context.tasks.start(watch, f"final write of {job.name}")
             job.final_writes[task] = deadline
@@ -161,13 +161,13 @@ class TerminationHandler:
         context = self._context
 
         def is_pending() -> bool:
-            return self._waiters.is_waiting(job, client.peer, id) and should_wait()
+            return self._waiters.is_waiting(job, client, id) and should_wait()
 
         while is_pending():
             await job.wait_until(lambda: not is_pending(), RECHECK_INTERVAL)
             if is_pending() and not await can_become_durable(context, job) and is_pending():
                 job.log.warning("not_durable", rank=client.rank, why="a part of the step was lost with its node")
-                self._waiters.remove(job, client.peer, id)
+                self._waiters.remove(job, client, id)
                 context.server.send(client.peer, Ack(id=id))
 
     def _persistable_step(self, job: LocalJob, client: Client) -> int:

@@ -16,6 +16,7 @@ from baftd.checkpoint.model.cadence import SnapshotCadence
 from baftd.checkpoint.model.ids import FencingToken, WriterId
 from baftd.errors import RankError
 from baftd.memory.processes import Liveness, watch
+from baftd.wire._duplicates import DuplicateFilter
 from baftd.wire.messages.training import Stall
 from baftd.wire.server import Peer
 
@@ -78,6 +79,7 @@ class Client:
     token: FencingToken | None = None
     state: ClientState = ClientState.JOINING
     resume: ResumeState = field(default_factory=ResumeState)
+    duplicates: DuplicateFilter = field(default_factory=DuplicateFilter, repr=False)
     step: int = 0
     mutation_check_passed: bool = False
     """Whether the last snapshot that the trainer attempted was sealed, which means that it passed the mutation

@@ -3,8 +3,8 @@
 A message is a `msgspec.Struct` with a `type` tag, encoded as a MessagePack map. Every message has `protocol` (the
 version) and `id` (chosen by the requester and echoed in the reply; 0 for one-way messages). Trainer messages also have
 `token`, the fencing token. Steps, epochs, slots and generations are non-negative integers. Sizes are in bytes and times
-in seconds, unless stated otherwise. Clients may resend any message: the daemon identifies a request by (token, rank,
-step, generation).
+in seconds, unless stated otherwise. After a reconnect, a trainer may resend any message unchanged, and it takes effect
+once (`baftd.wire._duplicates`).
 
 Tags and field names are part of the wire format and must not change. Unknown fields are ignored. Unknown types and
 other protocol versions get an `ErrorReply`.

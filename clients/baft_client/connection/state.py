@@ -145,6 +145,8 @@ class SessionState(ConnectionHandler):
         self.staged_grant: Grant | None = None
         """The grant whose slot was last used for a standby snapshot."""
         self._slot_count = 0
+        self._declared: Declared | None = None
+        """The reply to the latest layout registration, unless the daemon has invalidated it since."""
         self._used: dict[int, int] = {}
         self._cadence: model.SnapshotCadence | None = None
         self._stale_plan: CopyPlan | None = None
@@ -293,7 +295,7 @@ class SessionState(ConnectionHandler):
     def end_registration(self, reply: Declared) -> None:
         """Apply the reply to a layout registration, once its slots are mapped."""
         with self.changed:
-            self.must_register = False
+            self.must_register = self._declared is not reply
             if self.plan is self._stale_plan:
                 self.plan, self._plan_generation = None, 0
             self._stale_plan = None
@@ -442,17 +444,11 @@ class SessionState(ConnectionHandler):
         missed = None
         with self.changed:
             if isinstance(reply, Grant):
-                if reply.generation > self._used.get(reply.slot, -1):
-                    self._grants[reply.slot] = reply
-                    self.no_grant_reason, self.allocating = "", False
+                self._add_grant(reply)
             elif isinstance(reply, NoGrant):
                 self.no_grant_reason, self.allocating = reply.reason, reply.allocating
-            elif isinstance(reply, Declared):  # older grants are for slots that are being replaced
-                self._grants = OrderedDict((grant.slot, grant) for grant in reply.grants)
-                self._used.clear()
-                self._slot_count = len(reply.slots)
-                if reply.grants:  # otherwise the `NoGrant` that explains it came just before
-                    self.no_grant_reason, self.allocating = "", False
+            elif isinstance(reply, Declared):
+                self._on_declared(reply)
             elif isinstance(reply, Cadence):
                 missed = self._apply_cadence(reply)
             elif isinstance(reply, CopyPlan):
@@ -474,6 +470,30 @@ class SessionState(ConnectionHandler):
         elif isinstance(reply, Committed) and reply.tier == "memory" and self.link is not None:
             step = reply.step
             self.link.acknowledge(lambda message: _step_of(message) <= step)
+
+    def _add_grant(self, grant: Grant) -> None:
+        if self._declared is not None and all(one.slot != grant.slot for one in self._declared.slots):
+            self._invalidate_registration()
+        elif grant.generation > self._used.get(grant.slot, -1):
+            self._grants[grant.slot] = grant
+            self.no_grant_reason, self.allocating = "", False
+
+    def _on_declared(self, reply: Declared) -> None:
+        # A daemon before 0.4.0 may answer a resent request twice, and the training thread maps the first reply's slots.
+        if self._declared is None or self._declared.id != reply.id:
+            self._declared, self._slot_count = reply, len(reply.slots)
+            self._grants.clear()  # they are for slots that are being replaced
+            self._used.clear()
+        elif self._declared.slots != reply.slots:
+            self._invalidate_registration()
+            return
+        for grant in reply.grants:
+            self._add_grant(grant)
+
+    def _invalidate_registration(self) -> None:
+        """Make the training thread register again, even if it is still mapping the slots of the last reply."""
+        self.must_register, self._declared = True, None
+        self._grants.clear()
 
     def _apply_cadence(self, message: Cadence) -> int | None:
         """Install a schedule.
@@ -512,8 +532,7 @@ class SessionState(ConnectionHandler):
             return
         with self.changed:
             if reply.must_register:
-                self.must_register = True
-                self._grants.clear()
+                self._invalidate_registration()
             else:
                 self.refused += 1
             self.changed.notify_all()
