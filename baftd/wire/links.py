@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import secrets
 import socket
 import time
 from collections import Counter
@@ -104,6 +105,8 @@ class Links:
         self._clock = clock
         self._links: dict[str, Link] = {}
         self._running: Counter[str] = Counter()
+        self._requesters: dict[bytes, dict[bytes, int]] = {}
+        """Running request, encoded without its ID -> that ID on each connection on which it has arrived."""
         self._tasks: set[asyncio.Task[object]] = set()
         self._context: zmq.asyncio.Context | None = None
         self._router: zmq.asyncio.Socket | None = None
@@ -214,6 +217,7 @@ class Links:
     async def _ask(self, node: str, message: NodeRequest, timeout: float) -> NodeReply:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout
+        message = msgspec.structs.replace(message, nonce=secrets.randbits(48))
         link = self._links.get(node)
         if link is not None and not link.broken and self._keys is not None and not self._is_allowed(link.peer):
             link.close("its key is no longer allowed")
@@ -224,7 +228,8 @@ class Links:
             except Unreachable:
                 if not link.broken:
                     raise
-        # The daemon may have restarted at another address. All requests are idempotent, so a retry is safe.
+        # The daemon may have restarted at another address. If only the connection broke, the retry joins the first
+        # request while that runs, and otherwise repeats it, which every handler allows.
         try:
             link = await asyncio.wait_for(self._connect(node), deadline - loop.time())
         except asyncio.TimeoutError as error:
@@ -319,6 +324,11 @@ class Links:
             self._send(identity, codec.error_reply(error), codec.message_id(frames))
             return
         self.counters.received += 1
+        key = codec.encode(msgspec.structs.replace(message, id=0))
+        requesters = self._requesters.get(key)
+        if requesters is not None and identity not in requesters:  # a request is resent only on a new connection
+            requesters[identity] = message.id
+            return
         if self._running[message.node] >= MAX_CONCURRENT_REQUESTS:
             busy = TryAgain(
                 f"node {self.node} is already handling {MAX_CONCURRENT_REQUESTS} requests from node {message.node}."
@@ -326,7 +336,8 @@ class Links:
             self._send(identity, codec.error_reply(busy), message.id)
             return
         self._running[message.node] += 1
-        self._spawn(self._work(identity, message))
+        requesters = self._requesters[key] = {identity: message.id}
+        self._spawn(self._work(message, key, requesters))
 
     def _authenticate(self, frame: zmq.Frame, identity: bytes) -> str:
         """Authenticate the sender before its message is decoded.
@@ -358,10 +369,14 @@ class Links:
             self._trusted.add(identity)
         return ""
 
-    async def _work(self, identity: bytes, message: NodeRequest) -> None:
+    async def _work(self, message: NodeRequest, key: bytes, requesters: dict[bytes, int]) -> None:
         try:
-            self._send(identity, await self._reply(message.node, message), message.id)
+            reply = await self._reply(message.node, message)
+            for identity, id in requesters.items():
+                self._send(identity, reply, id)
         finally:
+            if self._requesters.get(key) is requesters:
+                del self._requesters[key]
             self._running[message.node] -= 1
             if not self._running[message.node]:
                 del self._running[message.node]

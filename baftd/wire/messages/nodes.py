@@ -91,6 +91,8 @@ class NodeMessage(Message, kw_only=True):
     """The sending node."""
     to: Text = ""
     """The intended recipient, set by the control channel. It stops a node that took over an address from replying."""
+    nonce: Count = 0
+    """Set by the control channel, and the same when it resends the request. Releases before 0.4.0 send none."""
 
 
 # ---------------------------------------------------------------- rendezvous
@@ -215,6 +217,8 @@ class LoadShardsRequest(NodeMessage, tag="bring"):
     """If set, shards that are not in the receiver's slots may be opened as partial shards. It is an inventory record
     with the sources of their chunks, best first.
     """
+    redundant: dict[str, list[Rank]] = {}
+    """Node -> the ranks whose shards it may evict, because this restore has verified them on other nodes."""
 
 
 class BadShard(Struct, frozen=True, kw_only=True):
