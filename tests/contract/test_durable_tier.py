@@ -23,6 +23,7 @@ from baftd.storage.base.interface import (
     Tier,
     plain_hasher,
 )
+from baftd.storage.base.paths import WriterIdentity, shard_name
 from baftd.storage.filesystem.tier import DirectoryTier
 from baftd.storage.objectstore.tier import ObjectTier
 from tests.support.images import PLAN, Slot, make_slot, save, token
@@ -237,6 +238,18 @@ def test_a_sweep_spares_what_a_later_start_writes(tier: Tier, shm: Path) -> None
     assert swept == []
     commit(tier, slots[0], records, by=token(2))
     assert all(line.ok for line in tier.verify("gpt", slots[0].checkpoint))
+
+
+def test_a_later_write_sweeps_the_temporary_files_of_a_failed_one(tmp_path: Path, shm: Path) -> None:
+    """Their writer is on another node, so its lease would keep them for half an hour."""
+    tier = DirectoryTier(tmp_path, node="n0")
+    slot = make_slot(shm, step=9, rank=0, world=2)
+    left = Path(slot.write(tier, "gpt").path).with_name(WriterIdentity.for_node("n1", None).temporary(shard_name(1)))
+    left.touch()
+    tier.sweep("gpt", writing=slot.checkpoint)
+    assert left.exists()
+    tier.sweep("gpt", writing=CheckpointId(slot.checkpoint.epoch, 10))
+    assert not left.exists()
 
 
 def test_an_older_token_writes_nothing(tier: Tier, shm: Path) -> None:

@@ -29,6 +29,8 @@ async def expired_checkpoints(
     found: Sequence[DurableCheckpoint],
     *,
     in_use: Collection[CheckpointId],
+    writing: CheckpointId | None = None,
+    full: bool = False,
 ) -> list[CheckpointId]:
     """Return the checkpoints of `found` to delete, and start the grace period of newly abandoned ones."""
     settings, run, now = context.settings, context.workers.durable_metadata, time.time()
@@ -57,4 +59,6 @@ async def expired_checkpoints(
         diverged=[one.checkpoint for one in found if history.divergence(one.checkpoint)],
         keep_before=[epoch.parent for epoch in history.lineage if epoch.parent and history.divergence(epoch.parent)],
         current_epoch=history.epoch,
+        writing=writing,
+        full=full,
     )

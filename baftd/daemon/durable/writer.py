@@ -4,7 +4,8 @@ The coordinator decides which steps become durable. All of this is best effort: 
 warning and a counter, never a training step.
 
 Several nodes may share the directory. Each writes the shards of its own ranks. The node that finalizes a checkpoint
-(`finalize.py`) also applies retention, as does any node that finds the directory full.
+(`finalize.py`) also applies retention, as does any node that finds the directory full. The remains of a failed
+write are deleted before the next one.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from baftd.checkpoint.commit.events import ApplyRetention, CheckpointCommitted, TierAborted, WriteManifest
-from baftd.checkpoint.model.ids import CheckpointId
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.node.commands import CancelPersist, StartPersist
 from baftd.coordination.interface import OUTAGE_TIMEOUT
 from baftd.daemon.durable.drain import RECHECK_INTERVAL, can_become_durable
@@ -77,12 +78,11 @@ class DurableWriter:
         self._partially_finalized: dict[str, CheckpointId] = {}
         """Job -> the checkpoint that is finalized in this node's directory, but possibly not yet in the others."""
         self._finalizer = CheckpointFinalizer(context, tier)
-        self._last_retain: dict[str, ApplyRetention] = {}
-        """Job -> the last retention event."""
+        self._cleanups: dict[str, asyncio.Lock] = {}
+        """Job -> the lock of its retention passes."""
         self._expedited_until: dict[str, float] = {}
         """Job -> the time until which its writes are unthrottled."""
         self._active_finalizations = 0
-        self._active_retentions = self._completed_retentions = 0
         self._full_write_reason = ""
         self._draining = False
         self._changed = asyncio.Event()
@@ -115,7 +115,7 @@ class DurableWriter:
             self._aborted,
             self._finalized,
             self._partially_finalized,
-            self._last_retain,
+            self._cleanups,
         ):
             table.pop(job, None)
 
@@ -229,21 +229,26 @@ class DurableWriter:
 
     async def _write_with_retry(self, job: LocalJob, command: StartPersist, write: _ActiveWrite) -> ShardRecord:
         """Write the shard. If the disk is full, retry once after retention has run."""
-        durable, retained = self._context.workers.durable, self._completed_retentions
+        durable = self._context.workers.durable
+        if command.rank == 0 and job.name in self.last_failure:  # One node is enough, unless the disk is full.
+            await self._free_space(job, command, full=False)
         try:
             return await durable(self._write_shard, job, command, write, throttle=write.work)
         except NoRoom:
-            last_retain = self._last_retain.get(job.name) if self._is_shared else None
-            if last_retain is not None:
-                await self._run_retention(job, last_retain)  # the responsible node may not have run it yet
-            elif (
-                not self._active_retentions and self._completed_retentions == retained
-            ):  # no retention has run since the write began
-                raise
-        while self._active_retentions:
-            self._changed.clear()
-            await self._changed.wait()
+            await self._free_space(job, command, full=True)
         return await durable(self._write_shard, job, command, write, throttle=write.work)
+
+    async def _free_space(self, job: LocalJob, command: StartPersist, *, full: bool) -> None:
+        """Apply retention ahead of a write. The last pass may not have run, and a failed write triggers none."""
+        view, writing = job.view, command.shard.checkpoint
+        if view is None or view.token != command.token or writing not in view.persisting:
+            return
+        try:
+            await self._retain(job, [pin for pin in (view.restored, view.durable) if pin], writing, full=full)
+            if full:  # Finish the deletions that other nodes have begun meanwhile.
+                await self._context.workers.durable_metadata(self._tier.sweep, job.name)
+        except (BaftError, OSError) as error:  # The write reports it too, if it matters.
+            job.log.info("not_removed", step=writing.step, epoch=writing.epoch, why=str(error))
 
     @property
     def _is_shared(self) -> bool:
@@ -400,32 +405,30 @@ class DurableWriter:
 
     def retain(self, job: LocalJob, event: ApplyRetention) -> None:
         """Delete expired checkpoints, if this node is responsible for that."""
-        self._last_retain[job.name] = event
         if self._is_shared and job.name not in self._finalized:
             return
-        self._context.tasks.start(self._run_retention(job, event), f"retention of {job.name}")
+        self._context.tasks.start(self._retain(job, event.pinned), f"retention of {job.name}")
 
-    async def _run_retention(self, job: LocalJob, event: ApplyRetention) -> None:
-        self._active_retentions += 1
-        try:
-            await self._retain(job, event)
-        finally:
-            self._active_retentions -= 1
-            self._completed_retentions += 1
-            self._changed.set()
-
-    async def _retain(self, job: LocalJob, event: ApplyRetention) -> None:
-        token = job.token
+    async def _retain(
+        self, job: LocalJob, pinned: Iterable[CheckpointId], writing: CheckpointId | None = None, *, full: bool = False
+    ) -> None:
+        """Run a retention pass, after any that is in progress. See `to_delete` for the arguments."""
+        token, workers = job.token, self._context.workers
         if token is None:
             return
+        async with self._cleanups.setdefault(job.name, asyncio.Lock()):
+            if self._is_shared or writing:  # a dead writer's files would otherwise keep their checkpoint forever
+                await workers.durable_metadata(partial(self._tier.sweep, job.name, writing=writing))
+            found = await workers.durable_metadata(lambda: list(self._tier.list(job.name)))
+            in_use = [*pinned, *(checkpoint for name, checkpoint, _ in self._running if name == job.name)]
+            history = job.machine.history
+            expired = await expired_checkpoints(
+                self._context, self._tier, job.name, history, found, in_use=in_use, writing=writing, full=full
+            )
+            await self._delete(job, token, expired)
+
+    async def _delete(self, job: LocalJob, token: FencingToken, expired: Iterable[CheckpointId]) -> None:
         workers = self._context.workers
-        if self._is_shared:  # a lost node's leftovers would otherwise keep their checkpoint forever
-            await workers.durable_metadata(self._tier.sweep, job.name)
-        found = await workers.durable_metadata(lambda: list(self._tier.list(job.name)))
-        in_use = [*event.pinned, *(checkpoint for name, checkpoint, _ in self._running if name == job.name)]
-        expired = await expired_checkpoints(
-            self._context, self._tier, job.name, job.machine.history, found, in_use=in_use
-        )
         for checkpoint in expired:
             if (
                 job.machine.is_planning_restore or job.token != token

@@ -527,10 +527,10 @@ class Tier(Protocol):
         """Remove a tag if it exists."""
         ...
 
-    def sweep(self, job: str, *, dry_run: bool = False) -> SweepResult:
+    def sweep(self, job: str, *, dry_run: bool = False, writing: CheckpointId | None = None) -> SweepResult:
         """Remove files left by dead writers on any node and by interrupted deletions.
 
         The daemon calls this before it lists checkpoints. Afterwards, everything that `list` shows survives a power
-        loss.
+        loss. `writing` is the checkpoint that is being written, which shows that the writers of older ones are dead.
         """
         ...

@@ -23,6 +23,8 @@ def to_delete(
     diverged: Collection[CheckpointId] = (),
     keep_before: Collection[CheckpointId] = (),
     current_epoch: int,
+    writing: CheckpointId | None = None,
+    full: bool = False,
 ) -> list[CheckpointId]:
     """Return the checkpoints of one job that should be deleted now, oldest first.
 
@@ -30,7 +32,7 @@ def to_delete(
     deleted once the current epoch has a finite checkpoint of its own, except for milestones (the caller pins them
     during their grace period). Quarantined and damaged ones are deleted once `keep_last` newer finite ones
     exist, and incomplete ones once a newer complete one exists. Unavailable ones neither count nor are deleted. Nothing
-    is deleted unless the lineage has a complete checkpoint.
+    but the remains of failed writes is deleted unless the lineage has a complete checkpoint.
 
     Args:
         keep_last: Number of complete checkpoints to keep, at least 1.
@@ -42,6 +44,10 @@ def to_delete(
         diverged: These do not count toward `keep_last`, and one is kept only while it is the newest.
         keep_before: Keep the newest finite checkpoint before each of these.
         current_epoch: The epoch of the running attempt.
+        writing: The checkpoint that is being written. One write runs at a time, so all earlier ones have ended, and
+            what they left incomplete is deleted.
+        full: That write does not fit, so nothing may wait for it. Abandoned checkpoints then need only a finite one
+            in the lineage, and quarantined and damaged ones only a newer finite one.
     """
     if keep_last < 1:
         raise UsageError(f"durable retention must keep at least 1 checkpoint, not {keep_last}")
@@ -51,8 +57,13 @@ def to_delete(
     bad = set(quarantined)
     complete = sorted(c.checkpoint for c in checkpoints if c.state == "complete" and c.checkpoint not in bad)
     lineage = [c for c in complete if not abandoned(c)]
+    failed: set[CheckpointId] = set()
+    if writing is not None:
+        protected.add(writing)
+        incomplete = {c.checkpoint for c in checkpoints if c.state == "incomplete"} - protected
+        failed = {c for c in incomplete if c < writing or c.epoch < current_epoch}
     if not lineage:
-        return []
+        return sorted(failed)
     newest = lineage[-1]
     good = [c for c in lineage if c not in diverged]
     kept = {newest, *good[-keep_last:]}
@@ -66,12 +77,14 @@ def to_delete(
         checkpoint = found.checkpoint
         if checkpoint in kept or checkpoint in protected:
             continue
-        if abandoned(checkpoint):
-            remove = branched
+        if checkpoint in failed:
+            remove = True
+        elif abandoned(checkpoint):
+            remove = branched or (full and bool(good))
         elif found.state == "incomplete":
             remove = checkpoint < newest
         elif found.state == "damaged" or checkpoint in bad:
-            remove = sum(1 for c in good if c > checkpoint) >= keep_last
+            remove = sum(1 for c in good if c > checkpoint) >= (1 if full else keep_last)
         else:
             remove = True
         if remove:

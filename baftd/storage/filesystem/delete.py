@@ -161,12 +161,12 @@ class CheckpointDeleter:
                     self.ops.fsync_directory(f"{self.path}/{name}")
         self.ops.fsync_directory(self.path)
 
-    def sweep(self, *, dry_run: bool) -> SweepResult:
+    def sweep(self, *, dry_run: bool, writing: CheckpointId | None = None) -> SweepResult:
         """Finish interrupted deletions and remove the temporary files of dead writers on any node."""
         lines: list[str] = []
         problems: list[str] = []
         total = 0
-        for kind, path in self._leftovers():
+        for kind, path in self._leftovers(writing):
             try:
                 if kind == "pinned":
                     if not dry_run:
@@ -187,7 +187,7 @@ class CheckpointDeleter:
             self.ops.fsync_directory(self.path)
         return SweepResult(tuple(lines), total, tuple(problems))
 
-    def _leftovers(self) -> Iterator[tuple[str, str]]:
+    def _leftovers(self, writing: CheckpointId | None) -> Iterator[tuple[str, str]]:
         leases = LeaseChecker(self.ops, self.writer, self.path)
         names = sorted(self.ops.listdir(self.path))
         newest = max((epoch for epoch in map(fence_epoch, names) if epoch is not None), default=0)
@@ -204,9 +204,12 @@ class CheckpointDeleter:
                 with contextlib.suppress(FileNotFoundError, NotADirectoryError):  # deleted meanwhile, or not ours
                     entries = sorted(self.ops.listdir(path))
                     fenced = latest_writer_epoch(checkpoint, entries) < newest
+                    has_ended = writing is not None and checkpoint < writing and newest <= writing.epoch
                     for entry in entries:
                         entry_path = f"{path}/{entry}"
-                        if is_temporary(entry) and leases.is_dead(entry_path, fenced=fenced):
+                        if has_ended and temporary_target(entry) not in ("", READING, DELETING):
+                            yield "temporary", entry_path
+                        elif is_temporary(entry) and leases.is_dead(entry_path, fenced=fenced):
                             pinned = temporary_target(entry) == DELETING and self._is_pinned(checkpoint)
                             yield "pinned" if pinned else "temporary", entry_path
 

@@ -391,7 +391,7 @@ class DirectoryTier:
         with translating_os_errors(f"deleting job {job}", path):
             CheckpointDeleter(self._ops, self._writer, path).delete_job()
 
-    def sweep(self, job: str, *, dry_run: bool = False) -> SweepResult:
+    def sweep(self, job: str, *, dry_run: bool = False, writing: CheckpointId | None = None) -> SweepResult:
         """See `Tier.sweep`."""
         path = self._job_path(job)
         with translating_os_errors(f"sweeping job {job}", path):
@@ -400,7 +400,7 @@ class DirectoryTier:
                 if not dry_run:
                     deleter.sync_directories()
                     self._ops.fsync_directory(self.root)
-                return deleter.sweep(dry_run=dry_run)
+                return deleter.sweep(dry_run=dry_run, writing=writing)
             except FileNotFoundError:
                 return SweepResult()
 

@@ -456,7 +456,7 @@ class ObjectTier:
         with _deleted_on_error(inventory.store, marker):
             check_not_pinned(self.tags(inventory.job), checkpoint)
 
-    def sweep(self, job: str, *, dry_run: bool = False) -> SweepResult:
+    def sweep(self, job: str, *, dry_run: bool = False, writing: CheckpointId | None = None) -> SweepResult:
         """See `Tier.sweep`. Keeps complete checkpoints and anything that the newest epoch may be writing."""
         inventory = self._inventory(job, "sweeping")
         _, names = inventory.store.children(f"{job}/")
@@ -477,21 +477,27 @@ class ObjectTier:
             total += nbytes
         problems = []
         try:
-            lines += self._abort_stale_uploads(inventory, newest, dry_run=dry_run)
+            lines += self._abort_stale_uploads(inventory, newest, writing, dry_run=dry_run)
         except (OSError, ValueError, SyntaxError) as error:  # SyntaxError: the response is not XML
             problems.append(f"{self.url}/{job}: interrupted uploads cannot be removed: {type(error).__name__}.")
         return SweepResult(tuple(lines), total, tuple(problems))
 
-    def _abort_stale_uploads(self, inventory: ObjectInventory, newest: int, *, dry_run: bool) -> Sequence[str]:
-        """Abort the uploads of superseded epochs, which can never be published. Return one line for each."""
+    def _abort_stale_uploads(
+        self, inventory: ObjectInventory, newest: int, writing: CheckpointId | None, *, dry_run: bool
+    ) -> Sequence[str]:
+        """Abort the uploads of superseded epochs and of the writes before `writing`. Return one line for each."""
         lines = []
         if self._uploads is None:
             return []
         for upload in self._uploads.list_pending(f"{inventory.job}/"):
             checkpoint = checkpoint_of(upload.name.split("/")[1])
-            if checkpoint is None or checkpoint.epoch >= newest:
+            if checkpoint is None:
                 continue
-            if latest_writer_epoch(checkpoint, inventory.list_checkpoint(checkpoint)) >= newest:
+            has_ended = writing is not None and checkpoint < writing and newest <= writing.epoch
+            if not has_ended and (
+                checkpoint.epoch >= newest
+                or latest_writer_epoch(checkpoint, inventory.list_checkpoint(checkpoint)) >= newest
+            ):
                 continue
             if not dry_run:
                 self._uploads.abort(upload)

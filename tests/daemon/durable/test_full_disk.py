@@ -2,18 +2,14 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 from pathlib import Path
-from types import SimpleNamespace
-from typing import Any
 
 import pytest
 
-from baftd.daemon.durable.writer import DurableWriter
-from baftd.errors import NoRoom
 from scripts.harness.daemon import Daemon, RunDirs, wait_until
 from scripts.harness.numpy_trainer import TrainerProcess
+from scripts.harness.zygote import Zygote
 from tests.support.tmpfs import small_tmpfs
 
 
@@ -36,30 +32,37 @@ def test_a_write_waits_for_what_retention_is_deleting(run_dirs: RunDirs, tmp_pat
         wait_until(lambda: kept(disk) == ["step-40.e1"], lambda: f"only the last step: {kept(disk)}")
 
 
-@pytest.mark.parametrize("retained", [True, False])
-def test_a_write_that_finds_no_room_is_repeated_where_some_was_made_meanwhile(retained: bool) -> None:
-    """Retention may have come to its end between the failure in a thread and the event loop that hears of it."""
-    tries: list[int] = []
+@pytest.mark.parametrize("tier", ["directory", "incremental", "objects"])
+def test_the_remains_of_a_failed_write_do_not_block_the_next(
+    run_dirs: RunDirs, tmp_path: Path, node_zygote: Zygote, tier: str
+) -> None:
+    """Another node's shard of a step that was never completed fills the disk, and no checkpoint is durable yet."""
+    with small_tmpfs(tmp_path / "disk", "5m") as disk:
+        run_dirs.more.update({"durable_url": f"file://{disk}"} if tier == "objects" else {"durable_dir": str(disk)})
+        run_dirs.more.update(durable_every="1 h", durable_incremental=str(tier == "incremental").lower())
+        with (
+            Daemon(run_dirs, zygote=node_zygote),
+            TrainerProcess(run_dirs, zygote=node_zygote, steps=4, elements=60_000, wait_at=2, save_at=4) as trainer,
+        ):
+            trainer.wait_for("waiting")
+            (disk / "fault" / "step-1.e1").mkdir(parents=True)
+            (disk / "fault" / "step-1.e1" / "rank-00001.safetensors").write_bytes(bytes(4 << 20))
+            trainer.proceed()
+            assert trainer.wait() == 0, trainer.events
+            assert [path.parent.name for path in disk.glob("fault/*/MANIFEST")] == ["step-4.e1"]
+            assert not list(disk.glob("fault/step-1.e1/*"))
 
-    async def write(*given: Any, **more: Any) -> str:
-        tries.append(len(tries))
-        if len(tries) > 1:
-            return "written"
-        if retained:
-            await writer._run_retention(job, order)
-        raise NoRoom("the file system is full")
 
-    async def body() -> None:
-        await writer._write_with_retry(job, order, order)
-
-    coordinator = SimpleNamespace(is_multi_node=False)
-    context: Any = SimpleNamespace(workers=SimpleNamespace(durable=write), coordinator=coordinator)
-    job: Any = SimpleNamespace(name="job", token=None)
-    order: Any = SimpleNamespace(work=None)
-    writer = DurableWriter(context, context, SimpleNamespace())  # type: ignore[arg-type]
-    if retained:
-        asyncio.run(body())
-    else:
-        with pytest.raises(NoRoom):
-            asyncio.run(body())
-    assert len(tries) == 1 + retained
+def test_a_full_disk_applies_the_retention_that_no_commit_has_triggered(
+    run_dirs: RunDirs, tmp_path: Path, node_zygote: Zygote
+) -> None:
+    """Lowering `durable_keep` is the remedy for a full disk."""
+    with small_tmpfs(tmp_path / "disk", "5m") as disk:
+        run_dirs.more.update(durable_dir=str(disk), durable_every="1 h")
+        for keep, save_at, steps in (("3", 2, 4), ("1", 6, 6)):
+            with (
+                Daemon(run_dirs, zygote=node_zygote, durable_keep=keep),
+                TrainerProcess(run_dirs, zygote=node_zygote, steps=steps, elements=60_000, save_at=save_at) as trainer,
+            ):
+                assert trainer.wait() == 0, trainer.events
+        assert (disk / "fault" / "step-6.e2" / "MANIFEST").exists()

@@ -130,3 +130,28 @@ def test_the_newest_good_ones_are_never_given_up(data: st.DataObject) -> None:
     assert good or not deleted
     if every:
         assert not [one for one in deleted if one in good and one.step % every == 0]
+
+
+def test_a_write_deletes_the_remains_of_earlier_ones_only() -> None:
+    found = [at(step, epoch, "incomplete") for epoch, step in ((1, 90), (2, 10), (2, 20), (2, 30), (2, 40))]
+    for complete in ([], [at(5)]):
+        gone = to_delete(
+            found + complete, keep_last=1, current_epoch=2, pinned=[CheckpointId(2, 10)], writing=CheckpointId(2, 30)
+        )
+        assert steps(gone) == [(1, 90), (2, 20)]
+
+
+def test_on_a_full_disk_unusable_checkpoints_do_not_wait_for_more_writes() -> None:
+    found = [at(10), at(20, state="damaged"), at(30), at(40, state="damaged"), at(50), at(60)]
+
+    def deleted(resumed_from: int, *, full: bool) -> list[tuple[int, int]]:
+        grace = [CheckpointId(1, 60)]
+        return steps(
+            to_delete(
+                found, keep_last=2, current_epoch=2, abandoned=lambda c: c.step > resumed_from, pinned=grace, full=full
+            )
+        )
+
+    assert deleted(40, full=False) == []
+    assert deleted(40, full=True) == [(1, 20), (1, 50)]
+    assert deleted(0, full=True) == [], "the new branch has no checkpoint"

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from baftd.checkpoint.model.ids import CheckpointId
 from baftd.storage.objectstore.credentials import AccessKeys, find_keys, find_region
 from baftd.storage.objectstore.multipart_gc import sign
 from baftd.storage.objectstore.tier import ObjectTier
@@ -40,6 +41,9 @@ def test_interrupted_uploads_of_an_overtaken_epoch_are_ended(object_server: Obje
     assert object_server.uploads(url) == 4
     assert tier.sweep("gpt") == planned
     assert object_server.uploads(url) == 2
+    assert tier.sweep("gpt", writing=CheckpointId(2, 9)).lines == ()
+    tier.sweep("gpt", writing=CheckpointId(2, 10))
+    assert object_server.uploads(url) == 1, "a later write shows that the upload of step 9 has failed"
     assert tier.list("gpt") == [saved]
 
 
