@@ -45,6 +45,7 @@ class GarbageCollector:
         """When each job that is still in memory was first found expired."""
         self._timer: asyncio.TimerHandle | None = None
         context.reclaim = self._reclaimer.reclaim
+        context.evict = self._reclaimer.evict
 
     def start(self) -> None:
         """Sweep now and then periodically. Call this once the jobs are open."""

@@ -18,6 +18,7 @@ from baftd.checkpoint.model.view import JobView
 from baftd.checkpoint.node.reporter import NodeReporter
 from baftd.checkpoint.node.slots import Disposition, Slot
 from baftd.checkpoint.node.state import NodeState
+from baftd.checkpoint.redundancy.parity import ParityBlock
 
 __all__ = ["Buffer", "LeftoverPolicy", "Loss", "Purpose"]
 
@@ -42,6 +43,8 @@ class Purpose(Enum):
     RESTORE = "restore"
     SNAPSHOT = "snapshot"
     REPLICA = "replica"
+    REBALANCE = "rebalance"
+    """A replica or parity on a node that stood in for another, and holds more than its share of the replicated step."""
 
 
 class Buffer(NamedTuple):
@@ -93,6 +96,17 @@ class LeftoverPolicy:
         kept = (slot for slot in table.verified_slots() if table.disposition(slot, history, view) is Disposition.KEEP)
         return 1 + sum(slot.index in reusable for slot in kept)
 
+    def replica_purpose(self, held: Iterable[ShardMetadata], share: int) -> Purpose:
+        """Return the purpose of a new replica on a node that has the replicas `held`, and should have `share` ranks."""
+        view = self._state.view
+        ranks = {shard.rank for shard in held if view is not None and shard.checkpoint == view.peer}
+        return Purpose.REBALANCE if len(ranks) > share else Purpose.REPLICA
+
+    @staticmethod
+    def parity_purpose(held: Iterable[ParityBlock], group: Collection[str]) -> Purpose:
+        """Return the purpose of new parity for `group`. The parity of a smaller group is larger."""
+        return Purpose.REBALANCE if any(len(block.group) < len(group) for block in held) else Purpose.REPLICA
+
     def select(
         self, buffers: Iterable[Buffer], missing: int, purpose: Purpose, running: Collection[int]
     ) -> dict[Buffer, Loss]:
@@ -106,11 +120,11 @@ class LeftoverPolicy:
         if view is None or view.token is None:
             return {}
         # A restore may have to fall back to the replicated step. The first commit frees the abandoned one anyway.
-        spared = {Purpose.RESTORE: Loss.REDUNDANCY, Purpose.REPLICA: Loss.UNDO}.get(purpose)
+        spared = {Purpose.RESTORE: Loss.REDUNDANCY, Purpose.SNAPSHOT: None}.get(purpose, Loss.UNDO)
         losses = {
             buffer: loss
             for buffer in buffers
-            if buffer.nbytes and (loss := self._loss(buffer, view, running)) is not None and loss is not spared
+            if buffer.nbytes and (loss := self._loss(buffer, view, purpose, running)) is not None and loss is not spared
         }
         selected: dict[Buffer, Loss] = {}
         for buffer in sorted(losses, key=lambda buffer: (losses[buffer], -buffer.nbytes)):
@@ -120,18 +134,26 @@ class LeftoverPolicy:
                 return selected
         return {}
 
-    def _loss(self, buffer: Buffer, view: JobView, running: Collection[int]) -> Loss | None:
+    @staticmethod
+    def needs_all_ranks(losses: Iterable[Loss], purpose: Purpose) -> bool:
+        """Return True if the caller must first confirm that every rank is running.
+
+        After a node loss, these buffers may be all that is left of its shards, and no commit is going to replace them.
+        """
+        return purpose is not Purpose.RESTORE and any(loss in (Loss.DUPLICATE, Loss.REDUNDANCY) for loss in losses)
+
+    def _loss(self, buffer: Buffer, view: JobView, purpose: Purpose, running: Collection[int]) -> Loss | None:
         """Return what freeing the buffer costs, or None if it must stay."""
         if buffer.kind != "slot":
-            return self._replica_loss(buffer, view)
+            return self._replica_loss(buffer, view, purpose)
         table = self._state.tables.get(buffer.rank)
         slot = table.slots.get(buffer.number) if table is not None else None
         if slot is None or not slot.is_backed or slot.persisting or slot.sending or slot.reserved_for is not None:
             return None
         if buffer.rank in self._state.trainers and not slot.retired:
             return None  # The rank's pool manages it.
-        if slot.state is SlotState.FREE:
-            return None if buffer.rank in running else Loss.NOTHING
+        if slot.state is SlotState.FREE:  # Once a rank has loaded, it is about to register for its empty slots.
+            return None if buffer.rank in running and purpose is not Purpose.RESTORE else Loss.NOTHING
         return self._shard_loss(slot, view, is_local=buffer.rank in running)
 
     def _shard_loss(self, slot: Slot, view: JobView, *, is_local: bool) -> Loss | None:
@@ -140,22 +162,22 @@ class LeftoverPolicy:
             return None
         if not history.in_lineage(shard.token, shard.step):
             return Loss.UNDO if slot.undo else Loss.NOTHING
-        if is_local and shard.token == view.token and not slot.retired:
-            return None  # Its trainer is about to reconnect to a restarted daemon.
+        if shard.token == view.token and not slot.retired:
+            return None  # Its trainer has died, or is about to reconnect to a restarted daemon.
         if self.is_duplicate(shard) and (not is_local or self.is_redundant(shard.rank)):
             return Loss.DUPLICATE
         if shard.checkpoint in view.persisting or slot.in_doubt:
             return None
         return self._step_loss(shard.checkpoint, view)
 
-    def _replica_loss(self, buffer: Buffer, view: JobView) -> Loss | None:
+    def _replica_loss(self, buffer: Buffer, view: JobView, purpose: Purpose) -> Loss | None:
         checkpoint, history = buffer.checkpoint, self._state.history
         if checkpoint is not None and checkpoint.epoch > history.epoch:
             return None
         if checkpoint is None or history.is_abandoned(checkpoint):
             return Loss.NOTHING
         if history.epoch in (checkpoint.epoch, buffer.attempt_epoch):
-            if checkpoint == view.peer:
+            if checkpoint == view.peer and purpose is not Purpose.REBALANCE:
                 return None
         elif checkpoint == view.committed:  # An earlier attempt placed it here, and all shards are in slots again.
             is_needed = checkpoint == view.peer and not view.is_replicated_by_current_attempt

@@ -9,6 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from baftd.checkpoint.redundancy.placement import parity_groups
 from baftd.checkpoint.redundancy.replica_buffers import NUM_BUFFERS
 
 __all__ = ["MemoryPolicy", "SlotCounts", "slot_counts"]
@@ -80,7 +81,8 @@ class MemoryPolicy:
         if self.nodes < 2 or self.mode == "none":
             return 0
         if self.mode == "parity":
-            return NUM_BUFFERS * shards // (min(self.group, self.nodes) - 1)
+            smallest = min(map(len, parity_groups([str(node) for node in range(self.nodes)], self.group)))
+            return NUM_BUFFERS * shards // (smallest - 1)
         return NUM_BUFFERS * min(self.copies, self.nodes - 1) * (shards if self.mode == "peer" else unique)
 
     def peak_bytes(self, shards: int, unique: int) -> int:

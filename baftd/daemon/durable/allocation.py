@@ -8,7 +8,6 @@ from typing import TypeVar
 from baftd.checkpoint.node.leftovers import Purpose
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.runtime.context import DaemonContext
-from baftd.daemon.slots.eviction import evict_leftovers
 from baftd.errors import NoRoom
 
 __all__ = ["allocate"]
@@ -42,7 +41,7 @@ async def allocate(
                 # Retry even if this call frees nothing: a concurrent call for another rank may have.
                 freed, holders = await context.reclaim(job.name, max(1, error.missing))
                 exhausted = not freed
-            elif not await evict_leftovers(job, max(1, error.missing), purpose):
+            elif context.evict is None or not await context.evict(job.name, max(1, error.missing), purpose):
                 raise _denial(context, error, holders) from error
 
 

@@ -38,7 +38,6 @@ from baftd.checkpoint.node.commands import (
     StartReplication,
     VerifySlot,
 )
-from baftd.checkpoint.node.leftovers import Purpose
 from baftd.checkpoint.node.machine import NodeStateMachine
 from baftd.daemon.job.divergence import DivergenceMonitor
 from baftd.daemon.job.journal import JobJournal
@@ -54,7 +53,6 @@ from baftd.daemon.scheduling.planner import SnapshotPlanner
 from baftd.daemon.scheduling.progress import StepProgress
 from baftd.daemon.scheduling.step_stats import StepStats
 from baftd.daemon.slots.backing import SlotBacker
-from baftd.daemon.slots.eviction import evict_leftovers
 from baftd.daemon.slots.files import SlotFiles
 from baftd.daemon.slots.margin import slot_margin
 from baftd.daemon.slots.parity_store import ParityStore
@@ -170,6 +168,8 @@ class LocalJob:
         """Trainers that held a slot at daemon startup and have not reconnected -> callback that stops watching them."""
         self.manual_restore_active = False
         """True during `baftd restore`, when garbage collection must leave the job alone."""
+        self.evictions = 0
+        """How often `evict_leftovers` has freed memory."""
         self.closed = False
         self._changed = asyncio.Event()
         self.planner = SnapshotPlanner(self)
@@ -187,10 +187,7 @@ class LocalJob:
             counters=self.counters,
             spans=self.spans,
         )
-        evict = partial(evict_leftovers, self, purpose=Purpose.SNAPSHOT)
-        self.backer = SlotBacker(
-            context, machine, self.apply, self.files, self.has_process, partial(slot_margin, self), evict
-        )
+        self.backer = SlotBacker(context, machine, self.apply, self.files, self.has_process, partial(slot_margin, self))
         self._notifier = ClientNotifier(context, machine, clients, self.counters)
         self._outbox = CoordinatorOutbox(context, machine, self.apply)
 

@@ -6,8 +6,10 @@ from collections.abc import Callable, Mapping
 
 from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.node.eviction import checkpoint_at_risk
+from baftd.checkpoint.node.leftovers import Purpose
 from baftd.daemon.durable.persist import persist_newest
 from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.recovery.eviction import evict_leftovers
 from baftd.daemon.recovery.restore import Restorer
 from baftd.daemon.runtime.clients import ClientTable
 from baftd.daemon.runtime.context import DaemonContext
@@ -87,6 +89,10 @@ class MemoryReclaimer:
         return freed, [
             f"job {name} holds {format_bytes(size)} ({reasons.get(name) or 'running'})" for size, name in usage if size
         ]
+
+    async def evict(self, name: str, need: int, purpose: Purpose) -> bool:
+        """Try to free `need` bytes that the job itself holds, and return whether to retry the allocation."""
+        return name in self._jobs and await evict_leftovers(self._jobs[name], need, purpose)
 
     async def reason_to_keep(self, name: str, *, persist_until: float | None = None) -> str:
         """Return why the job's memory must stay, or "" if the caller may `remove` it before its next `await`.

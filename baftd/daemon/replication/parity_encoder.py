@@ -10,7 +10,6 @@ from dataclasses import dataclass, field, replace
 
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.model.metadata import ShardMetadata
-from baftd.checkpoint.node.leftovers import Purpose
 from baftd.checkpoint.redundancy.parity import ChunkedShard, ParityBlock
 from baftd.daemon.durable.allocation import allocate
 from baftd.daemon.job.local_job import LocalJob
@@ -105,9 +104,8 @@ class ParityEncoder:
             return ReplicateReply()
         work.check(node, group)  # this node may have agreed on another group meanwhile
         if work.task is None:
-            work.task = start_optional_task(
-                allocate(context, job, lambda: self._encode(job, group, work), Purpose.REPLICA)
-            )
+            purpose = job.machine.leftovers.parity_purpose(job.parity, group)
+            work.task = start_optional_task(allocate(context, job, lambda: self._encode(job, group, work), purpose))
         task = work.task
         await asyncio.wait({task}, timeout=LONG_POLL_TIMEOUT)
         if task.done():

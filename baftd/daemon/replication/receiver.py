@@ -13,7 +13,7 @@ from functools import partial
 from baftd.checkpoint.model.ids import CheckpointId
 from baftd.checkpoint.model.metadata import ShardMetadata
 from baftd.checkpoint.model.records import replicated_from_record
-from baftd.checkpoint.node.leftovers import Purpose
+from baftd.checkpoint.redundancy.replica_buffers import AUX_BUFFERS
 from baftd.checkpoint.serialization.shard import DIGEST_BYTES
 from baftd.daemon.durable.allocation import allocate
 from baftd.daemon.job.local_job import LocalJob
@@ -127,7 +127,9 @@ class ReplicaReceiver:
         for shard in shards:
             if job.replicas.find(shard.rank, shard.checkpoint, shard.root_digest, aux=message.light) is None:
                 fetch = partial(self._fetch, job, message, shard, own, work)
-                await allocate(self._context, job, fetch, Purpose.REPLICA)
+                held = [] if message.light else [one.shard for one in job.replicas if one.buffer not in AUX_BUFFERS]
+                purpose = job.machine.leftovers.replica_purpose(held, self._context.settings.copies * len(shards))
+                await allocate(self._context, job, fetch, purpose)
 
     async def _fetch(
         self, job: LocalJob, message: ReplicateRequest, shard: ShardMetadata, own: list[LocalShard], work: _ReceiveTask

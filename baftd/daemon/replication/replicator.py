@@ -54,6 +54,8 @@ class Replicator:
         """Cached (token, query time, participating nodes, unresponsive nodes)."""
         self.holders: tuple[str, ...] = ()
         """The nodes that hold the newest replicas. They are tried first."""
+        self._placed: CheckpointId | None = None
+        """The checkpoint that `holders` have."""
         self.problem = ""
         """Why there are fewer replicas than configured; empty if there are enough."""
         self._bytes_sent = 0
@@ -78,6 +80,8 @@ class Replicator:
     async def _replicate(self, checkpoint: CheckpointId, command: StartReplication) -> None:
         job, shards = self._job, command.shards
         self._bytes_sent = 0
+        if command.last_replicated is None or command.last_replicated.checkpoint != self._placed:
+            self.holders = ()  # That round failed elsewhere, perhaps because these nodes were another's only choice.
         try:
             self.holders, problem = await self._place_replicas(command)
         except Exception as error:  # report every error: all nodes wait until this one succeeds or aborts the step
@@ -90,7 +94,7 @@ class Replicator:
             if not isinstance(error, BaftError | OSError):
                 raise
             return
-        self._backoff = 0.0
+        self._backoff, self._placed = 0.0, checkpoint
         if problem != self.problem:
             job.log.info("copies", step=checkpoint.step, on=self.holders, missing=problem or None)
             self.problem = problem

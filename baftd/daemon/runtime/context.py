@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass, field
 from typing import Any, Protocol, TypeVar
 
+from baftd.checkpoint.node.leftovers import Purpose
 from baftd.checkpoint.node.pool import MIN_SLOTS
 from baftd.coordination.interface import Coordinator
 from baftd.daemon.runtime.activity import ActivityLog
@@ -125,6 +126,8 @@ class DaemonContext:
     allocation_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     """Held while slots are allocated, so that two ranks do not count the same free memory."""
 
+    evict: Callable[[str, int, Purpose], Awaitable[bool]] | None = None
+    """Frees bytes of a job's own leftovers. See `evict_leftovers`."""
     reclaim: Callable[[str, int], Awaitable[tuple[int, list[str]]]] | None = None
     """`MemoryReclaimer.reclaim`. Set by the garbage collector."""
 

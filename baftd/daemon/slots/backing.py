@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
 
 from baftd.checkpoint.model.records import Effects
 from baftd.checkpoint.node.commands import BackSlot, NodeCommand, ReleaseSlot
+from baftd.checkpoint.node.leftovers import Purpose
 from baftd.checkpoint.node.machine import NodeStateMachine
 from baftd.checkpoint.node.pool import TICK_SECONDS
 from baftd.daemon.runtime.context import DaemonContext
@@ -45,14 +46,12 @@ class SlotBacker:
         files: SlotFiles,
         has_process: Callable[[int], bool],
         margin: Callable[[int, int], int],
-        evict: Callable[[int], Awaitable[bool]],
     ) -> None:
         """Create the backer.
 
         Args:
             has_process: Returns whether a live process may have a rank's slots mapped.
             margin: Returns the bytes that an additional slot of a rank, with the given size, must leave available.
-            evict: Frees a number of bytes of the job's leftovers, and returns whether it could.
         """
         self._context = context
         self._job_name, self._allocator = machine.job, machine.allocator
@@ -60,7 +59,6 @@ class SlotBacker:
         self._files = files
         self._has_process = has_process
         self._margin = margin
-        self._evict = evict
         self._log = context.log.bind(job=machine.job)
         self._backing: dict[tuple[int, int], _Backing] = {}
         """The work in progress, by (rank, slot)."""
@@ -156,7 +154,9 @@ class SlotBacker:
         freed = 0
         if not repeated and self._context.reclaim is not None:
             freed, _ = await self._context.reclaim(self._job_name, missing)
-        if freed or (self._allocator.is_below_minimum(rank) and await self._evict(missing)):
+        if not freed and self._allocator.is_below_minimum(rank) and self._context.evict is not None:
+            freed = await self._context.evict(self._job_name, missing, Purpose.SNAPSHOT)
+        if freed and not self._timer.cancelled():
             self._apply(self._allocator.retry_backing(rank))
 
     async def _fill(self, command: BackSlot, file: SlotFile, numa_node: int) -> None:

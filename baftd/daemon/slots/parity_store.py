@@ -60,6 +60,10 @@ class ParityStore:
         self.fetch_limit = asyncio.Semaphore(MAX_CONCURRENT_FETCHES)
         """Limits concurrent fetches of lost shards' parts, so that parts prepared on other nodes do not wait long."""
 
+    def __iter__(self) -> Iterator[ParityBlock]:
+        """Iterate over the complete parity blocks."""
+        return iter(self._blocks.values())
+
     def get(self, checkpoint: CheckpointId, epoch: int) -> ParityBlock | None:
         """Return the parity of `checkpoint` that the attempt with this epoch encoded.
 

@@ -3,18 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
-from typing import Protocol
 
-from baftd.checkpoint.model.records import Effects
-from baftd.checkpoint.node.commands import NodeCommand
 from baftd.checkpoint.node.leftovers import Buffer, Loss, Purpose
-from baftd.checkpoint.node.machine import NodeStateMachine
-from baftd.daemon.runtime.context import DaemonContext
-from baftd.daemon.slots.parity_store import ParityStore
-from baftd.daemon.slots.replica_store import ReplicaStore
+from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.recovery.survey import JobSurvey, Surveyor
+from baftd.errors import Unreachable
 from baftd.memory import freeing
-from baftd.memory.arena import JobArena
 
 __all__ = ["evict_leftovers"]
 
@@ -22,29 +16,9 @@ RESUME_TIMEOUT = 5.0
 """Seconds to wait for the other nodes to report their loads, after which more can be evicted."""
 
 
-class _Job(Protocol):
-    """The part of `LocalJob` that holds memory."""
-
-    name: str
-    closed: bool
-    context: DaemonContext
-    machine: NodeStateMachine
-    arena: JobArena
-    replicas: ReplicaStore
-    parity: ParityStore
-
-    def apply(self, ready: Effects[NodeCommand]) -> None: ...
-
-    def has_process(self, rank: int) -> bool: ...
-
-    def release_reservations(self) -> None: ...
-
-    async def wait_until(self, condition: Callable[[], object], timeout: float) -> None: ...
-
-
-async def evict_leftovers(job: _Job, missing: int, purpose: Purpose) -> bool:
-    """Free `missing` bytes of the job's own memory and return True, or free nothing. Takes `allocation_lock`."""
-    machine, log = job.machine, job.context.log.bind(job=job.name)
+async def evict_leftovers(job: LocalJob, missing: int, purpose: Purpose) -> bool:
+    """Free `missing` bytes of the job's own memory, or nothing. Return whether to retry. Takes `allocation_lock`."""
+    machine, evictions, log = job.machine, job.evictions, job.context.log.bind(job=job.name)
 
     def is_settled() -> bool:
         view = machine.last_view
@@ -53,16 +27,24 @@ async def evict_leftovers(job: _Job, missing: int, purpose: Purpose) -> bool:
 
     is_restoring = purpose is Purpose.RESTORE  # The hold on the slots is then the caller's own.
     await job.wait_until(lambda: is_restoring or is_settled(), RESUME_TIMEOUT)
-    async with job.context.allocation_lock:  # A registration in progress counts on the slots that it reuses.
+
+    def select() -> dict[Buffer, Loss]:
         if job.closed or (machine.is_planning_restore and not is_restoring):
-            return False
+            return {}
         job.release_reservations()
         slots = [Buffer("slot", ref.rank, ref.index, ref.bytes) for ref in job.arena.slots()]
         running = [rank for rank in machine.tables if job.has_process(rank)]
         buffers = [*slots, *job.replicas.idle_buffers(), *job.parity.idle_buffers()]
-        selected = machine.leftovers.select(buffers, missing, purpose, running)
-        if not selected:
+        return machine.leftovers.select(buffers, missing, purpose, running)
+
+    is_confirmed = machine.leftovers.needs_all_ranks(select().values(), purpose) and await _are_all_ranks_running(job)
+    async with job.context.allocation_lock:  # A registration in progress counts on the slots that it reuses.
+        if job.evictions != evictions:
+            return True  # Another rank has freed memory meanwhile, so `missing` is out of date.
+        selected = select()
+        if not selected or (machine.leftovers.needs_all_ranks(selected.values(), purpose) and not is_confirmed):
             return False
+        job.evictions += 1
         for buffer in selected:
             if buffer.kind == "replica":
                 job.replicas.remove(buffer.rank, buffer.number)
@@ -77,3 +59,20 @@ async def evict_leftovers(job: _Job, missing: int, purpose: Purpose) -> bool:
         log.warning("replicated_checkpoint_dropped", bytes=nbytes, why="the next one needs the memory")
     await asyncio.to_thread(freeing.wait_until_freed)
     return True
+
+
+async def _are_all_ranks_running(job: LocalJob) -> bool:
+    head = job.machine.history.head
+
+    async def has_all_ranks(survey: JobSurvey) -> bool:
+        ranks = {trainer.rank for reply in survey.holdings.values() for trainer in reply.living}
+        return head is not None and head.token == job.machine.token and len(ranks) >= head.world
+
+    try:
+        survey = await Surveyor(job.context).survey(
+            job.name, shards=False, hold=False, quick=True, is_sufficient=has_all_ranks
+        )
+    except Unreachable as error:
+        job.context.log.info("leftovers_kept", job=job.name, why=str(error))
+        return False
+    return await has_all_ranks(survey)

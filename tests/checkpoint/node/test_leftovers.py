@@ -1,0 +1,35 @@
+"""What a node gives up for memory. `tests/simulation/test_liveness.py` covers whole clusters."""
+
+from __future__ import annotations
+
+import pytest
+
+from baftd.checkpoint.node.leftovers import Buffer, Loss, Purpose
+from baftd.checkpoint.redundancy.memory_policy import MemoryPolicy, slot_counts
+from tests.checkpoint.node_machine import NodeMachine
+
+
+def select(machine: NodeMachine, missing: int, purpose: Purpose, running: list[int]) -> dict[Buffer, Loss]:
+    slots = [Buffer("slot", 0, index, 1) for index in machine.headers]
+    return machine.core.leftovers.select(slots, missing, purpose, running)
+
+
+@pytest.mark.parametrize("purpose", Purpose)
+def test_a_rank_that_is_gone_keeps_only_the_newest_commit(purpose: Purpose) -> None:
+    machine = NodeMachine()
+    machine.begin_job(4)
+    machine.steps_everywhere(2)
+    committed = [slot.index for slot in machine.core.tables[0].verified_slots()]
+    assert not select(machine, 1, purpose, [0])
+    machine.process_dies(0)
+    assert len(select(machine, 1, purpose, [])) == 1
+    assert not select(machine, 4, purpose, []), "nothing is freed for an allocation that cannot succeed"
+    assert bool(select(machine, 1, purpose, [0])) == (purpose is Purpose.RESTORE)
+    machine.do("evict", [(0, buffer.number) for buffer in select(machine, 3, purpose, [])])
+    assert sorted(machine.headers) == committed
+
+
+def test_optional_slots_leave_space_for_the_parity_of_the_smallest_group() -> None:
+    """Five nodes form groups of two and three."""
+    policy = MemoryPolicy(slot_counts("parity", nodes=5, durable=False), "parity", nodes=5, group=4)
+    assert policy.replica_bytes(600, 600) == 1200
