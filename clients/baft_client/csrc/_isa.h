@@ -3,6 +3,8 @@
  * The including file defines BAFT_ISA (the name of the exported table), BAFT_ISA_NAME, and BAFT_VECTOR (the store
  * width in bytes, or 0 for memcpy). xxhash is inlined from the system header, so each instruction set gets its own
  * vectorized copy and nothing needs to be linked.
+ *
+ * hash_copy reads each source byte once, so its digest describes the copy even if another thread writes to the source.
  */
 #include <string.h>
 
@@ -21,19 +23,30 @@
 #endif
 
 #if BAFT_VECTOR == 64
-#define BAFT_MOVE(k) _mm512_stream_si512((void *)(to + i + (k) * 64), _mm512_loadu_si512(from + i + (k) * 64))
+typedef __m512i vector;
+#define BAFT_STREAM _mm512_stream_si512
 #elif BAFT_VECTOR == 32
-#define BAFT_MOVE(k)                                            \
-    _mm256_stream_si256((__m256i *)(void *)(to + i + (k) * 32), \
-                        _mm256_loadu_si256((const __m256i *)(const void *)(from + i + (k) * 32)))
+typedef __m256i vector;
+#define BAFT_STREAM _mm256_stream_si256
 #elif BAFT_VECTOR == 16
-#define BAFT_MOVE(k)                                         \
-    _mm_stream_si128((__m128i *)(void *)(to + i + (k) * 16), \
-                     _mm_loadu_si128((const __m128i *)(const void *)(from + i + (k) * 16)))
+typedef __m128i vector;
+#define BAFT_STREAM _mm_stream_si128
 #endif
+
+/* Keep the compiler from reading the source again in place of the copy at `address`. */
+#define BAFT_OPAQUE(address) __asm__ volatile("" : : "r"(address) : "memory")
 
 #if BAFT_VECTOR
 #define BAFT_STRIDE ((size_t)BAFT_VECTOR * 4)
+
+/* Copy one vector with a streaming store, and return it. */
+static inline vector move(uint8_t *to, const uint8_t *from) {
+    vector value;
+    memcpy(&value, from, sizeof value);
+    __asm__("" : "+x"(value)); /* so that all uses share one load */
+    BAFT_STREAM((void *)to, value);
+    return value;
+}
 
 static void isa_copy(uint8_t *to, const uint8_t *from, size_t n) {
     if (n >= 1024) { /* for smaller copies, the fence costs more than streaming stores save */
@@ -41,7 +54,7 @@ static void isa_copy(uint8_t *to, const uint8_t *from, size_t n) {
         memcpy(to, from, head);
         to += head, from += head, n -= head;
         for (i = 0; i + BAFT_STRIDE <= n; i += BAFT_STRIDE) {
-            BAFT_MOVE(0), BAFT_MOVE(1), BAFT_MOVE(2), BAFT_MOVE(3);
+            for (size_t k = 0; k < BAFT_STRIDE; k += BAFT_VECTOR) move(to + i + k, from + i + k);
         }
         to += i, from += i, n -= i;
     }
@@ -72,6 +85,8 @@ static void isa_update(baft_hash *state, const uint8_t *from, size_t n) {
 /* The fused loop uses xxh3's internals, so the baseline, against which baft_choose_isa() checks it, does without. */
 #if defined(BAFT_FUSED) && XXH_VERSION_NUMBER < 900
 #define BAFT_PREFETCH 1536 /* bytes ahead; 1 to 2 KiB measured best */
+#define BAFT_RING 4096     /* bytes of the buffer from which copied lines are hashed */
+#define BAFT_LAG 2048      /* bytes by which the hash trails the copy; a load that spans two pending stores would stall */
 
 static inline void hash_stripe(uint64_t *lanes, size_t *number, const uint8_t *stripe) {
     XXH3_accumulate_512(lanes, stripe, XXH3_kSecret + *number * XXH_SECRET_CONSUME_RATE);
@@ -90,16 +105,27 @@ static bool hash_copy_fused(XXH3_state_t *state, uint8_t *to, const uint8_t *fro
     size_t body = (n / 64 - 1) * 64; /* xxh3 finishes on a full stripe in its buffer */
     memcpy(lanes, state->acc, sizeof lanes);
     for (size_t at = 0; at < state->bufferedSize; at += 64) hash_stripe(lanes, &number, state->buffer + at);
-    memcpy(to, from, head);
-    for (size_t at = 0, i = head; at < body; at += 64, i += 64) {
+    /* The ring is aligned like the destination. Its first line is repeated at its end, for a stripe that wraps around. */
+    _Alignas(64) uint8_t ring[BAFT_RING + 64], tail[128];
+    size_t skew = (uintptr_t)to & 63, hashed = 0;
+    memcpy(ring + skew, from, head);
+    BAFT_OPAQUE(ring);
+    memcpy(to, ring + skew, head);
+    for (size_t at = head; at < head + body; at += 64) {
         __builtin_prefetch((const void *)((uintptr_t)from + at + BAFT_PREFETCH));
-        hash_stripe(lanes, &number, from + at);
-        for (size_t k = 0; k < 64 / BAFT_VECTOR; k++) BAFT_MOVE(k);
+        size_t line = (skew + at) % BAFT_RING;
+        for (size_t k = 0; k < 64; k += BAFT_VECTOR) *(vector *)(void *)(ring + line + k) = move(to + at + k, from + at + k);
+        if (!line) memcpy(ring + BAFT_RING, ring, 64);
+        if (at >= BAFT_LAG) hash_stripe(lanes, &number, ring + (skew + hashed) % BAFT_RING), hashed += 64;
     }
-    memcpy(to + head + body, from + head + body, n - head - body);
+    for (; hashed < body; hashed += 64) hash_stripe(lanes, &number, ring + (skew + hashed) % BAFT_RING);
+    memcpy(tail, ring + (skew + body) % BAFT_RING, head);
+    memcpy(tail + head, from + head + body, n - head - body);
+    BAFT_OPAQUE(tail);
+    memcpy(to + head + body, tail + head, n - head - body);
     memcpy(state->acc, lanes, sizeof lanes);
     state->nbStripesSoFar = number, state->bufferedSize = 0, state->totalLen += body;
-    XXH3_128bits_update(state, from + body, n - body);
+    XXH3_128bits_update(state, tail, n - body);
     return true;
 }
 #else
@@ -108,14 +134,16 @@ static bool hash_copy_fused(XXH3_state_t *state, uint8_t *to, const uint8_t *fro
 
 static void isa_hash_copy(baft_hash *state, uint8_t *to, const uint8_t *from, size_t n) {
     if (hash_copy_fused((XXH3_state_t *)(void *)state, to, from, n)) return;
-    /* Work in 2 KiB steps, so that the hash's loads overlap with the copy's streaming stores. This measured 15-16
-     * GB/s, compared with 13-14 for 256 KiB steps and 13 for memcpy without a digest. Every step after the first
-     * starts on a destination cache line, because a line split across steps is fetched and written twice (5 GB/s). */
+    /* Work in steps that stay in the L1 cache. Streaming stores bypass it, so they go through a buffer. Every step after
+     * the first starts on a destination cache line, because a line split across steps is fetched and written twice. */
+    _Alignas(64) uint8_t buffer[BAFT_STEP];
     size_t step = BAFT_STEP - ((uintptr_t)to & 63);
     for (; n; step = BAFT_STEP) {
         if (step > n) step = n;
-        XXH3_128bits_update((XXH3_state_t *)(void *)state, from, step);
-        isa_copy(to, from, step);
+        uint8_t *cached = memcpy(BAFT_VECTOR ? buffer : to, from, step);
+        BAFT_OPAQUE(cached);
+        XXH3_128bits_update((XXH3_state_t *)(void *)state, cached, step);
+        if (BAFT_VECTOR) isa_copy(to, cached, step);
         to += step, from += step, n -= step;
     }
 }

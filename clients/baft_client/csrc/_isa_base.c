@@ -26,7 +26,7 @@ size_t baft_isa_list(const baft_isa **list, size_t capacity) {
 }
 
 void baft_choose_isa(void) {
-    static uint8_t from[6000], to[6000];
+    static uint8_t from[12000], to[12000]; /* enough for the fused loop to wrap around its ring */
     const baft_isa *list[8];
     size_t n = baft_isa_list(list, 8);
     uint8_t expected[BAFT_DIGEST], found[BAFT_DIGEST];
