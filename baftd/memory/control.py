@@ -78,7 +78,7 @@ FIELDS: dict[str, Field] = {
     "outside_pace": Field(0x128, 8, "bytes per second while the gate is OUTSIDE"),
     # Engine progress: written by the copy threads.
     "bytes_copied": Field(0x140, 8, "bytes of the armed copy that are visible in the slot"),
-    "bytes_total": Field(0x148, 8, "size of the armed copy"),
+    "bytes_total": Field(0x148, 8, "size of the armed copy, or 0 if it must not be salvaged"),
     "chunks_done": Field(0x150, 8, "digest chunks finished"),
     "copies": Field(0x158, 8, "copies armed since the engine started"),
     "engine": Field(0x160, 4, "EngineState of baft_client.engine.base"),
@@ -193,7 +193,7 @@ class ControlPage:
         return Gate(mode) if mode in tuple(Gate) else Gate.CLOSED
 
     def copied_by(self, pid: int, pid_start: int) -> int:
-        """Return the size of the given process's latest copy if it finished, otherwise 0."""
+        """Return the size of the given process's latest copy if it finished and may be salvaged, otherwise 0."""
         total, copied = self.get("bytes_total"), self.get("bytes_copied")
         is_owner = (self.get("pid"), self.get("pid_start")) == (pid, pid_start)
         return total if is_owner and copied == total and self.get("engine") not in _NO_COPY else 0

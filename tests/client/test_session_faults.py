@@ -101,6 +101,7 @@ def test_each_witness_alone_catches_its_own_and_no_other(
         trainer.join()
         trainer.update()
         assert trainer.boundary().kind is OutcomeKind.BEGAN
+        assert trainer.session._layout.writer.flush(30)  # the engine may notice any write to a block that it is copying
         change(trainer)
         outcome = trainer.fence()
         if witness not in CATCHES[change]:

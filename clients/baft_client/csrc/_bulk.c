@@ -34,18 +34,18 @@ bool baft_table_chunks(baft_table *table) {
 #define PREFETCH_DISTANCE 8 /* number of tensors to prefetch ahead */
 
 /* Find the samples of a segment, start loading them, and return their number. */
-static inline size_t locate_samples(const baft_segment *s, const uint8_t **samples) {
+static inline size_t locate_samples(const baft_segment *s, uint64_t address, const uint8_t **samples) {
     uint64_t elements = s->itemsize ? s->nbytes / s->itemsize : 0;
     size_t count = elements < SAMPLES ? (size_t)elements : SAMPLES;
     uint64_t span = elements < SAMPLES ? SAMPLES - 1 : elements <= UINT64_MAX / SAMPLES ? elements - 1 : 0;
     for (size_t k = 0; k < count; k++) {
-        samples[k] = (const uint8_t *)(uintptr_t)s->source + k * span / (SAMPLES - 1) * s->itemsize;
+        samples[k] = (const uint8_t *)(uintptr_t)address + k * span / (SAMPLES - 1) * s->itemsize;
         __builtin_prefetch(samples[k], 0, 2);
     }
     return count;
 }
 
-static inline uint64_t hash_samples(const uint8_t *const *samples, size_t count, uint64_t itemsize) {
+static inline uint64_t hash_elements(const uint8_t *const *samples, size_t count, uint64_t itemsize) {
     uint64_t h = 0x9E3779B97F4A7C15ull;
     for (size_t k = 0; k < count; k++) {
         for (uint64_t at = 0; at < itemsize; at += 8) {
@@ -59,6 +59,20 @@ static inline uint64_t hash_samples(const uint8_t *const *samples, size_t count,
     return h;
 }
 
+static inline uint64_t hash_samples(const uint8_t *const *samples, size_t count, uint64_t itemsize) {
+    /* The compiler makes a plain loop of each constant size. */
+    return itemsize == 4   ? hash_elements(samples, count, 4)
+           : itemsize == 2 ? hash_elements(samples, count, 2)
+           : itemsize == 8 ? hash_elements(samples, count, 8)
+                           : hash_elements(samples, count, itemsize);
+}
+
+uint64_t baft_segment_canary(const baft_segment *s, uint64_t address) {
+    const uint8_t *samples[SAMPLES];
+    size_t count = locate_samples(s, address, samples);
+    return hash_samples(samples, count, s->itemsize);
+}
+
 void baft_table_canary(const baft_table *table, uint64_t *records) {
     const uint8_t *samples[PREFETCH_DISTANCE][SAMPLES];
     size_t counts[PREFETCH_DISTANCE];
@@ -66,13 +80,9 @@ void baft_table_canary(const baft_table *table, uint64_t *records) {
         size_t row = i % PREFETCH_DISTANCE;
         if (i >= PREFETCH_DISTANCE) {
             uint64_t itemsize = table->segments[i - PREFETCH_DISTANCE].itemsize;
-            /* The compiler makes a plain loop of each constant size. */
-            records[i - PREFETCH_DISTANCE] = itemsize == 4   ? hash_samples(samples[row], counts[row], 4)
-                                             : itemsize == 2 ? hash_samples(samples[row], counts[row], 2)
-                                             : itemsize == 8 ? hash_samples(samples[row], counts[row], 8)
-                                                             : hash_samples(samples[row], counts[row], itemsize);
+            records[i - PREFETCH_DISTANCE] = hash_samples(samples[row], counts[row], itemsize);
         }
-        if (i < table->count) counts[row] = locate_samples(&table->segments[i], samples[row]);
+        if (i < table->count) counts[row] = locate_samples(&table->segments[i], table->segments[i].source, samples[row]);
     }
 }
 

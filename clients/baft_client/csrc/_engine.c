@@ -9,7 +9,7 @@
 #include <stdlib.h>
 #include <string.h>
 
-#define INTERFACE 2           /* must match engine/native.py; increment both when the bindings change */
+#define INTERFACE 3           /* must match engine/native.py; increment both when the bindings change */
 #define SHORT_CANARY 4096     /* with fewer tensors, the canary keeps the GIL */
 #define SHORT_BYTES (1 << 20) /* synchronous copies and digests up to this size keep the GIL */
 
@@ -151,10 +151,15 @@ static PyObject *Engine_new(PyTypeObject *type, PyObject *args, PyObject *kwargs
 static PyObject *Engine_start(PyObject *self, PyObject *args) {
     unsigned long long destination, capacity;
     PyObject *table;
-    const char *expected;
-    Py_ssize_t length;
-    int populate;
-    if (!PyArg_ParseTuple(args, "KKO!y#p:start", &destination, &capacity, table_type, &table, &expected, &length, &populate)) return NULL;
+    const char *expected, *canary;
+    Py_ssize_t length, canary_length;
+    int populate, salvageable;
+    if (!PyArg_ParseTuple(args, "KKO!y#y#pp:start", &destination, &capacity, table_type, &table, &expected, &length, &canary,
+                          &canary_length, &populate, &salvageable))
+        return NULL;
+    if (canary_length && (size_t)canary_length != as_table(table)->count * sizeof(uint64_t)) {
+        return PyErr_Format(PyExc_ValueError, "%zd bytes of canary for %zu segments", canary_length, as_table(table)->count);
+    }
     if (length && (size_t)length != as_table(table)->nchunks * BAFT_DIGEST) {
         return PyErr_Format(PyExc_ValueError, "%zd bytes of expected digests for %zu chunks", length, as_table(table)->nchunks);
     }
@@ -162,8 +167,9 @@ static PyObject *Engine_start(PyObject *self, PyObject *args) {
         return PyErr_Format(PyExc_ValueError, "the segments end at byte %llu, but the destination has only %llu bytes",
                             (unsigned long long)as_table(table)->extent, capacity);
     }
-    const uint8_t *digests = length ? (const uint8_t *)expected : NULL;
-    if (!baft_engine_start(ENGINE(self), as_table(table), (uint8_t *)(uintptr_t)destination, digests, populate)) {
+    baft_options options = {length ? (const uint8_t *)expected : NULL, canary_length ? (const uint8_t *)canary : NULL,
+                            populate, salvageable};
+    if (!baft_engine_start(ENGINE(self), as_table(table), (uint8_t *)(uintptr_t)destination, options)) {
         PyErr_SetString(PyExc_RuntimeError, "a copy is unfinished, the engine is stopped, or there is no memory");
         return NULL;
     }
@@ -308,6 +314,11 @@ static PyObject *Engine_unchanged(PyObject *self, void *closure) {
     return PyLong_FromUnsignedLongLong(baft_engine_unchanged(ENGINE(self)));
 }
 
+static PyObject *Engine_mutated(PyObject *self, void *closure) {
+    (void)closure;
+    return PyLong_FromLongLong(baft_engine_mutated(ENGINE(self)));
+}
+
 static PyObject *Engine_state(PyObject *self, void *closure) {
     (void)closure;
     return PyLong_FromLong(baft_engine_state(ENGINE(self)));
@@ -324,7 +335,7 @@ static PyObject *Engine_busy(PyObject *self, void *closure) {
 }
 
 static PyMethodDef engine_methods[] = {
-    {"start", Engine_start, METH_VARARGS, "start(destination, capacity, table, expected, populate)"},
+    {"start", Engine_start, METH_VARARGS, "start(destination, capacity, table, expected, canary, populate, salvageable)"},
     {"open", Engine_open, METH_NOARGS, "open the gate indefinitely"},
     {"open_window", (PyCFunction)(void (*)(void))Engine_open_window, METH_FASTCALL, "open_window(budget)"},
     {"close_window", (PyCFunction)(void (*)(void))Engine_close_window, METH_FASTCALL,
@@ -344,6 +355,7 @@ static PyGetSetDef engine_values[] = {
     {"state", Engine_state, NULL, "current EngineState value", NULL},
     {"progress", Engine_progress, NULL, "bytes in the slot", NULL},
     {"unchanged", Engine_unchanged, NULL, "bytes that matched their expected digests", NULL},
+    {"mutated", Engine_mutated, NULL, "a segment that changed during the latest copy, or -1", NULL},
     {"busy", Engine_busy, NULL, "whether a thread is copying a block", NULL},
     {"spans_lost", Engine_lost, NULL, "number of dropped spans", NULL},
     {NULL, NULL, NULL, NULL, NULL},

@@ -10,7 +10,7 @@
 
 #define BAFT_CHUNK ((size_t)4 << 20)   /* maximum bytes per digest */
 #define BAFT_BLOCK ((size_t)256 << 10) /* bytes copied between gate checks and progress updates */
-#define BAFT_STEP ((size_t)2048)       /* bytes hashed and then copied while still in the L1 cache */
+#define BAFT_STEP ((size_t)2048)       /* bytes copied and then hashed while still in the L1 cache */
 #define BAFT_SCAN ((size_t)16 << 10)   /* bytes hashed and then scanned while still in the L1 cache */
 #define BAFT_DIGEST 16
 
@@ -97,6 +97,7 @@ typedef struct {
 
 bool baft_table_chunks(baft_table *table); /* fills chunks, total, extent; false if out of memory or on overflow */
 void baft_table_canary(const baft_table *table, uint64_t *records);
+uint64_t baft_segment_canary(const baft_segment *segment, uint64_t address); /* of its source or a copy at `address` */
 /* Return the index of the first segment that differs and store the byte offset in *at. Return count if all match. */
 size_t baft_table_compare(const baft_table *table, const uint8_t *destination, uint64_t *at);
 /* Hash a range, and copy it unless `to` is NULL. `digests` may be NULL to copy only. */
@@ -120,11 +121,17 @@ _Static_assert(sizeof(baft_span) == 32, "as packed in events.py");
 
 typedef struct baft_engine baft_engine;
 
+typedef struct { /* see CopyEngine.start */
+    const uint8_t *expected; /* NULL, or one digest per chunk */
+    const uint8_t *canary;   /* NULL, or one record per segment */
+    bool populate, salvageable;
+} baft_options;
+
 /* Create an engine, with a private control page if fd < 0. On failure, return NULL and set errno. */
 baft_engine *baft_engine_new(int fd, int nice, uint64_t throttle, bool hold);
 /* Arm a copy. Return false if a copy is unfinished, memory runs out (see errno), or the engine is absent. The table
- * must outlive the copy. `expected` is NULL or has one digest per chunk; see CopyEngine.start. */
-bool baft_engine_start(baft_engine *engine, baft_table *table, uint8_t *destination, const uint8_t *expected, bool populate);
+ * must outlive the copy. */
+bool baft_engine_start(baft_engine *engine, baft_table *table, uint8_t *destination, baft_options options);
 void baft_engine_open(baft_engine *engine);                     /* copy continuously, at the set rate */
 void baft_engine_window(baft_engine *engine, uint64_t budget);  /* open a window */
 void baft_engine_close(baft_engine *engine, uint64_t outside);  /* close it; then copy at `outside` bytes per second */
@@ -144,6 +151,7 @@ size_t baft_engine_spans(baft_engine *engine, baft_span *to);
 uint64_t baft_engine_spans_lost(baft_engine *engine);
 bool baft_engine_digests(baft_engine *engine, const uint8_t **digests, size_t *nchunks); /* false until done */
 uint64_t baft_engine_unchanged(baft_engine *engine);
+int64_t baft_engine_mutated(baft_engine *engine); /* a segment of the latest copy that failed its canary, or -1 */
 /* Return the expected digests of the chunks that the latest copy left alone. False while that copy is pending. */
 bool baft_engine_retained(baft_engine *engine, const uint8_t **digests, size_t *nchunks);
 void baft_engine_stop(baft_engine *engine);

@@ -16,6 +16,9 @@
  *
  * A chunk with an expected digest is first only hashed. If the digests match, it is done. Otherwise its expected
  * digest is cleared and a second pass copies it. Both passes are gated and counted alike.
+ *
+ * A block is checked for mutations before its bytes are counted, so the control page never reports an unchecked copy
+ * as complete. docs/internals/copy-engine.md explains the checks.
  */
 #define _GNU_SOURCE
 #include <dirent.h>
@@ -37,6 +40,7 @@
 enum { LANE_FREE, LANE_TAKEN, LANE_PARKED };
 #define MAX_SLEEP 60000000000 /* ns; upper bound on a sleep until the next timed window */
 #define SLICE 20000000 /* scheduler slice in ns; kernel defaults are at most 3 ms */
+#define SLOW_BLOCK 250000 /* ns; a block that took longer, about ten times the usual, is compared with its source */
 #ifndef MADV_POPULATE_READ
 #define MADV_POPULATE_READ 22 /* Linux 5.14 */
 #endif
@@ -154,25 +158,49 @@ static size_t compare_block(baft_engine *e, lane *l, const uint8_t *from, size_t
     return 0;
 }
 
+static void record_mutation(baft_engine *e, size_t segment) {
+    int64_t none = -1;
+    atomic_compare_exchange_strong(&e->mutated, &none, (int64_t)segment);
+    atomic_store(BAFT_WORD8(e->page, bytes_total), 0); /* so that the daemon does not salvage this copy */
+}
+
+/* Compare the samples of a segment's source or copy, at `address`, with those of the step boundary. */
+static void check_samples(baft_engine *e, size_t segment, uint64_t address) {
+    atomic_thread_fence(memory_order_acquire); /* keep the loads of the samples and of the block in order */
+    if (baft_segment_canary(&e->table->segments[segment], address) != e->checks[segment].canary) record_mutation(e, segment);
+    atomic_thread_fence(memory_order_acquire);
+}
+
 static void process_block(baft_engine *e, lane *l, size_t n, int kind) {
     const baft_chunk *c = &e->table->chunks[l->chunk];
     const baft_segment *s = &e->table->segments[c->segment];
     const uint8_t *from = (const uint8_t *)(uintptr_t)s->source + c->start + l->at;
     uint8_t *to = e->destination + s->offset + c->start + l->at;
     size_t present = n;
-    if (l->comparing) {
+    bool comparing = l->comparing;
+    if (e->populate && !comparing) populate(to, n);
+    uint64_t began = now_ns();
+    if (e->checked) check_samples(e, c->segment, s->source);
+    if (comparing) {
         present = compare_block(e, l, from, n, c->length);
     } else {
-        if (e->populate) populate(to, n);
         baft_cpu->hash_copy(&l->hash, to, from, n);
         l->at += n;
         if (l->at == c->length) baft_cpu->hash_finish(&l->hash, e->digests + l->chunk * BAFT_DIGEST);
         baft_cpu->fence(); /* nothing else orders streaming stores */
     }
+    if (e->checked) {
+        check_samples(e, c->segment, s->source);
+        /* While this thread was descheduled, a write could have been made and undone between the two samplings. */
+        if (!comparing && now_ns() - began > SLOW_BLOCK && memcmp(to, from, n)) record_mutation(e, c->segment);
+        if (atomic_fetch_add(&e->checks[c->segment].present, present) + present == s->nbytes) {
+            check_samples(e, c->segment, (uintptr_t)e->destination + s->offset);
+        }
+    }
     uint64_t of_kind = atomic_fetch_add_explicit(&e->copied[kind], n, memory_order_relaxed) + n;
     if (kind == BAFT_INSIDE) atomic_store_explicit(BAFT_WORD8(e->page, bytes_inside), of_kind, memory_order_relaxed);
     if (kind == BAFT_OUTSIDE) atomic_store_explicit(BAFT_WORD8(e->page, bytes_outside), of_kind, memory_order_relaxed);
-    uint64_t copied = atomic_fetch_add_explicit(&e->done_bytes, present, memory_order_release) + present;
+    uint64_t copied = atomic_fetch_add_explicit(&e->done_bytes, present, memory_order_acq_rel) + present;
     atomic_store_explicit(BAFT_WORD8(e->page, bytes_copied), copied, memory_order_release);
 }
 
@@ -364,7 +392,7 @@ baft_engine *baft_engine_new(int fd, int nice, uint64_t throttle, bool hold) {
     baft_engine *e = aligned_alloc(64, (sizeof *e + 63) / 64 * 64);
     if (!e) return NULL;
     memset(e, 0, sizeof *e);
-    e->nice = nice, e->throttle = throttle, e->hold = hold;
+    e->nice = nice, e->throttle = throttle, e->hold = hold, e->mutated = -1;
     e->page = mmap(NULL, BAFT_PAGE_BYTES, PROT_READ | PROT_WRITE, fd < 0 ? MAP_SHARED | MAP_ANONYMOUS : MAP_SHARED, fd, 0);
     if (e->page == MAP_FAILED) {
         free(e);
@@ -399,20 +427,36 @@ bool baft_engine_pending(baft_engine *e) { return atomic_load(&e->armed) && !ato
 
 bool baft_engine_busy(baft_engine *e) { return atomic_load(&e->busy) != 0; }
 
-static bool start(baft_engine *e, baft_table *table, uint8_t *destination, const uint8_t *expected, bool populate) {
+static bool reset_checks(baft_engine *e, size_t count, const uint8_t *canary) {
+    if (count > e->check_capacity) {
+        segment_check *bigger = realloc(e->checks, count * sizeof *bigger);
+        if (!bigger) return false;
+        e->checks = bigger, e->check_capacity = count;
+    }
+    for (size_t i = 0; canary && i < count; i++) {
+        memcpy(&e->checks[i].canary, canary + i * sizeof(uint64_t), sizeof(uint64_t));
+        atomic_init(&e->checks[i].present, 0);
+    }
+    e->checked = canary != NULL;
+    atomic_store(&e->mutated, -1);
+    return true;
+}
+
+static bool start(baft_engine *e, baft_table *table, uint8_t *destination, baft_options options) {
     if (atomic_load(&e->absent) || baft_engine_pending(e)) return false;
     atomic_store(&e->armed, 0);
     wait_until_idle(e); /* a thread may still be reading the finished copy's state */
+    if (!reset_checks(e, table->count, options.canary)) return false;
     if (table->nchunks > e->digest_capacity) {
         uint8_t *bigger = realloc(e->digests, 2 * table->nchunks * BAFT_DIGEST);
         if (!bigger) return false;
         e->digests = bigger, e->digest_capacity = table->nchunks;
         e->expected = bigger + table->nchunks * BAFT_DIGEST;
     }
-    if (table->nchunks && expected && baft_cpu->digests) memcpy(e->expected, expected, table->nchunks * BAFT_DIGEST);
+    if (table->nchunks && options.expected && baft_cpu->digests) memcpy(e->expected, options.expected, table->nchunks * BAFT_DIGEST);
     else if (table->nchunks) memset(e->expected, 0, table->nchunks * BAFT_DIGEST);
     e->table = table, e->destination = destination, e->nchunks = table->nchunks;
-    e->populate = populate;
+    e->populate = options.populate;
     baft_reset_windows(e);
     for (int i = 0; i < LANES; i++) atomic_store(&e->lanes[i].state, LANE_FREE);
     atomic_store(&e->cursor, 0);
@@ -424,7 +468,7 @@ static bool start(baft_engine *e, baft_table *table, uint8_t *destination, const
     if (table->nchunks) atomic_fetch_add(&table->users, 1);
     atomic_store(BAFT_WORD8(e->page, bytes_copied), 0);
     atomic_store(BAFT_WORD8(e->page, chunks_done), 0);
-    atomic_store(BAFT_WORD8(e->page, bytes_total), table->total);
+    atomic_store(BAFT_WORD8(e->page, bytes_total), options.salvageable ? table->total : 0);
     atomic_fetch_add(BAFT_WORD8(e->page, copies), 1);
     atomic_fetch_add(&e->job, 1);
     publish_state(e, table->nchunks ? BAFT_WAITING : BAFT_DONE);
@@ -433,10 +477,10 @@ static bool start(baft_engine *e, baft_table *table, uint8_t *destination, const
     return true;
 }
 
-bool baft_engine_start(baft_engine *e, baft_table *table, uint8_t *destination, const uint8_t *expected, bool populate) {
+bool baft_engine_start(baft_engine *e, baft_table *table, uint8_t *destination, baft_options options) {
     if (atomic_load(&e->absent)) return false; /* in a forked child, the mutex's owner may not exist */
     pthread_mutex_lock(&e->control);
-    bool started = start(e, table, destination, expected, populate);
+    bool started = start(e, table, destination, options);
     pthread_mutex_unlock(&e->control);
     return started;
 }
@@ -522,6 +566,8 @@ bool baft_engine_digests(baft_engine *e, const uint8_t **digests, size_t *nchunk
 
 uint64_t baft_engine_unchanged(baft_engine *e) { return atomic_load(&e->unchanged); }
 
+int64_t baft_engine_mutated(baft_engine *e) { return atomic_load(&e->mutated); }
+
 bool baft_engine_retained(baft_engine *e, const uint8_t **digests, size_t *nchunks) {
     if (baft_engine_pending(e)) return false;
     wait_until_idle(e); /* another thread's cancel may still be waiting for the last block */
@@ -557,5 +603,6 @@ void baft_engine_free(baft_engine *e) {
     munmap(e->page, BAFT_PAGE_BYTES);
     baft_free_windows(e);
     free(e->digests);
+    free(e->checks);
     free(e);
 }

@@ -17,6 +17,12 @@ typedef struct {
     bool comparing;   /* this pass only hashes the source, to compare it with the expected digest */
 } lane;
 
+/* The mutation check of one segment. */
+typedef struct {
+    uint64_t canary;          /* its record at the step boundary */
+    _Atomic uint64_t present; /* bytes in the destination so far */
+} segment_check;
+
 /* Permission to copy one block. See baft_next_block. */
 typedef struct {
     int kind;        /* BAFT_INSIDE, BAFT_OUTSIDE, BAFT_FENCE */
@@ -68,6 +74,11 @@ struct baft_engine {
     _Atomic size_t cursor, done_chunks;
     _Atomic uint64_t done_bytes, total, unchanged;
     _Atomic uint32_t done;
+
+    bool checked;          /* whether the copy has a canary */
+    segment_check *checks; /* one per segment */
+    size_t check_capacity;
+    _Atomic int64_t mutated; /* the first segment that failed its check, or -1 */
 
     bool populate; /* the destination is not in the page tables yet */
 

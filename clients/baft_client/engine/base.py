@@ -7,6 +7,7 @@
     engine.timed(windows)                     alternative: windows that open at given times
     engine.open()                             alternative: copy continuously
     engine.flush(deadline)                    at the staging barrier: copy the rest at full speed
+    engine.mutated()                          the segment that was written to during its copy, if any
     engine.chunk_digests()                    16 bytes per chunk, for the `Seal` message
     engine.copied(), engine.spans()           copy statistics and timeline
     engine.cancel()                           abort; no source is read after it returns
@@ -139,7 +140,15 @@ class CopyEngine(Protocol):
         """Build a table for `start`, `canary` and `compare`. Raises `UsageError` for overlaps or invalid sizes."""
 
     def start(
-        self, destination: int, capacity: int, table: SegmentTable, *, expected: bytes = b"", populate: bool = False
+        self,
+        destination: int,
+        capacity: int,
+        table: SegmentTable,
+        *,
+        expected: bytes = b"",
+        canary: bytes = b"",
+        populate: bool = False,
+        salvageable: bool = True,
     ) -> None:
         """Arm a copy of `table` to `capacity` writable bytes at `destination`. Does not block or change the gate.
 
@@ -150,10 +159,14 @@ class CopyEngine(Protocol):
             expected: Empty, or 16 bytes per chunk: the digest of what the destination holds, or zeros. A chunk with a
                 digest is hashed first, and copied in a second pass only if it differs. Budgets, rate limits, `copied`
                 and `spans` count the bytes of both passes. Ignored by an engine without `digests`.
+            canary: Empty, or the result of `canary` at the step boundary. Each source is then compared with it while
+                its blocks are read, and so is each segment's finished copy. See `mutated`.
             populate: The destination is not in the page tables yet. Map it in batches instead of taking page faults.
+            salvageable: Report a finished copy without mutations in the control page, so that the daemon can use it if
+                this process dies before the seal.
 
         Raises:
-            UsageError: A copy is unfinished, the table or `expected` does not fit, or the engine is ABSENT.
+            UsageError: A copy is unfinished, an argument does not fit the table, or the engine is ABSENT.
         """
 
     def open(self) -> None:
@@ -208,6 +221,9 @@ class CopyEngine(Protocol):
     def unchanged(self) -> int:
         """Return the bytes of the latest copy that matched their expected digests and were not written."""
 
+    def mutated(self) -> int:
+        """Return the first segment that was seen to change during the latest copy, or -1. The copy still finishes."""
+
     def retained(self) -> bytes:
         """Return the latest copy's `expected` digests, with zeros for each chunk that it may have written.
 
@@ -230,7 +246,7 @@ class CopyEngine(Protocol):
     def chunk_digests(self) -> bytes:
         """Return the 16-byte xxh3-128 digest of each chunk, in segment order.
 
-        Raises `UsageError` until the copy is done.
+        They describe the destination, even if a source changed meanwhile. Raises `UsageError` until the copy is done.
         """
 
     def canary(self, table: SegmentTable) -> bytes:

@@ -2,7 +2,7 @@
 
 It implements all of `CopyEngine`, but more slowly. The thread needs the GIL between blocks, and a trainer that is busy
 in Python releases it only every 5 ms, so copying 256 MiB can take seconds instead of 30 ms. Each block is copied with
-`memmove` and hashed with python-xxhash, both without the GIL. `fallback_gate` decides when blocks may be copied. The
+`memmove`, checked for mutations and hashed with python-xxhash. `fallback_gate` decides when blocks may be copied. The
 control page records only whether the copy is complete, unless a test uses the hold hook.
 """
 
@@ -14,7 +14,7 @@ import signal
 import threading
 import time
 import weakref
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from typing import Any, Literal
 
 import numpy as np
@@ -43,7 +43,14 @@ __all__ = ["PythonEngine", "PythonTable", "digest_chunks"]
 _FLUSH_BLOCK = 1 << 20
 """Block size in `flush`, in bytes."""
 _SAMPLES = 16
+_CANARY_BYTES = 8
 _NO_DIGEST = bytes(DIGEST_BYTES)
+_SHORT_BLOCK = 64 << 10
+"""Blocks of up to this many bytes are copied without releasing the GIL."""
+_memcmp = ctypes.PYFUNCTYPE(ctypes.c_int, ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t)(
+    ("memcmp", ctypes.PyDLL(None))
+)
+"""Keeps the GIL, because reacquiring it can take much longer than comparing a block."""
 
 
 def _memory(address: int, nbytes: int) -> memoryview:
@@ -89,17 +96,16 @@ class PythonTable:
             self.rows[:, 0] = addresses
             self._samples = None
 
-    def samples(self) -> Iterator[bytes]:
-        """Yield the sampled elements of each segment."""
+    def _elements(self, segment: int, address: int) -> npt.NDArray[np.uint8]:
+        _, _, nbytes, itemsize = self.rows[segment].tolist()
+        return np.frombuffer(_memory(address, nbytes) if nbytes else b"", dtype=np.uint8).reshape(-1, itemsize)
+
+    def canary(self, segment: int, copy: int | None = None) -> bytes:
+        """Return the fingerprint of a segment's source, or of its copy at the address `copy`."""
         if self._samples is None:
-            self._samples = [
-                np.frombuffer(_memory(int(source), int(nbytes)), dtype=np.uint8).reshape(-1, int(itemsize))
-                if nbytes
-                else np.empty((0, 1), dtype=np.uint8)
-                for source, _, nbytes, itemsize in self.rows
-            ]
-        for elements, pick in zip(self._samples, self._picks, strict=True):
-            yield elements[pick].tobytes()
+            self._samples = [self._elements(index, source) for index, source in enumerate(self.rows[:, 0].tolist())]
+        elements = self._samples[segment] if copy is None else self._elements(segment, copy)
+        return xxhash.xxh3_64_digest(elements[self._picks[segment]].tobytes())
 
 
 def _sample_indices(elements: int) -> npt.NDArray[np.intp]:
@@ -145,6 +151,7 @@ class PythonEngine:
         self._destination = 0
         self._chunk = self._at = self._copied = self._unchanged = 0
         self._expected = bytearray()
+        self._canary, self._mutated, self._salvageable = b"", -1, True
         self._hash: Any = None
         self._digests: list[bytes] = []
         self._thread = threading.Thread(
@@ -189,7 +196,15 @@ class PythonEngine:
         return PythonTable(segments)
 
     def start(
-        self, destination: int, capacity: int, table: SegmentTable, *, expected: bytes = b"", populate: bool = False
+        self,
+        destination: int,
+        capacity: int,
+        table: SegmentTable,
+        *,
+        expected: bytes = b"",
+        canary: bytes = b"",
+        populate: bool = False,
+        salvageable: bool = True,
     ) -> None:
         """Arm a copy. `populate` is ignored: page faults cost little compared with waiting for the GIL."""
         python_table = _as_python_table(table)
@@ -203,8 +218,11 @@ class PythonEngine:
             )
         if expected and len(expected) != DIGEST_BYTES * python_table.chunks:
             raise UsageError(f"{len(expected)} bytes of expected digests for {python_table.chunks} chunks.")
+        if canary and len(canary) != _CANARY_BYTES * python_table.count:
+            raise UsageError(f"{len(canary)} bytes of canary for {python_table.count} segments.")
         with self._changed:
             self._table, self._destination = python_table, destination
+            self._canary, self._mutated, self._salvageable = canary, -1, salvageable
             self._chunk = self._at = self._copied = self._unchanged = 0
             self._expected = bytearray(expected or _NO_DIGEST * python_table.chunks)
             self._digests = []
@@ -300,6 +318,10 @@ class PythonEngine:
         """Return the bytes that matched their expected digests."""
         return self._unchanged
 
+    def mutated(self) -> int:
+        """Return the first segment that changed during the copy, or -1."""
+        return self._mutated
+
     def retained(self) -> bytes:
         """Return the expected digests of the chunks that were not written."""
         if self._has_remaining:
@@ -326,7 +348,7 @@ class PythonEngine:
 
     def canary(self, table: SegmentTable) -> bytes:
         """Return an 8-byte fingerprint per segment."""
-        return b"".join(xxhash.xxh3_64_digest(sample) for sample in _as_python_table(table).samples())
+        return b"".join(map(_as_python_table(table).canary, range(table.count)))
 
     def compare(self, table: SegmentTable, destination: int) -> tuple[int, int] | None:
         """Return the first (segment, byte offset) that differs, or None."""
@@ -354,7 +376,7 @@ class PythonEngine:
     def copy_digest(self, source: int, destination: int, nbytes: int) -> bytes:
         """Copy a range synchronously and return its chunk digests."""
         ctypes.memmove(destination, source, nbytes)
-        return digest_chunks(source, nbytes)
+        return digest_chunks(destination, nbytes)
 
     def digest(self, address: int, nbytes: int) -> bytes:
         """Return the chunk digests of a range."""
@@ -425,6 +447,27 @@ class PythonEngine:
             grant = self._gate.next_block(now, min(want, BLOCK) if self._hooks.throttle else want)
         return grant if grant is not None and self._within_rate_limit(grant, now) else None
 
+    def _is_intact(self, table: PythonTable, segment: int, copy: int | None = None) -> bool:
+        """Return whether the samples of a source, or of its copy at the address `copy`, are those of the boundary."""
+        return not self._canary or self._canary.startswith(table.canary(segment, copy), _CANARY_BYTES * segment)
+
+    def _process(self, table: PythonTable, segment: int, start: int, nbytes: int, *, comparing: bool) -> bool:
+        """Hash a block, after copying it unless `comparing`. Return False if its source was seen to change."""
+        source, target = int(table.rows[segment, 0]) + start, self._destination + int(table.rows[segment, 1]) + start
+        if comparing:
+            intact = self._is_intact(table, segment)
+            self._hash.update(_memory(source, nbytes))
+            return intact and self._is_intact(table, segment)
+        copy = _memory(target, nbytes)
+        if nbytes <= _SHORT_BLOCK:
+            copy[:] = _memory(source, nbytes)
+        else:
+            ctypes.memmove(target, source, nbytes)
+        # A write that entered the copy is either still in the samples, or has been undone before the comparison.
+        intact = not self._canary or (self._is_intact(table, segment) and not _memcmp(target, source, nbytes))
+        self._hash.update(copy)
+        return intact
+
     def _copy_block(self, *, fence: bool) -> bool:
         """Copy one block. Return False if the gate, budget, rate limit, test hook or a fork prevents that."""
         with self._block_lock:
@@ -444,17 +487,14 @@ class PythonEngine:
                     return False
                 self._gate.spend(grant)
                 segment, begin, length = table.order[self._chunk]
-                source, offset = int(table.rows[segment, 0]), int(table.rows[segment, 1])
+                _, offset, size, _ = table.rows[segment].tolist()
                 at, n, copy = self._at, grant.nbytes, self._copies
                 entry = slice(DIGEST_BYTES * self._chunk, DIGEST_BYTES * (self._chunk + 1))
                 comparing = self._expected[entry] != _NO_DIGEST
                 if at == 0:
                     self._hash = xxhash.xxh3_128()
                 self._copying = True
-            position = begin + at
-            self._hash.update(_memory(source + position, n))
-            if not comparing:
-                ctypes.memmove(self._destination + offset + position, source + position, n)
+            intact = self._process(table, segment, begin + at, n, comparing=comparing)
             with self._changed:
                 self._copying = False
                 self._spans.add(grant, copy, now, time.monotonic_ns())
@@ -469,13 +509,17 @@ class PythonEngine:
                     self._unchanged += length
                 elif self._at == length:  # copy the chunk in a second pass
                     self._expected[entry], self._at = _NO_DIGEST, 0
+                if begin + self._at == size:
+                    intact = intact and self._is_intact(table, segment, self._destination + offset)
+                if not intact and self._mutated < 0:
+                    self._mutated, self._salvageable = segment, False
                 if self._at == length:
                     self._digests.append(self._hash.digest())
                     self._at = 0
                     self._chunk += 1
                     if not self._has_remaining:
                         table.users -= 1
-                        self._publish_total(table.total)
+                        self._publish_total(table.total if self._salvageable else 0)
                         self._notify()
                 self._publish(self.state)
             return True

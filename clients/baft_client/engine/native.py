@@ -22,7 +22,7 @@ from baft_client.engine.fallback import digest_chunks
 from baftd.errors import UsageError
 from baftd.memory.control import ControlPage
 
-_INTERFACE = 2
+_INTERFACE = 3
 """The version of the bindings in csrc/_engine.c. An editable install can have an older build of them."""
 
 try:
@@ -101,11 +101,19 @@ class NativeEngine:
         return NativeTable(segments)
 
     def start(
-        self, destination: int, capacity: int, table: SegmentTable, *, expected: bytes = b"", populate: bool = False
+        self,
+        destination: int,
+        capacity: int,
+        table: SegmentTable,
+        *,
+        expected: bytes = b"",
+        canary: bytes = b"",
+        populate: bool = False,
+        salvageable: bool = True,
     ) -> None:
         """Arm a copy."""
         try:
-            self.native.start(destination, capacity, _as_native_table(table), expected, populate)
+            self.native.start(destination, capacity, _as_native_table(table), expected, canary, populate, salvageable)
         except (RuntimeError, ValueError) as error:
             raise UsageError(f"the copy engine ({self.state.name}) cannot start: {error}.") from error
 
@@ -145,6 +153,10 @@ class NativeEngine:
     def unchanged(self) -> int:
         """Return the bytes that matched their expected digests."""
         return self.native.unchanged
+
+    def mutated(self) -> int:
+        """Return the first segment that changed during the copy, or -1."""
+        return self.native.mutated
 
     def retained(self) -> bytes:
         """Return the expected digests of the chunks that were not written."""
@@ -188,7 +200,7 @@ class NativeEngine:
     def copy_digest(self, source: int, destination: int, nbytes: int) -> bytes:
         """Copy a range synchronously and return its chunk digests."""
         digests = _engine.bulk(source, destination, nbytes)
-        return digests if self.digests else digest_chunks(source, nbytes)
+        return digests if self.digests else digest_chunks(destination, nbytes)
 
     def digest(self, address: int, nbytes: int) -> bytes:
         """Return the chunk digests of a range."""

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Sequence
 from math import ceil, log2
 
 from baft_client._parallel import map_parallel, split_range
 from baft_client.engine.base import CopyEngine, Segment
+from baft_client.snapshot.records import Torn
 from baftd.checkpoint.model.cadence import is_probe
 
 __all__ = ["AuditPolicy", "digest_segments", "find_difference"]
@@ -19,12 +21,14 @@ EARLY_ATTEMPTS = 3
 """Tries for the first audit, whose snapshot may be dropped before it is compared."""
 POSTPONED_SNAPSHOTS = 8
 """Snapshots without an audit at the start of an attempt whose predecessor passed its audits."""
+RECENT_SNAPSHOTS = 4
+"""Number of snapshots for which a failed mutation check is remembered."""
 _SALT = 1 << 40
 """Keeps the audited steps independent of those that the automatic interval leaves out."""
 
 
 class AuditPolicy:
-    """Decide which snapshots of one rank are audited. Times are seconds.
+    """Decide which snapshots of one rank are audited, and when a background copy is not trusted. Times are seconds.
 
     Automatic audits are chosen by a hash of the step, so that a periodic write cannot always fall between them. Periods
     are powers of two, so that ranks with different costs audit at the same steps and their stalls do not add up.
@@ -34,7 +38,8 @@ class AuditPolicy:
         """Audit every N-th snapshot if `every` is positive, never if it is 0, and within `budget` if it is negative."""
         self.automatic = every < 0
         self.blocking = False
-        """An automatic audit found a write that sampling missed, so snapshots must be copied before step() returns."""
+        """Whether snapshots must be copied before step() returns, because the script writes to the state after it."""
+        self._recent: deque[Torn | None] = deque(maxlen=RECENT_SNAPSHOTS)
         self.on_verdict: Callable[[bool], None] = lambda passed: None
         """Called when the first audit passes, and with False when the first one finds a write."""
         self._verdicts: set[bool] = set()
@@ -57,6 +62,11 @@ class AuditPolicy:
     def is_postponed(self) -> bool:
         """Whether `postpone` applies to the next snapshot."""
         return self._snapshots < self._first_audited
+
+    @property
+    def allows_salvage(self) -> bool:
+        """Whether a copy may be committed without the staging barrier's checks if this process dies before it."""
+        return self._every != 1 and not any(self._recent)
 
     def should_audit(self, step: int, now: float, *, forced: bool) -> bool:
         """Record a new snapshot and return whether to audit it.
@@ -88,6 +98,15 @@ class AuditPolicy:
             self.blocking = True
         if passed or mutated:
             self.record_verdict(passed)
+
+    def record_checks(self, torn: Torn | None) -> None:
+        """Record the result of a snapshot's mutation checks.
+
+        A script that swaps weights at every snapshot step would never commit, so copies block once a write recurs.
+        """
+        self._recent.append(torn)
+        if sum(each is not None and each.in_copy for each in tuple(self._recent)) > 1:
+            self.blocking = True
 
     def record_verdict(self, passed: bool) -> None:
         """Record that an audit has passed, or has found a write."""

@@ -271,6 +271,7 @@ class SnapshotController:
                 now=began,
                 pace=pace,
                 audit=self._audit.should_audit(step, began, forced=force),
+                salvageable=self._audit.allows_salvage,
             )
             self._grant = None
             if writer.has_device_tensors:
@@ -309,7 +310,7 @@ class SnapshotController:
         self._skips.withdraw_retryable_skip(snapshot.step)
         with self._state.changed:
             self.steps.record_promotion(snapshot.step)
-        writer.start_copy(snapshot)
+        writer.start_copy(snapshot, salvageable=self._audit.allows_salvage)
         self._link.post(self._record_start(snapshot, aux_state))
         device, boundary = writer.device, standby.boundary
         if device is None or boundary is None:

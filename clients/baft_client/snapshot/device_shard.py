@@ -148,7 +148,7 @@ class DeviceShard:
             if plan is not None and self._frozen.is_skipped(plan, name):
                 self._frozen.distrust(name)
                 return Torn("frozen", name, _STALE_DETAIL)
-            return Torn("canary", name, "a sampled element changed on the device")
+            return Torn("canary", name, "a sampled element changed on the device", in_copy=True)
         for i, reference in zip(self._stable, snapshot.device_reference, strict=False):
             if self._digest(snapshot, i) != reference:
                 detail = "the copy differs from the state at the step boundary"

@@ -96,3 +96,5 @@ class Torn:
     detail: str
     intact: bool = False
     """Whether the write happened after the copy, or would have if an audit had not deferred the copy."""
+    in_copy: bool = False
+    """Whether only the check of the copy failed, so that a copy at the step boundary would have passed."""

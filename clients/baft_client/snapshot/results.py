@@ -53,8 +53,8 @@ class ResultReporter:
 
     def report(self, snapshot: Snapshot, result: Result) -> None:
         """Count a snapshot's result and notify the daemon."""
-        if snapshot.audited is not None and not isinstance(result, Exception):
-            self._record_audit(snapshot, result if isinstance(result, Torn) else None)
+        if not isinstance(result, Exception):
+            self._record_checks(snapshot, result if isinstance(result, Torn) else None)
         if isinstance(result, Torn | Exception):
             if self._state.steps.last_started == snapshot.step:
                 self._state.steps.last_started = -1
@@ -95,13 +95,16 @@ class ResultReporter:
         )
         snapshot.outcome = Outcome(OutcomeKind.SEALED, snapshot.step)
 
-    def _record_audit(self, snapshot: Snapshot, torn: Torn | None) -> None:
-        self._counters.audits += 1
-        mutated = torn is not None and torn.check == "audit"
-        self._audit.record_audit(snapshot.audit_seconds, passed=torn is None, mutated=mutated)
-        if torn is not None and self._audit.blocking:
+    def _record_checks(self, snapshot: Snapshot, torn: Torn | None) -> None:
+        was_blocking = self._audit.blocking
+        self._audit.record_checks(torn)
+        if snapshot.audited is not None:
+            self._counters.audits += 1
+            mutated = torn is not None and torn.check == "audit"
+            self._audit.record_audit(snapshot.audit_seconds, passed=torn is None, mutated=mutated)
+        if torn is not None and self._audit.blocking and not was_blocking:
             self._log.warning(
                 "untracked_write", step=snapshot.step, tensor=torn.name,
-                why="an audit found a write (through .data, a NumPy view or a pointer) that sampling cannot detect",
+                why="the script writes to the tensor after ckpt.step(), through .data, a NumPy view or a pointer",
                 note="step() now blocks until each snapshot is copied", hint=MUTATION_HINT,
             )  # fmt: skip

@@ -147,13 +147,14 @@ class ShardWriter:
         now: float,
         pace: int | None = None,
         audit: bool = False,
+        salvageable: bool = True,
     ) -> Snapshot:
         """Run `stage` and `start_copy`."""
         snapshot = self.stage(
             slot, generation, token, step=step, updates=updates, sources=sources, small=small, recheck=recheck,
             writer=writer, now=now,
         )  # fmt: skip
-        self.start_copy(snapshot, pace=pace, audit=audit)
+        self.start_copy(snapshot, pace=pace, audit=audit, salvageable=salvageable)
         return snapshot
 
     def stage(
@@ -229,7 +230,9 @@ class ShardWriter:
         placements = self.layout.by_index
         return [Segment(self._addresses[i], placements[i].offset, placements[i].nbytes, 1) for i in self._stable]
 
-    def start_copy(self, snapshot: Snapshot, *, pace: int | None = None, audit: bool = False) -> None:
+    def start_copy(
+        self, snapshot: Snapshot, *, pace: int | None = None, audit: bool = False, salvageable: bool = True
+    ) -> None:
         """Arm the engine for the stable tensors of the snapshot that was staged last. Any thread.
 
         Args:
@@ -237,6 +240,7 @@ class ShardWriter:
             pace: Copy rate outside windows in bytes per second, or 0 to copy only in windows. If None, copy
                 continuously at full speed.
             audit: Hash all stable tensors now, for `seal` to compare. This reads the entire state.
+            salvageable: See `CopyEngine.start`.
         """
         if audit:
             began = time.monotonic()
@@ -248,8 +252,9 @@ class ShardWriter:
         expected = self._unchanged.begin(snapshot.slot)
         self._engine.close_window()  # in case the gate was left open
         self._engine.start(
-            target.address, self.layout.capacity, self._table, expected=expected, populate=not target.populated
-        )
+            target.address, self.layout.capacity, self._table, expected=expected, canary=snapshot.canary,
+            populate=not target.populated, salvageable=salvageable,
+        )  # fmt: skip
         self._unchanged.record_start(snapshot.slot)
         if pace is None:
             self._engine.open()
@@ -389,11 +394,11 @@ class ShardWriter:
 
     def check(self, snapshot: Snapshot, *, updates: int | None, deadline: float) -> Torn | None:
         """Do the part of `seal` that needs the state to be unchanged: copy the host tensors and run the checks."""
-        problem = self._finish(snapshot, deadline) or self.find_mutation(snapshot, updates)
+        problem = self._finish(snapshot, deadline) or self.find_mutation(snapshot, updates) or self._check_copy()
         if problem is not None:
             self._engine.cancel()
             self.invalidate(snapshot)
-            if problem.check == "audit":  # the slot may be damaged where it was not written
+            if problem.check == "audit" or problem.in_copy:  # the slot may be damaged where it was not written
                 self._unchanged.forget(snapshot.slot)
         elif self._stable:
             self._unchanged.record_copy(snapshot.slot)
@@ -473,6 +478,12 @@ class ShardWriter:
         snapshot.audit_seconds += time.monotonic() - began
         return torn
 
+    def _check_copy(self) -> Torn | None:
+        """Report a write that the engine saw during its finished copy, although the source may show no trace of it."""
+        if not self._stable or (index := self._engine.mutated()) < 0:
+            return None
+        return Torn("canary", self._stable_name(index), "it held other values while it was copied", in_copy=True)
+
     def _audit(self, snapshot: Snapshot) -> Torn | None:
         """Compare every byte of the snapshot.
 
@@ -492,7 +503,7 @@ class ShardWriter:
     def _first_changed_before_copy(self, snapshot: Snapshot) -> int | None:
         """Return the index of the first stable tensor whose copy differs from its value at the boundary.
 
-        The slot is hashed again, because a write can fall between the engine's digest of a block and its copy.
+        The slot is hashed again, because the engine has not read the chunks that it left in place.
         """
         slot = self._slots[snapshot.slot].address
         copies = [Segment(slot + each.offset, each.offset, each.nbytes, 1) for each in self._stable_segments()]

@@ -16,7 +16,8 @@ __all__ = ["MUTATION_HINT", "SkipReporter"]
 
 MUTATION_HINT = (
     "Make every change that belongs to a step (EMA update, weight clipping, row reset) before ckpt.step(): "
-    "a resumed run does not repeat the code between ckpt.step() and the end of that iteration."
+    "a resumed run does not repeat the code between ckpt.step() and the end of that iteration. "
+    "Put a temporary change, such as evaluating with averaged weights, inside `with ckpt.paused():`."
 )
 
 

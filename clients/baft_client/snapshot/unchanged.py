@@ -67,10 +67,7 @@ class UnchangedChunks:
         self._rewritten[slot] = (self._rewritten.get(slot, 0.0) + self._turn) % 1
 
     def record_copy(self, slot: int) -> None:
-        """Record that the engine's copy is complete and has passed the mutation checks.
-
-        Without the checks, a write between hashing and copying could have left other bytes than the digests describe.
-        """
+        """Record that the engine's copy is complete and has passed the mutation checks."""
         digests = self._held[slot] = self._engine.chunk_digests()
         before, self._steady = self._steady, self._engine.common_digests(digests, self._latest)
         self._latest, self._unfinished = digests, None

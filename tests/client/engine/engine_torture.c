@@ -129,7 +129,10 @@ int main(int count, char **arguments) {
         turn++;
         /* In every third copy, all chunks are hashed first and turn out to differ. */
         bool compared = copy % 3 == 0;
-        CHECK(baft_engine_start(engine, &table, destination, compared ? wrong : NULL, copy % 2));
+        uint64_t canary[SEGMENTS];
+        baft_table_canary(&table, canary);
+        baft_options options = {compared ? wrong : NULL, (const uint8_t *)canary, copy % 2, true};
+        CHECK(baft_engine_start(engine, &table, destination, options));
         uint64_t work = compared && baft_cpu->digests ? 2 * table.total : table.total;
         usleep(next_random(&seed) % 1000);
         bool complete = false;
@@ -154,6 +157,7 @@ int main(int count, char **arguments) {
         }
         baft_engine_copied(engine, bytes);
         CHECK(bytes[BAFT_INSIDE] + bytes[BAFT_OUTSIDE] + bytes[BAFT_FENCE] == work);
+        CHECK(baft_engine_mutated(engine) == -1);
         copied += work;
         if (done++ == 0) memcpy(first, digests, chunks * BAFT_DIGEST);
         CHECK(memcmp(first, digests, chunks * BAFT_DIGEST) == 0);

@@ -212,10 +212,10 @@ def test_the_barrier_waits_for_a_promotion(
     assert writer is not None
     start_copy, updated = writer.start_copy, threading.Event()
 
-    def slowly(*args: Any) -> None:
+    def slowly(*args: Any, **options: Any) -> None:
         promoting.set()
         updated.wait(0.2)
-        start_copy(*args)
+        start_copy(*args, **options)
 
     monkeypatch.setattr(writer, "start_copy", slowly)
     daemon.push(SnapshotRequest(token=TOKEN, step=3))

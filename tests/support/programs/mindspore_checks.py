@@ -245,6 +245,26 @@ def check_a_parameter_that_is_changed_before_the_update_costs_its_snapshot() -> 
     loop.ckpt.close()
 
 
+def check_a_parameter_that_is_swapped_during_its_copy_costs_its_snapshot() -> None:
+    """Detect a write that is undone before the update."""
+    loop = Loop("swapped", audit=0)
+    loop.ckpt.resume()
+    session = loop.ckpt._session
+    session._snapshots._outside_rate = lambda: 0  # the copy waits until the weight is swapped
+    for seed in range(3):
+        loop.step(seed)
+        loop.boundary()
+    weight = loop.net.first.weight.asnumpy()
+    weight *= -1
+    assert session._layout.writer.flush(30)
+    weight *= -1
+    with Logged() as logged:
+        loop.step(3)
+    assert loop.ckpt.counters.torn == 1
+    assert "first.weight" in logged.text
+    loop.ckpt.close()
+
+
 def check_a_parameter_that_was_given_other_memory_is_found_again() -> None:
     """Follow a parameter that `set_data` has turned into an alias of another tensor."""
     loop = Loop("moved")
