@@ -156,7 +156,7 @@ class StreamLayoutCopier:
 
     def _sample_buffer(self, slot: SlotMemory, number: int) -> int:
         if (slot, number) not in self._samples:
-            self._samples[slot, number] = self.memory.allocate(max(1, self.tensors[number].sample_bytes))
+            self._samples[slot, number] = self.memory.allocate(self.tensors[number].buffer_bytes)
         return self._samples[slot, number]
 
     def find_standby_obstacle(self) -> str:

@@ -154,7 +154,7 @@ class StreamCopy:
 
     def find_changed(self) -> str | None:
         """See `DeviceCopy`."""
-        changed = (transfer.tensors.find_changed(self._slot.address, transfer.sample) for transfer in self.transfers)
+        changed = (transfer.find_changed(self._slot.address) for transfer in self.transfers)
         return next(filter(None, changed), None)
 
     def abandon(self) -> None:

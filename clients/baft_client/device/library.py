@@ -180,3 +180,8 @@ class Library(ABC):
             return pack((at, each.view.start, max(each.pitch, SAMPLE_WIDTH), each.rows) for at, each in pairs)
 
         return lambda host, stream: self.call_each(self.memcpy_2d, table(host), 4, (*arguments, stream))
+
+    def resample(self, sample: Sample, host: int, stream: int) -> None:
+        """See `DeviceRuntime`."""
+        source, kind = sample.view.start, COPY_KINDS[Direction.TO_HOST]
+        self.call(self.memcpy_2d, host, SAMPLE_WIDTH, source, sample.pitch, SAMPLE_WIDTH, sample.rows, kind, stream)

@@ -108,6 +108,9 @@ class DeviceRuntime(Protocol):
         snapshot, so do the per-sample work here.
         """
 
+    def resample(self, sample: Sample, host: int, stream: Stream) -> None:
+        """Enqueue a copy of one sample's rows to a host address, on any stream and without launching a kernel."""
+
     # ------------------------------------------------------------ memory
 
     def register_host(self, address: int, nbytes: int) -> None:

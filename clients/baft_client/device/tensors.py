@@ -22,6 +22,9 @@ __all__ = ["DeviceTensors", "Staging"]
 
 SAMPLE_ROWS = 16
 """Number of places per tensor that the mutation check samples."""
+RESAMPLE_BYTES = SAMPLE_ROWS * SAMPLE_WIDTH
+MAX_SPLITS = 4096
+"""Most places at which the windows of one snapshot split tensors. Each needs space for two more samples."""
 STAGING_ALIGNMENT = 512
 
 
@@ -60,6 +63,10 @@ class DeviceTensors:
         ]
         self._sample_offsets = (np.concatenate([np.arange(0), *rows])[:, None] + np.arange(SAMPLE_WIDTH)).ravel()
         self.sample_bytes = self._sample_offsets.size
+        self._sample_starts = [0, *accumulate(SAMPLE_WIDTH * count for _, count in self._shapes)]
+        splits = min(MAX_SPLITS, self.total // SPLIT_ALIGNMENT) + 3  # and for staging, the barrier and a failed window
+        self.buffer_bytes = self.sample_bytes + 2 * splits * RESAMPLE_BYTES
+        """Size of a snapshot's sample buffer: the samples of the step boundary, then those from `resample`."""
         self._sampled: list[tuple[int, int]] = []
         self._staging_buffer: range | None = None
         self.staging_bytes = 0
@@ -107,18 +114,35 @@ class DeviceTensors:
         # The refreshed pieces come first, so that the staged bytes at the end are the same in every snapshot.
         pieces: list[tuple[int, int, int]] = [piece for piece in options.refreshed if piece.source in extents]
         pieces += [(i, 0, len(extents[i])) for i in self._stable if i not in options.skipped]
-        return Selection(pack((base + extents[i].start + at, addresses[i] + at, end - at) for i, at, end in pieces))
+        copies = pack((base + extents[i].start + at, addresses[i] + at, end - at) for i, at, end in pieces)
+        return Selection(copies, [piece[0] for piece in pieces])
 
-    def find_changed(self, slot: int, sample: int) -> str | None:
-        """Return the name of a tensor whose bytes in the slot differ from the samples at the address `sample`."""
+    def resample(self, source: int, buffer: int, number: int, stream: Stream) -> None:
+        """Enqueue another sample of one tensor, as the `number`-th such sample in the sample buffer at `buffer`."""
+        view = range(self.addresses[source], self.addresses[source] + len(self._extents[source]))
+        sample = Sample(view, *_sample_shape(len(view)))
+        self.streams.runtime.resample(sample, buffer + self.sample_bytes + number * RESAMPLE_BYTES, stream)
+
+    def find_changed(self, slot: int, buffer: int, resampled: Sequence[int]) -> str | None:
+        """Return the name of a tensor whose copy, or a later sample of it, differs from its sample at the boundary.
+
+        Args:
+            slot: Address of the slot.
+            buffer: Address of the sample buffer.
+            resampled: The tensors that were passed to `resample`, in order.
+        """
         if not self.sample_bytes:
             return None
-        image = _host_bytes(slot, int(self._sample_offsets.max()) + 1)
-        differing = np.flatnonzero(image[self._sample_offsets] != _host_bytes(sample, self.sample_bytes))
-        if not differing.size:
-            return None
-        ends = list(accumulate(rows for _, rows in self._shapes))
-        return self._names[bisect_right(ends, int(differing[0]) // SAMPLE_WIDTH)]
+        image, starts = _host_bytes(slot, int(self._sample_offsets.max()) + 1), self._sample_starts
+        differing = np.flatnonzero(image[self._sample_offsets] != _host_bytes(buffer, self.sample_bytes))
+        if differing.size:
+            return self._names[bisect_right(starts, int(differing[0])) - 1]
+        samples = ctypes.string_at(buffer, self.sample_bytes + len(resampled) * RESAMPLE_BYTES)
+        for number, source in enumerate(resampled):
+            i = bisect_right(self._stable, source) - 1
+            if not samples.startswith(samples[starts[i] : starts[i + 1]], self.sample_bytes + number * RESAMPLE_BYTES):
+                return self._names[i]
+        return None
 
     # ------------------------------------------------------------ staging in device memory
 
@@ -147,9 +171,10 @@ class DeviceTensors:
 
 
 def _sample_shape(nbytes: int) -> tuple[int, int]:
-    """Return the pitch and the number of rows that sample a tensor evenly."""
+    """Return the pitch and the number of rows that sample a tensor evenly, from its first to its last 128 bytes."""
     words = nbytes // SAMPLE_WIDTH
-    stride = words // SAMPLE_ROWS | 1  # odd, so that both halves of 8-byte elements are sampled
+    # The stride is odd, so that both halves of 8-byte elements are sampled.
+    stride = max(0, (words - 1) // (SAMPLE_ROWS - 1) - 1) | 1
     return stride * SAMPLE_WIDTH, min(SAMPLE_ROWS, -(-words // stride))
 
 

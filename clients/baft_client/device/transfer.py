@@ -5,6 +5,9 @@
     copy stream:                       [to staging]          window    remainder    [staged bytes]
 
 The host only enqueues. It waits where the framework exposes no compute stream, and in `rescue`.
+
+A window may copy a part of a tensor that has no sample near its ends. The copy stream therefore samples a split tensor
+again on both sides of the split, which shows a write that was in effect for only that part.
 """
 
 from __future__ import annotations
@@ -15,7 +18,7 @@ from typing import NamedTuple
 from baft_client.device.interface import CopyOptions
 from baft_client.device.runtime import Copies, Direction, Stream
 from baft_client.device.streams import Marker, poll_until
-from baft_client.device.tensors import DeviceTensors
+from baft_client.device.tensors import MAX_SPLITS, DeviceTensors
 from baftd.errors import Degraded
 
 __all__ = ["Interval", "Transfer"]
@@ -56,6 +59,10 @@ class Transfer:
         self._volatile, self.selection = tensors.select(base, options)
         self._staging = tensors.staging(self.selection, options.staged)
         self._position = 0
+        self._resampled: list[int] = []
+        """The tensor of each sample that was enqueued at a split."""
+        self._rescued = False
+        """Whether `rescue` has copied everything again. The samples at the splits may then never arrive."""
         self._open_window: tuple[Marker, Stream] | None = None
         self._window_end: Marker | None = None
         self._released: Marker | None = None
@@ -108,6 +115,8 @@ class Transfer:
             elif not poll_until(lambda: streams.is_done(boundary), BOUNDARY_TIMEOUT):
                 raise Degraded(f"{runtime.name} did not copy the volatile tensors within {BOUNDARY_TIMEOUT:g} s.")
             if self.staged:
+                self._tails["copy"] = copy_stream, None
+                self._resample(self._staging.start, copy_stream)
                 self._copy("copy", copy_stream, self._staging.inward, Direction.ON_DEVICE)
 
     def start_after(self, boundary: Marker) -> None:
@@ -127,16 +136,26 @@ class Transfer:
             return 0
         if after is not None:
             self._runtime.wait(self.streams.stream("copy"), after.event)
-        self._copy_to_host(selection.between(start, stop), stop - start)
+        self._copy_to_host(selection.between(start, stop), stop - start, (start, stop))
         self._position = stop
         return stop - start
 
-    def _copy_to_host(self, copies: Copies, nbytes: int) -> Marker:
+    def _copy_to_host(self, copies: Copies, nbytes: int, splits: tuple[int, int] = (0, 0)) -> Marker:
+        """Enqueue timed copies. `splits` are their first and last positions if they read the state itself."""
         stream = self.streams.stream("copy")
         began = self.streams.mark(stream)
-        ended = self._copy("copy", stream, copies, Direction.TO_HOST)
+        self._tails["copy"] = stream, None
+        self._resample(splits[0], stream)
+        self._runtime.enqueue(copies, Direction.TO_HOST, stream)
+        self._resample(splits[1], stream)
+        ended = self._mark_tail("copy", stream)
         self.copies.append(Interval(began, ended, nbytes))
         return ended
+
+    def _resample(self, position: int, stream: Stream) -> None:
+        if (source := self.selection.split_at(position)) is not None:
+            self.tensors.resample(source, self.sample, len(self._resampled), stream)
+            self._resampled.append(source)
 
     def _copy(self, key: str, stream: Stream, copies: Copies, direction: Direction) -> Marker:
         self._tails[key] = stream, None
@@ -168,7 +187,8 @@ class Transfer:
             if stream is not None:
                 began = self.streams.mark(stream)
                 self._open_window = began, stream
-            return self._enqueue(budget, began) if budget and self.remaining else 0
+            has_space = len(self._resampled) < 2 * MAX_SPLITS
+            return self._enqueue(budget, began) if budget and self.remaining and has_space else 0
 
     def end_window_at(self, marker: Marker) -> None:
         """End an open window early, because what follows waits for its copy and would grow with it."""
@@ -229,6 +249,10 @@ class Transfer:
         """Return True once all bytes have arrived."""
         return self._is_done(self._complete)
 
+    def find_changed(self, slot: int) -> str | None:
+        """Return the name of a tensor that changed during the complete copy to the slot at the address `slot`."""
+        return self.tensors.find_changed(slot, self.sample, () if self._rescued else self._resampled)
+
     def is_idle(self) -> bool:
         """Return True if all enqueued copies have finished."""
         if all(marker is not None and marker.done for _, marker in self._tails.values()):
@@ -259,5 +283,5 @@ class Transfer:
             raise Degraded(f"{self._runtime.name} did not finish the copy in time.")
         if self._is_done(self._released):  # this copy may have read what the update wrote
             raise Degraded(f"{self._runtime.name} started the next update during the copy.")
-        self._complete = done
+        self._rescued, self._complete = True, done
         return True

@@ -154,7 +154,7 @@ def test_copies_run_inside_the_gaps(new_job: NewJob) -> None:
     job.sim.drain()
     gaps = job.sim.trace(Kind.COLLECTIVE)
     copies = [op for op in job.sim.trace(Kind.TO_HOST) if op.stream != job.streams[0]]
-    assert sum(op.nbytes for op in copies) == STABLE_BYTES
+    assert sum(op.nbytes for op in copies) == STABLE_BYTES + 2 * 64  # one tensor is split, and sampled on both sides
     assert all(any(gap.start_ns <= op.start_ns and op.end_ns <= gap.end_ns for gap in gaps) for op in copies)
     kernels = job.sim.trace(Kind.KERNEL)
     computed = max(op.end_ns for op in kernels if op.label == "compute")
