@@ -70,6 +70,7 @@ class BackgroundTasks:
         task = asyncio.get_running_loop().create_task(self._guard(work, name), name=name)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
+        task.add_done_callback(lambda _: work.close())  # it never runs if the task is cancelled before it starts
         return task
 
     async def _guard(self, work: Coroutine[Any, Any, None], name: str) -> None:
