@@ -11,11 +11,6 @@ if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence
     from typing import Any
 
-if TYPE_CHECKING or __package__:
-    from baftd.bootstrap import _baftd_imports as imports
-else:
-    import _baftd_imports as imports
-
 THREAD_EXIT_TIME = 0.05
 """Seconds for which /proc may still list a thread that has been joined."""
 _GENERATORS = ("random", "numpy.random", "torch")
@@ -35,27 +30,23 @@ def _generator_state(name: str) -> Any:
 
 
 class Forker:
-    """Watches the imports as a finder in `sys.meta_path`, and forks. Create it before the first import."""
+    """Follows the imports, and forks. Create it before the first import."""
 
     def __init__(self) -> None:
         self._descriptors = _descriptors()
         self._initial = generator_states()
         self._temporary: list[str] = []
         """The random parts of the names that `tempfile` has used."""
-        if "tempfile" in sys.modules:
-            self._on_loaded("tempfile")
+        self.on_loaded("tempfile")
 
-    def find_spec(self, name: str, path: Sequence[str] | None = None, target: object = None) -> Any:
-        """Observe the modules that have state which a fork must treat specially."""
-        if name in _GENERATORS or name == "tempfile":
-            return imports.spec_with_callback(name, path, lambda: self._on_loaded(name))
-        return None
-
-    def _on_loaded(self, name: str) -> None:
-        if name in _GENERATORS:
+    def on_loaded(self, name: str) -> None:
+        """Observe the modules that have state which a fork must treat specially. Call this after each import."""
+        if name in _GENERATORS and name in sys.modules:
             self._initial[name] = _generator_state(name)
-            return
-        module: Any = sys.modules[name]
+        elif name == "tempfile" and name in sys.modules:
+            self._watch_names(sys.modules[name])
+
+    def _watch_names(self, module: Any) -> None:
         names: Iterator[str] = module._get_candidate_names()
 
         def next_name() -> str:
@@ -69,6 +60,10 @@ class Forker:
         if (module := sys.modules.get("tempfile")) is not None:
             vars(module)["_name_sequence"] = None
 
+    def is_temporary(self, path: str) -> bool:
+        """Return whether a path contains a name that an import has got from `tempfile`."""
+        return any(name in path for name in self._temporary)
+
     def is_safe(self, own: Sequence[int]) -> bool:
         """Return whether the imports have left nothing that copies would share. `own` are the caller's descriptors."""
         with open("/proc/self/maps", "rb") as maps:
@@ -79,7 +74,7 @@ class Forker:
         return not (
             shares_memory
             or _descriptors() - self._descriptors - set(own)
-            or any(name in entries for name in self._temporary)
+            or self.is_temporary(entries)
             or len(sys._current_frames()) > 1
             or _has_children()
         )

@@ -5,8 +5,8 @@ The entries of the journal are:
     import NAME        a library module that was imported from outside any library's import
     path ENTRY...      `sys.path` from here on
     set NAME [VALUE]   a library function set or removed a variable
-    random             the script may have seeded `random`, so a later import must not use it
-    source PATH STAMP  a file of the user's own, which is never preloaded
+    state KEY LEVEL    the script has configured this part of `tracked_state`, so a later import must not use it
+    source PATH STAMP  a file that is not preloaded, and whose code decides what the journal holds
     stop REASON        later imports may depend on what the script has done
 """
 
@@ -14,16 +14,21 @@ from __future__ import annotations
 
 import os
 import sys
+from _thread import get_ident
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from importlib.machinery import ModuleSpec
     from types import FrameType
     from typing import Any
 
 if TYPE_CHECKING or __package__:
+    from baftd.bootstrap import _baftd_libraries as libraries
+    from baftd.bootstrap import _baftd_state as state
     from baftd.bootstrap._baftd_warm import encode
 else:
+    import _baftd_libraries as libraries
+    import _baftd_state as state
     from _baftd_warm import encode
 
 END_OF_ENTRY = b"\1\n"
@@ -36,10 +41,7 @@ PER_ATTEMPT_VARIABLES = frozenset(
 )  # fmt: skip
 """These may differ between a parked process and the attempt that uses it, unless an import has read them."""
 
-_OWN_PACKAGES = ("baftd", "baft_client", "baft_torch", "baft_mindspore", "baft_jax")  # even in a source checkout
-_PLUMBING = ("importlib", "_frozen_importlib", "_frozen_importlib_external", "os", "collections", "_baftd_imports")
-_STANDARD_LIBRARY = os.path.dirname(os.__file__)
-_PathFinder: Any = sys.modules["_frozen_importlib_external"].PathFinder
+_importlib: Any = sys.modules["_frozen_importlib"]
 
 
 def stamp(path: str) -> str:
@@ -51,101 +53,57 @@ def stamp(path: str) -> str:
     return f"{found.st_ino}:{found.st_size}:{found.st_mtime_ns}"
 
 
-def distributions(directory: str) -> list[str]:
-    """Return the names and versions of the packages that are installed in a directory."""
-    try:
-        return sorted(name for name in os.listdir(directory or ".") if name.endswith(".dist-info"))
-    except OSError:
-        return []
-
-
-def is_on_path(name: str, path: Sequence[str]) -> bool:
-    """Return whether a top-level module with code is found in one of the directories `path`."""
-    spec = _PathFinder.find_spec(name, path)
-    return spec is not None and spec.origin is not None
+def file_of(spec: ModuleSpec) -> str | None:
+    """Return a module's file, or None if it is built in, generated or a namespace."""
+    return spec.origin if spec.has_location else None
 
 
 class ImportWatcher:
-    """A finder that finds nothing, and calls `on_import` before each module is loaded."""
+    """Observes each module that is loaded, whichever finder has found it."""
 
-    def __init__(self) -> None:
-        self._own: dict[str, bool] = {"__main__": True, **dict.fromkeys(_OWN_PACKAGES, False)}
-        self._installed = {_STANDARD_LIBRARY: True, os.path.join(_STANDARD_LIBRARY, "lib-dynload"): True}
+    def install(self) -> None:
+        """Start watching."""
+        self._load = _importlib._load_unlocked
 
-    def find_spec(self, name: str, path: Sequence[str] | None = None, target: object = None) -> None:
-        """Observe an import. `importlib.util.find_spec()` also gets here, but loads nothing."""
-        frame = sys._getframe(1).f_back
-        if frame is not None and frame.f_code.co_name == "_find_and_load_unlocked":
-            self.on_import(name, path, frame)
+        def load(spec: ModuleSpec) -> object:
+            self.before_import(spec)
+            try:
+                return self._load(spec)
+            finally:
+                self.after_import(spec)
 
-    def on_import(self, name: str, path: Sequence[str] | None, frame: FrameType) -> None:
-        """Handle the import of `name`, whose parent package has the `__path__` `path`."""
+        # Tracebacks and the `stacklevel` of warnings skip the frames that have importlib's file name.
+        load.__code__ = load.__code__.replace(co_filename=self._load.__code__.co_filename)
+        _importlib._load_unlocked = load
+
+    def uninstall(self) -> None:
+        """Stop watching."""
+        _importlib._load_unlocked = self._load
+
+    def before_import(self, spec: ModuleSpec) -> None:
+        """Handle a module whose code is about to run."""
         raise NotImplementedError
 
-    def is_own(self, name: str) -> bool:
-        """Return whether a module is the user's own, as opposed to installed or missing."""
-        package = name.partition(".")[0]
-        if package not in self._own:
-            spec = None if package in sys.builtin_module_names else _PathFinder.find_spec(package)
-            if spec is None or spec.origin is None:  # an editable install has its own finder
-                others = [one for one in sys.meta_path if getattr(one, "__module__", "").startswith("__editable__")]
-                spec = next(filter(None, (finder.find_spec(package, None) for finder in others)), spec)
-            places = [] if spec is None else spec.submodule_search_locations or [spec.origin]
-            self._own[package] = not all(self._is_installed(os.path.dirname(place)) for place in places)
-        return self._own[package]
-
-    def _is_installed(self, directory: str) -> bool:
-        if directory not in self._installed:
-            named = not {"site-packages", "dist-packages"}.isdisjoint(directory.split(os.sep))
-            script = os.path.dirname(os.path.realpath(getattr(sys.modules["__main__"], "__file__", "")))
-            self._installed[directory] = named or (directory != script and bool(distributions(directory)))
-        return self._installed[directory]
-
-
-def _random_state() -> object:
-    """Return the state of the generator of `random`, or None until that module is imported."""
-    getstate = getattr(sys.modules.get("random"), "getstate", None)
-    return getstate and getstate()
-
-
-def spec_with_callback(name: str, path: Sequence[str] | None, on_loaded: Callable[[], object]) -> Any:
-    """Find a module for a finder, and arrange for a call right after its code has run."""
-    spec = _PathFinder.find_spec(name, path)
-    if spec is not None and spec.loader is not None:
-
-        def exec_module(module: object) -> None:
-            del spec.loader.exec_module
-            spec.loader.exec_module(module)
-            on_loaded()
-
-        spec.loader.exec_module = exec_module
-    return spec
-
-
-class _RandomWatcher:
-    """Follows the state of `random`. It is a finder so that it sees the state before the script can seed it."""
-
-    def __init__(self) -> None:
-        self._state = _random_state()
-
-    def find_spec(self, name: str, path: Sequence[str] | None = None, target: object = None) -> Any:
-        return spec_with_callback(name, path, self.has_changed) if name == "random" else None
-
-    def has_changed(self) -> bool:
-        """Return whether the state has changed since the last call."""
-        previous, self._state = self._state, _random_state()
-        return previous != self._state
+    def after_import(self, spec: ModuleSpec) -> None:
+        """Handle a module whose code has run or failed."""
+        raise NotImplementedError
 
 
 class Recorder(ImportWatcher):
     """Appends this process's imports to a journal. Forked children record nothing."""
 
-    def __init__(self, journal: str) -> None:
-        super().__init__()
-        self._journal = journal
+    def __init__(self, journal: str, catalog: libraries.Catalog) -> None:
+        self._journal, self._catalog = journal, catalog
         self._pid = os.getpid()
         self._path: list[str] = []
-        self._random = _RandomWatcher()
+        self._importing: dict[int, ModuleSpec] = {}
+        """For each thread that is importing a library, the outermost module."""
+        self._ambient, self._tracked = state.ambient_state(), state.tracked_state()
+        """The state after the last import of a library. What differs at the next one is the work of the script."""
+        self._cold_modules = {"__main__"}
+        self._attributes = state.Attributes()
+        for name in sys.modules.keys() - {"sys"}:  # its hooks are meant to be replaced
+            self._attributes.add(name)
 
     def install(self) -> None:
         """Start recording."""
@@ -160,47 +118,84 @@ class Recorder(ImportWatcher):
             self._on_variable(os.fsdecode(name))
 
         os.putenv, os.unsetenv = watched_putenv, watched_unsetenv  # `os.environ` calls them
-        sys.meta_path[:0] = [self, self._random]
+        super().install()
         if os.path.isfile(sys.argv[0]):
             self._write_source(os.path.abspath(sys.argv[0]))
 
-    def on_import(self, name: str, path: Sequence[str] | None, frame: FrameType) -> None:
+    def before_import(self, spec: ModuleSpec) -> None:
         """Record an import, unless it is part of a library's import."""
-        used_random = self._random.has_changed()  # inside a library's import, the library has used it
-        if self._pid != os.getpid() or self._is_in_library_import(frame):
+        if self._pid != os.getpid() or get_ident() in self._importing:
             return
-        if used_random:
-            self._write("random")
-        if not self.is_own(name):
-            if self._path != sys.path:
-                self._path = list(sys.path)
-                self._write("path", *sys.path)
-            self._write("import", name)
-        elif self.is_own(_module_of(_caller(frame))):  # libraries generate and import temporary files
-            spec = _PathFinder.find_spec(name, path)
-            if spec is not None and spec.origin:
-                self._write_source(spec.origin)
+        file = file_of(spec)
+        if self._catalog.classify(spec.name, file)[0] < libraries.LIBRARY:
+            self._cold_modules.add(spec.name)
+            if file and self._trust(self._caller()) != libraries.LIBRARY:  # libraries import files that they generate
+                self._write_source(file)
+            return
+        self._importing[get_ident()] = spec
+        if len(self._importing) == 1:
+            self._read_state(spec.name)
+        if self._path != sys.path:
+            self._path = list(sys.path)
+            self._write("path", *sys.path)
+        self._write("import", spec.name)
+
+    def after_import(self, spec: ModuleSpec) -> None:
+        """Note the state that a library's import has left."""
+        if (outermost := self._importing.get(get_ident())) is not None:
+            self._attributes.add(spec.name)
+            if outermost is spec:
+                self._read_state()
+                del self._importing[get_ident()]
+
+    def _read_state(self, next_module: str = "") -> None:
+        try:
+            ambient, tracked = state.ambient_state(), state.tracked_state()
+            if next_module:
+                self._record_changes(next_module, ambient, tracked)
+            self._ambient, self._tracked = ambient, tracked
+        except Exception as error:  # noqa: BLE001  the script may have replaced anything, and its import must succeed
+            self._write("stop", f"the state of the process cannot be read ({error!r})")
+
+    def _record_changes(self, module: str, ambient: dict[str, object], tracked: dict[str, Any]) -> None:
+        for key in state.changes(self._tracked, tracked):
+            self._write("state", key, tracked.get(key, [0])[0] if key.startswith(state.LOGGER) else 0)
+        changed = state.changes(self._ambient, ambient)
+        changed += [name for name, value in self._attributes.changed() if self._is_patch(value)]
+        if changed:
+            self._write("stop", f"the script changes {changed[0]} before {module} is imported. Import that earlier")
+
+    def _is_patch(self, value: Any) -> bool:
+        """Return whether a value is code from outside the preloaded modules."""
+        if type(value) is type(stamp):
+            module = value.__globals__.get("__name__")
+        elif issubclass(type(value), type):
+            module = value.__module__
+        else:
+            return type(value).__name__ == "partial"
+        return module in self._cold_modules
 
     def _on_variable(self, name: str, *value: str) -> None:
-        frame = _caller(sys._getframe())
         current = os.environ._data.get(os.fsencode(name))  # type: ignore[attr-defined]
         unchanged = current == (os.fsencode(value[0]) if value else None)
-        if unchanged or name in PER_ATTEMPT_VARIABLES or self._is_in_library_import(frame):
+        if unchanged or name in PER_ATTEMPT_VARIABLES or get_ident() in self._importing:
             return
-        module = _module_of(frame)
-        if self.is_own(module) or module.startswith("dotenv"):
+        frame = self._caller()
+        if self._trust(frame) == libraries.LIBRARY:
+            self._write("set", name, *value)
+        else:
             place = f"{os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno}"
             self._write("stop", f"{place} changes {name}. Set it in the environment of `baftd run` instead")
-        else:
-            self._write("set", name, *value)
 
-    def _is_in_library_import(self, frame: FrameType | None) -> bool:
-        while frame is not None:
-            importing = getattr(frame.f_globals.get("__spec__"), "_initializing", False)
-            if importing and frame.f_code.co_name == "<module>" and not self.is_own(_module_of(frame)):
-                return True
+    def _trust(self, frame: FrameType) -> int:
+        return self._catalog.classify(str(frame.f_globals.get("__name__")), frame.f_globals.get("__file__"))[0]
+
+    def _caller(self) -> FrameType:
+        """Return the innermost frame outside this module and the standard library."""
+        frame = sys._getframe()
+        while frame.f_back is not None and (frame.f_globals is globals() or self._trust(frame) == libraries.STANDARD):
             frame = frame.f_back
-        return False
+        return frame
 
     def _write_source(self, path: str) -> None:
         self._write("source", path, stamp(path))
@@ -213,15 +208,3 @@ class Recorder(ImportWatcher):
                 file.write(encode(*fields) + END_OF_ENTRY)
         except OSError:  # `baftd run` has ended, or this process has changed its user
             self._pid = 0
-
-
-def _module_of(frame: FrameType) -> str:
-    spec = frame.f_globals.get("__spec__")  # `python -m` gives `__main__` the spec of its module
-    return str(getattr(spec, "name", None) or frame.f_globals.get("__name__", "__main__"))
-
-
-def _caller(frame: FrameType) -> FrameType:
-    """Return the frame that has asked for an import or a change of `os.environ`."""
-    while frame.f_back is not None and str(frame.f_globals.get("__name__")).partition(".")[0] in _PLUMBING:
-        frame = frame.f_back
-    return frame

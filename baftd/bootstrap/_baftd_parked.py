@@ -16,16 +16,20 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     import socket
     from collections.abc import Sequence
-    from types import FrameType
+    from importlib.machinery import ModuleSpec
     from typing import Any, NoReturn
 
 if TYPE_CHECKING or __package__:
     from baftd.bootstrap import _baftd_fork as fork
     from baftd.bootstrap import _baftd_imports as imports
+    from baftd.bootstrap import _baftd_libraries as libraries
+    from baftd.bootstrap import _baftd_state as state
     from baftd.bootstrap import _baftd_warm as warm
 else:
     import _baftd_fork as fork
     import _baftd_imports as imports
+    import _baftd_libraries as libraries
+    import _baftd_state as state
     import _baftd_warm as warm
 
 DEVICES = ("/dev/nvidia", "/dev/davinci", "/dev/devmm_svm", "/dev/kfd", "/dev/dri/", "/dev/accel", "/dev/dxg")
@@ -38,17 +42,20 @@ BUSY_SHARE = 1 / 3
 """The share of one core that the preparation takes while other processes compete for it."""
 
 
-def park(channel: socket.socket, journal: str, limit: str, limit_reason: str) -> None:
+def park(channel: socket.socket, journal: str, program: str, limit: str, limit_reason: str) -> None:
     """Preload the journal up to the module `limit`, and return after the handover. Exit if there is none."""
-    _Parked(channel, journal, limit, limit_reason).run()
+    _Parked(channel, journal, program, limit, limit_reason).run()
 
 
 class _Parked(imports.ImportWatcher):
-    def __init__(self, channel: socket.socket, journal: str, limit: str, limit_reason: str) -> None:
-        super().__init__()
+    def __init__(self, channel: socket.socket, journal: str, program: str, limit: str, limit_reason: str) -> None:
         self._channel = channel
         self._journal = journal
         self._limit, self._limit_reason = limit, limit_reason
+        self._catalog = libraries.Catalog(program)
+        self._forker = fork.Forker()
+        self._loaded: set[str] = set()
+        """The distributions from which modules are loaded."""
         self._position = 0
         self._stopped = ""
         """Why nothing more is preloaded."""
@@ -56,13 +63,12 @@ class _Parked(imports.ImportWatcher):
         self._collected = 0
         """The number of modules when the process last became ready, or 0."""
         self._importing = ""
-        self._is_random_seeded = False
+        self._configured: dict[str, int] = {}
         self._path = list(sys.path)
         self._restore: dict[str, str | None] = {}
         """The previous values of the variables that the script's calls will set again."""
         self._read: set[str] = set()
         self._stamps: dict[str, str] = {}
-        self._stamped: set[str] = set()
         self._distributions: dict[str, list[str]] = {}
         self._slice = (time.monotonic(), time.process_time())
 
@@ -70,8 +76,7 @@ class _Parked(imports.ImportWatcher):
         title = warm.set_title(b"baft-parked")
         warm.set_name("baft-parked")
         environ_class = self._watch_reads()
-        forker = fork.Forker()
-        sys.meta_path[:0] = [self, forker]
+        self.install()
         while True:
             self._wait()
             (kind, *fields), streams = warm.receive(self._channel)
@@ -82,25 +87,29 @@ class _Parked(imports.ImportWatcher):
             for stream in (sys.stdout, sys.stderr):  # or each fork would add the same text to their shared files
                 stream.flush()
             # A process that is still importing would compete with its copy, which imports the same.
-            pid = forker.fork() if self._collected and forker.is_safe(streams) else None
+            pid = self._forker.fork() if self._collected and self._forker.is_safe(streams) else None
             if pid and (reserve := _memory_reserve()):
                 reserve.hand_to_fork()
             if pid != 0:
-                warm.send(self._channel, "running", pid or os.getpid())
+                warm.send(self._channel, "running", pid or os.getpid(), *self._summary())
             if not pid:
                 break
             for descriptor in streams:
                 os.close(descriptor)
-        forker.close()
+        self._forker.close()
         if reserve := _memory_reserve():
             reserve.release()
-        sys.meta_path[:] = [finder for finder in sys.meta_path if finder is not self and finder is not forker]
+        self.uninstall()
         os.environ.__class__ = environ_class
         self._take_environment(variables)
         warm.set_title(title)
         warm.set_name(name)
         _take_streams(streams)
-        imports.Recorder(self._journal).install()
+        imports.Recorder(self._journal, self._catalog).install()
+
+    def _summary(self) -> list[str]:
+        """Return why imports were left out, or "", followed by the libraries that are loaded."""
+        return [self._stopped if self._omitted else "", *(name for name in libraries.LIBRARIES if name in self._loaded)]
 
     def _wait(self) -> None:
         """Follow the journal until a message arrives."""
@@ -113,7 +122,7 @@ class _Parked(imports.ImportWatcher):
                 if len(sys.modules) != self._collected:
                     gc.collect()  # or the first step would pay for it
                     self._collected = len(sys.modules)
-                warm.send(self._channel, "ready", self._stopped if self._omitted else "")
+                warm.send(self._channel, "ready", *self._summary())
             elif self._collected and (reserve := _memory_reserve()):
                 reserve.fill_while_parked(self._should_stop_filling)
             self._is_wanted(FOLLOW_INTERVAL)
@@ -144,8 +153,8 @@ class _Parked(imports.ImportWatcher):
             elif kind == "set":
                 self._restore.setdefault(fields[0], os.environ.get(fields[0]))
                 _set_variable(*fields)
-            elif kind == "random":
-                self._is_random_seeded = True
+            elif kind == "state":
+                self._configured[fields[0]] = int(fields[1])
             elif kind == "source":
                 self._stamps.setdefault(fields[0], fields[1])
             elif kind == "stop":
@@ -156,16 +165,16 @@ class _Parked(imports.ImportWatcher):
         if name in sys.modules:
             return
         for directory in set(self._path) - self._distributions.keys():
-            self._distributions[directory] = imports.distributions(directory)
+            self._distributions[directory] = libraries.distributions(directory)
         base, sys.path[:] = list(sys.path), self._path
         self._importing, generators = name, fork.generator_states()
-        if not self._is_random_seeded:  # a draw is then as arbitrary as in a cold start. `rich` makes one
-            generators.pop("random", None)
+        generators.pop("random", None)  # until the script seeds it, a draw is as arbitrary as in a cold start
         try:
-            __import__(name)
+            used = state.used_by(lambda: __import__(name), self._configured)
         except BaseException as error:  # noqa: BLE001  the script gets the error when it imports the module itself
-            if not isinstance(error, ModuleNotFoundError) or error.name != name:
-                self._give_up(f"importing {name} raises {type(error).__name__}")
+            self._give_up(f"importing {name} raises {type(error).__name__}")
+        if used:
+            self._give_up(f"importing {name} uses {used[0]}, which the script has configured. Import it earlier")
         if device := _open_device():
             self._give_up(f"importing {name} opens {device}")
         if not generators.items() <= fork.generator_states().items():
@@ -174,16 +183,22 @@ class _Parked(imports.ImportWatcher):
         known = [index for index, entry in enumerate(sys.path) if entry in self._path] or [0]
         appended = [entry for entry in sys.path[known[0] :] if entry not in self._path]
         sys.path[:] = [*sys.path[: known[0]], *base, *appended]  # keep what the library has added
-        for module in sys.modules.keys() - self._stamped:
-            self._stamped.add(module)
-            if path := _file_of(sys.modules.get(module)):
-                self._stamps[path] = imports.stamp(path)
 
-    def on_import(self, name: str, path: Sequence[str] | None, frame: FrameType) -> None:
-        """Keep the user's modules out, and yield the CPU to the training."""
-        if self._importing and path is None and self.is_own(name) and imports.is_on_path(name, self._path):
-            self._give_up(f"importing {self._importing} imports {name}, which is not an installed library")
+    def before_import(self, spec: ModuleSpec) -> None:
+        """Keep the project's code from running, and yield the CPU to the training."""
+        if self._importing and (file := imports.file_of(spec)):
+            trust, distribution = self._catalog.classify(spec.name, file)
+            is_dependency = spec.name != self._importing and not _is_loading_plugin()
+            is_generated = self._forker.is_temporary(file)
+            if trust < (libraries.DEPENDENCY if is_dependency else libraries.LIBRARY) and not is_generated:
+                self._give_up(f"importing {self._importing} imports {spec.name}, which is not a known library")
+            self._loaded.add(distribution)
+            self._stamps[file] = imports.stamp(file)
         self._yield_cpu()
+
+    def after_import(self, spec: ModuleSpec) -> None:
+        """Note the initial state of a module."""
+        self._forker.on_loaded(spec.name)
 
     def _should_stop_filling(self) -> bool:
         self._yield_cpu()
@@ -236,7 +251,7 @@ class _Parked(imports.ImportWatcher):
         for name in sorted(self._read.intersection(variable.partition("=")[0] for variable in variables)):
             self._refuse(f"{name} has changed, and a library reads it when it is imported")
         for directory, installed in self._distributions.items():
-            if imports.distributions(directory) != installed:
+            if libraries.distributions(directory) != installed:
                 self._refuse(f"packages were installed or removed in {directory}")
         for path, stamp in self._stamps.items():
             if imports.stamp(path) != stamp:
@@ -259,15 +274,19 @@ def _set_variable(name: str, value: str | None = None) -> None:
         os.environ[name] = value
 
 
-def _file_of(module: object) -> str | None:
-    try:
-        path = object.__getattribute__(module, "__dict__").get("__file__")  # lazy modules load on attribute access
-    except AttributeError:
-        return None
-    return path if isinstance(path, str) else None
+def _is_loading_plugin() -> bool:
+    """Return whether the current import is that of an entry point, which any project can register."""
+    frame = sys._getframe()
+    while frame.f_back is not None and frame.f_code.co_name != "<module>":
+        if frame.f_code.co_name == "load" and "EntryPoint" in frame.f_globals:
+            return True
+        frame = frame.f_back
+    return False
 
 
 def _open_device() -> str | None:
+    if state.namespace(sys.modules.get("jax._src.xla_bridge")).get("_backends"):  # the script may yet configure them
+        return "JAX's devices"
     for descriptor in os.listdir("/proc/self/fd"):
         try:
             target = os.readlink(f"/proc/self/fd/{descriptor}")

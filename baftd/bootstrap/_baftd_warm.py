@@ -115,7 +115,7 @@ def start() -> None:
         elif kind == "record":
             if fields[1]:
                 os.environ.setdefault("TORCHINDUCTOR_CACHE_DIR", fields[1])
-            _load("_baftd_imports").Recorder(fields[0]).install()
+            _load("_baftd_imports").Recorder(fields[0], _load("_baftd_libraries").Catalog(fields[2])).install()
         elif kind == "running":
             _stand_in(channel, int(fields[0]), supervisor)
     except BaseException:

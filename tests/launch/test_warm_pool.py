@@ -48,7 +48,7 @@ UNSAFE_TO_FORK = {
 
 
 class Job:
-    """The attempts of one script. Modules named lib_* are installed, and those named own_* are next to the script."""
+    """The attempts of one script. Modules named lib_* pose as parts of SciPy, and own_* are next to the script."""
 
     def __init__(self, root: Path) -> None:
         self.root = root
@@ -56,13 +56,22 @@ class Job:
         self.pool = WarmPool(self.messages.append, park_delay=0.0)
         self.attempt: Attempt | None = None
         self.number = -1
-        (root / "installed/lib-1.dist-info").mkdir(parents=True)
+        (root / "installed").mkdir()
 
     def write(self, body: str, **modules: str) -> None:
         (self.root / "train.py").write_text(SCRIPT.format(body=textwrap.dedent(body)))
+        self.install("scipy", {f"{name}.py": modules.pop(name) for name in list(modules) if name.startswith("lib_")})
         for name, source in modules.items():
-            directory = self.root / "installed" if name.startswith("lib_") else self.root
-            (directory / f"{name}.py").write_text(source)
+            (self.root / f"{name}.py").write_text(source)
+
+    def install(self, distribution: str, files: dict[str, str], metadata: dict[str, str] | None = None) -> None:
+        """Leave what pip leaves."""
+        metadata = {"RECORD": "".join(f"{name},,\n" for name in files), **(metadata or {})}
+        files = files | {f"{distribution}-1.dist-info/{name}": text for name, text in metadata.items()}
+        for name, text in files.items():
+            path = self.root / "installed" / name
+            path.parent.mkdir(exist_ok=True)
+            path.write_text(text)
 
     def start(self, shell: str = "", *, python: str = "train.py", wait: bool = True, **variables: str) -> Any:
         """Start an attempt after the shell commands `shell`, and return what the script has seen."""
@@ -231,16 +240,117 @@ def test_a_difference_makes_the_start_cold(job: Job, change: dict[str, Any], rea
     ("line", "library", "reason"),
     [
         ("os.environ['THREADS'] = '1'", "", "train.py:6 changes THREADS"),
-        pytest.param("random.seed(0)", "import random; random.random()", "uses a global random number", marks=slow),
-        pytest.param("", "import own_a", "imports own_a, which is not an installed library", marks=full),
+        pytest.param("random.seed(0)", "import random; random.random()", "uses the generator of `random`", marks=slow),
+        pytest.param("", "import own_a", "imports own_a, which is not a known library", marks=full),
+        pytest.param("logging.basicConfig()", "import logging; logging.root.hasHandlers()", "logger root", marks=slow),
+        *(
+            pytest.param(*case, marks=full)
+            for case in [
+                ("logging.basicConfig(level=20)", "import logging; logging.getLogger('b').info('')", "logger root"),
+                ("logging.getLogger('b').setLevel(9)", "import logging as l; l.getLogger('b').setLevel(5)", "logger b"),
+                ("warnings.simplefilter('ignore')", "import warnings; warnings.warn('old')", "the warning filters"),
+                ("warnings.simplefilter('error')", "", "which warnings are errors"),
+                ("signal.signal(10, print)", "import signal; signal.signal(10, repr)", "the handler of signal 10"),
+                ("os.chdir('installed'); import lib_b; os.chdir('..')", "", "the working directory"),
+                ("sys.stderr = open('log', 'w')", "", "changes sys.stderr"),
+                ("sys.modules['tensorflow'] = None", "", "changes sys.modules['tensorflow']"),
+                ("lib_a.load = lambda: 0", "", "changes lib_a.load"),
+                ("import torch; torch.set_default_dtype(torch.float64)", "", "default dtype"),
+                ("import torch; torch.set_default_device('meta')", "", "or device"),
+                ("random.getstate = len", "", "the state of the process cannot be read"),
+            ]
+        ),
         pytest.param("sys.ok = 1", "import sys; sys.ok", "importing lib_b raises AttributeError", marks=full),
     ],
 )
 def test_preloading_stops_before_an_unsafe_import(job: Job, line: str, library: str, reason: str) -> None:
-    job.write(f"import random, lib_a; {line}\nimport lib_b, lib_c", lib_a="", lib_b=library, lib_c="", own_a="")
+    body = f"import logging, random, signal, warnings, lib_a; {line}\nimport lib_b, lib_c"
+    job.write(body, lib_a="", lib_b=library, lib_c="", own_a="")
     job.park()
     assert reason in job.messages[0]
     assert job.start()["preloaded"] == ["lib_a"]
+    job.wait_for("scipy")
+    assert "preloaded. Later imports are cold: " in "".join(job.messages)
+
+
+def test_preloading_continues_past_state_that_no_import_uses(job: Job) -> None:
+    body = """
+    import logging, random, signal, warnings
+    seen["levels"] = [logging.root.level, type(logging.root) is logging.RootLogger]
+    logging.basicConfig(level=logging.INFO), random.seed(0), signal.signal(10, print), warnings.simplefilter("ignore")
+    import lib_a
+    """
+    job.write(body, lib_a="import logging, warnings; logging.getLogger('a').debug(''); warnings.simplefilter('once')")
+    cold, warm = job.park(), job.start()
+    assert (warm["preloaded"], warm["levels"]) == (["lib_a"], cold["levels"])
+    job.wait_for("train.py starts in a parked process, with scipy preloaded.")
+
+
+@pytest.mark.parametrize(
+    ("body", "reason"),
+    [("os.environ['A'] = '1'; import lib_a", "train.py:6 changes A"), pytest.param("", "no library", marks=full)],
+)
+def test_a_start_without_any_library_is_reported_as_cold(job: Job, body: str, reason: str) -> None:
+    job.write(body, lib_a="")
+    job.park()
+    assert f"train.py will start cold: {reason}" in job.messages[0]
+    job.park()
+    assert f"train.py starts cold: {reason}" in "".join(job.messages)
+    assert "starts in a parked process" not in "".join(job.messages)
+
+
+COUNT_RUNS = "with open('runs', 'a') as file: file.write('x')\n"
+LOCAL = {"direct_url.json": '{"dir_info": {}, "url": "file:///src"}'}
+
+
+@pytest.mark.parametrize(
+    ("distribution", "package", "metadata", "python"),
+    [
+        ("project", "project", {}, "bin/train"),
+        pytest.param("project", "project", {}, "-m project", marks=full),
+        pytest.param("project", "project", {}, "train.py", marks=full),
+        pytest.param("project", "datasets", {}, "train.py", marks=slow),
+        pytest.param("datasets", "datasets", LOCAL, "train.py", marks=full),
+    ],
+)
+def test_an_installed_project_is_not_run_but_its_libraries_are_preloaded(
+    job: Job, distribution: str, package: str, metadata: dict[str, str], python: str
+) -> None:
+    job.write(f"import {package}, lib_b", lib_a="", lib_b="")
+    mains = dict.fromkeys([f"{package}/__main__.py", "../bin/train"], job.read("train.py"))
+    job.install(distribution, {f"{package}/__init__.py": f"{COUNT_RUNS}import lib_a", **mains}, metadata)
+    job.park(python=python)
+    assert job.read("runs") == "x"
+    assert job.start(python=python)["preloaded"] == ["lib_a", "lib_b"]
+    assert job.read("runs") == "xx"
+
+
+@pytest.mark.parametrize(
+    "kind",
+    [
+        pytest.param(kind, marks=slow if kind == "plugin" else full)
+        for kind in ("plugin", "local", "console script", "module", "editable")
+    ],
+)
+def test_a_library_cannot_pull_the_project_in(job: Job, kind: str) -> None:
+    plugin = "from importlib.metadata import EntryPoint; EntryPoint('a', 'project', 'backends').load()"
+    job.write("import lib_a, lib_b", lib_a="import helper", lib_b=plugin if kind == "plugin" else "import project")
+    job.install("helper", {"helper.py": ""})
+    files = {"project.py": COUNT_RUNS, **dict.fromkeys(["../bin/train", "cli.py"], job.read("train.py"))}
+    if kind == "editable":
+        finder = f"""import importlib.util, sys
+class Finder:
+    def find_spec(name, *_):
+        return importlib.util.spec_from_file_location(name, "{job.root}/src/project.py") if name == "project" else None
+sys.meta_path.append(Finder)
+"""
+        files = {"../src/project.py": COUNT_RUNS, "sitecustomize.py": finder}
+    job.install("project", files, LOCAL if kind == "local" else {})
+    python = {"console script": "bin/train", "module": "-m cli"}.get(kind, "train.py")
+    job.park(python=python)
+    assert job.read("runs") == "x"
+    assert "importing lib_b imports project, which is not a known library" in job.messages[0]
+    assert job.start(python=python)["preloaded"] == ["lib_a"]
 
 
 @full
@@ -375,7 +485,7 @@ def test_an_inherited_descriptor_cannot_be_parked(job: Job) -> None:
 @full
 def test_helpers_of_a_rank_are_not_parked(job: Job) -> None:
     body = "import subprocess; subprocess.Popen([sys.executable, 'own_helper.py'], stdout=-1).stdout.readline()"
-    job.write(body, own_helper="import time; print(flush=True); time.sleep(600)")
+    job.write(f"import lib_a; {body}", lib_a="", own_helper="import time; print(flush=True); time.sleep(600)")
     job.park("export LOCAL_RANK=0")
     assert job.messages == ["warm restart: ready, with 1 parked process."]
 

@@ -19,6 +19,7 @@ from functools import partial
 from pathlib import Path
 
 from baftd.bootstrap._baftd_warm import SOCKET_VARIABLE, peer, receive, send
+from baftd.display import join_limited
 from baftd.errors import BaftError
 from baftd.launch.attempt import Attempt, CannotExecute, Shims
 from baftd.launch.auto_attach import BOOTSTRAP_DIRECTORY, with_bootstrap
@@ -27,6 +28,7 @@ from baftd.launch.warm.profile import Profile
 from baftd.launch.warm.worker import WarmAttempt, Worker
 from baftd.system import syscalls
 from baftd.system.processes import Process, find_process
+from baftd.system.procfs import stat_fields
 
 __all__ = ["WarmPool"]
 
@@ -41,6 +43,7 @@ MAX_LOSSES = 2
 MAX_FAILURES = 2
 """The number of attempts without progress after which a warm attempt is followed by a cold one."""
 TICK = 0.1
+_NO_LIBRARY = "no library that is known to be safe has been preloaded for it"
 
 
 @dataclass(eq=False)
@@ -105,6 +108,7 @@ class WarmPool:
         self._spare: Shims | None = None
         self._children: list[int] = []
         self._reported: set[str] = set()
+        self._trainers: set[int] = set()
         self._closing = False
         self._thread = threading.Thread(target=self._serve, name="baftd-warm", daemon=True)
         self._thread.start()
@@ -121,6 +125,7 @@ class WarmPool:
             self._number += 1
             self._grace, self._base_rank = grace, Profile.rank_in(environment)
             self._reported.clear()
+            self._trainers.clear()
             for role in list(self._roles):
                 role.park_at = 0.0  # after a second failure, the ranks can at least import while their launcher does
                 if not role.established or role.attempt < self._number - 2:
@@ -151,6 +156,18 @@ class WarmPool:
                 self._report("starting cold: the last attempt was warm and committed no newer step")
                 for role in list(self._roles):
                     self._drop(role)
+
+    def note_trainers(self, pids: Iterable[int]) -> None:
+        """Report trainers that are neither a process that the pool serves nor a fork of one."""
+        for pid in set(pids) - self._trainers:
+            self._trainers.add(pid)
+            with self._lock:
+                served = {_stack_address(role.process.pid) for role in self._roles}
+                if self._thread.is_alive() and _stack_address(pid) not in {None, *served}:
+                    self._report(
+                        "the trainer always starts cold: it runs in an interpreter that cannot be parked, such as one "
+                        "that multiprocessing has spawned. Start the ranks with a launcher such as torchrun"
+                    )
 
     def close(self) -> None:
         """End the parked processes."""
@@ -279,7 +296,7 @@ class WarmPool:
             self._compile_cache = self._compile_cache or _find_compile_cache(previous.profile.environment.get("TMPDIR"))
         role = _Role(profile, process, self._number, time.monotonic() + self._park_delay)
         self._roles.append(role)
-        send(caller, "record", role.journal_path, self._compile_cache)
+        send(caller, "record", role.journal_path, self._compile_cache, profile.program)
         if previous is not None:
             role.established = previous.established
             self._drop(previous)
@@ -307,7 +324,8 @@ class WarmPool:
             self._give_up(role, f"a parked process cannot have the same {difference}")
             return False
         with open(syscalls.memfd_create("stdout")) as stdout, open(syscalls.memfd_create("stderr")) as stderr:
-            send(caller, "park", role.journal_path, *role.limit, descriptors=(stdout.fileno(), stderr.fileno()))
+            outputs = (stdout.fileno(), stderr.fileno())
+            send(caller, "park", role.journal_path, profile.program, *role.limit, descriptors=outputs)
         role.worker.channel = caller
         return True
 
@@ -319,14 +337,17 @@ class WarmPool:
     def _on_parked(self, role: _Role, worker: Worker, channel: socket.socket) -> None:
         kind, *fields = receive(channel)[0]
         if kind == "ready":
-            if fields[0]:
-                self._report(f"{role.profile.label} preloads only a part of its imports: {fields[0]}")
+            stopped, *preloaded = fields
+            if not preloaded:
+                self._report(f"{role.profile.label} will start cold: {stopped or _NO_LIBRARY}")
+            elif stopped:
+                self._report(f"{role.profile.label} preloads only a part of its imports: {stopped}")
             was_ready, worker.ready = worker.ready, True
             ready = [one.worker is not None and one.worker.ready for one in self._roles if not one.problem]
             if all(ready) and not was_ready:
                 self._print(f"warm restart: ready, with {len(ready)} parked process{'es' * (len(ready) > 1)}.")
         elif kind == "running":
-            self._hand_over(role, worker, int(fields[0]))
+            self._hand_over(role, worker, int(fields[0]), *fields[1:])
         elif role.request is not None:
             self._refuse(role, fields[-1] if fields else "its parked process has died")
         else:
@@ -338,7 +359,7 @@ class WarmPool:
             else:
                 self._give_up(role, f"its parked process has died {losses} times")
 
-    def _hand_over(self, role: _Role, parked: Worker, pid: int) -> None:
+    def _hand_over(self, role: _Role, parked: Worker, pid: int, stopped: str, *preloaded: str) -> None:
         assert role.request is not None
         assert parked.stand_in is not None
         assert self._attempt is not None
@@ -355,7 +376,11 @@ class WarmPool:
         for one in self._roles:  # the launcher's replacement must not slow down the first steps either
             if one.attempt == self._number:
                 one.park_at = time.monotonic() + self._park_delay
-        self._report(f"{os.path.basename(role.profile.program)} starts in a parked process")
+        if preloaded:
+            what = f"{join_limited(preloaded)} preloaded" + (f". Later imports are cold: {stopped}" if stopped else "")
+            self._report(f"{os.path.basename(role.profile.program)} starts in a parked process, with {what}")
+        else:
+            self._report(f"{role.profile.label} starts cold: {stopped or _NO_LIBRARY}")
 
     def _refuse(self, role: _Role, reason: str) -> None:
         """Let the stand-in that waits for a parked process start cold."""
@@ -439,6 +464,12 @@ class WarmPool:
                     continue
             self._children.remove(pid)
         return bool(self._children)
+
+
+def _stack_address(pid: int) -> bytes | None:
+    """Return a value that a process shares with its forks, or None if it has exited or is hidden."""
+    fields = stat_fields(pid) if find_process(pid) else None
+    return fields[25] if fields and int(fields[25]) else None
 
 
 def _readable(descriptors: Iterable[int], timeout: float) -> list[int]:
