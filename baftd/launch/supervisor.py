@@ -116,7 +116,7 @@ class Supervisor:
         self._heads: dict[str, HeadReply] = {}
         """How far each job had come in the cluster when that was last asked."""
         self._reported: set[str] = set()
-        self._restart_costs = RestartCostReporter(settings, report)
+        self._restart_costs = RestartCostReporter(settings, report, suggest_warm=warm is None)
         self._notice_at = time.monotonic() + ATTACH_NOTICE_DELAY
 
     def run(self) -> int:
@@ -244,6 +244,7 @@ class Supervisor:
         self._step = min((rank.step for rank in ranks), default=0)
         if self._warm is not None:
             self._warm.is_catching_up = bool(self._reached) and self._step <= self._reached
+            self._warm.note_trainers(rank.pid for rank in ranks)
         expected = self._options.job
         is_first = not self._attached
         self._attached.update(rank.job for rank in ranks)

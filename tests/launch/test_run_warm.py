@@ -14,7 +14,10 @@ from typing import Any
 
 import pytest
 
+from baft_client.process import run_reporter
+from baftd.launch.restart_costs import _imports_dominate
 from baftd.system.processes import find_process
+from baftd.wire.messages.progress import RestartCost
 from scripts.harness.daemon import Daemon, wait_until
 from scripts.harness.numpy_trainer import state_digest
 from tests.support.supervised import TIMEOUT, SupervisedRun, default_signals, trainer
@@ -29,7 +32,8 @@ def restart_warm(launch: Launch, command: Sequence[str], *flags: str, **options:
     run.wait_for_text("warm restart: ready")
     os.kill(pid, signal.SIGKILL)
     pid = run.wait_for("training", 2)[1]["pid"]
-    assert "supervised_job.py starts in a parked process" in run.output
+    assert "supervised_job.py starts in a parked process, with numpy" in run.output
+    assert "always starts cold" not in run.output
     return run, pid
 
 
@@ -122,3 +126,64 @@ def test_a_command_that_skips_the_hook_is_told_why_it_starts_cold(launch: Launch
     run = launch([sys.executable, "-I", "-c", "exit(3)"], "--warm-restart", "--max-restarts=1")
     assert run.wait() == 3
     assert "warm restart: starting cold: no Python process of the command ran for 3 s" in run.output
+
+
+def wrapped(code: str, command: Sequence[str]) -> list[str]:
+    """Return a command that runs `code`, in which `train()` runs the script of `command`."""
+    train = "train = functools.partial(runpy.run_path, sys.argv[0], run_name='__main__')"
+    return [command[0], "-c", f"import functools, runpy, sys; del sys.argv[0]; {train}; {code}", *command[1:]]
+
+
+@pytest.mark.parametrize(
+    "method",
+    [
+        pytest.param(name, marks=pytest.mark.slow if name == "spawn" else pytest.mark.full)
+        for name in ("spawn", "forkserver", "fork")
+    ],
+)
+def test_a_trainer_in_a_new_interpreter_is_reported_as_cold(launch: Launch, daemon: Daemon, method: str) -> None:
+    done, script = daemon.dirs.base / "done", daemon.dirs.base / "parent.py"
+    start = f"import multiprocessing as m; child = m.get_context({method!r}).Process(target=train); child.start()"
+    python, _, code, *arguments = wrapped(start, trainer(until=str(done)))
+    script.write_text(f"if __name__ == '__main__': {code}; child.join()")
+    run = launch([python, str(script), *arguments], "--warm-restart")
+    run.wait_for("training")
+    run.wait_for_text("warm restart: ready")
+    done.touch()
+    assert run.wait() == 0
+    assert run.output.count("the trainer always starts cold") == (method != "fork")
+
+
+@pytest.mark.parametrize(
+    ("seconds", "flags", "hints"),
+    [
+        pytest.param(600, [], 1, marks=pytest.mark.slow),
+        pytest.param(0.1, [], 0, marks=pytest.mark.full),
+        pytest.param(600, ["--warm-restart"], 0, marks=pytest.mark.full),
+    ],
+)
+def test_slow_imports_suggest_the_flag_once(
+    launch: Launch, daemon: Daemon, seconds: float, flags: list[str], hints: int
+) -> None:
+    code = f"import baft_client.process.run_reporter as r; r._estimate_import_time = lambda: {seconds}; train()"
+    command = wrapped(code, trainer(steps=12, faults=[["kill", 4, 0], ["kill", 8, 0]]))
+    run = launch(command, "--restart-delay=1s", *flags)
+    assert run.wait() == 0
+    costs = [line for line in run.output.splitlines() if "The restart cost" in line]
+    assert (len(costs), sum("--warm-restart" in line for line in costs)) == (2, hints)
+
+
+@pytest.mark.parametrize(
+    ("start", "redo", "imports", "expected"), [(6, 2, 5, True), (60, 2, 5, False), (6, 60, 5, False), (1, 0, 1, False)]
+)
+def test_when_imports_dominate(start: float, redo: float, imports: float, expected: bool) -> None:
+    cost = RestartCost(epoch=2, at=0.0, steps_redone=1, seconds={"start": start, "redo": redo})
+    assert _imports_dominate(cost, imports) is expected
+
+
+def test_long_work_before_attaching_is_not_counted_as_imports(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("pathlib.Path.read_text", lambda path: "100 200 7")  # it got a third of a core
+    monkeypatch.setattr("time.process_time", lambda: 0.01)
+    assert run_reporter._estimate_import_time() == pytest.approx(0.03)
+    monkeypatch.setattr("time.process_time", lambda: 1e6)
+    assert run_reporter._estimate_import_time() == pytest.approx(3 * run_reporter.SECONDS_PER_MODULE * len(sys.modules))
