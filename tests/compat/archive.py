@@ -13,6 +13,9 @@ import msgpack
 from scripts.harness.daemon import RunDirs, look_for
 from scripts.harness.redis_server import RedisServer
 
+_MOUNT_RECORD = "state/.memory.json"
+"""Holds the path of `shm_dir`, which is replaced with the default."""
+
 
 def _roots(dirs: RunDirs) -> dict[str, Path]:
     return {"durable": dirs.durable, "state": dirs.state, "shm": dirs.shm / f"baftd-{os.geteuid()}"}
@@ -31,6 +34,8 @@ def pack(path: Path, dirs: RunDirs, server: RedisServer | None, parts: Collectio
         files |= {f"{part}/{f.relative_to(root)}": f for f in look_for(root, "*") if f.is_file()}
     contents = {"redis": _dump_redis(server)} if server else {}
     contents |= {name: file.read_bytes() for name, file in files.items()}
+    if _MOUNT_RECORD in contents:
+        contents[_MOUNT_RECORD] = contents[_MOUNT_RECORD].replace(bytes(dirs.shm), b"/dev/shm")
     with tarfile.open(path, "w:xz") as archive:
         for name, data in contents.items():
             assert not any(bytes(local) in data for local in (dirs.base, dirs.shm)), f"{name} contains a local path"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import http.client
 import json
+import sys
 from collections.abc import Callable
 from contextlib import closing
 from dataclasses import dataclass
@@ -16,8 +17,8 @@ from prometheus_client.parser import text_string_to_metric_families
 from scripts.harness.daemon import wait_until
 from scripts.harness.redis_server import free_port
 from tests.compat import archive
-from tests.compat.node import TIMEOUT, Node
-from tests.compat.release import V010, V020, Release
+from tests.compat.node import PROGRAMS, TIMEOUT, Node
+from tests.compat.release import V010, V020, V030, Release
 
 Documents = dict[str, Any]
 """Documents by their source: a command, "GET <path>", "metric <name>" or "stored <name>"."""
@@ -113,6 +114,17 @@ def _selftest(node: Node, golden: Path) -> Documents:
     return documents
 
 
+def _exports(node: Node, golden: Path) -> Documents:
+    archive.unpack(golden / "torch.tar.xz", node.dirs, None)
+    export = "export --job golden --durable-dir durable --to"
+    return _run(node, f"{export} exact", f"{export} rounded --dtype bf16")
+
+
+def _check(node: Node, golden: Path) -> Documents:
+    trainer = (sys.executable, str(PROGRAMS / "train_numpy.py"), ".", "--steps", "8")
+    return {"check": node.cli("check --steps 4 --kill-after 2", "--", *trainer)}
+
+
 def _cluster(node: Node, golden: Path) -> Documents:
     """Migrate a crashed job into Redis, resume it, and read the status, the routes and the metrics."""
     port = free_port()
@@ -176,6 +188,8 @@ DOCUMENTS = {
     "documents-tags": Collection(_tags, V020),
     "documents-activity": Collection(_activity, V020),
     "documents-selftest": Collection(_selftest, V020, marks=(pytest.mark.full,)),
+    "documents-export": Collection(_exports, V030),
+    "documents-check": Collection(_check, V030, marks=(pytest.mark.slow,)),
 }
 
 

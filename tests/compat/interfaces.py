@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from tests.compat.node import PROGRAMS, Node
-from tests.compat.release import V010, V020, Release
+from tests.compat.release import V010, V020, V030, Release
 
 
 @dataclass(frozen=True)
@@ -31,12 +31,15 @@ INTERFACES = {
     "api-core": Interface(("core",)),
     "api-torch": Interface(("baft_torch",), "torch"),
     "api-mindspore": Interface(("baft_mindspore",), "mindspore"),
+    "api-jax": Interface(("baft_jax",), "jax", V030, marks=(pytest.mark.slow,)),
+    "api-adapter": Interface(("baft_client.adapter.loading", "baft_client.process.group"), since=V030),
     "api-integrations": _integrations("transformers", "accelerate", "dcp", "deepspeed", "lightning", "transformers"),
     "api-megatron": _integrations("megatron", "megatron"),
     "api-torchtitan": _integrations("torchtitan", "torchtitan"),
     "api-mindformers": _integrations("mindformers", "mindformers", package="baft_mindspore"),
     "metrics": Interface(("metrics",), since=V020),
     "wire": Interface((), program="sample_messages.py"),
+    "interim": Interface((), since=V030, program="sample_interim.py"),
     "estimators": Interface((), since=V020, program="estimate_costs.py"),
 }
 

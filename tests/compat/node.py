@@ -21,14 +21,14 @@ from scripts.harness.daemon import ROOT, Daemon, RunDirs, wait_until
 from scripts.harness.redis_server import RedisServer, free_port
 from scripts.harness.zygote import Zygote
 from tests.compat import archive
-from tests.compat.release import V010, V020, Release
+from tests.compat.release import V010, V020, V030, Release
 from tests.support.framework_jobs import framework_path
 
 PROGRAMS = Path(__file__).parent / "programs"
 LAST_STEP = 8
 TIMEOUT = 240
 AUTO_ATTACH = "-m baftd.cli.main run --auto-attach --job golden --max-restarts 0 --"
-SEPARATE_FRAMEWORKS = ("deepspeed", "megatron", "mindformers", "torchtitan")
+SEPARATE_FRAMEWORKS = ("deepspeed", "jax", "megatron", "mindformers", "quantization", "torchtitan", "trl")
 """Frameworks that are installed in directories of their own."""
 
 States = list[dict[str, dict[str, Any]]]
@@ -58,9 +58,9 @@ class Scenario:
     tolerance: float = 1e-4
 
 
-def _integration(framework: str, variant: str = "", **options: Any) -> Scenario:
+def _integration(framework: str, variant: str = "", since: Release = V020, **options: Any) -> Scenario:
     parts = ("durable", "state") if variant == "auto" else ("durable",)
-    return Scenario(5, framework, variant, parts, settings={"durable_every": "5 steps"}, since=V020, **options)
+    return Scenario(5, framework, variant, parts, settings={"durable_every": "5 steps"}, since=since, **options)
 
 
 _ALL_PARTS = ("durable", "state", "shm")
@@ -100,6 +100,12 @@ SCENARIOS = {
     "torchtitan": _integration("torchtitan"),
     "dcp": _integration("torch", program="dcp", world=2),
     "mindformers": _integration("mindformers"),
+    "adapter": Scenario(5, world=2, since=V030, program="adapter"),
+    "jax": Scenario(5, "jax", since=V030),
+    "mindspore-state": _integration("mindspore", since=V030, program="mindspore_state"),
+    "torch-state": Scenario(5, "torch", since=V030, program="torch_state"),
+    "torch-quantized": Scenario(5, "quantization", "quantized", since=V030, program="torch_state"),
+    "trl": _integration("trl", since=V030),
 }
 
 
@@ -147,11 +153,11 @@ class Node(ExitStack):
         assert done.returncode == 0, done.stdout + done.stderr
         return json.loads(done.stdout.splitlines()[-1])
 
-    def cli(self, command: str, *, check: bool = True) -> Any:
+    def cli(self, command: str, *trailing: str, check: bool = True) -> Any:
         """Run a subcommand and return its JSON document."""
         with tempfile.TemporaryFile("w+") as out, tempfile.TemporaryFile("w+") as err:
             code = self.zygote.start(
-                "baftd.cli.main", [*command.split(), "--json"], env=self.environ(), cwd=self.dirs.base,
+                "baftd.cli.main", [*command.split(), "--json", *trailing], env=self.environ(), cwd=self.dirs.base,
                 stdout=out, stderr=err,
             ).wait(TIMEOUT)  # fmt: skip
             out.seek(0)

@@ -41,6 +41,7 @@ class Release:
 RELEASES = (
     V010 := Release("0.1.0", "f4b950f", "0.1.0"),
     V020 := Release("0.2.0", "8029fa8d", "0.2.0.dev0"),
+    V030 := Release("0.3.0", "9107afa6", "0.3.0.dev0"),
 )
 
 
@@ -57,11 +58,14 @@ def start_release(release: Release, directory: Path) -> Zygote:
     if archive.returncode:
         pytest.skip(f"commit {release.commit} is not in this clone")
     subprocess.run(["tar", "-x", "-C", str(directory)], input=archive.stdout, timeout=120, check=True)
-    # Without its own extension, an editable installation would supply the current one.
+    # Without its own extensions, an editable installation would supply the current ones.
     client = directory / "clients" / "baft_client"
     flags = ["-shared", "-fPIC", "-pthread", "-DPy_LIMITED_API=0x030A0000", f"-I{sysconfig.get_path('include')}"]
     sources = sorted(client.rglob("*.c"))
     subprocess.run(["cc", *flags, *sources, "-o", client / "_engine.abi3.so"], timeout=300, check=True)
+    if (digest := directory / "baftd" / "csrc" / "_digest.c").exists():
+        sources = [f"-I{client / 'csrc'}", digest, *client.rglob("_isa_*.c")]
+        subprocess.run(["cc", *flags, *sources, "-o", directory / "baftd" / "_digest.abi3.so"], timeout=300, check=True)
     return start_zygote(directory)
 
 

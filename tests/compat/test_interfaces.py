@@ -9,12 +9,13 @@ from typing import Any
 import msgpack
 import pytest
 
+from baftd.daemon.interim import codec as interim_codec
 from baftd.wire import codec
 from scripts.harness.zygote import Zygote
 from tests.compat.documents import DOCUMENTS, collect_documents
 from tests.compat.interfaces import INTERFACES, describe_interface
 from tests.compat.node import Node
-from tests.compat.release import RELEASES, V010, V020, Release, releases_since
+from tests.compat.release import RELEASES, V010, V020, V030, Release, releases_since
 
 pytestmark = pytest.mark.timeout(600)
 
@@ -115,9 +116,9 @@ def test_document_comparison_accepts_only_additions(new: dict[str, Any], breaks:
 def test_retired_cost_estimators_give_the_released_results(zygote: Zygote) -> None:
     with Node(zygote) as node:
         current = describe_interface("estimators", node)
-    assert current == {
-        case: [pytest.approx(row, rel=1e-6, abs=1e-9) for row in rows] for case, rows in V020.read("estimators").items()
-    }
+    for release in releases_since(V020):
+        cases = release.read("estimators").items()
+        assert current == {case: [pytest.approx(row, rel=1e-6, abs=1e-9) for row in rows] for case, rows in cases}
 
 
 @pytest.mark.parametrize("release", RELEASES, ids=str)
@@ -127,6 +128,16 @@ def test_released_wire_messages_round_trip_with_all_fields(release: Release) -> 
         data = bytes.fromhex(text)
         message = getattr(codec, f"decode_{name.split()[0]}")([data])
         broken += differences(msgpack.unpackb(data), msgpack.unpackb(codec.encode(message)), name)
+    assert not broken, "\n".join(broken)
+
+
+@pytest.mark.parametrize("release", releases_since(V030), ids=str)
+def test_released_interim_items_round_trip_with_all_fields(release: Release) -> None:
+    broken = []
+    for name, text in release.read("interim").items():
+        data = bytes.fromhex(text)
+        encoded = interim_codec.encode(interim_codec.decode(data, object))
+        broken += differences(msgpack.unpackb(data), msgpack.unpackb(encoded), name)
     assert not broken, "\n".join(broken)
 
 
@@ -148,7 +159,8 @@ def document_breaks(source: str, old: dict[str, Any], new: dict[str, Any]) -> It
 @pytest.mark.parametrize(
     ("name", "release"),
     [
-        pytest.param(name, release, marks=case.marks)
+        # The newest release's documents have all keys of the earlier ones.
+        pytest.param(name, release, marks=case.marks if release in (V010, RELEASES[-1]) else pytest.mark.full)
         for name, case in DOCUMENTS.items()
         for release in releases_since(case.since)
     ],

@@ -8,7 +8,7 @@ from safetensors.numpy import load_file
 from scripts.harness.daemon import look_for, wait_until
 from scripts.harness.zygote import Zygote
 from tests.compat.node import LAST_STEP, SCENARIOS, Node
-from tests.compat.release import RELEASES, V010, V020, Release, releases_since
+from tests.compat.release import RELEASES, V010, V020, V030, Release, releases_since
 
 pytestmark = pytest.mark.timeout(600)
 
@@ -17,6 +17,9 @@ FULL_ONLY = {
     V020: {
         "torch", "torch-deduplicated", "mindspore", "mindspore-imported", "transformers", "lightning",
         "deepspeed-zero3", "megatron-distributed", "redis-crashed", "redis-rollback-pending",
+    },
+    V030: set(SCENARIOS) - {
+        "adapter", "jax", "mindspore-state", "torch-quantized", "trl", "lightning-auto", "rollback", "redis-restarted",
     },
 }  # fmt: skip
 """Costly scenarios whose stored state another scenario largely covers."""
@@ -48,7 +51,8 @@ def test_job_resumes_and_trains_as_it_did_in_the_release(zygote: Zygote, name: s
         assert rank[str(scenario.step)] == resumed
         if scenario.framework != "numpy":
             error = scenario.tolerance
-            final = {key: pytest.approx(value, rel=error, abs=error / 10) for key, value in final.items()}
+            numbers = {key: value for key, value in final.items() if not isinstance(value, str)}
+            final |= {key: pytest.approx(value, rel=error, abs=error / 10) for key, value in numbers.items()}
         assert rank[str(LAST_STEP)] == final
 
 

@@ -163,7 +163,7 @@ def test_a_released_trainer_works_with_this_daemon(
             committed = wait_protected(node, job)
 
 
-@with_releases(slow=RELEASES)
+@with_releases(slow=(V010, RELEASES[-1]))
 @pytest.mark.parametrize(("nodes", "redundancy"), [(2, "peer"), pytest.param(3, "parity", marks=full)])
 def test_a_released_cluster_is_upgraded_while_it_trains(
     current: Zygote, release: Zygote, old: Release, nodes: int, redundancy: str
