@@ -61,6 +61,9 @@ POLICIES = (
 Event: TypeAlias = tuple[str, int, int, int]
 _jobs = itertools.count(1)
 
+REPEATABLE = (CoordinatorReply, HasJoined, NodeNotJoined, PublishView, WriteManifest, JobFinished)
+"""Answers and reminders, which a repeated call may produce again."""
+
 PLANS = {5: b"p" * 16, 6: node_plan_id(2, bytes(16))}
 """Deduplication plans that a few shards are saved under."""
 
@@ -100,6 +103,7 @@ class Both:
     held: dict[int, tuple[int, ...]] = field(default_factory=dict)
     passed: dict[int, int] = field(default_factory=dict)
     entry: str = "-"
+    calls: int = 0
     seen: Counter[str] = field(default_factory=Counter)
     """What has happened: type of announcement, verdict or error -> how often."""
 
@@ -120,7 +124,19 @@ class Both:
     async def same(
         self, core: Callable[[], Effects[CoordinatorEvent]], there: Callable[[], Awaitable[Any]]
     ) -> tuple[CoordinatorEvent, ...]:
-        """Both do it, and say the same."""
+        """Make a call on both. Repeat every third one, as after a lost reply, which must decide nothing new."""
+        actions = await self._compare(core, there)
+        self.calls += 1
+        if self.calls % 3 == 0:
+            view = content(self.core.view)
+            again = await self._compare(core, there)
+            assert content(self.core.view) == view
+            assert [one for one in again if not isinstance(one, REPEATABLE)] == []
+        return actions
+
+    async def _compare(
+        self, core: Callable[[], Effects[CoordinatorEvent]], there: Callable[[], Awaitable[Any]]
+    ) -> tuple[CoordinatorEvent, ...]:
         ready, failure = Effects[CoordinatorEvent](), ""
         try:
             ready = core()

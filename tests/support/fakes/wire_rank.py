@@ -106,10 +106,22 @@ class WireRank:
         self._socket.linger = 0
         self._socket.connect(f"ipc://{dirs if isinstance(dirs, Path) else dirs.socket}")
 
+    def next_id(self) -> int:
+        """Return an unused request ID."""
+        self._id += 1
+        return self._id
+
+    def reconnect(self) -> None:
+        """Lose the connection and its unread messages, and repeat the handshake."""
+        address = self._socket.getsockopt_string(zmq.LAST_ENDPOINT)
+        self._socket.close(0)
+        self._socket = self._context.socket(zmq.DEALER)
+        self._socket.connect(address)
+        self.hello()
+
     def request(self, message: Message, kind: type[T], timeout: float = 20.0) -> T:
         """Send, and return the answer; an error is raised. What else comes is kept."""
-        self._id += 1
-        message.id = self._id
+        message.id = self.next_id()
         self._socket.send(codec.encode(message))
         return self.expect(kind, self._id, timeout)
 
