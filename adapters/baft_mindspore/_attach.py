@@ -131,26 +131,26 @@ def attach(
         job, **identity._asdict(), settings=settings, strict=strict, framework="mindspore", audit=audit
     )  # fmt: skip
     try:
-        step = find_step(network, optimizers, session.world)
+        step = find_step(network, optimizers, session.world, session.rank)
         parallel, compiled = step.parallel, graph or step.wrapper is not None
         sharded = compiled and parallel.mode in GRAPH_PARALLEL
         if sharded:
             step.check_compiled([one.parameter for one in find_parameters(network, optimizers) if one.weight])
         checker = None if device is None else LayoutChecker(device)
 
-        def layout(found: Sequence[NamedParameter]) -> RankLayout:
+        def layout(found: Sequence[NamedParameter], layouts: Any = step.layouts) -> RankLayout:
             return rank_layout(
                 {one.name: tuple(one.parameter.shape) for one in found},
                 session.rank,
                 session.world,
                 parallel,
                 updated={one.name for one in found if one.updated},
-                layouts=step.layouts,
+                layouts=layouts,
                 strategy=_paths(strategy),
             )
 
         def register(found: Sequence[NamedParameter]) -> Parameters:
-            local = select_local(found, parallel, graph=compiled)
+            local = select_local(found, parallel, graph=compiled, placeholders=step.placeholders if step.cached else ())
             if checker is None:
                 return Parameters(local, stable=stable, shards=layout(found).shards)
             return DeviceParameters(local, checker, stable=stable, shards=layout(found).shards)
@@ -161,6 +161,7 @@ def attach(
         validate(registry.state_dict())
         found = registry.found
         parts = layout(found)
+        step.check_cached_restart(found, partial(layout, found))
         if device is not None:
             session.device = StreamCopier(lambda source: device)
         session.stages, session.coordinates = parts.stages, dict(parts.coordinates)

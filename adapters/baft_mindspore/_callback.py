@@ -19,7 +19,7 @@ from baft_mindspore._launch.native import install_if_enabled
 from baft_mindspore._model_checkpoints import find_additions
 from baft_mindspore._model_patch import launches_whole_sinks, patch_model, start_inside_sink, suggest_sink_size
 from baft_mindspore._rollback import check_step_number, refuse_in_process_recovery
-from baft_mindspore._state import seeds
+from baft_mindspore._state import compile_cache, seeds
 from baft_mindspore._state.hyperparameters import parse_keep
 from baft_mindspore._train_calls import ScriptState, TrainCalls
 from baft_mindspore._util.framework import OPTIMIZERS, is_warmed_up
@@ -295,7 +295,8 @@ class BaftCallback(Callback):  # type: ignore[misc]
         ckpt = attach(network, optimizers, job=self.job, extra=extra, launches=False, **self._attach)
         try:
             compiled_on_cpu = ms.get_context("mode") == ms.GRAPH_MODE and ms.get_context("device_target") == "CPU"
-            if compiled_on_cpu and not ckpt.has_launch_gate:
+            # A cached graph would call the gate at the address that it had in the process that compiled it.
+            if compiled_on_cpu and not ckpt.has_launch_gate and not compile_cache.is_enabled():
                 self._network = network
                 for number, optimizer in enumerate(optimizers):
                     insert_gates(network, optimizer, ckpt.gate(number))

@@ -1,0 +1,58 @@
+"""Work out what MindSpore omits when it loads a partitioned graph from its compile cache.
+
+The layouts then lack the global shapes, parameters without a layout are not marked `sliced`, and nothing marks the
+placeholders for weights that an earlier pipeline stage sends.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+import mindspore as ms
+
+__all__ = ["complete_layouts", "find_placeholders", "is_enabled", "is_from_cache"]
+
+Layouts = Mapping[str, Sequence[Any]]
+
+
+def is_enabled() -> bool:
+    """Return True if MindSpore reads and writes its compile cache."""
+    enabled = ms.get_context("enable_compile_cache")
+    return os.environ.get("MS_COMPILER_CACHE_ENABLE") == "1" if enabled is None else bool(enabled)
+
+
+def is_from_cache(layouts: Layouts) -> bool:
+    """Return True if a layout has dimensions but no global shape."""
+    return any(len(entry) > 6 and entry[1] and not entry[6] for entry in layouts.values())
+
+
+def complete_layouts(layouts: Layouts) -> Layouts:
+    """Derive each global shape from the slice's. Omit a layout whose slice has merged dimensions."""
+    completed = {}
+    for name, entry in layouts.items():
+        devices, axes, part = entry[:3]
+        if len(axes) == len(part):
+            shape = [size if axis < 0 else size * devices[-1 - axis] for size, axis in zip(part, axes, strict=True)]
+            completed[name] = (*entry[:6], shape, part)
+    return completed
+
+
+def find_placeholders(roots: Iterable[Any], layouts: Layouts, stage: int) -> frozenset[str]:
+    """Return the names in `layouts` of the weights that a cell of an earlier stage holds, and of their clones."""
+    stages: dict[str, int] = {}
+
+    def visit(cell: Any, inherited: int | None) -> None:
+        own = getattr(cell, "pipeline_stage", None)
+        number = own if isinstance(own, int) else inherited
+        if number is not None:
+            for parameter in cell.get_parameters(expand=False):
+                stages[parameter.name] = min(number, stages.get(parameter.name, number))
+        for child in cell.cells():
+            visit(child, number)
+
+    for root in roots:
+        visit(root, None)
+    # A clone, such as an optimizer's moment, is named "<prefix>.<weight>".
+    return frozenset(name for name in layouts if stages.get(name, stages.get(name.partition(".")[2], stage)) < stage)
