@@ -44,7 +44,7 @@ __all__ = ["Checkpointer"]
 
 FORMAT = 1
 """Version of the auxiliary state that this adapter writes."""
-_PER_ITEM = ("extra", "callbacks")
+_PER_ITEM = ("extra", "callbacks", "generators")
 """Parts of the auxiliary state that are resharded item by item, so that one rank-specific item does not drop all."""
 _ATTACHED: WeakSet[Checkpointer] = WeakSet()
 """The open checkpointers of this process. What one of them saves is not unsaved state for another."""
@@ -113,7 +113,7 @@ class Checkpointer(LoopCheckpointer):
         self._compared: Parameters | None = None
         self._optional: list[str] = []
         """Names of saved tensors that a restart may lack."""
-        self._extra = extra
+        self._extra, self._iterator_names = extra, extra.iterators
         self._strategy = strategy
         self._interchangeable = "\n".join(sorted(alike))
         self._launches = launches
@@ -224,6 +224,7 @@ class Checkpointer(LoopCheckpointer):
         if self._step is None:
             wait_for_device()
             self._registry.refresh()
+            self._registry.generator_paths = set(self._registry.generators)
             self._restorable = {source.entry.name: source.entry for source in self._parameters.sources}
             self._hyperparameters = Hyperparameters(self._optimizers, self._parameters.named, parse_keep(keep))
             self._initial_step = initial_step
@@ -337,9 +338,11 @@ class Checkpointer(LoopCheckpointer):
             self._extra.state(),
             self.callbacks.remember(),
         )
+        generators = self._registry.generator_states()
 
         def undo() -> list[str]:
             wait_for_device()
+            self._registry.load_generators(generators)
             self._extra.load(extra)
             restore_callbacks()
             return restore_parameters()
@@ -467,6 +470,18 @@ class Checkpointer(LoopCheckpointer):
             return self._parameters.addresses
         return self._parameters.read_addresses()
 
+    def _can_record(self) -> bool:
+        if self._session.device is not None:  # reading may wait for it, which only a data position is worth
+            return bool(self._iterator_names) and not self._extra.has_custom_objects
+        # `Model.train` marks its last step right before it finishes.
+        return self._launches and (self._session.settings.on_demand or not self._extra.has_custom_objects)
+
+    def _sample_weights(self) -> Callable[[int, float | None], bool] | None:
+        return self._parameters.sample_weights() if self._session.device is None else None
+
+    def _has_fetched(self) -> bool:
+        return self.data.has_fetched
+
     def _capture_aux_state(self, reason: CaptureReason) -> dict[str, object]:
         return {
             "format": FORMAT,
@@ -476,6 +491,7 @@ class Checkpointer(LoopCheckpointer):
             "epoch_steps": self.epoch_steps,
             "data": self.data.state_dict(),
             "cells": self._registry.state_dict(),
+            **({"generators": self._registry.generator_states()} if self._registry.generator_paths else {}),
             "optional": self._optional,
             "shared": self._parameters.shared,
             "hyperparameters": self._hyperparameters.initial,
@@ -627,6 +643,9 @@ class Checkpointer(LoopCheckpointer):
         if aux_state.get("imported"):
             self._log.warning("imported", note="an imported checkpoint has no random state; the script's seeds apply")
             return
+        if (missing := self._registry.load_generators(aux_state.get("generators", {}))) and not partly:
+            note = "not in the checkpoint; these generators start over unless extra restores them"
+            self._log.warning("begins_anew", names=",".join(missing), note=note)
         self._extra.load(aux_state.get("extra", {}), allow_missing=partly)
         self.callbacks.load(aux_state.get("callbacks", {}))
         if unexpected := self._registry.load_state_dict(aux_state.get("cells", {})):

@@ -10,7 +10,7 @@ from time import monotonic_ns
 from typing import Any
 from weakref import WeakSet
 
-from torch import UntypedStorage, nn
+from torch import UntypedStorage, default_generator, nn
 
 from baft_client.adapter._unsaved.search import SavedObjects, UnsavedStateSearch
 from baft_client.adapter.epoch_loop import EpochLoopChecks
@@ -20,7 +20,13 @@ from baft_client.session import Session
 from baft_client.source import DeferredAuxState, Outcome, OutcomeKind, Resumed, Source
 from baft_torch._data.data import RUN_SPECIFIC, DataState
 from baft_torch._device.device_reads import DeviceReads, PinnedBuffers
-from baft_torch._device.devices import check_running, create_copier, raise_launch_error, wait_if_blocking
+from baft_torch._device.devices import (
+    ASYNCHRONOUS_TYPES,
+    check_running,
+    create_copier,
+    raise_launch_error,
+    wait_if_blocking,
+)
 from baft_torch._device.resizes import ResizeHook
 from baft_torch._device.tensors import FreedStorage, has_nonzero_gradients
 from baft_torch._dist.collective_counts import collective_counts
@@ -40,6 +46,7 @@ from baft_torch._state.schedulers import saved_schedulers
 from baft_torch._state.state import TrainingState
 from baft_torch._state.unsaved import TorchObjects
 from baft_torch._state.unwrap import OptimizerSet
+from baft_torch._state.weight_samples import WeightSamples
 from baftd.errors import Degraded, UsageError
 from baftd.pipeline.events import EventKind
 from baftd.telemetry import get_logger
@@ -49,6 +56,7 @@ __all__ = ["Checkpointer", "describe_rank"]
 MAX_OFFLOADED = 3
 """Number of consecutive step boundaries with offloaded state after which the user is told that nothing is saved."""
 
+_WRAPPED = ("module", "_orig_mod", "_checkpoint_wrapped_module", "_fsdp_wrapped_module")
 _RESUMED: WeakSet[Checkpointer] = WeakSet()
 """The checkpointers of this process that have resumed and are not closed."""
 
@@ -105,7 +113,7 @@ class Checkpointer(LoopCheckpointer):
         self._hooks: UpdateHooks = UpdateHooks(optimizers.optimizers, self._before_update, optimizers.wrappers)
         super().__init__(session, self._hooks, framework="torch")
         self._state = state
-        self._extra = extra
+        self._extra, self._iterator_names = extra, extra.iterators
         self._generators = {**(self._data.attached.generators() if self._data.attached else {}), **extra.generators()}
         self._data.cursor.extra_generators = extra.generators()
         self._optimizers = optimizers.optimizers
@@ -200,6 +208,7 @@ class Checkpointer(LoopCheckpointer):
         extra, optimizers = self._extra.objects, [*self._optimizers, *self._wrappers]
         self._hyperparameters = Hyperparameters(self._optimizers, saved_schedulers(extra, optimizers), extra, keep)
         self._checks = RestartChecks(self._state, extra)
+        self._add_held_generators()
         _RESUMED.add(self)
         self._search = UnsavedStateSearch(TorchObjects(self._state, self._saved_objects), self._log)
         step = super().resume(fresh=fresh, takeover=takeover, reshard=reshard, timeout=timeout)
@@ -314,6 +323,23 @@ class Checkpointer(LoopCheckpointer):
         """
         self._state.set_extra_modules({**self._state.models.extra_modules, name: module})
 
+    def _add_held_generators(self) -> None:
+        """Save the generators in attributes of the modules and optimizers as if they were in `extra`."""
+        models = self._state.models
+        roots = {f"model{index}": model for index, model in enumerate(models.given)}
+        roots |= {f"extra.{name}": module for name, module in models.extra_modules.items()}
+        holders: list[tuple[str, object]] = [
+            # Wrappers such as DDP and torch.compile may differ between runs.
+            (".".join(part for part in path.split(".") if part not in _WRAPPED), module)
+            for name, root in roots.items()
+            for path, module in root.named_modules(prefix=name)
+        ]
+        holders += [(f"optimizer{index}", each) for index, each in enumerate([*self._optimizers, *self._wrappers])]
+        known = set(map(id, [default_generator, *self._generators.values()]))
+        held = {name: each for name, each in _rng.find_generators(holders).items() if id(each) not in known}
+        self._generators.update(held)
+        self._data.cursor.extra_generators.update(held)
+
     def _saved_elsewhere(self, objects: Callable[[], Iterable[object]]) -> None:
         """Exempt objects that an integration saves indirectly, and what they hold, from the unsaved-state search."""
         self._indirectly_saved.append(objects)
@@ -322,6 +348,7 @@ class Checkpointer(LoopCheckpointer):
         """Return what is saved besides the attached modules and optimizers."""
         holders = [self._data, self._extra, *self._custom.self_saving(), *self._optional_modules.values()]
         holders += [*self._extra.objects.values(), *(each for read in self._indirectly_saved for each in read())]
+        holders += self._generators.values()
         for other in _RESUMED - {self}:  # further jobs of this process
             holders += [*other._state.models.given, *other._given, other._data, other._extra]
         return SavedObjects(holders=holders, data=[v for v in self._extra.objects.values() if isinstance(v, dict)])
@@ -468,6 +495,22 @@ class Checkpointer(LoopCheckpointer):
 
     def _state_fingerprint(self) -> object:
         return self._state.fingerprint()
+
+    def _can_record(self) -> bool:
+        device = self._state.accelerator
+        if device is not None and device.type not in ASYNCHRONOUS_TYPES:  # the host would wait for it in every step
+            return False
+        return self._session.settings.on_demand or not self._extra.has_custom_objects
+
+    def _sample_weights(self) -> Callable[[int, float | None], bool]:
+        with self._barrier_lock:
+            return WeightSamples(self._state.sampled_weights).differ
+
+    def _has_fetched(self) -> bool:
+        return self._data.cursor.has_fetched or (self._data.attached is not None and self._data.attached.has_fetched)
+
+    def _is_between_epochs(self) -> bool:
+        return self._epoch_checks.is_between_epochs
 
     def _skip_reason(self) -> str:
         if self._hooks.updates == 0 and self._optimizers:

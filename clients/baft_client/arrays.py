@@ -21,7 +21,7 @@ sharding: `ckpt.resume(reshard=True)` assembles each local array from the shards
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from types import TracebackType
@@ -30,14 +30,15 @@ from typing import Any, cast
 import numpy as np
 import numpy.typing as npt
 
+from baft_client.adapter._last_step import StepRecorder, has_new_epoch
 from baft_client.adapter.loading import load_own_shard, load_resharded, read_aux_states
 from baft_client.adapter.watch import array_addresses, hash_arrays
-from baft_client.process.exit_reason import describe_error
+from baft_client.process.exit_reason import current_error, describe_error
 from baft_client.restore.checkpoint_reader import SavedShards, split_aux_state
 from baft_client.restore.dedup_reader import DedupShardReader
 from baft_client.restore.shard_reader import ShardReader
 from baft_client.session import Session, check_pin
-from baft_client.source import Counters, Outcome, Source, SourceTable, dtype_tag
+from baft_client.source import Counters, Outcome, OutcomeKind, Source, SourceTable, dtype_tag
 from baft_client.windows.tracker import Windows
 from baftd.checkpoint.serialization.shard import TensorEntry, check_entries
 from baftd.errors import LayoutError, UnsupportedTensor, UsageError
@@ -191,6 +192,7 @@ class ArrayCheckpointer:
         self._step = self._resumed_step = 0
         self._updates = 0
         self._changed = True  # since the last boundary
+        self._recorder = StepRecorder(session)
 
     @property
     def counters(self) -> Counters:
@@ -318,17 +320,25 @@ class ArrayCheckpointer:
             BaftError: In strict mode, an earlier snapshot failed.
         """
         self._step += 1
-        return self._boundary(force=False)
+        self._recorder.begin_boundary()
+        state = self._collect(), self._aux_state()
+        outcome = self._boundary(*state, force=False)
+        if outcome.kind is not OutcomeKind.BEGAN:
+            self._recorder.take(lambda: state)
+        return outcome
 
-    def _boundary(self, *, force: bool) -> Outcome:
+    def _collect(self) -> Sequence[Source]:
         identities = self._read_identities()
         if self._addresses != self._sources.addresses:
             for source, address in zip(self._sources, self._addresses, strict=True):
                 source.address = address
             self._sources = SourceTable(self._sources)
         self._sources.identities = identities
+        return self._sources
+
+    def _boundary(self, sources: Sequence[Source], aux_state: object, *, force: bool) -> Outcome:
         outcome = self.session.boundary(
-            self._step, self._updates, self._sources, self._aux_state(), recheck=self._read_identities, force=force
+            self._step, self._updates, sources, aux_state, recheck=self._read_identities, force=force
         )
         self._changed = False
         return outcome
@@ -362,7 +372,7 @@ class ArrayCheckpointer:
         check_pin(pin, durable=durable)
         if pin is not None and self.session.taken(self._step):
             self.session.update_small(self._aux_state())
-        self._force_snapshot(timeout)
+        self._force_snapshot(timeout, rewind=pin is None and current_error() is not None)
         return self.session.save(durable=durable, timeout=timeout, pin=pin)
 
     def finish(self, timeout: float | None = None) -> Saved | None:
@@ -377,13 +387,14 @@ class ArrayCheckpointer:
         Raises:
             BaftError: In strict mode, finishing failed.
         """
-        self._force_snapshot(timeout)
+        self._force_snapshot(timeout, rewind=True)
         return self.session.finish(timeout)
 
-    def _force_snapshot(self, timeout: float | None) -> None:
+    def _force_snapshot(self, timeout: float | None, *, rewind: bool) -> None:
         """Snapshot the current step if it was not due or had no slot or daemon.
 
-        All ranks call this at the same step.
+        All ranks call this at the same step. With `rewind`, `extra` and the volatile arrays are saved as they were at
+        `step()`, unless the script has completed an epoch since.
         """
         step, session = self._step, self.session
         if not step or session.taken(step) or session.gone(step):
@@ -393,8 +404,18 @@ class ArrayCheckpointer:
         session.reach(timeout)
         if self._changed:
             session.skip(step, "the arrays have changed since the step boundary", force=True)
-        else:
-            self._boundary(force=True)
+            return
+        sources, aux_state, record = self._collect(), self._aux_state(), self._recorder.record
+        if record is not None:
+            rewind = rewind and not has_new_epoch(record.aux_state(), aux_state)
+            if name := record.find_write(sources, stable_only=not rewind):
+                if not session.save_standby():
+                    reason = f"array {name!r} has changed since the step boundary. Save the step before changing it"
+                    session.skip(step, reason, force=True)
+                return
+            if rewind:
+                sources, aux_state = record.rewind(sources), record.aux_state()
+        self._boundary(sources, aux_state, force=True)
 
     def close(self) -> None:
         """Disconnect without finishing the job. In-memory checkpoints are kept."""

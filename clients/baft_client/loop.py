@@ -10,17 +10,18 @@ from __future__ import annotations
 
 import traceback
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from time import monotonic_ns, perf_counter
 from types import TracebackType
-from typing import Literal, Protocol, TypeVar
+from typing import Any, Literal, Protocol, TypeVar
 
+from baft_client.adapter._last_step import ROUNDING_ULPS, StepRecorder, has_new_epoch
 from baft_client.adapter._legacy_hooks import LegacyHooks
 from baft_client.adapter.accumulation import AccumulationTracker
 from baft_client.connection.auto_attach_report import is_auto_attached, record_problem
 from baft_client.device import script_errors
-from baft_client.process.exit_reason import describe_error
+from baft_client.process.exit_reason import current_error, describe_error
 from baft_client.session import Session, check_pin
 from baft_client.snapshot.aux_state import AuxState
 from baft_client.snapshot.controller import ScheduleInfo
@@ -35,6 +36,7 @@ from baft_client.source import (
     Source,
     freeze_identities,
 )
+from baftd.checkpoint.serialization.state_tree import encode
 from baftd.errors import BaftError, Degraded, StateTreeError, UnsupportedTensor, UsageError
 from baftd.pipeline.events import EventKind
 from baftd.pipeline.schedules import build
@@ -46,6 +48,11 @@ FENCE_CHECK_STEPS = 100
 """Number of steps at the start of a run that are checked for writes after a manual `fence()`."""
 
 CaptureReason = Literal["scheduled", "unscheduled", "pin"]
+_Request = Literal["finish", "save", "pin"]
+_CHANGED = (
+    "{} has changed since the step boundary. Call ckpt.save() or ckpt.finish() before loading averaged or other "
+    "weights, or swap them in and back inside ckpt.paused()"
+)
 Self = TypeVar("Self", bound="LoopCheckpointer")
 
 
@@ -126,6 +133,13 @@ class LoopCheckpointer(LegacyHooks, ABC):
         self._accumulation = AccumulationTracker()
         self._fingerprint: object = None
         """Fingerprint of the tensors at the last step boundary. While it is unchanged, that step can still be saved."""
+        self._step_recorder = StepRecorder(session)
+        self._weights_differ: Callable[[int, float | None], bool] | None = None
+        self._paused_since_boundary = False
+        self._save_request: _Request = "save"
+        """The call that is forcing a snapshot."""
+        self._iterator_names: Sequence[str] = ()
+        """The items of the auxiliary state's "extra" that hold a data position."""
         self._fenced_manually = False
         self._versions_at_fence: Sequence[tuple[int, ...]] | None = None
         self._pending: BaftError | None = None
@@ -181,6 +195,28 @@ class LoopCheckpointer(LegacyHooks, ABC):
 
     def _on_boundary(self) -> None:
         """Run adapter-specific work at every step boundary."""
+
+    def _can_record(self) -> bool:
+        """Return whether `_read_for_record` may run at a step that has neither a snapshot nor a standby snapshot."""
+        return False
+
+    def _read_for_record(self) -> tuple[Sequence[Source], object]:
+        """Return the tensors and the top-level items of the auxiliary state that code after `step()` can change."""
+        if reason := self._skip_reason():
+            raise Degraded(reason)
+        return self._collect_state(scheduled=False)
+
+    def _sample_weights(self) -> Callable[[int, float | None], bool] | None:
+        """Sample a few weights. The result takes a tolerance in ULPs and a timeout, and tells if they have changed."""
+        return None
+
+    def _has_fetched(self) -> bool:
+        """Return whether a loader that the adapter tracks has yielded a batch since the last step boundary."""
+        return False
+
+    def _is_between_epochs(self) -> bool:
+        """Return whether the loop has left an epoch that a resumed run would enter again to repeat its closing work."""
+        return False
 
     def _after_save(self) -> None:
         """Run adapter-specific work after a successful `save()`."""
@@ -256,8 +292,12 @@ class LoopCheckpointer(LegacyHooks, ABC):
         """Process the boundary of `step`, deferring errors to `_raise_pending`."""
         self._step = step
         self._since_resume += 1
+        self._step_recorder.begin_boundary()
+        self._weights_differ, self._paused_since_boundary = None, False
         try:
             self._boundary()
+            if not self._begun:
+                self._weights_differ = self._sample_weights()
         except BaftError as problem:
             self._handle_error(problem)
         self._fingerprint = self._state_fingerprint()
@@ -300,7 +340,7 @@ class LoopCheckpointer(LegacyHooks, ABC):
             same = self._state_fingerprint() == self._fingerprint
             yield
         if same:  # the block has restored the swapped weights
-            self._fingerprint = self._state_fingerprint()
+            self._fingerprint, self._paused_since_boundary = self._state_fingerprint(), True
         self._raise_pending()
 
     def save(self, *, durable: bool = True, timeout: float | None = None, pin: str | None = None) -> str:
@@ -326,6 +366,7 @@ class LoopCheckpointer(LegacyHooks, ABC):
         check_pin(pin, durable=durable)
         if pin is not None and self._session.taken(self.steps):
             self._session.update_small(self._capture_aux_state("pin"))
+        self._save_request = "save" if pin is None else "pin"
         self._force_snapshot(timeout)
         saved = self._session.save(durable=durable, timeout=timeout, pin=pin)
         self._after_save()
@@ -334,6 +375,9 @@ class LoopCheckpointer(LegacyHooks, ABC):
     def finish(self, timeout: float | None = None) -> None:
         """Finish the job: write the last step to the durable tier, if there is one, and free the slots.
 
+        The step is saved as it was at `step()`. If its weights have been replaced since and it has no snapshot, the job
+        ends with its newest checkpoint instead.
+
         Args:
             timeout: Seconds to wait for a reply or progress report from the daemon. Defaults to 600.
 
@@ -341,6 +385,7 @@ class LoopCheckpointer(LegacyHooks, ABC):
             BaftError: In strict mode, the last step could not be saved.
         """
         if self._step is not None:
+            self._save_request = "finish"
             self._force_snapshot(timeout)
             self._session.finish(timeout)
             if not self._since_resume and self._hooks.updates != self._updates_at_boundary:
@@ -508,6 +553,9 @@ class LoopCheckpointer(LegacyHooks, ABC):
         # State that can never be saved is read again only for a snapshot, because reading it may be slow.
         if not due and not (session.requested if self._is_unsavable else session.needs_state)(self._step):
             session.pass_by(self._step)
+            is_readable = self._state_was_read and not self._is_unsavable and session._on_demand.enabled
+            if is_readable and session._state.is_active and self._can_record():
+                self._step_recorder.take(self._read_for_record)
             return
         reason = "an optimizer update started but did not finish" if interrupted else self._skip_reason()
         if reason and not due:
@@ -532,11 +580,19 @@ class LoopCheckpointer(LegacyHooks, ABC):
             else:
                 session.pass_by(self._step, error=str(problem))
             return
+        if force:
+            try:
+                sources, small = self._rewind_to_boundary(sources, small)
+            except (Degraded, StateTreeError) as error:
+                self._save_standby_or_skip(error.message)
+                return
         outcome = session.boundary(
             self._step, hooks.updates, sources, small,
             recheck=self._identities, force=force, gathered=perf_counter() - began, stopwatch=stopwatch,
         )  # fmt: skip
         self._begun = outcome.kind is OutcomeKind.BEGAN
+        if not (self._begun or force):
+            self._step_recorder.take(lambda: (sources, small))
 
     def _collect_state(self, *, scheduled: bool) -> tuple[Sequence[Source], object]:
         """Return the tensors and the auxiliary state, and tell the session if reading them ran a collective."""
@@ -603,12 +659,63 @@ class LoopCheckpointer(LegacyHooks, ABC):
         session, step = self._session, self.steps
         if self._since_resume and not session.taken(step) and not session.gone(step):
             session.reach(timeout)
-            if not self._has_changed():
+            if reason := self._find_change(timeout):
+                self._save_standby_or_skip(reason)
+            else:
                 self._boundary(force=True)
-            elif not session.save_standby():  # an interrupted forward pass changes only what that has already copied
-                self._skip("the state has changed since the step boundary", force=True)
         self._fence_nothrow()
         self._raise_pending()
+
+    def _save_standby_or_skip(self, reason: str) -> None:
+        if not self._session.save_standby():  # an interrupted forward pass changes only what that has already copied
+            self._skip(reason, force=True)
+
+    def _find_change(self, timeout: float | None) -> str:
+        """Return why the live tensors cannot be saved as the last step, or an empty string."""
+        ulps = ROUNDING_ULPS if self._paused_since_boundary else 0
+        try:
+            changed = self._has_changed() or (self._weights_differ is not None and self._weights_differ(ulps, timeout))
+        except Degraded as error:
+            return error.message
+        return _CHANGED.format("the state") if changed else ""
+
+    def _rewind_to_boundary(self, sources: Sequence[Source], small: Any) -> tuple[Sequence[Source], object]:
+        """Undo in the collected state what the script has done since `step()`. Raise Degraded if that is impossible."""
+        record = self._step_recorder.record
+        if record is None:
+            if self._save_request == "finish" and (self._iterator_names or self._has_fetched()):
+                self._warn_once(
+                    "late_state",
+                    f"the final checkpoint has extra, the RNG state and a loader's own position as of now, because "
+                    f"{self._step_recorder.why_missing}. If the loop fetched a batch after its last ckpt.step(), a "
+                    "longer run may skip it: test the step limit before the fetch",
+                )
+            return sources, small
+        before, now = record.aux_state(), small.tree if isinstance(small, DeferredAuxState) else small
+        rewinds = self._should_rewind(before.get("extra", {}), now.get("extra", {}))
+        if not self._paused_since_boundary and (name := record.find_write(sources, stable_only=not rewinds)):
+            raise Degraded(_CHANGED.format(f"tensor {name!r}"))
+        if not rewinds:
+            return sources, small
+        if not record.matches_layout(sources):
+            raise Degraded(_CHANGED.format("the set of tensors"))
+        tree = {**now, **before}
+        return record.rewind(sources), small._replace(tree=tree) if isinstance(small, DeferredAuxState) else tree
+
+    def _should_rewind(self, before: Mapping[str, object], now: Mapping[str, object]) -> bool:
+        """Decide from `extra` at the boundary and now whether the code since `step()` is left out of the checkpoint.
+
+        That code may complete the step instead, like the work at the end of an epoch. A script says so by calling
+        `save()` or by advancing its own epoch counter, unless the next step has visibly begun.
+        """
+        if self._save_request == "pin":
+            return False
+        if self._has_fetched() or any(encode(before[name]) != encode(now[name]) for name in self._iterator_names):
+            return True
+        if self._save_request == "save":
+            return current_error() is not None
+        # Another rank may have no record. If only some ranks repeated an epoch's work, its collectives would hang.
+        return not (has_new_epoch(before, now) or (self.world > 1 and self._is_between_epochs()))
 
     def _has_changed(self) -> bool:
         """Return whether parameters, optimizer state or buffers may have changed since the last step boundary."""

@@ -128,6 +128,11 @@ class DataPosition:
                 "data again from its beginning",
             )  # fmt: skip
 
+    @property
+    def has_fetched(self) -> bool:
+        """Return True if the training thread has drawn a batch from `batches` since the last step."""
+        return bool(self._drawn) and not self._prefetch
+
     def is_past(self, dataset: Any, epochs: int) -> bool:
         """Return True if the job has trained a batch beyond the first `epochs` epochs."""
         return self.origin.get("init_step", 0) + self.trained > epochs * int(dataset.get_dataset_size())

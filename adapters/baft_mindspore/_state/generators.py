@@ -1,4 +1,4 @@
-"""Save the random number generators of MindSpore, NumPy and Python that a script passes in `extra`."""
+"""Save the random number generators of MindSpore, NumPy and Python that are in `extra` or that a cell holds."""
 
 from __future__ import annotations
 
@@ -10,13 +10,17 @@ from mindspore import Generator
 from baft_client.adapter import rng
 from baftd.errors import ModelMismatch
 
-__all__ = ["wrap_generator"]
+__all__ = ["is_generator", "wrap_generator"]
+
+
+def is_generator(value: object) -> bool:
+    """Return True for a generator object that has a state."""
+    return isinstance(value, Generator) or rng.is_generator(value)
 
 
 def wrap_generator(value: Any) -> Any:
     """Return a generator as an object with `state_dict()` and `load_state_dict()`, and any other value as it is."""
-    is_generator = isinstance(value, Generator) or rng.is_generator(value)
-    return _SavedGenerator(value) if is_generator and not hasattr(value, "state_dict") else value
+    return _SavedGenerator(value) if is_generator(value) and not hasattr(value, "state_dict") else value
 
 
 class _SavedGenerator:
@@ -35,4 +39,4 @@ class _SavedGenerator:
                 rng.set_state(self._generator, state["generator"])
         except (KeyError, TypeError, ValueError, RuntimeError) as error:
             kind = type(self._generator).__name__
-            raise ModelMismatch(f"a {kind} in extra was saved as another kind of object: {error}.") from error
+            raise ModelMismatch(f"a {kind} was saved as another kind of object: {error}.") from error

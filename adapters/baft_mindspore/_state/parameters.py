@@ -15,14 +15,16 @@ from functools import partial
 from itertools import accumulate
 from typing import Any
 
+import numpy as np
 from mindspore import Parameter, amp, nn
 
+from baft_client.adapter._last_step import SAMPLED_WEIGHTS
 from baft_client.adapter.loading import Put, in_host_memory
 from baft_client.source import Source
 from baft_mindspore._state.optimizers import unwrap
 from baft_mindspore._state.sharing import find_shared
 from baft_mindspore._state.witness import SMALL_PARAMETER_BYTES
-from baft_mindspore._util.framework import OPTIMIZERS
+from baft_mindspore._util.framework import OPTIMIZERS, wait_for_device
 from baftd.checkpoint.serialization.shard import TensorEntry, TensorKind, check_entries
 from baftd.checkpoint.sharding.ranges import Box
 from baftd.errors import UnsupportedTensor, UsageError
@@ -182,6 +184,8 @@ class Parameters:
         )
         """The sources by stored name."""
         self._stable = [index for index, source in enumerate(self.sources) if source.entry.kind == "stable"]
+        trained = [one.parameter for one in found if one.weight and one.updated and one.parameter.size]
+        self._sampled = trained[:: -(-len(trained) // SAMPLED_WEIGHTS) or 1]
         self.addresses: list[int] = []
         """The addresses of all parameters at the last `refresh`."""
         self.shared: list[list[str]] = []
@@ -248,6 +252,19 @@ class Parameters:
         """Return the current identities of all stable sources."""
         return [(self._parameters[index]._data_ptr(),) for index in self._stable]
 
+    def sample_weights(self) -> Callable[[int, float | None], bool]:
+        """Sample a few weights in host memory. The result tells if they have changed by more than a number of ULPs."""
+
+        def read() -> list[Any]:
+            return [one.asnumpy().flat[:: one.size // 8 | 1] for one in self._sampled]
+
+        def differ(ulps: int, timeout: float | None) -> bool:
+            wait_for_device()
+            return not all(_is_close(old, new, ulps) for old, new in zip(before, read(), strict=True))
+
+        before = read()
+        return differ
+
     def capture(self) -> Callable[[], list[str]]:
         """Capture the volatile parameters and the smallest others, up to a limit, for `Checkpointer.remember`."""
         pairs = sorted(zip(self.sources, self._parameters, strict=True), key=lambda pair: pair[0].entry.nbytes)
@@ -276,6 +293,14 @@ class Parameters:
             return names
 
         return restore
+
+
+def _is_close(old: Any, new: Any, ulps: int) -> bool:
+    if old.tobytes() == new.tobytes():
+        return True
+    if old.dtype.kind != "f" or old.shape != new.shape:
+        return False
+    return bool(abs(old - new).max() <= ulps * np.finfo(old.dtype).eps * abs(old).max())
 
 
 def _describes(entry: TensorEntry, parameter: Any) -> bool:

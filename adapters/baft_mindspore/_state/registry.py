@@ -7,6 +7,7 @@ from typing import Any
 
 from mindspore import Tensor, nn
 
+from baft_mindspore._state.generators import wrap_generator
 from baft_mindspore._state.parameters import NamedParameter, Parameters, find_parameters, parameters_in
 from baft_mindspore._state.walk import StateWalk
 from baft_mindspore._util.values import from_tree, to_tree
@@ -25,7 +26,7 @@ class StateRegistry:
         network: The cell that is trained.
         optimizers: Optimizers, or cells that wrap them.
         extra: The values of `attach(extra=)` that hold parameters.
-        by_value: The other values of `extra`. They are only checked for misuse.
+        by_value: The other values of `extra`. They are checked for misuse, and cells for generators.
         register: Turns the tensors that were found into sources.
         captured: Other cells, parameters and loss scalers that the step uses, by name.
         sharded: True if MindSpore's compiler decides which parameters this rank holds.
@@ -53,8 +54,12 @@ class StateRegistry:
         self._captured = captured
         self.sharded = sharded
         self._walk = StateWalk(self._roots)
+        self._cells_by_value = {f"extra.{name}": one for name, one in by_value.items() if isinstance(one, nn.Cell)}
+        self.generator_paths: set[str] = set()
+        """The generators that are saved: those that exist at `resume()`, where a restart can load them."""
         self._initialize()
         self.parameters: Parameters
+        self.generators: dict[str, Any] = {}
         self.found: list[NamedParameter] = []
         self.large_buffers = {
             path: (buffer.shape, buffer.dtype)
@@ -73,10 +78,11 @@ class StateRegistry:
             self.parameters.refresh()
 
     def saved_objects(self) -> list[Any]:
-        """Return the cells, schedulers, tensors and values of `extra` that the next snapshot will hold."""
+        """Return the cells, schedulers, tensors, generators and values of `extra` that the next snapshot will hold."""
         walk = StateWalk(self._roots) if self._walk.changed() else self._walk
-        tensors = [one.parameter for one in self.found]
-        return [*walk.cells.values(), *walk.schedulers, *self._extra.values(), *walk.parameters.values(), *tensors]
+        leaves = [one.parameter for one in self.found]
+        leaves += [one for path, one in self.generators.items() if path in self.generator_paths]
+        return [*walk.cells.values(), *walk.schedulers, *self._extra.values(), *walk.parameters.values(), *leaves]
 
     def find_misuse(self) -> Iterator[tuple[str, str]]:
         """Yield a log event and a message for each thing that a restart would not restore."""
@@ -112,6 +118,17 @@ class StateRegistry:
                 _load_buffer(cell, name, from_tree(saved))
         return unexpected
 
+    def generator_states(self) -> dict[str, object]:
+        """Return the states of the generators that cells hold, by path."""
+        saved = ((path, one) for path, one in self.generators.items() if path in self.generator_paths)
+        return {path: to_tree(wrap_generator(one).state_dict(), path) for path, one in saved}
+
+    def load_generators(self, states: Mapping[str, Any]) -> list[str]:
+        """Load what `generator_states` returned. Return the paths of the generators that have no saved state."""
+        for path in self.generators.keys() & states.keys():
+            wrap_generator(self.generators[path]).load_state_dict(from_tree(states[path]))
+        return sorted(self.generators.keys() - states.keys())
+
     def _initialize(self) -> None:
         """Give data to the parameters that were created under `no_init_parameters()`, network first."""
         for parameter in (*self._network.get_parameters(), *self._walk.parameters.values()):
@@ -141,6 +158,7 @@ class StateRegistry:
         if not self.found or self.parameters.stale or _identify(found) != _identify(self.found):
             self.parameters = self._register(found)
         self._walk, self.found, self._by_pointer = walk, found, by_pointer
+        self.generators = walk.generators | StateWalk(self._cells_by_value).generators
         self._with_buffers = {path: cell for path, cell in walk.cells.items() if cell._buffers}
         self._with_extra_state = {
             path: cell for path, cell in walk.cells.items() if type(cell).get_extra_state is not nn.Cell.get_extra_state

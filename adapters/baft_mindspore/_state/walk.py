@@ -13,8 +13,10 @@ from operator import is_
 from typing import Any
 
 from mindspore import Parameter, nn
+from mindspore.common.generator import default_generator
 
 from baft_mindspore._gate import GatedOptimizer
+from baft_mindspore._state.generators import is_generator
 from baft_mindspore._util.framework import SCHEDULERS
 
 __all__ = ["StateWalk", "cell_internals"]
@@ -24,11 +26,12 @@ _VISITED = (Parameter, nn.Cell, *SCHEDULERS, *_CONTAINERS)
 
 
 class StateWalk:
-    """The parameters and cells reachable from some named roots, by attribute path."""
+    """The parameters, cells and random generators reachable from some named roots, by attribute path."""
 
     def __init__(self, roots: Mapping[str, Any]) -> None:
         self.parameters: dict[str, Any] = {}
         self.cells: dict[str, Any] = {}
+        self.generators: dict[str, Any] = {}
         self.schedulers: list[Any] = []
         self.visited: dict[int, bool] = {}
         """For the id of each visited object, whether it can hold state."""
@@ -52,7 +55,11 @@ class StateWalk:
     def _visit(self, path: str, value: Any) -> bool:
         """Record the state in `value`. Return True if it holds state or is an empty container that may get some."""
         if not isinstance(value, _VISITED):
-            return False
+            if value is default_generator or not is_generator(value):
+                return False
+            if id(value) not in self.visited:
+                self.visited[id(value)], self.generators[path] = True, value
+            return True
         if isinstance(value, GatedOptimizer):
             value = value.optimizer
         elif isinstance(value, Parameter) and value.inited_param is not None:

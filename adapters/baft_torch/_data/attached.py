@@ -80,12 +80,20 @@ class LoaderState:
     def step(self) -> None:
         """Record a step boundary."""
         self.remove_iter_hook()
-        yielded = getattr(getattr(self._base, "_iterator", None), "_num_yielded", 0)
+        yielded = self._count_yielded()
         self._batches_per_step = max(self._batches_per_step, yielded - self._yielded)
         if yielded < self._yielded:  # a new pass
             self._probes.clear()
         self._yielded = yielded
         self._probe_stream()
+
+    def _count_yielded(self) -> int:
+        return getattr(getattr(self._base, "_iterator", None), "_num_yielded", 0)
+
+    @property
+    def has_fetched(self) -> bool:
+        """Return True if the loader is known to have yielded a batch since the last step."""
+        return self._count_yielded() not in (0, self._yielded)
 
     def _probe_stream(self) -> None:
         """Record fetches from a StatefulDataLoader's stream, which show at a resume whether its state is complete."""

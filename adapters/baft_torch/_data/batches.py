@@ -105,6 +105,11 @@ class BatchCursor:
         """Return True if no batch of the current epoch has been yielded."""
         return not self._position.index
 
+    @property
+    def has_fetched(self) -> bool:
+        """Return True if a batch has been yielded since the last step."""
+        return self._rewind is not None
+
     def step(self) -> None:
         """Mark all yielded batches as trained."""
         self._rewind = None

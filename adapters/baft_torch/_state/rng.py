@@ -23,6 +23,7 @@ __all__ = [
     "capture_generators",
     "capture_host",
     "find_cudnn_dropout",
+    "find_generators",
     "preserved",
     "restore",
 ]
@@ -148,6 +149,21 @@ def find_cudnn_dropout(models: Iterable[torch.nn.Module]) -> Iterator[tuple[str,
                 "nn.Dropout between single layers",
             )
             return
+
+
+def find_generators(holders: Iterable[tuple[str, object]]) -> dict[str, torch.Generator]:
+    """Return each `torch.Generator` that is an attribute of a named object, or in a container that is, by path."""
+    found: dict[int, tuple[str, torch.Generator]] = {}
+    for path, holder in holders:
+        for name, value in getattr(holder, "__dict__", {}).items():
+            members = value.values() if type(value) is dict else value if type(value) in (list, tuple) else (value,)
+            for index, member in enumerate(members):
+                if issubclass(type(member), torch.Generator):
+                    found.setdefault(id(member), (f"{path}.{name}" + ("" if member is value else f".{index}"), member))
+    named: dict[str, torch.Generator] = {}
+    for name, generator in found.values():
+        named[f"{name}#{len(named)}" if name in named else name] = generator
+    return named
 
 
 @contextmanager

@@ -19,6 +19,7 @@ import numpy as np
 import torch
 from torch.nn.parameter import is_lazy
 
+from baft_client.adapter._last_step import SAMPLED_WEIGHTS
 from baft_client.adapter.watch import SlotWatch
 from baft_client.source import Source, SourceTable
 from baft_torch._device.device_reads import DeviceReads
@@ -264,6 +265,9 @@ class TrainingState:
             *counters[:FINGERPRINT_TENSORS],
         ]
         self._sampled = TensorWatch([locals_[i] for i in self._fingerprint_indices])
+        trained = [item.local for item in self.items[:stable] if item.live.requires_grad]
+        trained = [each for each in trained if each.is_floating_point()]
+        self.sampled_weights = trained[:: -(-len(trained) // SAMPLED_WEIGHTS) or 1]
         self._dtensors = [item.live for item in self.items if is_dtensor(item.live)]
         self._dtensor_locals = [item.local for item in self.items if is_dtensor(item.live)]
         self.accelerator = next((t.device for t in locals_ if not t.is_cpu), None)

@@ -90,6 +90,11 @@ class EpochLoopChecks:
                 f"so a restart would repeat that change for every finished epoch. {self._start_hint}",
             )
 
+    @property
+    def is_between_epochs(self) -> bool:
+        """Whether a loop that starts at the saved epoch has exhausted its latest call."""
+        return self._exhausted and self.epoch_was_read
+
     def record_save(self) -> None:
         """Remember the state at a `save()` between two calls, to detect end-of-epoch work that follows it."""
         if self._exhausted:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
+from functools import cached_property
 from typing import Any
 
 from baftd.checkpoint.serialization.state_tree import validate
@@ -12,6 +13,8 @@ __all__ = ["TRAINING_RECORD", "ExtraState"]
 
 TRAINING_RECORD = "baftd.training"
 """The value that auto-attach adds. It may be missing on either side, so a job can switch to or from auto-attach."""
+_PURE_MODULES = ("torch.optim.lr_scheduler", "torch.amp.", "baft_mindspore._state.generators", "baft_jax._extra")
+"""The `state_dict()` methods of these modules only read local values."""
 
 
 class ExtraState:
@@ -68,6 +71,17 @@ class ExtraState:
         """The values that are plain data."""
         return [value for value in self._values.values() if isinstance(value, dict)]
 
+    @cached_property
+    def iterators(self) -> list[str]:
+        """Names of the values that can be iterated over, whose state is a position in the data."""
+        return [name for name, each in self._values.items() if is_iterable(each) and _has_state(each)]
+
+    @cached_property
+    def has_custom_objects(self) -> bool:
+        """Whether a value other than an iterator has a `state_dict()` that might communicate or have side effects."""
+        objects = (each for each in self._values.values() if not is_iterable(each))
+        return not all(str(getattr(each.state_dict, "__module__", "")).startswith(_PURE_MODULES) for each in objects)
+
     def load(self, saved: Mapping[str, Any], *, allow_missing: bool = False) -> None:
         """Load the saved state into every object.
 
@@ -93,6 +107,11 @@ class ExtraState:
                 value.update(loaded)
             else:
                 value.load_state_dict(loaded)
+
+
+def is_iterable(value: object) -> bool:
+    """Return whether a loop can fetch from `value` with `for` or `next()`."""
+    return isinstance(value, Iterable) or hasattr(type(value), "__next__")
 
 
 def _has_state(value: object) -> bool:

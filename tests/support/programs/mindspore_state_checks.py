@@ -345,6 +345,24 @@ def check_eager_random_operators_continue() -> None:
     assert draw("cut", 2) + draw("cut", 4) == expected
 
 
+def check_generators_of_cells_continue() -> None:
+    """Also in a list, and in a cell of `extra` that has no parameters."""
+
+    def draw(job: str, steps: int) -> list[object]:
+        net, noise, drawn = network(), nn.Identity(), []
+        net.generator, net.others, noise.generator = ms.Generator(), [np.random.default_rng(0)], ms.Generator()
+        with resumed(net, nn.SGD(net.trainable_params()), job, {"noise": noise}) as ckpt:
+            for _ in range(ckpt.steps, steps):
+                offsets = [int(cell.generator._step(ms.Tensor(4, ms.int64))[1]) for cell in (net, noise)]
+                drawn.append((offsets, net.others[0].random()))
+                ckpt.step()
+        return drawn
+
+    with Logged() as log:
+        assert draw("cut", 3) + draw("cut", 5) == draw("whole", 5)
+    assert "unsaved_state" not in log.text
+
+
 def check_a_shortened_table_of_rates_is_explained() -> None:
     """Scripts with their own resume often cut off the rates that they have used."""
     net = network()
