@@ -17,9 +17,10 @@ from baft_client.loop import CaptureReason, StepUpdates
 from baft_client.process.group import GroupIdentity, agree_on_identity
 from baft_jax._extra import extra_state
 from baft_jax._leaves import ArraySpec
+from baft_jax._placement import can_describe
 from baft_jax._restore import Template, is_promoted, tree_record
 from baft_jax._state import StepState
-from baftd.errors import ModelMismatch, UsageError
+from baftd.errors import ModelMismatch, UnsupportedTensor, UsageError
 from baftd.settings import Settings
 
 __all__ = ["Checkpointer", "attach"]
@@ -87,7 +88,7 @@ class Checkpointer(LoopCheckpointer):
         self._updates = StepUpdates()
         super().__init__(session, self._updates, framework="jax")
         session.disable_standby()  # it would prevent donation, or copy from the devices, in every step
-        self._extra = extra
+        self._extra, self._iterator_names = extra, extra.iterators
         self._state = StepState(session.world)
         self._template: Template | None = None
         self._restored: Any = None
@@ -96,8 +97,7 @@ class Checkpointer(LoopCheckpointer):
         self._record: dict[str, object] = {}
         self._recorded: object = None
         """The specs that `_record` describes."""
-        self._unchecked: Sequence[str] | None = None
-        """The names of the template's leaves, until it has been compared with a step's result."""
+        self._template_names: Sequence[str] = ()
 
     def resume(  # type: ignore[override]
         self,
@@ -120,7 +120,8 @@ class Checkpointer(LoopCheckpointer):
 
         Returns:
             `state` itself for a new job. Otherwise a new tree, whose arrays have the template's dtypes, weak types and
-            shardings. If training changed a dtype of this template, the array has the type that was saved.
+            shardings. If training changed a dtype or a sharding of this template, the array has the one that was
+            saved. An object that was at several places of the saved tree is shared again.
 
         Raises:
             ModelMismatch: The tree, or without `reshard` a sharding, differs from the checkpoint's.
@@ -131,7 +132,7 @@ class Checkpointer(LoopCheckpointer):
         self._restored = state
         try:
             super().resume(fresh=fresh, takeover=takeover, reshard=reshard, timeout=timeout)
-            self._initial, self._unchecked = template.specs, template.names
+            self._initial, self._template_names = template.specs, template.names
             restored: _Tree = self._restored
             return restored
         finally:
@@ -148,6 +149,7 @@ class Checkpointer(LoopCheckpointer):
 
         Raises:
             UsageError: Called before `resume()` or under `jit`, or `state` has already been donated.
+            UnsupportedTensor: At a job's first step, `state` does not have the paths and shapes of the template.
             BaftError: In strict mode, a snapshot failed.
         """
         step = self._completed_steps() + 1
@@ -175,29 +177,36 @@ class Checkpointer(LoopCheckpointer):
 
     def _collect(self) -> Sequence[Source]:
         sources = self._state.collect()
-        if self._unchecked is not None:
-            self._compare_with_template(self._unchecked)
-            self._unchecked = None
+        if self._recorded is not self._state.specs:
+            self._compare_with_template(self._template_names)
+            self._recorded, self._record = self._state.specs, tree_record(self._state.specs, self._initial)
         return sources
 
     def _compare_with_template(self, names: Sequence[str]) -> None:
-        """Warn now about a difference that would make this script refuse its own checkpoint."""
+        """Refuse a new job whose script would refuse its own checkpoint. Warn if the job has made progress."""
         specs, now = self._state.specs, {*self._state.specs, *self._state.values}
         problems = [f"{name} is only in resume()" for name in names if name not in now]
         problems += [f"{name} is only in step()" for name in sorted(now.difference(names))]
+        problems += [
+            f"{name} is a Python value in resume() and {specs[name].signature} in step()"
+            for name in names
+            if name not in self._initial and name in specs and specs[name].shape
+        ]
         for name, before in self._initial.items():
             after = specs.get(name, before)
-            if before.signature != after.signature and not is_promoted(before, after):
+            if before.shape and name in self._state.values:
+                problems.append(f"{name} is {before.signature} in resume() and a Python value in step()")
+            elif before.signature != after.signature and not is_promoted(before, after):
                 problems.append(f"{name} is {before.signature} in resume() and {after.signature} in step()")
-            elif [*before.entries] != [*after.entries]:
+            elif [*before.entries] != [*after.entries] and not can_describe(after):
                 problems.append(f"{name} has another sharding in step(), which jax.jit(out_shardings=...) prevents")
         if problems:
             more = f", and {len(problems) - 1} more leaves differ" if len(problems) > 1 else ""
-            self._warn_once(
-                "template_differs",
-                f"this script cannot resume exactly: {problems[0]}{more}. Give resume() and step() the same tree, and "
-                "keep values that change their structure in attach(extra=...)",
-            )
+            message = f"this script cannot resume exactly: {problems[0]}{more}."
+            hint = "Give resume() and step() the same tree, and keep values that change their structure in extra."
+            if self.steps == 1:
+                raise UnsupportedTensor(message, hint=hint)
+            self._warn_once("template_differs", f"{message} {hint}")
 
     def _identities(self) -> Iterable[tuple[int, ...]]:
         return [()] * len(self._state.sources)
@@ -206,16 +215,21 @@ class Checkpointer(LoopCheckpointer):
         return self._state.is_intact()
 
     def _capture_aux_state(self, reason: CaptureReason) -> dict[str, object]:
-        if self._recorded is not self._state.specs:
-            self._recorded, self._record = self._state.specs, tree_record(self._state.specs, self._initial)
         return {
             "framework": "jax",
             "format": _FORMAT,
             **self._record,
+            "shared": self._state.shared,
             "values": self._state.values,
             "rng": rng.capture(),
             "extra": self._extra.state(),
         }
+
+    def _can_record(self) -> bool:
+        return not self._extra.has_custom_objects or (self.world == 1 and self._session.settings.on_demand)
+
+    def _read_for_record(self) -> tuple[Sequence[Source], object]:
+        return (), {"rng": rng.capture(), "extra": self._extra.state()}  # the leaves that step() kept cannot change
 
     def _end_copy(self) -> Outcome:
         outcome = super()._end_copy()

@@ -2,25 +2,40 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from functools import partial
-from typing import Any, NamedTuple
+from collections.abc import Iterator, Mapping
+from typing import Any
 
 import jax
 import numpy as np
 
-from baft_client.adapter.extra import ExtraState
+from baft_client.adapter.extra import ExtraState, is_iterable
 from baft_jax._leaves import is_key
 from baftd.errors import UsageError
 
 __all__ = ["extra_state"]
 
 
-class _Accessors(NamedTuple):
-    """The methods that `ExtraState` calls."""
+class _Accessors:
+    """Gives an object with `get_state()` and `set_state()` the methods that `ExtraState` calls."""
 
-    state_dict: Callable[[], object]
-    load_state_dict: Callable[[Any], object]
+    def __init__(self, value: Any) -> None:
+        self._value, self.state_dict, self.load_state_dict = value, value.get_state, value.set_state
+
+
+class _IterableAccessors(_Accessors):
+    def __iter__(self) -> Iterator[Any]:
+        return iter(self._value)
+
+
+class _GeneratorAccessors:
+    def __init__(self, generator: np.random.Generator) -> None:
+        self._bits = generator.bit_generator
+
+    def state_dict(self) -> object:
+        return self._bits.state
+
+    def load_state_dict(self, state: Any) -> None:
+        self._bits.state = state
 
 
 def extra_state(values: Mapping[str, Any]) -> ExtraState:
@@ -31,10 +46,9 @@ def extra_state(values: Mapping[str, Any]) -> ExtraState:
 
 def _with_state_dict(value: Any) -> object:
     if isinstance(value, np.random.Generator):
-        bits = value.bit_generator
-        return _Accessors(partial(getattr, bits, "state"), partial(setattr, bits, "state"))
+        return _GeneratorAccessors(value)
     if hasattr(value, "get_state") and hasattr(value, "set_state") and not hasattr(value, "state_dict"):
-        return _Accessors(value.get_state, value.set_state)
+        return _IterableAccessors(value) if is_iterable(value) else _Accessors(value)
     return value
 
 

@@ -43,6 +43,8 @@ class ArraySpec:
     weak_type: bool = False
     devices: Sequence[Any] = ()
     """A device that holds each entry. Empty if the array is read as a whole."""
+    committed: bool = False
+    """Whether `jit` must leave the array on its devices."""
 
     @cached_property
     def needs_transfer(self) -> bool:
@@ -112,7 +114,8 @@ def describe(name: str, leaf: Any, world: int) -> ArraySpec:
         entries = {box: _shard_entry(name, shape, dtype, box) for box in sorted(holders)}
     is_split = holders and sharding is not None and not sharding.is_fully_replicated
     devices = [holders[box] for box in entries] if is_split else []
-    return ArraySpec(name, shape, dtype, entries, sharding, key_dtype, getattr(leaf, "weak_type", False), devices)
+    weak_type, committed = getattr(leaf, "weak_type", False), getattr(leaf, "committed", sharding is not None)
+    return ArraySpec(name, shape, dtype, entries, sharding, key_dtype, weak_type, devices, committed)
 
 
 def _shard_entry(name: str, shape: tuple[int, ...], dtype: np.dtype[Any], box: Box) -> TensorEntry:

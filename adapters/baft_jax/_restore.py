@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import nullcontext
+from dataclasses import replace
 from typing import Any
 
 import jax
 import numpy as np
 from jax.extend.core.primitives import convert_element_type_p
-from jax.sharding import SingleDeviceSharding
+from jax.sharding import NamedSharding, SingleDeviceSharding
 
 from baft_client import Resumed, Source
 from baft_client.adapter.loading import load_shards
 from baft_jax._leaves import VALUE_TYPES, ArraySpec, Box, describe, leaf_names, to_box
+from baft_jax._placement import describe_moves, read_moves
+from baft_jax._sharing import find_shared, is_interchangeable, is_still_tied, share
 from baftd.errors import LayoutError, ModelMismatch
 
 __all__ = ["Template", "is_promoted", "tree_record"]
@@ -44,6 +48,7 @@ def tree_record(specs: Mapping[str, ArraySpec], initial: Mapping[str, ArraySpec]
             for name, spec in specs.items()
             if is_promoted(initial.get(name), spec)
         },
+        "moved": describe_moves(specs, initial),
         "arrays": {name: spec.signature for name, spec in specs.items()},
         "scalars": {name: (spec.dtype.name, spec.weak_type) for name, spec in specs.items() if not spec.shape},
     }
@@ -56,7 +61,7 @@ class Template:
         """Describe the leaves. Raise UnsupportedTensor if one cannot be saved."""
         leaves, self._structure = jax.tree_util.tree_flatten(tree)
         self._leaves = dict(zip(leaf_names(tree), leaves, strict=True))
-        self._world = world
+        self._tree, self._world = tree, world
         self.names = list(self._leaves)
         self.specs = {
             name: describe(name, leaf, world) for name, leaf in self._leaves.items() if type(leaf) not in VALUE_TYPES
@@ -77,8 +82,13 @@ class Template:
         specs = {name: spec for name, spec in self.specs.items() if name in record["arrays"]}
         for name, (signature, dtype, weak_type) in record["promoted"].items():
             if name in specs and specs[name].signature == signature:  # the saving run began with this type too
-                specs[name] = describe(name, _with_dtype(self._leaves[name], dtype, weak_type), self._world)
+                promoted = describe(name, _with_dtype(self._leaves[name], dtype, weak_type), self._world)
+                specs[name] = replace(promoted, committed=specs[name].committed)
         self._check(self.specs | specs, record, resumed.step)
+        likes = dict(self._leaves)
+        for name, (sharding, committed) in self._find_moves(resumed, record).items():
+            likes[name] = _with_sharding(self._leaves[name].shape, specs[name], sharding)
+            specs[name] = replace(describe(name, likes[name], self._world), committed=committed)
         # A jitted step turns a Python scalar, such as `TrainState.step`, into an array.
         scalars = {name: record["scalars"][name] for name in record["arrays"] if name not in specs}
         specs |= {name: describe(name, np.zeros((), dtype), self._world) for name, (dtype, _) in scalars.items()}
@@ -94,7 +104,7 @@ class Template:
             error.hint = error.hint or _LOCAL_HINT
             raise
         leaves = []
-        for name, leaf in self._leaves.items():
+        for name, leaf in likes.items():
             if name in scalars:
                 scalar = buffers[name][()]
                 leaves.append(scalar.item() if scalars[name][1] else scalar[()])  # only Python scalars are weak
@@ -105,7 +115,18 @@ class Template:
                 leaves.append(_build(spec, leaf, {(): np.asarray(values[name], spec.dtype)}))
             else:
                 leaves.append(values.get(name, leaf))
-        return jax.tree_util.tree_unflatten(self._structure, leaves)
+        tree = jax.tree_util.tree_unflatten(self._structure, leaves)
+        if "shared" not in record:  # saved by release 0.3.0
+            return share(tree, find_shared(self._tree), is_still_tied)
+        return share(tree, record["shared"], is_interchangeable)
+
+    def _find_moves(self, resumed: Resumed, record: Mapping[str, Any]) -> dict[str, tuple[Any, bool]]:
+        """Return the placements that replace the template's, because the saving run's steps replaced them too."""
+        if resumed.shards is not None:  # `reshard=True`: only a mesh in the template shows that the layout is the same
+            has_mesh = any(isinstance(spec.sharding, NamedSharding) for spec in self.specs.values())
+            if not has_mesh or resumed.shards.world != self._world:
+                return {}
+        return read_moves(record.get("moved", {}), self.specs)
 
     def _check(self, specs: Mapping[str, ArraySpec], record: Mapping[str, Any], step: int) -> None:
         arrays, values = record["arrays"], record["values"]
@@ -140,6 +161,14 @@ def _with_dtype(leaf: Any, dtype: str, weak_type: bool) -> Any:
     return jax.ShapeDtypeStruct(leaf.shape, np.dtype(dtype), sharding=leaf.sharding, weak_type=weak_type)
 
 
+def _with_sharding(shape: tuple[int, ...], spec: ArraySpec, sharding: Any) -> Any:
+    """Return a leaf without data that has the type of `spec`. Without a sharding, it is a NumPy array."""
+    if sharding is None:
+        return np.broadcast_to(np.zeros((), spec.dtype), shape)
+    dtype = spec.dtype if spec.key_dtype is None else spec.key_dtype
+    return jax.ShapeDtypeStruct(shape, dtype, sharding=sharding, weak_type=spec.weak_type)
+
+
 def _can_hold(spec: ArraySpec, value: Any) -> bool:
     """Return whether an array is a scalar of the same kind as a Python value."""
     kind = {bool: np.bool_, int: np.integer, float: np.floating, complex: np.complexfloating}.get(type(value))
@@ -158,17 +187,19 @@ def _build(spec: ArraySpec, like: Any, buffers: Mapping[Box, np.ndarray[Any, Any
         (buffer,) = buffers.values()
         return buffer[()] if isinstance(like, np.generic) else buffer
     sharding = spec.sharding
-    is_uncommitted = isinstance(like, jax.Array) and isinstance(sharding, SingleDeviceSharding) and not like.committed
-    if sharding is None or is_uncommitted:  # jit may move such an array to the devices of its other arguments
-        (buffer,) = buffers.values()
-        array = jax.device_put(buffer)
-    else:
-        shards = []
-        for device, index in sharding.addressable_devices_indices_map(like.shape).items():
-            box = to_box(index, spec.shape)
-            buffer = buffers[box] if box in buffers else buffers[to_box((), spec.shape)][index]
-            shards.append(jax.device_put(buffer, SingleDeviceSharding(device, memory_kind=sharding.memory_kind)))
-        array = jax.make_array_from_single_device_arrays(spec.shape, sharding, shards, dtype=spec.dtype)
+    if sharding is None or (isinstance(sharding, SingleDeviceSharding) and not spec.committed):
+        (buffer,) = buffers.values()  # jit may move such an array to the devices of its other arguments
+        with nullcontext() if sharding is None else jax.default_device(*sharding.device_set):
+            return _with_type(jax.device_put(buffer), spec)
+    shards = []
+    for device, index in sharding.addressable_devices_indices_map(like.shape).items():
+        box = to_box(index, spec.shape)
+        buffer = buffers[box] if box in buffers else buffers[to_box((), spec.shape)][index]
+        shards.append(jax.device_put(buffer, SingleDeviceSharding(device, memory_kind=sharding.memory_kind)))
+    return _with_type(jax.make_array_from_single_device_arrays(spec.shape, sharding, shards, dtype=spec.dtype), spec)
+
+
+def _with_type(array: Any, spec: ArraySpec) -> Any:
     if spec.key_dtype is not None:
         return jax.random.wrap_key_data(array, dtype=spec.key_dtype)
     if spec.weak_type:  # no function of JAX returns a weakly typed copy

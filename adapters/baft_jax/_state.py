@@ -20,6 +20,7 @@ import numpy as np
 from baft_client import Source
 from baft_client.adapter.watch import array_addresses
 from baft_jax._leaves import VALUE_TYPES, ArraySpec, describe, is_key, leaf_names
+from baft_jax._sharing import find_shared
 from baftd.errors import UnsupportedTensor, UsageError
 
 __all__ = ["StepState"]
@@ -36,6 +37,9 @@ class StepState:
         """The array leaves at the last `collect`."""
         self.values: dict[str, object] = {}
         """The other leaves at the last `collect`."""
+        self.shared: dict[str, str] = {}
+        """The result of `find_shared` for the last step."""
+        self._repeats: list[int] = []
         self._world = world
         self._tree = _TreeShape(None, [], [])
         self._leaves: list[Any] = []
@@ -64,6 +68,9 @@ class StepState:
                 f"the leaf {name} has been donated or deleted.",
                 hint="Pass ckpt.step() the state that the training step returned, before the next step.",
             )
+        repeats = _find_repeats([*arrays, *(leaves[i] for i in shape.others if isinstance(leaves[i], np.ndarray))])
+        if shape is not self._tree or repeats != self._repeats:  # the search visits every node in Python
+            self.shared, self._repeats = find_shared(tree), repeats
         for index in shape.others:
             if isinstance(leaves[index], np.ndarray):
                 leaves[index] = leaves[index].copy()  # the script may write to it
@@ -162,6 +169,13 @@ class _TreeShape:
                 )
         self.is_jax = [issubclass(kind, jax.Array) for kind in types]
         self.others = [index for index, is_jax in enumerate(self.is_jax) if not is_jax]
+
+
+def _find_repeats(arrays: list[Any]) -> list[int]:
+    """Return the index of each array's first appearance, or an empty list if all are distinct."""
+    first: dict[int, int] = {}
+    indices = list(map(first.setdefault, map(id, arrays), range(len(arrays))))
+    return indices if len(first) < len(arrays) else []
 
 
 def _start_transfers(spec: ArraySpec, leaf: Any) -> list[Any]:

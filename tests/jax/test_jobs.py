@@ -138,9 +138,11 @@ def test_steps_without_a_snapshot(run_dirs: RunDirs) -> None:
         check(run_dirs, "between_snapshots", "explicit_mesh", BAFTD_INTERVAL="1000 steps")
 
 
-@pytest.mark.full
-def test_a_step_that_changes_the_layout_is_reported(daemon: Daemon, run_dirs: RunDirs) -> None:
-    assert "cannot resume exactly: w has another sharding in step()" in check(run_dirs, "changed_layout")
+@pytest.mark.slow
+def test_the_last_step_comes_back_as_it_was(run_dirs: RunDirs) -> None:
+    names = ("fetch_after_the_last_step", "changed_layout", "changed_tree", "sharing")
+    with Daemon(run_dirs, durable_dir=str(run_dirs.durable), interval="1000 steps"):
+        assert "template_differs" not in check(run_dirs, *names, BAFTD_INTERVAL="1000 steps")
 
 
 @pytest.mark.full

@@ -9,6 +9,7 @@ import signal
 import sys
 import weakref
 from typing import Any
+from unittest import mock
 
 import jax
 import jax.numpy as jnp
@@ -314,7 +315,84 @@ def killed_loop() -> None:
 
 
 def changed_layout() -> None:
-    save("changed", {"w": jnp.ones(4), "b": jnp.ones(4)}, {"w": put(jnp.ones(4), "x"), "b": put(jnp.ones(4))})
+    """Arrays come back where training has put them, in any number of restarts."""
+    ones, key, device = jnp.ones(4), jax.random.key(1), jax.devices()[2]
+    with jax.default_device(device):
+        elsewhere = jnp.ones(4)
+    host = NamedSharding(MESH, P("x"), memory_kind="pinned_host")
+    pairs = {
+        "split": (ones, put(ones, ("y", "x"))),
+        "replicated": (ones, put(ones)),
+        "explicit": (ones, jax.device_put(ones, NamedSharding(jax.make_mesh((4,), ("z",)), P("z")))),
+        "device": (ones, jax.device_put(ones, device)),
+        "uncommitted": (elsewhere, elsewhere),
+        "offloaded": (put(ones, "x"), jax.device_put(ones, host)),
+        "numpy": (np.ones(4), put(ones, "y")),
+        "abstract": (jax.ShapeDtypeStruct((4,), "float32"), put(ones, "x")),
+        "key": (key, put(key)),
+    }
+    template, state = ({name: pair[side] for name, pair in pairs.items()} for side in (0, 1))
+    save("changed", template, state)
+    for reshard in (False, True):
+        with baft_jax.attach(job="changed") as ckpt:
+            restored = ckpt.resume(template, reshard=reshard)
+            for name, array in restored.items():
+                assert (array.sharding, array.committed) == (state[name].sharding, state[name].committed), name
+                assert array == key if name == "key" else np.array_equal(array, ones)
+            ckpt.step(restored)
+    other = load("changed", template | {"split": put(ones, "y")}, reshard=True)
+    assert (other["split"].sharding.spec, other["replicated"].committed) == (P("y"), False)
+
+
+def changed_tree() -> None:
+    for state in ({"w": jnp.ones(5), "n": 0}, {"w": jnp.ones(4)}, {"w": jnp.ones(4), "n": jnp.ones(4)}):
+        with pytest.raises(UnsupportedTensor, match="cannot resume exactly"):
+            save("tree", {"w": jnp.ones(4), "n": 0}, state)
+
+
+def sharing() -> None:
+    """What was one object at the step is one object again. What only the template shares stays apart."""
+    from flax import nnx
+
+    def create() -> Any:
+        block, head = (nnx.Linear(2, 2, rngs=nnx.Rngs(0)) for _ in range(2))
+        head.kernel, counts, params = block.kernel, np.zeros(2), {"w": jnp.ones(2)}
+        return {"model": nnx.Sequential(block, head, block), "counts": [counts, counts], "a": params, "b": params}
+
+    state = create() | {"b": {"w": jnp.ones(2)}}
+    state["model"].layers[0].kernel[...] = jnp.eye(2)
+    save("shared", create(), state)
+    capture = baft_jax.Checkpointer._capture_aux_state
+
+    def without_record(*args: Any) -> Any:
+        return {key: value for key, value in capture(*args).items() if key not in ("shared", "moved")}
+
+    with mock.patch.object(baft_jax.Checkpointer, "_capture_aux_state", without_record):
+        save("earlier", create(), state)
+    for job in ("shared", "earlier"):
+        restored = load(job, create())
+        block, head, again = restored["model"].layers
+        assert (block is again, head.kernel is block.kernel, head.bias is block.bias) == (True, True, False)
+        assert np.array_equal(head.kernel[...], np.eye(2))
+        assert restored["counts"][0] is restored["counts"][1]
+        assert restored["a"]["w"] is not restored["b"]["w"]
+
+
+def fetch_after_the_last_step() -> None:
+    def run(job: str, limit: int) -> list[object]:
+        random.seed(0)
+        generator, data, seen = np.random.default_rng(0), {"position": 0}, []
+        with baft_jax.attach(job=job, extra={"rng": generator, "data": data}) as ckpt:
+            state = ckpt.resume(jnp.zeros(2))
+            while True:
+                data["position"] += 1
+                batch = data["position"], generator.random(), random.random()
+                if ckpt.steps == limit:
+                    return seen
+                seen.append(batch)
+                ckpt.step(state := increment(state))
+
+    assert run("stopped", 3) + run("stopped", 5) == run("whole", 5)
 
 
 def process_local() -> None:
