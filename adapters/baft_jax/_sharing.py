@@ -17,7 +17,7 @@ __all__ = ["find_shared", "is_interchangeable", "is_still_tied", "share"]
 
 
 def _name(path: Any) -> str:
-    return jax.tree_util.keystr(path, simple=True, separator=".")
+    return str(jax.tree_util.keystr(path, simple=True, separator="."))
 
 
 def find_shared(tree: object) -> dict[str, str]:

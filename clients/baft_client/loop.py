@@ -691,7 +691,8 @@ class LoopCheckpointer(LegacyHooks, ABC):
                     "longer run may skip it: test the step limit before the fetch",
                 )
             return sources, small
-        before, now = record.aux_state(), small.tree if isinstance(small, DeferredAuxState) else small
+        before = record.aux_state()
+        now: Any = small.tree if isinstance(small, DeferredAuxState) else small
         rewinds = self._should_rewind(before.get("extra", {}), now.get("extra", {}))
         if not self._paused_since_boundary and (name := record.find_write(sources, stable_only=not rewinds)):
             raise Degraded(_CHANGED.format(f"tensor {name!r}"))

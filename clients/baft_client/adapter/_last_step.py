@@ -61,7 +61,7 @@ class _HostReader:
         return list(map(ctypes.string_at, *self._copies))
 
     def sample(self) -> np.ndarray[Any, Any]:
-        return np.asarray(self).take(self._positions)
+        return np.asarray(np.asarray(self).take(self._positions))
 
 
 @dataclass(eq=False)
