@@ -35,6 +35,8 @@ class Loss(IntEnum):
     """The step that a rollback abandoned."""
     REDUNDANCY = 4
     """The newest replicated step, and with it the protection against a node loss until the next replication."""
+    DURABLE = 5
+    """A resume checkpoint of another world size that all ranks have loaded. A restart reads the durable copy."""
 
 
 class Purpose(Enum):
@@ -140,7 +142,7 @@ class LeftoverPolicy:
 
         After a node loss, these buffers may be all that is left of its shards, and no commit is going to replace them.
         """
-        return purpose is not Purpose.RESTORE and any(loss in (Loss.DUPLICATE, Loss.REDUNDANCY) for loss in losses)
+        return purpose is not Purpose.RESTORE and bool({Loss.DUPLICATE, Loss.REDUNDANCY, Loss.DURABLE} & {*losses})
 
     def _loss(self, buffer: Buffer, view: JobView, purpose: Purpose, running: Collection[int]) -> Loss | None:
         """Return what freeing the buffer costs, or None if it must stay."""
@@ -168,6 +170,8 @@ class LeftoverPolicy:
             return Loss.DUPLICATE
         if shard.checkpoint in view.persisting or slot.in_doubt:
             return None
+        if shard.checkpoint == view.committed == view.durable and shard.world != view.lineage[0].world:
+            return Loss.DURABLE
         return self._step_loss(shard.checkpoint, view)
 
     def _replica_loss(self, buffer: Buffer, view: JobView, purpose: Purpose) -> Loss | None:

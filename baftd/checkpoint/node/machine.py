@@ -820,6 +820,10 @@ class NodeStateMachine:
         self._state.view = self._replication.merge_into(self._state.view)
         return self.allocator.reconcile(out)
 
+    def is_late_replica(self, checkpoint: CheckpointId) -> bool:
+        """Return True if a newer step is being replicated, whose buffer a delayed request must not take."""
+        return self._replication.in_progress is not None and checkpoint < self._replication.in_progress
+
     def replicated_record(self) -> Record:
         """Return the journal record of the last replicated checkpoint.
 

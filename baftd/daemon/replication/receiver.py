@@ -230,7 +230,8 @@ async def validate_shards(
 ) -> list[ShardMetadata]:
     """Validate a replication request and return its shards, sorted by rank.
 
-    Raises `Fenced` for an older attempt, `TryAgain` while a restore is being planned, and `ProtocolError`.
+    Raises `Fenced` for an older attempt, `TryAgain` for an older step or while a restore is being planned, and
+    `ProtocolError`.
     """
     token = read_token(message.token)
     if token.epoch > job.machine.history.epoch:
@@ -249,6 +250,9 @@ async def validate_shards(
         raise ProtocolError(
             "expected shards of one step, from the requesting attempt or its restored checkpoint", field="shards"
         )
+    is_aux = isinstance(message, ReplicateRequest) and message.light
+    if not is_aux and job.machine.is_late_replica(shards[0].checkpoint):
+        raise TryAgain(f"step {shards[0].step} of job {job.name} is no longer being replicated.")
     return sorted(shards, key=lambda shard: shard.rank)
 
 
