@@ -19,8 +19,9 @@ def main() -> int:
     parser.add_argument("--parity", action="store_true", help="with parity on other nodes, whatever the seeds draw")
     parser.add_argument("--sparse", action="store_true", help="back slots with memory on demand")
     parser.add_argument("--strides", action="store_true", help="advance by several steps at each boundary")
+    parser.add_argument("--finite", action="store_true", help="limit memory and disk, and move ranks at every start")
     arguments = parser.parse_args()
-    variant = {"parity": arguments.parity, "sparse": arguments.sparse, "strides": arguments.strides}
+    variant = {name: getattr(arguments, name) for name in ("parity", "sparse", "strides", "finite")}
     if arguments.seed is not None:
         outcome = simulate(arguments.seed, trace=arguments.trace, **variant)
         print("\n".join(outcome.trace))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
@@ -20,11 +20,14 @@ from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.model.view import JobView
 from baftd.checkpoint.node import commands
 from baftd.checkpoint.node.commands import NodeCommand
+from baftd.checkpoint.node.leftovers import Purpose
 from baftd.checkpoint.node.machine import NodeStateMachine
 from baftd.checkpoint.node.slots import SlotHeaderInfo
 from baftd.checkpoint.redundancy.parity import ParityBlock, relevant_parity
 from baftd.checkpoint.redundancy.replica_buffers import are_obsolete, choose_buffer
+from baftd.storage.base.retention import to_delete
 from tests.simulation.aux_replication import LightCopying
+from tests.simulation.capacity import Capacity
 from tests.simulation.fault_model import Weather
 from tests.simulation.oracle import Oracle
 from tests.simulation.parity import read_kept
@@ -34,7 +37,7 @@ from tests.simulation.scheduler import Scheduler, Violation
 from tests.simulation.slot_memory import SlotMemory
 from tests.simulation.strides import StrideModel
 from tests.simulation.trace_format import show
-from tests.simulation.world import Bytes, DurableDirectory, Machine, digest
+from tests.simulation.world import Bytes, Content, DurableDirectory, Machine, digest
 
 if TYPE_CHECKING:
     from tests.simulation.training import Process
@@ -56,6 +59,7 @@ class Rules:
     parity: type[ParityBlock] = ParityBlock
     agreement: type[Agreement] = Agreement
     is_due: Callable[[SnapshotCadence, int, int], bool] = SnapshotCadence.is_due
+    to_delete: Callable[..., list[CheckpointId]] = to_delete
 
 
 TIMED = ("join", "report", "skip", "restored", "manifest_written", "durable_failed", "copy_failed", "tick")
@@ -97,6 +101,23 @@ class Cluster:
     memory: SlotMemory | None = None
     """Backs sparse slots. None if all slots are created with memory."""
     strides: StrideModel = field(default_factory=StrideModel)
+    capacity: Capacity | None = None
+    """None if memory and disk are unlimited."""
+
+    def read(self, shard: ShardMetadata, source: ShardAddress) -> Content | None:
+        """Return the bytes at a shard's source, or None if it is gone."""
+        rank, content = shard.rank, None
+        if source.tier == "memory":
+            other = self.machines[source.node]
+            held = other.slots.get((source.place["rank"], source.place["slot"])) if other.up else None
+            if held is not None and held.header.generation == source.place["gen"]:
+                content = held.content if held.header.state >= SlotState.SEALED else None
+        elif source.tier == "peer":
+            content = read_kept(self, shard, source)
+        else:
+            entry = self.durable.checkpoints.get(shard.checkpoint)
+            content = entry.shards[rank][1] if entry is not None and rank in entry.shards else None
+        return content
 
 
 class SimCoordinator:
@@ -199,8 +220,7 @@ class SimCoordinator:
                 if order.node in cluster.nodes:
                     sched.send(cluster.nodes[order.node].on_manifest, order, core.history.lineage)
             elif isinstance(order, commit.ApplyRetention):
-                history = core.history
-                cluster.durable.retain(2, order.pinned, history.epoch, history.is_abandoned, None)
+                cluster.durable.retain(cluster.rules.to_delete, order.pinned, core.history)
             elif isinstance(order, commit.JobFinished) and order.tier == "durable":
                 cluster.oracle.finished()
 
@@ -244,6 +264,7 @@ class SimNode:
         if cluster.sched.tracing:
             cluster.sched.trace(self.name, "NODE CRASH")
         machine.up = False
+        cluster.oracle.loses(machine)
         self.core = None
         self.proposal = None
         self.life += 1
@@ -385,11 +406,17 @@ class SimNode:
         elif self.core is not None:
             self.execute(getattr(self.core, method)(*args, **kwargs))
 
-    def declare(self, process: Process, indices: range) -> None:
+    def declare(self, process: Process, indices: Sequence[int]) -> None:
         """What the daemon does on a Declare: make the slot files, then tell the core."""
         if self.core is None:
             return
         memory, files = self.cluster.memory, self.machine.slots
+        if self.cluster.capacity is not None and process.token == self.core.token:
+            provided = self.cluster.capacity.provision(self, process) if process.alive else None
+            if provided is None:
+                self.cluster.sched.at(1.0, process.declare)
+                return
+            indices = provided
         for slot in indices if process.token == self.core.token else ():
             files.setdefault((process.rank, slot), Bytes(backed=memory is None))
         known = {slot.index for slot in self.core.tables.get(process.rank) or ()}
@@ -506,6 +533,7 @@ class SimNode:
         fine = digest(held.content) == shard.root_digest
         if fine and cluster.sched.chance(cluster.weather.full_disk):
             fine = False  # a full disk
+        fine = fine and (cluster.capacity is None or cluster.capacity.admit_shard(self, order))
         head = self.core.history.find(shard.token.epoch)
         if fine and cluster.durable.write(shard, held.content, head.parent if head else None, order.token):
             self.execute(self.core.persisted(order.rank, shard.checkpoint, {"at": "durable"}))
@@ -533,12 +561,19 @@ class SimNode:
             done("gone")
             return
         usable = [slot.index for slot in core.tables.get(rank) or () if slot.is_backed and not slot.retired]
-        place = None
+        place, capacity = None, self.cluster.capacity
+        if capacity is not None:
+            usable = [index for index in usable if machine.slots[rank, index].tree == shard.tree_digest]
         for made in ([], [max((index + 1 for owner, index in machine.slots if owner == rank), default=0)]):
             if not usable and not made:
                 continue
-            for slot in made:
-                machine.slots[(rank, slot)] = Bytes()
+            if made and capacity is not None:
+                file = Bytes(nbytes=capacity.shard_bytes(shard.world), tree=shard.tree_digest)
+                if not capacity.allocate(self, file.nbytes, Purpose.RESTORE):
+                    break
+                made[0] = machine.new_slot(rank, file)
+            elif made:
+                machine.slots[(rank, made[0])] = Bytes()
             ready = core.receive(rank, made or usable, created=made)
             self.execute(ready)
             place = next((o for o in ready.actions if isinstance(o, commands.ReceiveSlot)), None)
@@ -565,17 +600,7 @@ class SimNode:
         if life != self.life or core is None:
             done("gone")
             return
-        rank, content = place.rank, None
-        if source.tier == "memory":
-            other = cluster.machines[source.node]
-            held = other.slots.get((source.place["rank"], source.place["slot"])) if other.up else None
-            if held is not None and held.header.generation == source.place["gen"]:
-                content = held.content if held.header.state >= SlotState.SEALED else None
-        elif source.tier == "peer":
-            content = read_kept(cluster, shard, source)
-        else:
-            entry = cluster.durable.checkpoints.get(shard.checkpoint)
-            content = entry.shards[rank][1] if entry is not None and rank in entry.shards else None
+        rank, content = place.rank, cluster.read(shard, source)
         if content is None or digest(content) != shard.root_digest:
             self.execute(core.receive_failed(rank, place.slot, place.generation))
             done("gone" if content is None else "bad")

@@ -20,11 +20,16 @@ durable tier it never leaves a rank without a slot for its next step.
 Parity: when a step is reported as replicated, any single node's shards can be rebuilt bit for bit from the rest of
 its group. The required data is kept until a newer step is replicated, so a restart finds that step or a newer one
 unless a group has lost two nodes.
+
+Finite capacity: once faults stop, a job that `baftd plan` accepts commits again in every tier (`run._must_commit`).
+Freeing space for that never destroys the newest restorable checkpoint. It may give up the replicated step, but only
+if the attempt, a layout or the replica holders have changed since.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 
 from baftd.checkpoint.model.cadence import SnapshotCadence
@@ -65,6 +70,7 @@ class _Copied:
     """The epoch whose start had them made."""
     groups: tuple[Mapping[tuple[str, str], KeptParity], ...] = ()
     """The parity that the members of each group keep; `places` has all of these then."""
+    evicted: bool = False
 
     @property
     def said(self) -> ReplicatedCheckpoint:
@@ -106,6 +112,12 @@ class Oracle:
         """What is safe on other nodes is parity, not copies."""
         self.keepers: dict[tuple[FencingToken, int], dict[int, tuple[tuple[str, str], ...]]] = {}
         """(token, step) -> rank -> where its shard and the copies of it lie, as its node has said."""
+        self.relaid: set[FencingToken] = set()
+        """The attempts in which a rank has changed its layout, or replicas had to move to other nodes."""
+        self.planned_epoch = 0
+        """The epoch of the last attempt that was planned."""
+        self._lost: list[tuple[int, set[Content]]] = []
+        """For each loss of a node, `planned_epoch` at the time, and the contents of its slots."""
 
     # ------------------------------------------------------------ what happens
 
@@ -184,6 +196,47 @@ class Oracle:
             mine = place == (node, machine.incarnation) and owed.found.get(rank) == (rank, slot)
             if mine and machine.slots[(rank, slot)].content == self._want(owed, rank):
                 raise Violation(f"invariant 1: {writer} writes {where}, which holds the newest committed step")
+
+    # ------------------------------------------------------------ eviction
+
+    def loses(self, machine: Machine) -> None:
+        """Record that a node loses its memory. A restore that is already planned may still count on its slots."""
+        self._lost.append((self.planned_epoch, {held.content for held in machine.slots.values()}))
+
+    @contextmanager
+    def evicting(self, head: FencingToken, *, unaware: bool = True) -> Iterator[None]:
+        """Check what a node of the attempt `head` frees in the block, and release the promises that may end there.
+
+        `unaware` says that the node has had no reason to check whether the other nodes are alive.
+        """
+        lost = {content for epoch, slots in self._lost if unaware and epoch >= head.epoch for content in slots}
+        before = self._newest_restorable(head, lost)
+        yield
+        after = self._newest_restorable(head, lost)
+        if after < before and not any(step >= before for _, step in self.damaged):
+            raise Violation(f"eviction: step {before} was the newest restorable checkpoint, and has been freed")
+        owed = self.obligation
+        if owed is not None and owed.token != head and not self._whole(owed):
+            self.obligation = None
+        for copied in (self.copied_obligation, self.copied_before, self.copied_unheard):
+            if copied is not None and (copied.start < head.epoch or head in self.relaid):
+                copied.evicted = copied.evicted or bool(self._missing_copy(copied))
+
+    def _newest_restorable(self, head: FencingToken, assumed: set[Content]) -> int:
+        """Return the newest step of the lineage whose shards all exist as slots, replicas or durable files, or -1."""
+        found = set(assumed)
+        for machine in self.machines.values():
+            found.update(held.content for held in machine.slots.values() if held.header.state >= SlotState.SEALED)
+            found.update(copy.content for copy in machine.copies.values())
+        for entry in self.durable.checkpoints.values():
+            found.update(content for _, content in entry.shards.values() if entry.complete)
+        steps = (
+            step
+            for (token, step), line in self.truth.items()
+            if all((line, rank) in found for rank in range(self.worlds[token])) and self.on_line(head, token, step)
+            if (token, step) not in self.corrupt and len(self.plans[token, step]) == 1
+        )
+        return max(steps, default=-1)
 
     # ------------------------------------------------------------ commits
 
@@ -284,7 +337,9 @@ class Oracle:
     def survives(self) -> bool:
         """Whether something is safe on other nodes, all of which live."""
         copied = self.copied_obligation
-        return copied is not None and all(self._lives(*place) for some in copied.places.values() for place in some)
+        if copied is None or copied.evicted:
+            return False
+        return all(self._lives(*place) for some in copied.places.values() for place in some)
 
     def wiped(self, heard: set[ReplicatedCheckpoint | None]) -> None:
         """The coordinator has lost everything. What no node has `heard` to be safe was promised to nobody: the one
@@ -387,7 +442,7 @@ class Oracle:
         if kept is not None and not self._void(*kept) and self.on_line(head, kept[0], kept[1].step):
             found.append(kept[1])
         copied = self.copied_obligation
-        if copied is not None and not self._void(copied.token, copied.checkpoint):
+        if copied is not None and not copied.evicted and not self._void(copied.token, copied.checkpoint):
             enough = all if self.parity else any
             there = all(
                 self._lives(*own) or enough(self._lives(*other) for other in others)
@@ -446,19 +501,24 @@ class Oracle:
 
     def _check_copied(self) -> None:
         copied = self.copied_obligation
-        if copied is None or (self.damaged and self._void(copied.token, copied.checkpoint)):
+        if copied is None or copied.evicted or (self.damaged and self._void(copied.token, copied.checkpoint)):
             return
+        if missing := self._missing_copy(copied):
+            raise Violation(f"{copied.checkpoint} is the newest copied, and {missing}")
+
+    def _missing_copy(self, copied: _Copied) -> str:
         for rank, (own, *keepers) in copied.places.items():
             content = (copied.line, rank)
             if self._lives(*own) and self._find(self.machines[own[0]], rank, content) is None:
-                raise Violation(f"{copied.checkpoint} is the newest copied, and {own[0]} has lost its own rank {rank}")
+                return f"{own[0]} has lost its own rank {rank}"
             for node, incarnation in () if self.parity else keepers:
                 if self._lives(node, incarnation) and not self.machines[node].keeps(rank, content):
-                    raise Violation(f"{copied.checkpoint} is the newest copied, and {node} has lost rank {rank}'s copy")
+                    return f"{node} has lost rank {rank}'s copy"
         for group in copied.groups:
             for (node, incarnation), kept in group.items():
                 if self._lives(node, incarnation) and kept not in self.machines[node].parity.values():
-                    raise Violation(f"{copied.checkpoint} is the newest copied, and {node} has lost its parity")
+                    return f"{node} has lost its parity"
+        return ""
 
     def _lives(self, node: str, incarnation: str) -> bool:
         machine = self.machines[node]

@@ -11,6 +11,7 @@ from baftd.checkpoint.model.metadata import ShardAddress, ShardInventory, ShardM
 from baftd.checkpoint.node.commands import StartReplication
 from baftd.checkpoint.redundancy.parity import ParityBlock
 from baftd.checkpoint.redundancy.placement import PlacementCandidate, assign_parity_groups
+from tests.simulation.capacity import Capacity
 from tests.simulation.parity import chunked, folded
 from tests.simulation.world import Content, KeptParity, digest
 
@@ -62,6 +63,7 @@ class _Work:
 
     agreement: Agreement
     place: int | None = None
+    has_memory: bool = False
     facts: ParityBlock | None = None
     left: deque[tuple[str, ShardMetadata]] = field(default_factory=deque)
     contents: dict[int, Content] = field(default_factory=dict)
@@ -87,6 +89,13 @@ class Grouping:
         self._asked: _Asked | None = None
         self._seats: tuple[FencingToken, float, list[PlacementCandidate]] | None = None
         self._work: _Work | None = None
+
+    def incoming_bytes(self, capacity: Capacity) -> int:
+        """Return the size of the buffer that is being filled."""
+        work = self._work
+        if work is None or work.facts is None or not work.has_memory or work.agreement.ended:
+            return 0
+        return capacity.parity_bytes(work.facts)
 
     @property
     def _alive(self) -> bool:
@@ -197,6 +206,9 @@ class Grouping:
         node.execute(core.learn_replicated(order.last_replicated))
         if not self._alive:
             return
+        if core.is_late_replica(checkpoint):
+            self._answer(sender.name, said, "again")
+            return
         kept, wanted = [one.facts for one in node.machine.parity.values()], (checkpoint, token.epoch)
         made = next((one for one in kept if (one.checkpoint, one.attempt_epoch) == wanted), None)
         if made is not None:
@@ -248,6 +260,11 @@ class Grouping:
         work.left = deque((other, shard) for other, some in shards.items() for shard in some)
         assert work.place is not None
         node.machine.parity.pop(work.place, None)
+        capacity, purpose = cluster.capacity, node.core.leftovers.parity_purpose(kept.values(), group)
+        work.has_memory = capacity is None or capacity.allocate(node, capacity.parity_bytes(work.facts), purpose)
+        if not work.has_memory:
+            self._end(work, "no memory")
+            return
         if cluster.sched.tracing:
             cluster.sched.trace(node.name, f"makes parity of {work.agreement.checkpoint} in place {work.place}")
         self._fetch_next(work)

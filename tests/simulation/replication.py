@@ -11,6 +11,7 @@ from baftd.checkpoint.model.metadata import ShardAddress, ShardInventory, ShardM
 from baftd.checkpoint.node.commands import StartReplication
 from baftd.checkpoint.redundancy.placement import PlacementCandidate, rank_holders
 from baftd.checkpoint.redundancy.replica_buffers import NUM_BUFFERS
+from tests.simulation.capacity import Capacity
 from tests.simulation.world import KeptCopy, digest
 
 if TYPE_CHECKING:
@@ -52,8 +53,14 @@ class Copying:
         self._serial = node.life * 10_000  # an answer to a former life answers nothing
         self._asked: _Asked | None = None
         self._before: tuple[str, ...] = ()
+        self._placed: CheckpointId | None = None
         self._works: dict[str, _Work] = {}
         self._filling: set[tuple[int, int]] = set()
+        self.requested_in: dict[int, int] = {}
+
+    def incoming_bytes(self, capacity: Capacity) -> int:
+        """Return the size of the buffers that are being filled."""
+        return sum(capacity.shard_bytes(work.order.shards[0].world) for work in self._works.values() if work.place)
 
     @property
     def _alive(self) -> bool:
@@ -77,6 +84,8 @@ class Copying:
             if other.core is not None and other.core.participates_in(token)
         ]
         silent = sum(other.core is None for other in others)
+        if order.last_replicated is None or order.last_replicated.checkpoint != self._placed:
+            self._before = ()
         names = rank_holders(PlacementCandidate(node.name), seats, cluster.copies)
         names = (*(n for n in self._before if n in names), *(n for n in names if n not in self._before))
         self._asked = _Asked(order, min(cluster.copies, len(seats) + silent), deque(names))
@@ -125,7 +134,7 @@ class Copying:
         if len(asked.found) < asked.wanted:
             self._ask_next(serial)
             return
-        self._before, self._asked = tuple(asked.found), None
+        self._before, self._placed, self._asked = tuple(asked.found), asked.order.checkpoint, None
         assert asked.order.checkpoint is not None
         for shard in asked.order.shards:
             node.cluster.oracle.kept(shard, (node.name, node.machine.incarnation), asked.found)
@@ -148,12 +157,13 @@ class Copying:
             node.execute(core.apply_view(coordinator.view))
         if not self._alive:
             return
-        if token != core.token:
+        if token != core.token or core.is_late_replica(order.shards[0].checkpoint):
             cluster.sched.send(sender.copying._refused, serial, node.name)
             return
         node.execute(core.learn_replicated(order.last_replicated))
         if not self._alive:
             return
+        self.requested_in.update((shard.rank, token.epoch) for shard in order.shards)
         if all(self._has(shard) for shard in order.shards):
             cluster.sched.send(sender.copying._complete, serial, node.name, machine.incarnation)
             return
@@ -189,6 +199,13 @@ class Copying:
         safe, history = node.core.newest_replicated, node.core.history
         place = cluster.rules.place_for(self._held(shard.rank), busy, safe, history)
         slot = None
+        is_offered = sender.core is not None and sender.core.find_slot(shard.rank, shard.checkpoint) is not None
+        if place is not None and is_offered and (capacity := cluster.capacity) is not None:
+            node.machine.copies.pop((shard.rank, place), None)
+            held = [copy.shard for copy in node.machine.copies.values()]
+            purpose = node.core.leftovers.replica_purpose(held, cluster.copies * len(work.order.shards))
+            if not capacity.allocate(node, capacity.shard_bytes(shard.world), purpose):
+                place = None
         if place is not None and sender.core is not None:  # like the daemon, pin the source only once a buffer is free
             slot = sender.core.send(shard.rank, shard.checkpoint, preemptible=True)
         if place is None or slot is None or sender.core is None:

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 
 from baftd.checkpoint.commit.events import CommitPolicy
 from baftd.checkpoint.node.pool import MIN_SLOTS
+from tests.simulation.capacity import Capacity
 from tests.simulation.cluster import Cluster, Rules, SimCoordinator, SimNode
 from tests.simulation.fault_model import Weather
 from tests.simulation.oracle import Oracle
@@ -14,7 +15,7 @@ from tests.simulation.scheduler import Scheduler, Violation
 from tests.simulation.slot_memory import SlotMemory
 from tests.simulation.strides import StrideModel
 from tests.simulation.training import Launcher
-from tests.simulation.world import DurableDirectory, Machine
+from tests.simulation.world import DURABLE_KEEP, DurableDirectory, Machine
 
 __all__ = ["Outcome", "simulate"]
 
@@ -39,6 +40,7 @@ class Outcome:
     rebuilt: int = 0
     """Shards that came back from parity."""
     memory: SlotMemory | None = None
+    capacity: Capacity | None = None
     violation: str = ""
     trace: list[str] = field(default_factory=list)
 
@@ -53,13 +55,15 @@ def simulate(
     parity: bool = False,
     sparse: bool = False,
     strides: bool = False,
+    finite: bool = False,
 ) -> Outcome:
     """Run one seed for `trouble` seconds of virtual time with faults, then until it has committed again.
 
     `stress` names kinds of faults (`_Faults.kinds`, "loss", "late", "reshard" or "plans") that are to strike more than
     others; with "copies" or "parity" among them other nodes keep that, else nothing. `parity`: they keep parity,
     whatever the seed draws. With `sparse`, slots get their memory on demand, and not all of them may fit. With
-    `strides`, or "strides" in `stress`, boundaries advance by several steps.
+    `strides`, or "strides" in `stress`, boundaries advance by several steps. With `finite`, memory and disk are
+    just large enough, and every attempt places its ranks anew.
     """
     sched = Scheduler(seed, trace=trace)
     rng = sched.rng
@@ -69,10 +73,10 @@ def simulate(
     peers = random.Random(f"{seed} copies")
     groups = random.Random(f"{seed} parity")
     parity = parity or "parity" in stress
-    copying = parity or ("copies" in stress if stress else peers.random() < 0.4)
+    copying = parity or ("copies" in stress if stress else peers.random() < (0.7 if finite else 0.4))
     if copying:
         count, per = peers.choice([(2, 1), (2, 2), (3, 1), (3, 1), (3, 2), (4, 1)])
-        durable_on = peers.random() < 0.2
+        durable_on = peers.random() < (0.6 if finite else 0.2)
         parity = parity or (not stress and groups.random() < 0.5)
     if parity:
         count, per = groups.choice([(2, 1), (3, 1), (3, 1), (3, 2), (4, 1), (4, 1), (5, 1)])
@@ -122,12 +126,18 @@ def simulate(
     if sparse:
         draw, minimum = random.Random(f"{seed} memory"), MIN_SLOTS + copying
         cluster.memory = SlotMemory(draw, minimum, affordable=draw.choice([minimum, slots]))
+    if finite:
+        cluster.alike, cluster.light = False, None  # Replicas have their full size.
+        capacity = cluster.capacity = Capacity(cluster, world, random.Random(f"{seed} capacity"))
+        cluster.memory = SlotMemory(capacity.rng, capacity.slots.minimum, affordable=slots)
+        trouble *= 2
+    most = max(cluster.capacity.worlds) if cluster.capacity is not None else max(world, 4)
     cluster.coordinator = SimCoordinator(cluster)
     for name, machine in machines.items():
         cluster.nodes[name] = SimNode(cluster, machine)
         cluster.nodes[name].boot()
-    launcher = Launcher(cluster, target=rng.randint(4, 30) * sinks.typical, world=world, most=max(world, 4))
-    outcome = Outcome(seed, 0, 0, 0, 0)
+    launcher = Launcher(cluster, target=rng.randint(4, 30) * sinks.typical, world=world, most=most)
+    outcome = Outcome(seed, 0, 0, 0, 0, capacity=cluster.capacity)
     try:
         launcher.tick()
         _coordinator_timer(cluster)
@@ -161,9 +171,11 @@ def simulate(
 def _must_commit(cluster: Cluster, launcher: Launcher) -> None:
     """Without faults the job commits step after step again, soon; some become durable, and some safe on other nodes."""
     sched, oracle = cluster.sched, cluster.oracle
-    deadline = sched.now + 40.0
+    deadline = sched.now + (40.0 if cluster.capacity is None else 90.0)
     commits, durable = oracle.commits + 4, oracle.durable_commits + (1 if cluster.policy.durable else 0)
     copied = oracle.copied_commits + (2 if cluster.policy.copies else 0)
+    if cluster.capacity is not None:  # Use every buffer, and the whole disk, once more.
+        durable, copied = durable + DURABLE_KEEP * cluster.policy.durable, copied + cluster.policy.copies
     while True:
         what = "make durable" if oracle.durable_commits < durable else ""
         if oracle.copied_commits < copied and launcher.run is not None and launcher.run.several_nodes:

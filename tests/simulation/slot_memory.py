@@ -64,6 +64,10 @@ class SlotMemory:
     def _finish_backing(self, node: SimNode, life: int, command: BackSlot, file: Bytes, fits: bool) -> None:
         if node.core is None or life != node.life:
             return
+        if fits and node.cluster.capacity is not None:
+            fits = node.cluster.capacity.admit_slot(node, command)
+            if life != node.life:
+                return
         file.backed = fits
         self.backed += fits
         self.denied += not fits

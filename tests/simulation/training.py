@@ -14,6 +14,7 @@ from baftd.checkpoint.model.metadata import ShardInventory, ShardMetadata, Store
 from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.node import commands
 from baftd.checkpoint.node.slots import SlotHeaderInfo
+from baftd.checkpoint.recovery.distribution import assign_shards, redundant_slots
 from baftd.checkpoint.recovery.planner import RestorePlan
 from baftd.errors import BaftError, NothingRestorable, UsageError
 from tests.simulation.cluster import Cluster, SimNode
@@ -130,13 +131,15 @@ class Process:
         self.reached = step
         self.boundaries.add(step)
         due = self.cadence is None or self.cluster.rules.is_due(self.cadence, step, self.boundaries.before(step))
-        self.cluster.oracle.decides(self.token, step, self.rank, due, sched.now)
+        if self.cadence is not None or self.cluster.capacity is None:  # Otherwise it still waits for its slots.
+            self.cluster.oracle.decides(self.token, step, self.rank, due, sched.now)
         self.cluster.oracle.keeps_interval(self.writer, step, due, self.cadence)
         if not due:
             self.run.passed(self, step)
             return
         if sched.chance(self.cluster.weather.new_layouts):
             self.layout += 1
+            self.cluster.oracle.relaid.add(self.token)
             self.grants.clear()
             self.declare()
         if not self.grants:
@@ -240,6 +243,8 @@ class Run:
         if sched.now - self.quiet_since > 12.0:
             self.end("the restore takes too long")
             return
+        if self.cluster.capacity is not None:
+            self._mark_redundant()
         for rank in self._saved():
             if rank not in self.loaded and rank not in self.fetching:
                 self._restore_rank(rank)
@@ -250,6 +255,30 @@ class Run:
             self._train()
         else:
             sched.at(0.2, self.restore)
+
+    def _mark_redundant(self) -> None:
+        """Verify the sources of the shards that several nodes have, and let the other nodes evict theirs."""
+        if self.fetching or not self.launcher.all_here():
+            return
+        holders = assign_shards(self.plan, {rank: node.name for rank, node in self.where.items()}, "")
+        redundant = redundant_slots(self.plan, holders, self.launcher.inventories())
+        if not all(self._read_in_place(rank) for ranks in redundant.values() for rank in ranks):
+            redundant = {}
+        for node in self.where.values():
+            head = node.core.history.head if node.core is not None else None
+            if node.core and head and (head.token, head.parent) == (self.token, self.plan.checkpoint):
+                node.core.leftovers.mark_redundant(redundant.get(node.name, ()))
+
+    def _read_in_place(self, rank: int) -> Content | None:
+        """Read a shard from its source without a slot for it. Plan again if that fails."""
+        if self.over:
+            return None
+        stored = self.plan.sources[rank]
+        content = self.cluster.read(stored.shard, stored.source)
+        if content is not None and digest(content) == stored.shard.root_digest:
+            return content
+        self._fetched(rank, stored, "gone" if content is None else "bad")
+        return None
 
     def _saved(self) -> range:
         """The ranks that saved what this start begins from; its own when it begins afresh."""
@@ -267,6 +296,14 @@ class Run:
         if parent is None:
             self.loaded[rank] = 0
             return
+        if self.cluster.capacity is not None and self.plan.world != self.world:
+            if rank not in self.plan.sources:
+                return  # The plan has just changed.
+            if rank not in assign_shards(self.plan, {own: one.name for own, one in self.where.items()}, ""):
+                if content := self._read_in_place(rank):
+                    self.cluster.oracle.loaded(self.plan.sources[rank].shard.token, parent.step, rank, content)
+                    self.loaded[rank] = content[0]
+                return
         slot = core.find_slot(rank, parent)
         if slot is not None and slot.shard is not None:
             held = node.machine.slots[(rank, slot.index)]
@@ -291,7 +328,7 @@ class Run:
             return  # of another plan: it says nothing about this one's sources
         if problem == "bad":
             self._bad(rank, source.source.tier, source.source.node)
-        elif problem == "gone":
+        elif problem == "gone" or self.cluster.capacity is not None:
             self._replan()
 
     def _bad(self, rank: int, tier: str, node: str) -> None:
@@ -365,6 +402,8 @@ class Run:
                 node.execute(node.core.restored(rank, self.token))
             process = Process(self, rank, node, self.launcher.new_writer())
             self.processes[rank] = process
+            if rank in self.plan.sources and self.plan.sources[rank].shard.tree_digest != process.tree:
+                self.cluster.oracle.relaid.add(self.token)
             if not node.machine.up:
                 process.vanish()
                 continue
@@ -516,6 +555,9 @@ class Launcher:
         if sched.chance(self.cluster.weather.reshards):
             self.world = sched.rng.randint(1, self.most)
             self.layout += sched.rng.randint(0, 1)
+        if (capacity := self.cluster.capacity) is not None:
+            capacity.rng.shuffle(names)
+            self.world = self.world if self.world in capacity.worlds else capacity.rng.choice(capacity.worlds)
         world = self.world
         where = {rank: names[(rank * len(names) // world + shift) % len(names)] for rank in range(world)}
         expected = core.history.epoch
@@ -567,6 +609,7 @@ class Launcher:
 
     def _open(self, plan: RestorePlan, expected: int, world: int, then: Callable[[FencingToken], None]) -> None:
         self.cluster.sched.at(self.cluster.sched.rng.uniform(0.0, 0.4), self._really_open, plan, expected, world, then)
+        self.cluster.oracle.planned_epoch = expected + 1
         self.run = None
 
     def _really_open(self, plan: RestorePlan, expected: int, world: int, then: Callable[[FencingToken], None]) -> None:

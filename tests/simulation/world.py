@@ -6,8 +6,11 @@ every (epoch, attempt ID, step) that led to it, so the same step number on two b
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from typing import Any
 
+from baftd.checkpoint.model.history import History
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.model.metadata import EpochMetadata, ShardAddress, ShardInventory, ShardMetadata, StoredShard
 from baftd.checkpoint.model.records import Record
@@ -15,9 +18,9 @@ from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.node.slots import SlotHeaderInfo
 from baftd.checkpoint.redundancy.parity import ParityBlock
 from baftd.storage.base.interface import DurableCheckpoint
-from baftd.storage.base.retention import to_delete
 
 __all__ = [
+    "DURABLE_KEEP",
     "FREE_HEADER",
     "Bytes",
     "Content",
@@ -33,6 +36,7 @@ __all__ = [
 Content = tuple[int, int]
 """(line, rank) of a whole state; (-1, n) is garbage."""
 
+DURABLE_KEEP = 2
 FREE_HEADER = SlotHeaderInfo(SlotState.FREE, 0)
 
 
@@ -58,6 +62,9 @@ class Bytes:
     header: SlotHeaderInfo = FREE_HEADER
     content: Content = (-1, 0)
     backed: bool = True
+    nbytes: int = 0
+    tree: bytes = b""
+    """The layout that fits. Like the size, it matters only where memory is finite."""
 
 
 @dataclass(frozen=True)
@@ -91,6 +98,13 @@ class Machine:
     """(rank, place) -> what is complete there."""
     parity: dict[int, KeptParity] = field(default_factory=dict)
     """Place -> what is complete there."""
+    created: int = 0
+
+    def new_slot(self, rank: int, file: Bytes) -> int:
+        """Add a slot file under an index that was never used, and return the index."""
+        self.created += 1
+        self.slots[rank, self.created] = file
+        return self.created
 
     def forget(self) -> None:
         """Everything in memory is gone."""
@@ -189,7 +203,11 @@ class DurableDirectory:
         return ShardInventory("", "", tuple(shards), tuple(epochs.values()), highest)
 
     def retain(
-        self, keep: int, pinned: tuple[CheckpointId, ...], epoch: int, abandoned: object, busy: CheckpointId | None
+        self,
+        to_delete: Callable[..., list[CheckpointId]],
+        pinned: Sequence[CheckpointId],
+        history: History,
+        **more: Any,
     ) -> list[CheckpointId]:
         """Apply the storage room's own retention."""
         listed = [
@@ -198,10 +216,11 @@ class DurableDirectory:
         ]
         gone = to_delete(
             listed,
-            keep_last=keep,
-            pinned=(*pinned, busy) if busy else pinned,
-            abandoned=abandoned,  # type: ignore[arg-type]
-            current_epoch=epoch,
+            keep_last=DURABLE_KEEP,
+            pinned=pinned,
+            abandoned=history.is_abandoned,
+            current_epoch=history.epoch,
+            **more,
         )
         for checkpoint in gone:
             del self.checkpoints[checkpoint]
