@@ -97,7 +97,6 @@ class Checkpointer(LoopCheckpointer):
         self._record: dict[str, object] = {}
         self._recorded: object = None
         """The specs that `_record` describes."""
-        self._template_names: Sequence[str] = ()
 
     def resume(  # type: ignore[override]
         self,
@@ -132,7 +131,7 @@ class Checkpointer(LoopCheckpointer):
         self._restored = state
         try:
             super().resume(fresh=fresh, takeover=takeover, reshard=reshard, timeout=timeout)
-            self._initial, self._template_names = template.specs, template.names
+            self._initial, self._state.expected_names = template.specs, template.names
             restored: _Tree = self._restored
             return restored
         finally:
@@ -178,7 +177,7 @@ class Checkpointer(LoopCheckpointer):
     def _collect(self) -> Sequence[Source]:
         sources = self._state.collect()
         if self._recorded is not self._state.specs:
-            self._compare_with_template(self._template_names)
+            self._compare_with_template(self._state.expected_names)
             self._recorded, self._record = self._state.specs, tree_record(self._state.specs, self._initial)
         return sources
 

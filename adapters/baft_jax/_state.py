@@ -7,7 +7,7 @@ step writes to new memory instead. On an accelerator it is a finished copy in ho
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from itertools import compress
@@ -39,6 +39,8 @@ class StepState:
         """The other leaves at the last `collect`."""
         self.shared: dict[str, str] = {}
         """The result of `find_shared` for the last step."""
+        self.expected_names: Sequence[str] = ()
+        """The leaves that a restart can load: those of the template."""
         self._repeats: list[int] = []
         self._world = world
         self._tree = _TreeShape(None, [], [])

@@ -192,7 +192,7 @@ class ArrayCheckpointer:
         self._step = self._resumed_step = 0
         self._updates = 0
         self._changed = True  # since the last boundary
-        self._recorder = StepRecorder(session)
+        self._recorder = StepRecorder(session._state, session.settings.overhead_budget)
 
     @property
     def counters(self) -> Counters:

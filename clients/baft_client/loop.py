@@ -133,7 +133,7 @@ class LoopCheckpointer(LegacyHooks, ABC):
         self._accumulation = AccumulationTracker()
         self._fingerprint: object = None
         """Fingerprint of the tensors at the last step boundary. While it is unchanged, that step can still be saved."""
-        self._step_recorder = StepRecorder(session)
+        self._step_recorder = StepRecorder(session._state, session.settings.overhead_budget)
         self._weights_differ: Callable[[int, float | None], bool] | None = None
         self._paused_since_boundary = False
         self._save_request: _Request = "save"

@@ -18,7 +18,7 @@ from typing import Any
 import numpy as np
 
 from baft_client.adapter.epoch_loop import is_epoch_name
-from baft_client.session import Session
+from baft_client.connection.state import SessionState
 from baft_client.snapshot.aux_state import AuxState
 from baft_client.snapshot.standby_budget import BUDGET_SHARE, StandbyBudget, Stopwatch
 from baft_client.source import Source, SourceTable
@@ -106,28 +106,31 @@ class StepRecord:
 class StepRecorder:
     """Takes a `StepRecord` at step boundaries, as long as that fits the overhead budget."""
 
-    def __init__(self, session: Session) -> None:
+    def __init__(self, state: SessionState, overhead_budget: float) -> None:
         self.record: StepRecord | None = None
         self.why_missing = ""
         """Why the last step has no record."""
-        self._session = session
+        self._state, self._overhead_budget = state, overhead_budget
         self._budget = StandbyBudget(1 / BUDGET_SHARE)  # it is given each step's allowance instead of its duration
         self._reader = _HostReader(SourceTable())
-        self._last_boundary = time.monotonic()
+        self._last_boundary, self._step_seconds = time.monotonic(), 0.0
 
     def begin_boundary(self) -> None:
         """Forget the previous step."""
-        state, now = self._session._state, time.monotonic()
-        share = BUDGET_SHARE * (state.overhead_budget or self._session.settings.overhead_budget)
-        allowance = max(MIN_ALLOWANCE, share * (now - self._last_boundary))
-        self._budget.record_step(allowance, fixed_interval=state.fixed_interval)
-        self.record, self._last_boundary = None, now
+        now = time.monotonic()
+        self.record, self._step_seconds, self._last_boundary = None, now - self._last_boundary, now
         self.why_missing = "this job's state_dict() methods are called only for snapshots"
+
+    def _exceeds_budget(self) -> bool:
+        state = self._state
+        share = BUDGET_SHARE * (state.overhead_budget or self._overhead_budget)
+        self._budget.record_step(max(MIN_ALLOWANCE, share * self._step_seconds), fixed_interval=state.fixed_interval)
+        return self._budget.exceeded
 
     def take(self, read: Callable[[], tuple[Sequence[Source], object]]) -> None:
         """Record the sources and the auxiliary state that `read` returns. Never raises."""
-        standby = self._session.standby
-        if standby is None and self._budget.exceeded:
+        standby = self._state.steps.standby
+        if standby is None and self._exceeds_budget():
             self.why_missing = "reading the state at every step exceeds overhead_budget"
             return
         stopwatch = Stopwatch() if standby is None else None

@@ -9,7 +9,7 @@ from typing import Any
 from baftd.checkpoint.serialization.state_tree import validate
 from baftd.errors import ModelMismatch, UsageError
 
-__all__ = ["TRAINING_RECORD", "ExtraState"]
+__all__ = ["TRAINING_RECORD", "ExtraState", "is_iterable"]
 
 TRAINING_RECORD = "baftd.training"
 """The value that auto-attach adds. It may be missing on either side, so a job can switch to or from auto-attach."""
