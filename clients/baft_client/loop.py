@@ -650,7 +650,8 @@ class LoopCheckpointer(LegacyHooks, ABC):
                 "no_hook",
                 f"{outcome.name or 'the state'} changed after ckpt.step(), outside an attached optimizer. Move an EMA "
                 "update or any other change that completes a step before ckpt.step(). If the change already comes "
-                "before ckpt.step() in the loop body, or only moves the tensor, call ckpt.fence() before it",
+                "before ckpt.step() in the loop body, or only moves the tensor, call ckpt.fence() before it. Put a "
+                "temporary change inside `with ckpt.paused():`",
             )
 
     def _force_snapshot(self, timeout: float | None) -> None:
