@@ -329,5 +329,9 @@ def test_an_engine_copies_the_budgets_and_no_more(engine: CopyEngine, recorder: 
     assert engine.flush(20)
     inside, outside, at_fence = engine.copied()
     assert (inside, outside, at_fence) == (3 << 20, 0, 5 << 20)
-    assert [event.micro for event in unpack_events(engine.spans()) if event.kind is EventKind.COPY_INSIDE] == [0, 2]
+    copied = [0] * 4
+    for event in unpack_events(engine.spans()):  # a window has several spans if the thread was descheduled
+        if event.kind is EventKind.COPY_INSIDE:
+            copied[event.micro] += event.amount
+    assert copied == [1 << 20, 0, 2 << 20, 0]
     assert (source == target).all()
