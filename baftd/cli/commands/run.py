@@ -106,7 +106,8 @@ def run(arguments: argparse.Namespace) -> int:
         try:
             found = daemon.start(cancelled=lambda: signals.termination is not None)
         except DaemonExited as error:
-            _report(f"{error} Its log is {error.log}.")
+            _report(str(error))  # its hint may end with a command
+            _report(f"the daemon's log is {error.log}.")
             return error.exit_code
         if found is None or signals.termination is not None:
             _report("terminated before the command was started.")

@@ -120,7 +120,7 @@ class Handshake:
                 return False
             if not warned and self._clock() - began >= WARN_AFTER:
                 warned = True
-                phase = f"no daemon answers at {self._link.path} yet"
+                phase = f"no daemon answers at {self._link.path} yet (`baftd start` starts one)"
                 self._log.warning("waiting", phase=phase, waited=WARN_AFTER, deadline=wait)
         return True
 
