@@ -26,6 +26,7 @@ import numpy as np
 from mindspore import dataset, nn
 from mindspore.train import Callback, Model
 
+from baft_client.device.tensors import RESAMPLE_BYTES
 from baft_mindspore import BaftCallback, _attach
 from baft_mindspore._launch import native
 from scripts.harness.device.mindspore_backend import install
@@ -122,12 +123,13 @@ class Stage(Callback):  # type: ignore[misc]
         """Describe the copies of the launch by their order on the device."""
         sim = self.backend.sim
         receives, copies = sim.trace(Kind.COLLECTIVE), sim.trace(Kind.TO_HOST)
+        data = [copy for copy in copies if copy.nbytes != RESAMPLE_BYTES]  # without the samples of split tensors
         update = min(one.start_ns for one in sim.trace() if one.label == "write")
         return {
             "gate": self.ckpt._session.gate,
             "receives_before_update": sum(one.end_ns <= update for one in receives),
             "bytes_in_receives": [
-                sum(copy.nbytes for copy in copies if gap.start_ns <= copy.start_ns and copy.end_ns <= gap.end_ns)
+                sum(copy.nbytes for copy in data if gap.start_ns <= copy.start_ns and copy.end_ns <= gap.end_ns)
                 for gap in receives
             ],
             "copies_after_update": sum(copy.end_ns > update for copy in copies),
