@@ -51,7 +51,7 @@ def without_barrier(self, optimizers, fence, *rest):
     self.late_fence = fence
 UpdateHooks.__init__ = without_barrier
 UpdateHooks._after = lambda self, *args: (after(self, *args), self.late_fence())[0]
-ShardWriter.find_mutation = lambda *args: None
+ShardWriter.find_mutation = ShardWriter._check_copy = lambda *args: None
 # The copy loses the race, because it does not start before the barrier.
 SnapshotController._outside_rate = lambda self: 0
 Windows.arm = lambda *args: None
