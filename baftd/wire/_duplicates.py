@@ -18,7 +18,7 @@ MAX_REMEMBERED = 128
 """Limit for requests, and for one-way messages. A trainer repeats at most 64 of the latter."""
 
 _PERISHABLE = (Declared, ResumePlan)
-"""Replies with grants and slots, which may be outdated by the time of a repeat. Their handlers answer it anew."""
+"""Replies with grants and slots, which may be outdated by the time of a repeat. Their handlers answer it again."""
 
 
 @dataclass

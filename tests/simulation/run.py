@@ -63,7 +63,7 @@ def simulate(
     others; with "copies" or "parity" among them other nodes keep that, else nothing. `parity`: they keep parity,
     whatever the seed draws. With `sparse`, slots get their memory on demand, and not all of them may fit. With
     `strides`, or "strides" in `stress`, boundaries advance by several steps. With `finite`, memory and disk are
-    just large enough, and every attempt places its ranks anew.
+    just large enough, and every attempt places its ranks again.
     """
     sched = Scheduler(seed, trace=trace)
     rng = sched.rng
