@@ -14,11 +14,10 @@ import contextlib
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, cast
 
-from baftd.checkpoint.commit.events import CommitPolicy, CoordinatorEvent, NodeJoined, NodeNotJoined, WriteManifest
+from baftd.checkpoint.commit.events import CommitPolicy, CoordinatorEvent, NodeJoined, WriteManifest
 from baftd.checkpoint.commit.machine import JobCoordinator
-from baftd.checkpoint.model.cadence import CadenceProposal
 from baftd.checkpoint.model.history import BadSource, History
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken, check_job_name, next_incarnation
 from baftd.checkpoint.model.membership import NodeInfo, NodeLease
@@ -27,6 +26,7 @@ from baftd.checkpoint.model.records import Effects, Record, needs_fsync
 from baftd.checkpoint.model.reports import CoordinatorReply, RankMessage
 from baftd.checkpoint.model.view import JobView
 from baftd.checkpoint.recovery.planner import RestoreOptions, RestorePlan
+from baftd.coordination.calls import Answer, Call, Join, Submission, dispatch, not_joined
 from baftd.coordination.files import RecordLog, StateFiles
 from baftd.coordination.interface import Health, Listener
 from baftd.coordination.owner import Owner
@@ -39,8 +39,6 @@ if TYPE_CHECKING:
 __all__ = ["InProcessCoordinator"]
 
 _KIND = "in-process"
-
-T = TypeVar("T")
 
 
 @dataclass
@@ -93,10 +91,6 @@ class InProcessCoordinator:
     @property
     def _node(self) -> str:
         return self._node_info.name
-
-    @property
-    def _incarnation(self) -> str:
-        return self._node_info.incarnation
 
     async def start(self, node: NodeInfo, listener: Listener, *, only: str | None = None) -> None:
         """Register this node. Raise `UsageError` if another coordinator owns a job in the state directory.
@@ -153,19 +147,13 @@ class InProcessCoordinator:
 
     async def join(self, job: str, inventory: ShardInventory | None) -> NodeJoined:
         """See `Coordinator.join`."""
-        announced = await self._apply(
-            job, lambda machine: machine.join(self._node, self._incarnation, inventory, self._clock())
-        )
-        return _first_of(announced, NodeJoined)
+        return cast(NodeJoined, await self._call(job, Join(self._node_info.incarnation, inventory)))
 
-    # ------------------------------------------------------------------ every step
+    # ------------------------------------------------------------------ running attempt
 
     async def report(self, job: str, messages: Sequence[RankMessage]) -> Sequence[CoordinatorReply]:
         """See `Coordinator.report`."""
-        return [
-            _first_of(await self._apply(job, lambda machine: machine.handle(message, self._clock())), CoordinatorReply)  # noqa: B023
-            for message in messages
-        ]
+        return [cast(CoordinatorReply, await self._call(job, message)) for message in messages]
 
     async def tick(self) -> float | None:
         """See `Coordinator.tick`."""
@@ -176,38 +164,10 @@ class InProcessCoordinator:
         waits = [job.machine.next_tick(self._clock()) for job in self._jobs.values()]
         return min((wait for wait in waits if wait is not None), default=None)
 
-    # ------------------------------------------------------------------ snapshot schedule
-
-    async def propose(self, job: str, token: FencingToken, proposal: CadenceProposal) -> JobView:
-        """See `Coordinator.propose`."""
-        announced = await self._apply(job, lambda machine: machine.propose(token, self._incarnation, proposal))
-        if any(isinstance(event, NodeNotJoined) for event in announced):
-            raise TryAgain(f"job {job}: node {proposal.node} has not joined, so it cannot propose an interval.")
-        return await self.view(job)
-
-    # ------------------------------------------------------------------ durable tier
-
-    async def want_durable(self, job: str, token: FencingToken, step: int) -> None:
-        """See `Coordinator.want_durable`."""
-        await self._apply(job, lambda machine: machine.want_durable(token, step, self._clock()))
-
-    async def manifest_written(self, job: str, checkpoint: CheckpointId) -> None:
-        """See `Coordinator.manifest_written`."""
-        await self._apply(job, lambda machine: machine.manifest_written(checkpoint, self._clock()))
-
-    async def durable_failed(self, job: str, token: FencingToken, step: int, rank: int, reason: str) -> None:
-        """See `Coordinator.durable_failed`."""
-        await self._apply(job, lambda machine: machine.durable_failed(token, step, rank, reason, self._clock()))
-
-    async def copy_failed(
-        self, job: str, token: FencingToken, step: int, rank: int, reason: str, pause: float = 0.0
-    ) -> None:
-        """See `Coordinator.copy_failed`."""
-        await self._apply(job, lambda machine: machine.copy_failed(token, step, rank, reason, pause, self._clock()))
-
-    async def finish(self, job: str, token: FencingToken, rank: int, step: int) -> None:
-        """See `Coordinator.finish`."""
-        await self._apply(job, lambda machine: machine.finish(token, rank, step, self._clock()))
+    async def submit(self, job: str, call: Submission) -> None:
+        """See `Coordinator.submit`."""
+        if refusal := await self._call(job, call):
+            raise not_joined(job, refusal.node)
 
     # ------------------------------------------------------------------ restore
 
@@ -270,23 +230,24 @@ class InProcessCoordinator:
 
     # ------------------------------------------------------------------ state
 
-    async def _apply(
-        self, name: str, change: Callable[[JobCoordinator], Effects[CoordinatorEvent]]
-    ) -> tuple[CoordinatorEvent, ...]:
-        """Apply a change to the state machine, persist its records, then announce its events. Serialized per job."""
+    async def _call(self, job: str, call: Call) -> Answer | None:
+        return await self._apply(job, lambda machine: dispatch(machine, self._node, call, self._clock()))
+
+    async def _apply(self, name: str, change: Callable[[JobCoordinator], Effects[CoordinatorEvent]]) -> Answer | None:
+        """Apply a change, persist its records, then announce its events and return its answer. Serialized per job."""
         job = await self._job(name)
         async with job.lock:
             ready = change(job.machine)
             job.unsaved += ready.records
             if job.unsaved:
                 await self._persist(name, job)
-        for instruction in ready.actions:
-            if isinstance(instruction, CoordinatorReply | NodeJoined | NodeNotJoined):
-                continue
-            if isinstance(instruction, WriteManifest) and instruction.node != self._node:
-                continue
-            self._listener(name, instruction)
-        return ready.actions
+        answer = None
+        for event in ready.actions:
+            if isinstance(event, Answer):
+                answer = event
+            elif not isinstance(event, WriteManifest) or event.node == self._node:
+                self._listener(name, event)
+        return answer
 
     async def _persist(self, name: str, job: _Job) -> None:
         """Persist the pending records.
@@ -356,7 +317,3 @@ class InProcessCoordinator:
             else:
                 kept.append(record)
         return kept
-
-
-def _first_of(announced: tuple[CoordinatorEvent, ...], kind: type[T]) -> T:
-    return next(instruction for instruction in announced if isinstance(instruction, kind))

@@ -17,7 +17,6 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Literal, Protocol, TypeAlias
 
 from baftd.checkpoint.commit.events import CoordinatorEvent, NodeJoined
-from baftd.checkpoint.model.cadence import CadenceProposal
 from baftd.checkpoint.model.history import BadSource, History
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.model.membership import NodeInfo, NodeLease
@@ -25,6 +24,7 @@ from baftd.checkpoint.model.metadata import ShardInventory
 from baftd.checkpoint.model.reports import CoordinatorReply, RankMessage
 from baftd.checkpoint.model.view import JobView
 from baftd.checkpoint.recovery.planner import RestoreOptions, RestorePlan
+from baftd.coordination.calls import Submission
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -63,8 +63,8 @@ Listener: TypeAlias = Callable[[str, CoordinatorEvent], None]
 """A callback that receives (job, event) on the event loop thread, in decision order. It must not block or raise.
 
 A daemon receives every `PublishView`, `Committed`, `StepAborted`, `CommitWithdrawn`, `CheckpointQuarantined`,
-`TierAborted`, `ApplyRetention` and `JobFinished` for its jobs, and each `WriteManifest` addressed to its node. `Answer`
-and `NodeJoined` are returned to the caller instead.
+`TierAborted`, `ApplyRetention` and `JobFinished` for its jobs, and each `WriteManifest` addressed to its node. An
+`Answer` is returned to the caller instead.
 """
 
 
@@ -129,7 +129,7 @@ class Coordinator(Protocol):
         """Add this node to the job. `inventory`, from its slots and manifests, restores state that the store lost."""
         ...
 
-    # ------------------------------------------------------------------ every step
+    # ------------------------------------------------------------------ running attempt
 
     async def report(self, job: str, messages: Sequence[RankMessage]) -> Sequence[CoordinatorReply]:
         """Submit messages from this node's ranks in order, and return one answer for each.
@@ -143,58 +143,13 @@ class Coordinator(Protocol):
         """Run due timers. Return the seconds until the next call, or None if none is needed before the next report."""
         ...
 
-    # ------------------------------------------------------------------ snapshot schedule
-
-    async def propose(self, job: str, token: FencingToken, proposal: CadenceProposal) -> JobView:
-        """Propose the snapshot interval that this node can afford, and return the updated view.
-
-        The longest interval proposed by a live node applies to the job, from a step that no rank has reached. The
-        view's `cadence_by` names that proposal. A node's new proposal replaces its previous one, and repeating one has
-        no effect. A proposal is dropped when its node is lost, the attempt ends or the store loses its state, so
-        propose again when the view's store ID changes. Proposals are ignored if the settings fix the interval.
+    async def submit(self, job: str, call: Submission) -> None:
+        """Submit a request or a result of the running attempt. Its consequences reach the listeners as events.
 
         Raises:
-            Fenced: The token is outdated.
-            UsageError: The proposal is invalid.
-            TryAgain: The node has not joined yet.
-        """
-        ...
-
-    # ------------------------------------------------------------------ durable tier
-
-    async def want_durable(self, job: str, token: FencingToken, step: int) -> None:
-        """Request that the newest step committed in memory, at least `step`, be made durable as soon as possible.
-
-        Raises:
-            Fenced: The token is outdated.
-            UsageError: No durable tier is configured.
-        """
-        ...
-
-    async def manifest_written(self, job: str, checkpoint: CheckpointId) -> None:
-        """Report that a `WriteManifest` command has completed."""
-        ...
-
-    async def durable_failed(self, job: str, token: FencingToken, step: int, rank: int, reason: str) -> None:
-        """Report that a shard cannot be written.
-
-        The durable write of this step is aborted; the next due step is used.
-        """
-        ...
-
-    async def copy_failed(
-        self, job: str, token: FencingToken, step: int, rank: int, reason: str, pause: float = 0.0
-    ) -> None:
-        """Report that no peer holds a replica of the rank's shard.
-
-        Replication of this step is aborted, and resumes with the first step committed after `pause` seconds.
-        """
-        ...
-
-    async def finish(self, job: str, token: FencingToken, rank: int, step: int) -> None:
-        """Report that a rank has finished.
-
-        `JobFinished` follows once all have. Raise `Fenced` for an outdated token.
+            Fenced: The token of a `Propose`, `WantDurable` or `Finish` is outdated. Outdated results are ignored.
+            UsageError: A proposal is invalid, or `WantDurable` finds no durable tier.
+            TryAgain: The proposing node has not joined yet.
         """
         ...
 

@@ -23,7 +23,6 @@ from baftd.checkpoint.commit.events import (
     WriteManifest,
     plan_digest,
 )
-from baftd.checkpoint.model.cadence import CadenceProposal
 from baftd.checkpoint.model.history import BadSource, EpochConflict, History
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken, ReplicatedCheckpoint, is_job_name
 from baftd.checkpoint.model.membership import NodeInfo, NodeLease, describe_settings_mismatch
@@ -31,8 +30,10 @@ from baftd.checkpoint.model.metadata import ShardInventory
 from baftd.checkpoint.model.records import Record, checkpoint_from_record
 from baftd.checkpoint.model.reports import CoordinatorReply, RankMessage, RestoreReport, ShardReport, Verdict
 from baftd.checkpoint.model.view import JobView
+from baftd.checkpoint.node.commands import SendPersistFailed, SendReplicationFailed
 from baftd.checkpoint.recovery.planner import RestoreOptions, RestorePlan, plan_restore
 from baftd.coordination import redis_wire as wire
+from baftd.coordination.calls import Finish, ManifestWritten, Propose, Submission, WantDurable, not_joined
 from baftd.coordination.cancellation import cancel_and_wait
 from baftd.coordination.interface import Health, Listener
 from baftd.coordination.owner import Owner
@@ -215,7 +216,7 @@ class RedisCoordinator:
             await self._claim_ownership(job)
         return NodeJoined(node.name, node.incarnation, bool(accepted), self._jobs.view(job))
 
-    # ------------------------------------------------------------------ every step
+    # ------------------------------------------------------------------ running attempt
 
     async def report(self, job: str, messages: Sequence[RankMessage]) -> Sequence[CoordinatorReply]:
         """See `Coordinator.report`."""
@@ -278,47 +279,29 @@ class RedisCoordinator:
                 waits.append(float(wait))
         return min(waits, default=None)
 
-    # ------------------------------------------------------------------ snapshot schedule
-
-    async def propose(self, job: str, token: FencingToken, proposal: CadenceProposal) -> JobView:
-        """See `Coordinator.propose`."""
-        proposal.validate()
-        incarnation = self._node_info.incarnation
-        packed = wire.pack_proposal(incarnation, proposal)
-        result = await self._with_token(
-            job, "propose", token, node=proposal.node, incarnation=incarnation, proposal=packed
-        )
-        if result == b"not joined":
-            raise TryAgain(f"job {job}: node {proposal.node} has not joined, so it cannot propose an interval.")
-        return self._jobs.view(job)
-
-    # ------------------------------------------------------------------ durable tier
-
-    async def want_durable(self, job: str, token: FencingToken, step: int) -> None:
-        """See `Coordinator.want_durable`."""
-        if not self._policy.durable:
-            raise UsageError("no durable tier is configured.", hint="Set durable_dir in baftd.toml.")
-        await self._with_token(job, "want_durable", token, step=step)
-
-    async def manifest_written(self, job: str, checkpoint: CheckpointId) -> None:
-        """See `Coordinator.manifest_written`."""
-        await self._call(job, "manifest_written", checkpoint=wire.format_checkpoint(checkpoint))
-
-    async def durable_failed(self, job: str, token: FencingToken, step: int, rank: int, reason: str) -> None:
-        """See `Coordinator.durable_failed`."""
-        failure = {"step": step, "rank": rank, "reason": reason}
-        await self._call(job, "durable_failed", epoch=token.epoch, start=token.incarnation, **failure)
-
-    async def copy_failed(
-        self, job: str, token: FencingToken, step: int, rank: int, reason: str, pause: float = 0.0
-    ) -> None:
-        """See `Coordinator.copy_failed`."""
-        failure = {"step": step, "rank": rank, "reason": reason, "pause": pause}
-        await self._call(job, "copy_failed", epoch=token.epoch, start=token.incarnation, **failure)
-
-    async def finish(self, job: str, token: FencingToken, rank: int, step: int) -> None:
-        """See `Coordinator.finish`."""
-        await self._with_token(job, "finish", token, rank=rank, step=step)
+    async def submit(self, job: str, call: Submission) -> None:
+        """See `Coordinator.submit`."""
+        match call:
+            case Propose(token, incarnation, proposal):
+                proposal.validate()
+                node, packed = proposal.node, wire.pack_proposal(incarnation, proposal)
+                result = await self._with_token(
+                    job, "propose", token, node=node, incarnation=incarnation, proposal=packed
+                )
+                if result == b"not joined":
+                    raise not_joined(job, node)
+            case WantDurable(token, step):
+                if not self._policy.durable:
+                    raise UsageError("no durable tier is configured.", hint="Set durable_dir in baftd.toml.")
+                await self._with_token(job, "want_durable", token, step=step)
+            case ManifestWritten(checkpoint):
+                await self._call(job, "manifest_written", checkpoint=wire.format_checkpoint(checkpoint))
+            case SendPersistFailed(token, step, rank, reason):
+                await self._with_token(job, "durable_failed", token, step=step, rank=rank, reason=reason)
+            case SendReplicationFailed(token, step, rank, reason, pause):
+                await self._with_token(job, "copy_failed", token, step=step, rank=rank, reason=reason, pause=pause)
+            case Finish(token, rank, step):
+                await self._with_token(job, "finish", token, rank=rank, step=step)
 
     # ------------------------------------------------------------------ restore
 

@@ -25,9 +25,18 @@ from baftd.checkpoint.model.history import BadSource, EpochConflict
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.model.metadata import EpochMetadata, ShardMetadata
 from baftd.checkpoint.model.reports import CoordinatorReply, RestoreReport, ShardReport, SkipReport, Verdict
+from baftd.checkpoint.model.view import JobView
+from baftd.checkpoint.node.commands import SendPersistFailed
+from baftd.coordination.calls import Finish, ManifestWritten, Propose, WantDurable
+from baftd.coordination.interface import Coordinator
 from baftd.errors import Fenced, NothingRestorable, TryAgain, UsageError
 from baftd.memory.journal import FileOps
 from tests.contract.stage import LIFE, NODE, Stage, begin, holding, in_process, report, run, say, shard
+
+
+async def propose(coordinator: Coordinator, token: FencingToken, proposal: CadenceProposal) -> JobView:
+    await coordinator.submit("gpt", Propose(token, LIFE, proposal))
+    return await coordinator.view("gpt")
 
 
 def test_a_step_is_committed_when_every_rank_has_reported(stage: Stage) -> None:
@@ -85,7 +94,7 @@ def test_an_epoch_is_stored_before_it_is_announced_and_opened_once(stage: Stage)
         stale = await say(other, report(stage, token, 0, 5, 1))
         assert stale.verdict is Verdict.FENCED
         with pytest.raises(Fenced):
-            await other.finish("gpt", token, 0, 5)
+            await other.submit("gpt", Finish(token, 0, 5))
         await other.close()
         await coordinator.close()
 
@@ -271,19 +280,19 @@ def test_durable_by_steps_then_retention_and_finish(stage: Stage) -> None:
         (order,) = stage.news(WriteManifest)
         assert (order.checkpoint, order.node, len(order.parts)) == (CheckpointId(1, 3), NODE, 1)
         assert stage.view.durable is None
-        await coordinator.manifest_written("gpt", order.checkpoint)
+        await coordinator.submit("gpt", ManifestWritten(order.checkpoint))
         assert stage.view.durable == CheckpointId(1, 3)
         assert stage.news(ApplyRetention)
         await say(coordinator, report(stage, token, 0, 4, 1))
         assert stage.view.persist == ()
-        await coordinator.want_durable("gpt", token, 4)
+        await coordinator.submit("gpt", WantDurable(token, 4))
         assert stage.view.persist == (4,)
-        await coordinator.durable_failed("gpt", token, 4, 0, "disk full")
+        await coordinator.submit("gpt", SendPersistFailed(token, 4, 0, "disk full"))
         assert stage.view.persist == ()
-        await coordinator.finish("gpt", token, 0, 4)
+        await coordinator.submit("gpt", Finish(token, 0, 4))
         assert stage.view.persist == (4,)
         await say(coordinator, report(stage, token, 0, 4, 1, "durable"))
-        await coordinator.manifest_written("gpt", CheckpointId(1, 4))
+        await coordinator.submit("gpt", ManifestWritten(CheckpointId(1, 4)))
         (finished,) = stage.news(JobFinished)
         assert (finished.checkpoint, finished.tier) == (CheckpointId(1, 4), "durable")
         assert stage.view.finished
@@ -305,11 +314,11 @@ def test_a_step_that_is_waited_for_is_taken_when_an_older_one_is_given_up(stage:
         for step in (3, 4):
             await say(coordinator, report(stage, token, 0, step, 1))
         assert stage.view.persist == (3,)
-        await coordinator.want_durable("gpt", token, 4)
+        await coordinator.submit("gpt", WantDurable(token, 4))
         assert stage.view.persist == (3,)
-        await coordinator.durable_failed("gpt", token, 3, 0, "the store does not answer")
+        await coordinator.submit("gpt", SendPersistFailed(token, 3, 0, "the store does not answer"))
         assert stage.view.persist == (4,)
-        await coordinator.durable_failed("gpt", token, 4, 0, "the store does not answer")
+        await coordinator.submit("gpt", SendPersistFailed(token, 4, 0, "the store does not answer"))
         assert stage.view.persist == ()
         await coordinator.close()
 
@@ -428,7 +437,7 @@ def test_want_durable_without_a_tier_is_refused(stage: Stage) -> None:
         coordinator = await stage.open()
         token = await begin(coordinator, "a" * 32, 1)
         with pytest.raises(UsageError, match="durable"):
-            await coordinator.want_durable("gpt", token, 1)
+            await coordinator.submit("gpt", WantDurable(token, 1))
         await coordinator.close()
 
     run(story())
@@ -488,18 +497,18 @@ def test_a_proposed_cadence_is_stored_before_it_is_published_and_gives_way_to_th
         assert (await coordinator.view("gpt")).cadence.every == 1
         await say(coordinator, report(stage, token, 0, 20, 1))
         asked = CadenceProposal(NODE, 3, 64, rank=0, why="rank 0 has windows for a third of it")
-        view = await coordinator.propose("gpt", token, asked)
+        view = await propose(coordinator, token, asked)
         assert (view.cadence.every, view.cadence.probe) == (3, 64)
         assert view.cadence.from_step > 20
         assert view.cadence_by == asked
         assert stage.view.cadence == view.cadence, "it is published, too"
         heard = len(stage.heard)
-        assert await coordinator.propose("gpt", token, asked) == view
+        assert await propose(coordinator, token, asked) == view
         assert len(stage.heard) == heard, "the same again is no news"
         with pytest.raises(Fenced):
-            await coordinator.propose("gpt", FencingToken(1, "b" * 32), asked)
+            await propose(coordinator, FencingToken(1, "b" * 32), asked)
         with pytest.raises(UsageError):
-            await coordinator.propose("gpt", token, CadenceProposal(NODE, 0))
+            await propose(coordinator, token, CadenceProposal(NODE, 0))
         # No close: the daemon is killed.
         other = await stage.open()
         kept = await other.view("gpt")
@@ -507,9 +516,9 @@ def test_a_proposed_cadence_is_stored_before_it_is_published_and_gives_way_to_th
         assert kept.cadence_by is not None
         assert kept.cadence_by.why == asked.why
         with pytest.raises(TryAgain, match="node-z has not joined"):
-            await other.propose("gpt", token, CadenceProposal("node-z", 3))
+            await propose(other, token, CadenceProposal("node-z", 3))
         await other.join("gpt", holding())
-        again = await other.propose("gpt", token, CadenceProposal(NODE, 2))
+        again = await propose(other, token, CadenceProposal(NODE, 2))
         assert (again.cadence.every, again.cadence.probe) == (2, 0)
         assert again.cadence.from_step >= view.cadence.from_step
         await other.close()
@@ -524,13 +533,13 @@ def test_a_fixed_interval_is_the_one_of_the_settings_whatever_was_agreed_before(
     async def story() -> None:
         coordinator = await stage.open()
         token = await begin(coordinator, "a" * 32, 1)
-        await coordinator.propose("gpt", token, CadenceProposal(NODE, 3, 64))
+        await propose(coordinator, token, CadenceProposal(NODE, 3, 64))
         await coordinator.close()
         stage.policy = CommitPolicy(interval=5, interval_fixed=True)
         fixed = await stage.open()
         assert ((await fixed.view("gpt")).cadence.every, (await fixed.view("gpt")).cadence.probe) == (5, 0)
         await fixed.join("gpt", holding())
-        assert (await fixed.propose("gpt", token, CadenceProposal(NODE, 9))).cadence.every == 5
+        assert (await propose(fixed, token, CadenceProposal(NODE, 9))).cadence.every == 5
         await fixed.close()
         stage.policy = CommitPolicy(interval=1, interval_fixed=False)
         free = await stage.open()
@@ -553,7 +562,7 @@ def test_durable_steps_are_taken_from_the_steps_that_the_cadence_leaves(stage: S
             for due in stage.view.persist:
                 written.append(due)
                 await say(coordinator, report(stage, token, 0, due, 1, "durable"))
-                await coordinator.manifest_written("gpt", CheckpointId(token.epoch, due))
+                await coordinator.submit("gpt", ManifestWritten(CheckpointId(token.epoch, due)))
         assert written == [6, 9, 12, 18, 21, 24, 30]
         await coordinator.close()
 

@@ -41,8 +41,10 @@ from baftd.checkpoint.model.metadata import ShardInventory, ShardMetadata
 from baftd.checkpoint.model.records import Effects
 from baftd.checkpoint.model.reports import CoordinatorReply, RankMessage, RestoreReport, ShardReport, SkipReport
 from baftd.checkpoint.model.view import JobView
+from baftd.checkpoint.node.commands import SendPersistFailed, SendReplicationFailed
 from baftd.checkpoint.recovery.planner import RestorePlan
 from baftd.coordination import redis_wire as wire
+from baftd.coordination.calls import Finish, ManifestWritten, Propose, Submission, WantDurable, dispatch
 from baftd.coordination.redis_coordinator import RedisCoordinator
 from baftd.coordination.redis_link import Address
 from baftd.errors import BaftError, TryAgain
@@ -360,16 +362,14 @@ class Both:
         proposal = CadenceProposal(node, b, probe, a, "it is slow", reached, seconds, stride)
         token, life = self._token(c), self.lives[node]
         self.speaker.speak_for(node, life)
-        await self.same(
-            lambda: self.core.propose(token, life, proposal), lambda: self.speaker.propose(self.job, token, proposal)
-        )
+        await self._submit(Propose(token, life, proposal))
+
+    async def _submit(self, call: Submission) -> None:
+        await self.same(lambda: dispatch(self.core, "", call, self.now), lambda: self.speaker.submit(self.job, call))
 
     async def _want(self, a: int, b: int, c: int) -> None:
         step = self.passed.get(a % 4, 0) - b % 3
-        await self.same(
-            lambda: self.core.want_durable(self._token(c), step, self.now),
-            lambda: self.speaker.want_durable(self.job, self._token(c), step),
-        )
+        await self._submit(WantDurable(self._token(c), step))
 
     async def _write(self, a: int, b: int, c: int) -> None:
         """Ranks write what is wanted; sometimes all of them, and the manifest."""
@@ -384,27 +384,18 @@ class Both:
         if c == 3:
             head = self.core.history.head
             checkpoint = head.checkpoint_at(pending) if head is not None else CheckpointId(1, pending)
-            await self.same(
-                lambda: self.core.manifest_written(checkpoint, self.now),
-                lambda: self.speaker.manifest_written(self.job, checkpoint),
-            )
+            await self._submit(ManifestWritten(checkpoint))
 
     async def _fail(self, a: int, b: int, c: int) -> None:
         step = self.core.view.persist[0] if self.core.view.persist else b
-        await self.same(
-            lambda: self.core.durable_failed(self._token(c), step, a % 4, "disk full", self.now),
-            lambda: self.speaker.durable_failed(self.job, self._token(c), step, a % 4, "disk full"),
-        )
+        await self._submit(SendPersistFailed(self._token(c), step, a % 4, "disk full"))
 
     async def _copy(self, a: int, b: int, c: int) -> None:
         """Copies of one rank's shard are safe, or of all; or cannot be had."""
         copying = self.core.view.replicating.step if self.core.view.replicating is not None and c != 7 else b
         world = self.core.history.head.world if self.core.history.head else 0
         if c == 8:
-            await self.same(
-                lambda: self.core.copy_failed(self._token(a), copying, a % 4, "no room", b % 3, self.now),
-                lambda: self.speaker.copy_failed(self.job, self._token(a), copying, a % 4, "no room", b % 3),
-            )
+            await self._submit(SendReplicationFailed(self._token(a), copying, a % 4, "no room", b % 3))
             return
         for rank in range(world) if b % 4 else (a % 4,):
             facts = self._shard(rank, copying, 0)
@@ -416,10 +407,7 @@ class Both:
         world = self.core.history.head.world if self.core.history.head else 0
         for rank in range(world) if c % 2 else (a % world,):
             step = self.passed.get(rank, 0)
-            await self.same(
-                lambda rank=rank, step=step: self.core.finish(self._token(c), rank, step, self.now),  # type: ignore[misc]
-                lambda rank=rank, step=step: self.speaker.finish(self.job, self._token(c), rank, step),  # type: ignore[misc]
-            )
+            await self._submit(Finish(self._token(c), rank, step))
 
     async def _wait(self, a: int, b: int, c: int) -> None:
         """Time passes."""

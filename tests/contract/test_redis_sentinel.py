@@ -13,6 +13,7 @@ from baftd.checkpoint.model.history import BadSource, EpochConflict, History
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.model.reports import Verdict
 from baftd.checkpoint.model.view import JobView
+from baftd.coordination.calls import Finish
 from baftd.coordination.redis_link import Address
 from baftd.errors import Fenced, Unreachable
 from scripts.harness.redis_sentinel import SERVICE, SentinelService
@@ -59,14 +60,14 @@ def test_lost_epoch_is_retryable_and_is_restored(service: SentinelService) -> No
             )
             assert (await a.coordinator.view("gpt")).token == old_token, "the failover lost nothing"
             with pytest.raises(Unreachable, match="lost epoch 2"):
-                await b.coordinator.finish("gpt", token, 1, 5)
+                await b.coordinator.submit("gpt", Finish(token, 1, 5))
             with pytest.raises(Unreachable, match="lost epoch 2"):
                 await b.coordinator.source_failed("gpt", token, BadSource(CheckpointId(1, 1), 0, "memory", "n0", "bad"))
             for member in (a, b):
                 await member.coordinator.join("gpt", member.inventory(lost))
             assert await a.say(old_token, 0, 8) is Verdict.FENCED
             with pytest.raises(Fenced):
-                await a.coordinator.finish("gpt", old_token, 0, 8)
+                await a.coordinator.submit("gpt", Finish(old_token, 0, 8))
             assert [await a.say(token, 0, 8), await b.say(token, 1, 8)] == [Verdict.PENDING, Verdict.COMMITTED]
 
     run(scenario)

@@ -9,6 +9,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Collection
 
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
+from baftd.coordination.calls import WantDurable
 from baftd.daemon.durable.drain import newest_persistable
 from baftd.daemon.durable.writer import DurableWriter
 from baftd.daemon.job.local_job import LocalJob
@@ -158,7 +159,7 @@ class CrashFlusher:
     async def _request_write(self, job: LocalJob, token: FencingToken, newest: CheckpointId, *, log: bool) -> None:
         self._durable.expedite(job)
         try:
-            await self._context.coordinator.want_durable(job.name, token, newest.step)
+            await self._context.coordinator.submit(job.name, WantDurable(token, newest.step))
         except BaftError as error:
             job.log.info("crashed_not_saved", step=newest.step, why=error.message)
             return

@@ -9,6 +9,7 @@ from msgspec import structs
 
 from baftd.checkpoint.model.ids import CheckpointId
 from baftd.checkpoint.model.view import JobView
+from baftd.coordination.calls import WantDurable
 from baftd.daemon.durable.drain import RECHECK_INTERVAL, REQUEST_TIMEOUT, can_become_durable, newest_persistable
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.runtime.context import DaemonContext
@@ -64,7 +65,7 @@ async def persist_newest(
         if view.durable is not None and view.durable >= newest:
             return view.durable
         if not requested_in or (view.store != requested_in and view.committed is not None):  # a new coordinator
-            await context.coordinator.want_durable(job.name, token, newest.step)
+            await context.coordinator.submit(job.name, WantDurable(token, newest.step))
             requested_in = view.store
             continue
         is_requested = view.store == requested_in

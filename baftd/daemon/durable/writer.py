@@ -14,13 +14,14 @@ import asyncio
 import contextlib
 import re
 import threading
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from functools import partial
 
 from baftd.checkpoint.commit.events import ApplyRetention, CheckpointCommitted, TierAborted, WriteManifest
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
-from baftd.checkpoint.node.commands import CancelPersist, StartPersist
+from baftd.checkpoint.node.commands import CancelPersist, SendPersistFailed, StartPersist
+from baftd.coordination.calls import ManifestWritten, Submission
 from baftd.coordination.interface import OUTAGE_TIMEOUT
 from baftd.daemon.durable.drain import RECHECK_INTERVAL, can_become_durable
 from baftd.daemon.durable.finalize import CheckpointFinalizer, spans_directories
@@ -337,7 +338,7 @@ class DurableWriter:
         self._context.tasks.start(self._commit(job, command), f"manifest of {job.name} {command.checkpoint}")
 
     async def _commit(self, job: LocalJob, command: WriteManifest) -> None:
-        coordinator, checkpoint = self._context.coordinator, command.checkpoint
+        checkpoint = command.checkpoint
         self._active_finalizations += 1
         try:
             try:
@@ -345,21 +346,21 @@ class DurableWriter:
             except (BaftError, OSError) as error:
                 failure = self._local_error(error)
                 self._record_failure(job, None, checkpoint, failure)
-                report = partial(coordinator.durable_failed, job.name, command.token, checkpoint.step, 0, str(failure))
+                report: Submission = SendPersistFailed(command.token, checkpoint.step, 0, str(failure))
             else:
                 self._finalized[job.name] = checkpoint
-                report = partial(coordinator.manifest_written, job.name, checkpoint)
+                report = ManifestWritten(checkpoint)
             await self._report(job, checkpoint, report)
         finally:
             self._active_finalizations -= 1
             self._changed.set()
 
-    async def _report(self, job: LocalJob, checkpoint: CheckpointId, report: Callable[[], Awaitable[None]]) -> None:
-        """Call `report` until the coordinator is reachable. Otherwise it would only ask again a minute later."""
+    async def _report(self, job: LocalJob, checkpoint: CheckpointId, report: Submission) -> None:
+        """Submit `report` until the coordinator is reachable. Otherwise it would only ask again a minute later."""
         logged = False
         while not job.closed:
             try:
-                await report()
+                await self._context.coordinator.submit(job.name, report)
                 return
             except Unreachable as error:
                 if not logged:

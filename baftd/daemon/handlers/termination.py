@@ -18,6 +18,7 @@ from collections.abc import Callable
 from functools import partial
 
 from baftd.checkpoint.model.ids import FencingToken
+from baftd.coordination.calls import WantDurable
 from baftd.daemon.durable.drain import RECHECK_INTERVAL, can_become_durable, newest_persistable
 from baftd.daemon.handlers.snapshot import SnapshotHandler
 from baftd.daemon.job.local_job import LocalJob
@@ -135,7 +136,7 @@ class TerminationHandler:
             return
         fallback = self._persistable_step(job, client)
         if fallback > 0 and context.tier is not None:  # the node may be reclaimed before the newer step is complete
-            await context.coordinator.want_durable(job.name, token, fallback)
+            await context.coordinator.submit(job.name, WantDurable(token, fallback))
         left = began + context.settings.exit_wait / 2 - context.clock()
         await job.wait_until(lambda: not is_pending() or job.rank_lost_in == token, left)
         if is_pending():

@@ -5,68 +5,20 @@ Each is a dataclass, encoded as `[tag, fields]`. Tags and field names are a wire
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
-from typing import Any, TypeAlias
+from dataclasses import replace
+from typing import Any
 
 import msgspec
 
 from baftd.checkpoint.commit import events
-from baftd.checkpoint.model.cadence import CadenceProposal
-from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.model.membership import NodeInfo
-from baftd.checkpoint.model.metadata import ShardInventory
-from baftd.checkpoint.model.reports import CoordinatorReply, RankMessage, RestoreReport, ShardReport, SkipReport
+from baftd.checkpoint.model.reports import CoordinatorReply, RestoreReport, ShardReport, SkipReport
 from baftd.checkpoint.model.view import JobView
 from baftd.checkpoint.node.commands import SendPersistFailed, SendReplicationFailed
+from baftd.coordination.calls import Call, Finish, Join, ManifestWritten, Propose, WantDurable
 from baftd.errors import ProtocolError
 
-__all__ = ["Call", "Finish", "Join", "ManifestWritten", "Propose", "WantDurable", "decode", "encode"]
-
-
-@dataclass(frozen=True)
-class Join:
-    """See `Coordinator.join`."""
-
-    incarnation: str
-    inventory: ShardInventory | None
-
-
-@dataclass(frozen=True)
-class Propose:
-    """See `Coordinator.propose`."""
-
-    token: FencingToken
-    incarnation: str
-    proposal: CadenceProposal
-
-
-@dataclass(frozen=True)
-class WantDurable:
-    """See `Coordinator.want_durable`."""
-
-    token: FencingToken
-    step: int
-
-
-@dataclass(frozen=True)
-class ManifestWritten:
-    """See `Coordinator.manifest_written`."""
-
-    checkpoint: CheckpointId
-
-
-@dataclass(frozen=True)
-class Finish:
-    """See `Coordinator.finish`."""
-
-    token: FencingToken
-    rank: int
-    step: int
-
-
-Call: TypeAlias = (
-    RankMessage | Join | Propose | WantDurable | ManifestWritten | Finish | SendPersistFailed | SendReplicationFailed
-)
+__all__ = ["decode", "encode"]
 
 _TYPES: dict[str, type] = {
     "node": NodeInfo,

@@ -7,26 +7,24 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, cast
 
 from baftd.checkpoint.commit.events import CoordinatorEvent, NodeJoined, PublishView
-from baftd.checkpoint.model.cadence import CadenceProposal
 from baftd.checkpoint.model.history import History
-from baftd.checkpoint.model.ids import CheckpointId, FencingToken
+from baftd.checkpoint.model.ids import FencingToken
 from baftd.checkpoint.model.membership import NodeInfo, NodeLease
 from baftd.checkpoint.model.metadata import ShardInventory
 from baftd.checkpoint.model.reports import CoordinatorReply, RankMessage
 from baftd.checkpoint.model.view import JobView
-from baftd.checkpoint.node.commands import SendPersistFailed, SendReplicationFailed
+from baftd.coordination.calls import Finish, Join, Submission, WantDurable, not_joined
 from baftd.coordination.interface import OUTAGE_TIMEOUT, Health, Listener
-from baftd.daemon.interim.codec import Call, Finish, Join, ManifestWritten, Propose, WantDurable
 from baftd.daemon.interim.membership import InterimMembership
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.job.waiters import SaveWaiters
 from baftd.daemon.runtime.context import DaemonContext
-from baftd.errors import BaftError, TryAgain, Unreachable
+from baftd.errors import BaftError, Unreachable
 
 if TYPE_CHECKING:
     from baftd.coordination.redis_coordinator import RedisCoordinator
@@ -173,56 +171,35 @@ class ClusterCoordinator:
         session = self._sessions.get(job)
         return await (self._redis.report(job, messages) if session is None else session.call(*messages))
 
-    async def propose(self, job: str, token: FencingToken, proposal: CadenceProposal) -> JobView:
-        """See `Coordinator.propose`."""
+    async def submit(self, job: str, call: Submission) -> None:
+        """See `Coordinator.submit`."""
+        if isinstance(call, WantDurable):
+            attempt, view = self._attempt(job), self._jobs[job].view if job in self._jobs else None
+            if call.token == attempt.token:
+                attempt.wanted = max(attempt.wanted, call.step)
+            is_durable = view is not None and view.token == call.token and call.step <= _own_durable_step(view)
+            if not is_durable or self._redis.health().reachable:
+                await self._send_urgent(job, call)
+        elif isinstance(call, Finish):
+            await self._send_urgent(job, call)
+            if job in self._jobs and call.token == self._attempt(job).token:
+                self._attempt(job).finished[call.rank] = call.step
+        else:
+            await self._send(job, call)
+
+    async def _send(self, job: str, call: Submission) -> None:
         if (session := self._sessions.get(job)) is None:
-            return await self._redis.propose(job, token, proposal)
-        if await session.call(Propose(token, self._context.instance_id, proposal)):
-            raise TryAgain(f"job {job}: node {proposal.node} has not joined, so it cannot propose an interval.")
-        return session.view
+            await self._redis.submit(job, call)
+        elif await session.call(call):
+            raise not_joined(job, self._context.node)
 
-    async def want_durable(self, job: str, token: FencingToken, step: int) -> None:
-        """See `Coordinator.want_durable`."""
-        attempt, view = self._attempt(job), self._jobs[job].view if job in self._jobs else None
-        if token == attempt.token:
-            attempt.wanted = max(attempt.wanted, step)
-        is_durable = view is not None and view.token == token and step <= _own_durable_step(view)
-        if not is_durable or self._redis.health().reachable:
-            await self._send_urgent(job, WantDurable(token, step), lambda: self._redis.want_durable(job, token, step))
-
-    async def finish(self, job: str, token: FencingToken, rank: int, step: int) -> None:
-        """See `Coordinator.finish`."""
-        await self._send_urgent(job, Finish(token, rank, step), lambda: self._redis.finish(job, token, rank, step))
-        if job in self._jobs and token == self._attempt(job).token:
-            self._attempt(job).finished[rank] = step
-
-    async def manifest_written(self, job: str, checkpoint: CheckpointId) -> None:
-        """See `Coordinator.manifest_written`."""
-        await self._send(job, ManifestWritten(checkpoint), lambda: self._redis.manifest_written(job, checkpoint))
-
-    async def durable_failed(self, job: str, token: FencingToken, step: int, rank: int, reason: str) -> None:
-        """See `Coordinator.durable_failed`."""
-        failure = (token, step, rank, reason)
-        await self._send(job, SendPersistFailed(*failure), lambda: self._redis.durable_failed(job, *failure))
-
-    async def copy_failed(
-        self, job: str, token: FencingToken, step: int, rank: int, reason: str, pause: float = 0.0
-    ) -> None:
-        """See `Coordinator.copy_failed`."""
-        failure = (token, step, rank, reason, pause)
-        await self._send(job, SendReplicationFailed(*failure), lambda: self._redis.copy_failed(job, *failure))
-
-    async def _send(self, job: str, call: Call, to_redis: Callable[[], Awaitable[None]]) -> None:
-        session = self._sessions.get(job)
-        await (to_redis() if session is None else session.call(call))
-
-    async def _send_urgent(self, job: str, call: Call, to_redis: Callable[[], Awaitable[None]]) -> None:
+    async def _send_urgent(self, job: str, call: Submission) -> None:
         """Send a call that someone waits for, moving the attempt at once if it has no coordinator."""
         if self.health().serves(job):
             await self._settle(job, flush=isinstance(call, Finish))
             session = self._sessions.get(job)
             try:
-                return await self._send(job, call, to_redis)
+                return await self._send(job, call)
             except Unreachable:
                 if self.health().serves(job) and self._sessions.get(job) is session:
                     raise
@@ -230,7 +207,7 @@ class ClusterCoordinator:
             return None
         await self.require(job)
         await self._settle(job, flush=isinstance(call, Finish))
-        return await self._send(job, call, to_redis)
+        return await self._send(job, call)
 
     # ------------------------------------------------------------------ moves
 
@@ -357,10 +334,10 @@ class ClusterCoordinator:
         if not self._has_joined(job):
             return
         if attempt.wanted and self._context.tier is not None:
-            await self.want_durable(name, token, attempt.wanted)
+            await self.submit(name, WantDurable(token, attempt.wanted))
         for rank, step in list(attempt.finished.items()):
             await job.flush()  # A coordinator that lacks a rank's reports would finish the job at an older step.
-            await self.finish(name, token, rank, step)
+            await self.submit(name, Finish(token, rank, step))
         attempt.has_unsent_requests = attempt.moved_at != moved_at
 
 

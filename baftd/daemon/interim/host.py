@@ -12,16 +12,15 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 
 from baftd.checkpoint.commit.cadence import CadenceAgreement
-from baftd.checkpoint.commit.events import CommitPolicy, CoordinatorEvent, NodeJoined, NodeNotJoined, WriteManifest
+from baftd.checkpoint.commit.events import CommitPolicy, CoordinatorEvent, NodeNotJoined, WriteManifest
 from baftd.checkpoint.commit.machine import JobCoordinator
 from baftd.checkpoint.model.history import History
 from baftd.checkpoint.model.ids import next_incarnation
 from baftd.checkpoint.model.membership import NodeInfo
 from baftd.checkpoint.model.records import Effects, checkpoint_record
-from baftd.checkpoint.model.reports import CoordinatorReply
 from baftd.checkpoint.model.view import JobView
-from baftd.checkpoint.node.commands import SendPersistFailed, SendReplicationFailed
-from baftd.daemon.interim.codec import Call, Finish, Join, ManifestWritten, Propose, WantDurable, decode, encode
+from baftd.coordination.calls import Answer, Call, Join, dispatch
+from baftd.daemon.interim.codec import decode, encode
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.wire_convert import wire_token
 from baftd.errors import BaftError, Unreachable
@@ -135,7 +134,7 @@ class InterimHost:
             self._publish(NodeNotJoined(node, ""), node)
         answers: list[CoordinatorEvent] = []
         for call in () if self.ended else [decode(data, Call) for data in request.calls]:
-            answers += self._announce(self._apply(node, call))
+            answers += self._announce(dispatch(machine, node, call, self._context.clock()))
             if isinstance(call, Join):  # It may have missed the request for a manifest.
                 self._announce(machine.tick(self._context.clock()))
         if request.wait and request.cursor >= self._cursor and not self.ended:
@@ -163,29 +162,11 @@ class InterimHost:
         while any(not one.has_left and context.clock() - one.heard_at < MAX_SILENCE for one in others):
             await self._wait_for_change(POLL_TIMEOUT)
 
-    def _apply(self, node: str, call: Call) -> Effects[CoordinatorEvent]:
-        machine, now = self._machine, self._context.clock()
-        if isinstance(call, Join):
-            return machine.join(node, call.incarnation, call.inventory, now)
-        if isinstance(call, Propose):
-            return machine.propose(call.token, call.incarnation, call.proposal)
-        if isinstance(call, WantDurable):
-            return machine.want_durable(call.token, call.step, now)
-        if isinstance(call, ManifestWritten):
-            return machine.manifest_written(call.checkpoint, now)
-        if isinstance(call, SendPersistFailed):
-            return machine.durable_failed(call.token, call.step, call.rank, call.reason, now)
-        if isinstance(call, SendReplicationFailed):
-            return machine.copy_failed(call.token, call.step, call.rank, call.reason, call.pause, now)
-        if isinstance(call, Finish):
-            return machine.finish(call.token, call.rank, call.step, now)
-        return machine.handle(call, now)
-
     def _announce(self, effects: Effects[CoordinatorEvent]) -> list[CoordinatorEvent]:
         """Publish the events among `effects`, and return the answers to the caller."""
         answers: list[CoordinatorEvent] = []
         for event in effects.actions:
-            if isinstance(event, CoordinatorReply | NodeJoined | NodeNotJoined):
+            if isinstance(event, Answer):
                 answers.append(event)
             else:
                 self._publish(event, event.node if isinstance(event, WriteManifest) else "")

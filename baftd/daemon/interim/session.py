@@ -8,7 +8,8 @@ from typing import Any
 from baftd.checkpoint.commit.events import CoordinatorEvent, NodeJoined, PublishView
 from baftd.checkpoint.model.reports import CoordinatorReply
 from baftd.checkpoint.model.view import JobView
-from baftd.daemon.interim.codec import Call, decode, encode
+from baftd.coordination.calls import Call
+from baftd.daemon.interim.codec import decode, encode
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.wire_convert import read_token
 from baftd.errors import BaftError, ProtocolError, Unreachable

@@ -20,6 +20,7 @@ from baftd.checkpoint.model.metadata import EpochMetadata, ShardMetadata
 from baftd.checkpoint.model.records import Effects
 from baftd.checkpoint.node.commands import NodeCommand
 from baftd.checkpoint.node.machine import NodeStateMachine
+from baftd.coordination.calls import WantDurable
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.slots.files import SlotFiles
 from baftd.daemon.slots.nonfinite import Findings, Region, StreamScanner, float_regions, sample_regions, scan
@@ -213,7 +214,7 @@ class DivergenceMonitor:
         await self._wait_until(settled, SETTLE_TIMEOUT)
         finite = self._last_finite()
         if finite is not None and self._context.tier is not None:
-            await self._context.coordinator.want_durable(machine.job, shard.token, finite.step)
+            await self._context.coordinator.submit(machine.job, WantDurable(shard.token, finite.step))
             await self._wait_until(persisting, SETTLE_TIMEOUT)
         return self._last_finite()
 

@@ -123,10 +123,8 @@ class CoordinatorOutbox:
             self._apply(self._machine.joined(joined.view))
             if not self._machine.is_joined:  # an epoch began meanwhile, and the coordinator has lost it
                 self._schedule_resend()
-        elif isinstance(command, SendPersistFailed):
-            await coordinator.durable_failed(job, command.token, command.step, command.rank, command.reason)
-        elif isinstance(command, SendReplicationFailed):
-            await coordinator.copy_failed(job, command.token, command.step, command.rank, command.reason, command.pause)
+        elif isinstance(command, SendPersistFailed | SendReplicationFailed):
+            await coordinator.submit(job, command)
 
     def _schedule_resend(self) -> None:
         if self._resend_timer is None:

@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
+from baftd.coordination.calls import Finish, WantDurable
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.runtime.clients import Client
 from baftd.errors import BaftError, Degraded
@@ -66,9 +67,9 @@ class SaveWaiters:
         self.on_wait(job)
         try:
             if finish:
-                await job.context.coordinator.finish(job.name, token, client.rank, step)
+                await job.context.coordinator.submit(job.name, Finish(token, client.rank, step))
             else:
-                await job.context.coordinator.want_durable(job.name, token, step)
+                await job.context.coordinator.submit(job.name, WantDurable(token, step))
                 self.on_view(job)
             if watch is not None:
                 await watch()

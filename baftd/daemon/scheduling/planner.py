@@ -23,6 +23,7 @@ from typing import NamedTuple
 from baftd.checkpoint.model.cadence import CadenceProposal, crosses
 from baftd.checkpoint.model.ids import FencingToken
 from baftd.checkpoint.model.view import JobView
+from baftd.coordination.calls import Propose
 from baftd.daemon.runtime.clients import Client
 from baftd.daemon.scheduling.interface import ScheduledJob
 from baftd.daemon.scheduling.mtbf import FailureStats
@@ -589,8 +590,9 @@ class SnapshotPlanner:
         self._job.context.tasks.start(self._send_proposal(message, self._token, proposal), name)
 
     async def _send_proposal(self, message: CadenceProposal, token: FencingToken, proposal: _Proposal) -> None:
+        context = self._job.context
         try:
-            await self._job.context.coordinator.propose(self._job.name, token, message)
+            await context.coordinator.submit(self._job.name, Propose(token, context.instance_id, message))
             self._proposed = proposal
         except BaftError as error:  # unreachable, or a newer attempt; retried with the next decision
             self._job.log.debug("interval_not_said", why=str(error))
