@@ -2,20 +2,18 @@
 
 from __future__ import annotations
 
-import asyncio
-
 from baftd.checkpoint.model.ids import CheckpointId
 from baftd.coordination.interface import OUTAGE_TIMEOUT
 from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.runtime._fanout import (
+    live_peers,
+    memory_shards,
+)
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.errors import BaftError, Unreachable
-from baftd.wire.messages.nodes import InventoryReply, InventoryRequest
-from baftd.wire.records import read_inventory
 
 __all__ = ["RECHECK_INTERVAL", "can_become_durable", "newest_persistable"]
 
-REQUEST_TIMEOUT = 3.0
-"""Seconds for another node to report its shards."""
 RECHECK_INTERVAL = 2.0
 """Seconds between checks while waiting for a durable write."""
 
@@ -51,15 +49,12 @@ async def can_become_durable(context: DaemonContext, job: LocalJob) -> bool:
     view = job.view
     if view is None or view.token is None or not view.persist:
         return False
-    request = InventoryRequest(node=context.node, job=job.name, rescue=True)
     try:
-        leases = await coordinator.nodes(sure=coordinator.health().reachable)
-        names = {lease.info.name for lease in leases if lease.alive} | {context.node}
-        answers = await asyncio.gather(*(context.ask(node, request, timeout=REQUEST_TIMEOUT) for node in sorted(names)))
-        found = [
-            read_inventory(record) for one in answers if isinstance(one, InventoryReply) for record in one.inventories
-        ]
+        peers = await live_peers(context, sure=coordinator.health().reachable)
     except BaftError:  # unknown for now, so assume that it can
         return True
-    shards = [held.shard for one in found for held in one.shards if held.source.tier == "memory"]
-    return len({shard.rank for shard in shards if shard.checkpoint in view.persisting}) == view.lineage[0].world
+    shards, answers = await memory_shards(context, [context.node, *peers], job.name)
+    ranks = {
+        held.shard.rank for held in shards if held.source.tier == "memory" and held.shard.checkpoint in view.persisting
+    }
+    return bool(answers.errors) or len(ranks) == view.lineage[0].world

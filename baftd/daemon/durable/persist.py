@@ -2,21 +2,24 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
-
-from msgspec import structs
 
 from baftd.checkpoint.model.ids import CheckpointId
 from baftd.checkpoint.model.view import JobView
 from baftd.coordination.calls import WantDurable
-from baftd.daemon.durable.drain import RECHECK_INTERVAL, REQUEST_TIMEOUT, can_become_durable, newest_persistable
+from baftd.daemon.durable.drain import RECHECK_INTERVAL, can_become_durable, newest_persistable
 from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.runtime._fanout import (
+    REQUEST_TIMEOUT,
+    ask_node,
+    expedite_writes,
+    live_peers,
+    memory_shards,
+)
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.wire_convert import wire_token
-from baftd.errors import BaftError, Degraded, Unreachable, UsageError
+from baftd.errors import Degraded, Unreachable, UsageError
 from baftd.wire.messages.nodes import InventoryReply, InventoryRequest
-from baftd.wire.records import read_inventory
 
 __all__ = ["persist_newest", "persist_parent", "required_view"]
 
@@ -77,7 +80,8 @@ async def persist_newest(
             break
         if is_requested and context.clock() >= next_check:
             next_check = context.clock() + RECHECK_INTERVAL
-            await _expedite_writes(context, job, hold)
+            nodes = [context.node, *await live_peers(context)]
+            (await expedite_writes(context, nodes, job.name, hold=hold)).log_errors(context, job.name)
             if not await can_become_durable(context, job) and job.view == view:
                 cause = "a node that held part of it is gone"
                 break
@@ -125,33 +129,18 @@ async def _report_parent(context: DaemonContext, job: LocalJob) -> None:
     if view is None or view.committed is not None or view.restored is None:
         return
     head = view.lineage[0]
-    nodes = [lease.info.name for lease in await context.coordinator.nodes() if lease.alive]
-    request = InventoryRequest(node=context.node, job=job.name, rescue=True)
-    replies = await asyncio.gather(*(context.ask(node, request, timeout=REQUEST_TIMEOUT) for node in nodes))
-    holdings = [reply for reply in replies if isinstance(reply, InventoryReply)]
-    shards = [held for reply in holdings for record in reply.inventories for held in read_inventory(record).shards]
+    shards, answers = await memory_shards(context, sorted([context.node, *await live_peers(context)]), job.name)
+    answers.raise_first_error()
     holders = {
         held.shard.rank: held.source.node
         for held in shards
         if held.source.tier == "memory" and held.shard.checkpoint == view.restored and held.shard.world == head.world
     }
-    if len(holders) < head.world or any(reply.living for reply in holdings):
+    if len(holders) < head.world or any(reply.living for reply in answers.replies.values()):
         return
-    for node in set(holders.values()):
+    for node in sorted(set(holders.values())):
         ranks = [rank for rank, holder in holders.items() if holder == node]
-        assignment = structs.replace(request, report_parent=(wire_token(head.token), ranks))
-        await context.ask(node, assignment, timeout=REQUEST_TIMEOUT)
+        parent = (wire_token(head.token), ranks)
+        request = InventoryRequest(node=context.node, job=job.name, rescue=True, report_parent=parent)
+        await ask_node(context, node, request, InventoryReply)
     job.apply(job.machine.apply_view(await context.coordinator.view(job.name)))
-
-
-async def _expedite_writes(context: DaemonContext, job: LocalJob, hold: bool) -> None:
-    """Ask every node to stop throttling the job's durable writes."""
-    request = InventoryRequest(node=context.node, job=job.name, shards=hold, hold=hold, rescue=True, ends=True)
-
-    async def notify(node: str) -> None:
-        try:
-            await context.ask(node, request, timeout=REQUEST_TIMEOUT)
-        except BaftError as error:
-            job.log.warning("node_does_not_answer", node=node, why=str(error))
-
-    await asyncio.gather(*(notify(lease.info.name) for lease in await context.coordinator.nodes() if lease.alive))

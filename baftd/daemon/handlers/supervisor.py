@@ -10,6 +10,9 @@ from baftd.checkpoint.model.ids import FencingToken, check_job_name
 from baftd.coordination.redis_nodes import HEARTBEATS_PER_LEASE
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.recovery.rank_failures import RankFailureNotifier
+from baftd.daemon.runtime._fanout import (
+    ask_nodes,
+)
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.wire_convert import wire_token
 from baftd.daemon.status.peers import REPORT_TIMEOUT, PeerReports
@@ -46,7 +49,7 @@ class SupervisorHandler:
         reply: Ack | FailuresReply | HeadReply = Ack()
         job = self._jobs.get(message.job)
         if isinstance(message, HeadRequest):
-            reply = await self._head(message.job, ask_nodes=message.ask_nodes)
+            reply = await self._head(message.job, ask_peers=message.ask_nodes)
         elif isinstance(message, HangReport):
             if job is not None:
                 job.recorder.on_hang(message.epoch)
@@ -61,12 +64,12 @@ class SupervisorHandler:
         reply.id = message.id
         self._context.server.send(peer, reply)
 
-    async def _head(self, name: str, *, ask_nodes: bool) -> HeadReply:
+    async def _head(self, name: str, *, ask_peers: bool) -> HeadReply:
         if not self._context.coordinator.is_multi_node:
             return HeadReply()
         view = await self._context.coordinator.view(check_job_name(name))
         newest = max(filter(None, (view.committed, view.durable)), default=None)
-        finished = view.finished or (ask_nodes and await self._has_finished_elsewhere(name))
+        finished = view.finished or (ask_peers and await self._has_finished_elsewhere(name))
         return HeadReply(committed=(newest.epoch, newest.step) if newest else (0, 0), finished=finished)
 
     async def _has_finished_elsewhere(self, name: str) -> bool:
@@ -90,22 +93,13 @@ class SupervisorHandler:
                 one.info.name: (one.silent - period, one.silent) for one in leases if not (one.alive or one.stopped)
             }
             if down := {node: bounds for node, bounds in down.items() if bounds[0] <= max_downtime}:
-                # A node that has only lost Redis still answers.
-                answers = await self._ask_ranks(job, token, {one.info.name for one in leases if one.alive} | set(down))
-                ranks = [rank for answer in answers.values() for rank in answer.ranks]
+                nodes = [one.info.name for one in leases if one.alive or one.info.name in down]
+                request = NodeSnapshotRequest(node=context.node, job=job.name, token=wire_token(token))
+                answers = await ask_nodes(context, nodes, request, NodeSnapshotReply, REQUEST_TIMEOUT)
+                ranks = [rank for answer in answers.replies.values() for rank in answer.ranks]
                 head = job.machine.history.head
-                reply.lost = {node: bounds for node, bounds in down.items() if node not in answers}
+                # A node that has only lost Redis still answers, if only with an error, as a daemon of 0.1.0 does.
+                reply.lost = {node: down[node] for node in down if isinstance(answers.errors.get(node), Unreachable)}
                 reply.missing = sorted(set(range(head.world if head else 0)) - {rank.rank for rank in ranks})
                 reply.waiting = any(rank.waiting for rank in ranks)
         return reply
-
-    async def _ask_ranks(self, job: LocalJob, token: FencingToken, nodes: set[str]) -> dict[str, NodeSnapshotReply]:
-        request = NodeSnapshotRequest(node=self._context.node, job=job.name, token=wire_token(token))
-        asked = [self._context.ask(node, request, timeout=REQUEST_TIMEOUT) for node in nodes]
-        answers = zip(nodes, await asyncio.gather(*asked, return_exceptions=True), strict=True)
-        # An error other than silence, as from a daemon of 0.1.0, also shows that the node is up.
-        return {
-            node: answer if isinstance(answer, NodeSnapshotReply) else NodeSnapshotReply()
-            for node, answer in answers
-            if not isinstance(answer, Unreachable)
-        }

@@ -25,10 +25,13 @@ from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.job.snapshot_requests import SnapshotRequester, committed_step, finished_step
 from baftd.daemon.job.waiters import SaveWaiters
 from baftd.daemon.recovery.rank_failures import RankFailureNotifier
+from baftd.daemon.runtime._fanout import (
+    expedite_writes,
+    live_peers,
+)
 from baftd.daemon.runtime.clients import Client, ClientState, ClientTable
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.wire.messages import Ack, TerminationRequest
-from baftd.wire.messages.nodes import InventoryReply, InventoryRequest
 
 __all__ = ["NOTICE_GRACE", "TerminationHandler"]
 
@@ -36,8 +39,6 @@ COMMIT_TIMEOUT = 3.0
 """Seconds to wait for the other ranks to complete the step that a rank finished last. After that, the newest committed
 step is persisted. A trainer that takes snapshots on demand then waits on, for up to half of `exit_wait` in total.
 """
-REQUEST_TIMEOUT = 3.0
-"""Seconds for another node to report whether one of its ranks has died."""
 NOTICE_GRACE = 2.0
 """Seconds within which trainers that were signaled together with the daemon must report it. Launchers forward the
 signal a few tenths of a second later.
@@ -191,11 +192,5 @@ class TerminationHandler:
         return await asyncio.shield(query)
 
     async def _has_remote_dead_rank(self, job: str) -> bool:
-        context = self._context
-        request = InventoryRequest(node=context.node, job=job, shards=False, ends=True)
-        names = [lease.info.name for lease in await context.coordinator.nodes() if lease.alive]
-        answers = await asyncio.gather(
-            *(context.ask(name, request, timeout=REQUEST_TIMEOUT) for name in names if name != context.node),
-            return_exceptions=True,
-        )
-        return any(isinstance(answer, InventoryReply) and answer.broken for answer in answers)
+        answers = await expedite_writes(self._context, await live_peers(self._context), job)
+        return any(reply.broken for reply in answers.replies.values())

@@ -6,15 +6,17 @@ no step could be committed anyway.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from baftd.checkpoint.model.membership import NodeInfo
 from baftd.checkpoint.recovery.planner import format_ranks
 from baftd.daemon.interim.host import REQUEST_TIMEOUT
 from baftd.daemon.job.local_job import LocalJob
-from baftd.daemon.runtime.context import DaemonContext, start_optional_task
-from baftd.errors import BaftError, Unreachable
+from baftd.daemon.runtime._fanout import (
+    ask_nodes,
+)
+from baftd.daemon.runtime.context import DaemonContext
+from baftd.errors import Unreachable
 from baftd.wire.messages.nodes import InterimProbe, InterimProbeReply
 
 __all__ = ["find_host", "find_members", "local_ranks"]
@@ -74,23 +76,10 @@ async def _ask(
     is_enough: Callable[[_Replies], bool],
 ) -> tuple[_Replies, list[str]]:
     """Ask nodes concurrently until the replies are enough. Return them, and why the other nodes gave none."""
-    replies: dict[str, InterimProbeReply] = {}
     errors = [f"node {one.name} runs baftd {one.version}" for one in nodes if one.version.startswith(_OLDER_RELEASES)]
     names = [one.name for one in nodes if not one.version.startswith(_OLDER_RELEASES)]
-    pending = {start_optional_task(context.ask(name, probe, timeout=timeout)): name for name in names}
-    try:
-        while pending and not is_enough(replies):
-            for task in (await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED))[0]:
-                name = pending.pop(task)
-                try:
-                    if isinstance(reply := task.result(), InterimProbeReply):
-                        replies[name] = reply
-                except BaftError as error:
-                    errors.append(error.message.rstrip("."))
-    finally:
-        for task in pending:
-            task.cancel()
-    return replies, errors
+    answers = await ask_nodes(context, names, probe, InterimProbeReply, timeout, until=is_enough)
+    return answers.replies, errors + [error.message.rstrip(".") for error in answers.errors.values()]
 
 
 def _not_found(ranks: Iterable[int], errors: Sequence[str]) -> Unreachable:

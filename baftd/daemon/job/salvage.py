@@ -15,18 +15,20 @@ import asyncio
 from collections.abc import Callable, Mapping
 from typing import Protocol
 
-import msgpack
-
 from baftd.checkpoint.model.ids import WriterId
 from baftd.checkpoint.model.metadata import ShardMetadata, StoredShard
 from baftd.checkpoint.model.records import Effects
 from baftd.checkpoint.node.commands import NodeCommand, ReceiveSlot, SalvageSlot
 from baftd.checkpoint.node.machine import NodeStateMachine
 from baftd.checkpoint.node.slots import DAEMON, Slot
-from baftd.checkpoint.recovery.codec import inventory_from_record
 from baftd.checkpoint.recovery.salvage import SalvagePlan, plan_salvage
 from baftd.daemon.job.divergence import DivergenceMonitor
 from baftd.daemon.job.verifier import SlotVerifier
+from baftd.daemon.runtime._fanout import (
+    Answers,
+    live_peers,
+    memory_shards,
+)
 from baftd.daemon.runtime.clients import ClientTable
 from baftd.daemon.runtime.context import DaemonContext, start_optional_task
 from baftd.daemon.slots.fetch import FetchingJob, fetch_chunks
@@ -40,7 +42,7 @@ from baftd.daemon.slots.partial import (
 from baftd.errors import BaftError, Degraded, Unreachable
 from baftd.telemetry.counters import Counters
 from baftd.telemetry.log import Logger
-from baftd.wire.messages.nodes import InventoryReply, InventoryRequest, NodeReply
+from baftd.wire.messages.nodes import InventoryReply
 
 __all__ = ["SnapshotSalvager"]
 
@@ -122,7 +124,7 @@ class _SalvageTask:
         self._shard = command.shard
         self._started_at = job.context.clock()
         self._last_query_at = float("-inf")
-        self._pending_queries: dict[str, asyncio.Task[NodeReply]] = {}
+        self._pending_queries: dict[str, asyncio.Task[tuple[list[StoredShard], Answers[InventoryReply]]]] = {}
         """Node -> query that it has not answered yet."""
         self._remote_ranks_alive = False
 
@@ -264,25 +266,23 @@ class _SalvageTask:
             return None
         self._last_query_at = context.clock()
         try:
-            leases = await context.coordinator.nodes()
+            names = await live_peers(context)
         except Unreachable:  # the membership is unknown, so assume that ranks are alive
             self._remote_ranks_alive = True
             return None
-        names = [lease.info.name for lease in leases if lease.alive and lease.info.name != context.node]
-        request = InventoryRequest(node=context.node, job=self._job.name, rescue=True)
         for name in names:
             if name not in self._pending_queries:
-                self._pending_queries[name] = start_optional_task(context.ask(name, request, timeout=REQUEST_TIMEOUT))
+                query = memory_shards(context, [name], self._job.name, REQUEST_TIMEOUT)
+                self._pending_queries[name] = start_optional_task(query)
         if self._pending_queries:
             # do not let one unresponsive node hide the others' replies
             await asyncio.wait(self._pending_queries.values(), timeout=QUERY_INTERVAL)
         done = [self._pending_queries.pop(name) for name, task in list(self._pending_queries.items()) if task.done()]
-        answers = [task.result() for task in done if not task.cancelled() and task.exception() is None]
-        holdings = [answer for answer in answers if isinstance(answer, InventoryReply)]
+        results = [task.result() for task in done if not task.cancelled()]
+        holdings = [reply for _, answers in results for reply in answers.replies.values()]
         # A node that has not replied may have live ranks.
         self._remote_ranks_alive = any(one.living for one in holdings) or len(holdings) < len(names)
-        found = [held for one in holdings for record in one.inventories for held in _shards_of(record)]
-        return next((held for held in found if _same_layout(held.shard, shard)), None)
+        return next((held for shards, _ in results for held in shards if _same_layout(held.shard, shard)), None)
 
     async def _fetch(self, partial: PartialSnapshot, remote: StoredShard) -> ShardMetadata:
         """Fetch the missing chunks from a remote replica. Existing data is untouched, so a failure can be retried."""
@@ -294,10 +294,6 @@ class _SalvageTask:
             return await job.context.workers.urgent(complete_after_fetch, partial, digests)
         finally:
             self.copying = False
-
-
-def _shards_of(record: bytes) -> tuple[StoredShard, ...]:
-    return inventory_from_record(msgpack.unpackb(record)).shards
 
 
 def _same_layout(one: ShardMetadata, other: ShardMetadata) -> bool:

@@ -5,7 +5,6 @@ Ranks can be a step apart when a request arrives. Each then snapshots every step
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import weakref
 from collections.abc import Mapping
@@ -14,18 +13,19 @@ from dataclasses import dataclass
 from baftd.checkpoint.model.ids import FencingToken
 from baftd.checkpoint.model.slot_state import SlotState
 from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.runtime._fanout import (
+    ask_nodes,
+)
 from baftd.daemon.runtime.clients import Client
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.wire_convert import read_token, wire_token
-from baftd.errors import BaftError, FormatError
+from baftd.errors import FormatError
 from baftd.memory.control import ControlPage
 from baftd.wire.messages import SnapshotRequest
 from baftd.wire.messages.nodes import NodeSnapshotReply, NodeSnapshotRequest, RankSnapshotState
 
 __all__ = ["SnapshotRequester", "committed_step", "finished_step"]
 
-REQUEST_TIMEOUT = 3.0
-"""Seconds for another node to answer."""
 REQUEST_LIFETIME = 60.0
 """Seconds after which this node forgets a request that was not repeated."""
 MAX_SILENCE = 86400.0
@@ -72,20 +72,12 @@ class SnapshotRequester:
         """
         context = self._context
         request = NodeSnapshotRequest(node=context.node, job=name, token=wire_token(token), step=step, active=active)
-        replies = {context.node: self.handle(request)}
-
-        async def ask(node: str) -> None:
-            try:
-                reply = await context.ask(node, request, timeout=REQUEST_TIMEOUT)
-            except BaftError as error:
-                context.log.warning("node_does_not_answer", job=name, node=node, why=str(error))
-            else:
-                if isinstance(reply, NodeSnapshotReply):
-                    replies[node] = reply
-
-        nodes = {lease.info.name for lease in await context.coordinator.nodes() if lease.alive and not lease.stopped}
-        await asyncio.gather(*(ask(node) for node in nodes - {context.node}))
-        return replies
+        own = self.handle(request)
+        running = [lease.info.name for lease in await context.coordinator.nodes() if lease.alive and not lease.stopped]
+        peers = [node for node in running if node != context.node]
+        answers = await ask_nodes(context, peers, request, NodeSnapshotReply)
+        answers.log_errors(context, name)
+        return {context.node: own, **answers.replies}
 
     def request_once(self, job: LocalJob, token: FencingToken, step: int) -> None:
         """Broadcast a request in the background, unless `step` is committed or this node has seen such a request."""

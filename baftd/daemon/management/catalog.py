@@ -8,28 +8,22 @@ from dataclasses import dataclass
 from typing import TypeVar
 
 from baftd.checkpoint.model.ids import CheckpointId
+from baftd.daemon.runtime._fanout import (
+    ask_node,
+    ask_nodes,
+)
 from baftd.daemon.runtime.context import DaemonContext
-from baftd.errors import BaftError, ProtocolError, Unreachable, UsageError
+from baftd.errors import BaftError, Unreachable, UsageError
 from baftd.storage.base.tags import PIN
 from baftd.wire.messages import Ack
 from baftd.wire.messages.nodes import CatalogEntry, CatalogRequest, NodeCatalog, NodeRequest, WireTag
 
-__all__ = ["Catalog", "ask_node", "broadcast", "gather_all", "read_catalog", "select_checkpoint"]
+__all__ = ["Catalog", "broadcast", "gather_all", "read_catalog", "select_checkpoint"]
 
 T = TypeVar("T")
 
 METADATA_TIMEOUT = 60.0
 """Seconds for a node to answer a request that moves no shard data."""
-
-
-async def ask_node(
-    context: DaemonContext, node: str, request: NodeRequest, reply_type: type[T], timeout: float = METADATA_TIMEOUT
-) -> T:
-    """Send a request to one daemon, which may be this one, and return its reply."""
-    reply = await context.ask(node, request, timeout=timeout)
-    if not isinstance(reply, reply_type):
-        raise ProtocolError(f"node {node} answered {type(request).__name__} with {type(reply).__name__}.")
-    return reply
 
 
 async def gather_all(calls: Iterable[Awaitable[T]]) -> list[T]:
@@ -46,7 +40,7 @@ async def broadcast(
     context: DaemonContext, nodes: Iterable[str], request: NodeRequest, timeout: float = METADATA_TIMEOUT
 ) -> None:
     """Send a request to several daemons and wait until all have acknowledged it."""
-    await gather_all(ask_node(context, node, request, Ack, timeout) for node in nodes)
+    (await ask_nodes(context, nodes, request, Ack, timeout)).raise_first_error()
 
 
 @dataclass(frozen=True)
@@ -132,7 +126,7 @@ async def read_catalog(context: DaemonContext, job: str) -> Catalog:
     async def ask(node: str, *, durable: bool) -> bool:
         request = CatalogRequest(node=context.node, job=job, durable=durable)
         try:
-            nodes[node] = await ask_node(context, node, request, NodeCatalog)
+            nodes[node] = await ask_node(context, node, request, NodeCatalog, METADATA_TIMEOUT)
         except BaftError as error:
             if node == context.node:
                 raise

@@ -12,13 +12,16 @@ from msgspec import structs
 from baftd.checkpoint.model.ids import check_job_name, check_pin_label
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.job.snapshot_requests import SnapshotRequester
-from baftd.daemon.management.catalog import ask_node, read_catalog
+from baftd.daemon.management.catalog import read_catalog
 from baftd.daemon.management.fork import check_name_unused, fork
 from baftd.daemon.management.local import LocalOperations
 from baftd.daemon.management.pins import pin, unpin
 from baftd.daemon.management.remove import Remover
 from baftd.daemon.management.save import JobSaver
 from baftd.daemon.recovery.restore import Restorer
+from baftd.daemon.runtime._fanout import (
+    ask_node,
+)
 from baftd.daemon.runtime.clients import Client
 from baftd.daemon.runtime.context import DaemonContext, start_optional_task
 from baftd.errors import Fenced, Unreachable, UsageError
@@ -149,7 +152,7 @@ class CheckpointManager:
                     return await ask_node(context, node, message, PinReply, context.settings.durable_timeout)
                 except Unreachable as error:
                     context.log.warning("node_does_not_answer", job=request.job, node=node, why=str(error))
-        return await ask_node(context, context.node, message, PinReply)
+        return await ask_node(context, context.node, message, PinReply, context.settings.durable_timeout)
 
     async def _pin(self, message: ForwardedPin) -> PinReply:
         request = PinRequest(message.job, message.step, message.epoch, message.label)

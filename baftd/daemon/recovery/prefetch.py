@@ -20,7 +20,11 @@ from baftd.checkpoint.recovery.parity_sources import ParityRebuild
 from baftd.checkpoint.recovery.planner import RestorePlan
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.recovery.sources import fetch_from_tier, is_locally_readable, slot_capacity
-from baftd.daemon.recovery.survey import QUICK_SURVEY_TIMEOUT, JobSurvey, Surveyor
+from baftd.daemon.recovery.survey import JobSurvey, Surveyor
+from baftd.daemon.runtime._fanout import (
+    live_peers,
+    memory_shards,
+)
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.slots.fetch import ShardTransfer, run_until_stopped
 from baftd.daemon.slots.verify import digest_chunks, read_image_header
@@ -29,8 +33,6 @@ from baftd.memory import freeing
 from baftd.memory.slot_file import IMAGE_OFFSET, SlotFile, file_size
 from baftd.peers.file_range import FileRange
 from baftd.storage.base.interface import FileSink
-from baftd.wire.messages.nodes import InventoryReply, InventoryRequest
-from baftd.wire.records import read_inventory
 
 __all__ = ["PrefetchedShard", "Prefetcher", "guess_local_shards"]
 
@@ -170,8 +172,7 @@ class Prefetcher:
 
     async def _find_sources(self, name: str) -> dict[int, StoredShard]:
         context = self._context
-        others = [one.info.name for one in await context.coordinator.nodes() if one.alive]
-        others = [node for node in others if node != context.node]
+        others = await live_peers(context)
         if others:
             head = (await context.coordinator.history(name)).head
             if head is None or (head.world > LARGE_WORLD and not await self._is_in_memory(name, others)):
@@ -191,14 +192,9 @@ class Prefetcher:
 
     async def _is_in_memory(self, name: str, nodes: list[str]) -> bool:
         """Return whether one of a random sample of `nodes` has shards of the job."""
-        context = self._context
-        request = InventoryRequest(node=context.node, job=name, rescue=True)
         sample = random.sample(nodes, min(SAMPLED_NODES, len(nodes)))
-        replies = await asyncio.gather(
-            *(context.ask(node, request, timeout=QUICK_SURVEY_TIMEOUT) for node in sample), return_exceptions=True
-        )
-        records = (record for reply in replies if isinstance(reply, InventoryReply) for record in reply.inventories)
-        return any(read_inventory(record).shards for record in records)
+        shards, _ = await memory_shards(self._context, sample, name)
+        return bool(shards)
 
     async def _fetch(self, job: LocalJob, prefetch: _Prefetch, shard: PrefetchedShard) -> None:
         context, held, started = self._context, shard.source, self._context.clock()

@@ -9,6 +9,9 @@ import asyncio
 
 from baftd.checkpoint.model.ids import FencingToken
 from baftd.daemon.job.local_job import LocalJob, RankFailure
+from baftd.daemon.runtime._fanout import (
+    live_peers,
+)
 from baftd.daemon.runtime.clients import Client, ClientState
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.wire_convert import read_token, wire_token
@@ -109,13 +112,12 @@ class RankFailureNotifier:
 
         Each is retried: its daemon may be restarting while its ranks hang in a collective with a half-finished copy.
         """
-        context = self._context
         try:
-            names = [lease.info.name for lease in await context.coordinator.nodes() if lease.alive]
+            names = await live_peers(self._context)
         except BaftError as error:
             job.log.warning("death_not_said_on", rank=message.rank, why=error.message)
             return
-        await asyncio.gather(*(self._notify_node(job, name, message) for name in names if name != context.node))
+        await asyncio.gather(*(self._notify_node(job, name, message) for name in names))
 
     async def _notify_node(self, job: LocalJob, name: str, message: RankDied) -> None:
         context, token = self._context, job.token

@@ -40,7 +40,8 @@ from baftd.checkpoint.recovery.planner import RestorePlan, has_newest_commit, re
 from baftd.daemon.durable.persist import persist_newest
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.recovery.retry import RetryWindow
-from baftd.daemon.recovery.survey import SURVEY_TIMEOUT, JobSurvey, Surveyor, gather_from_live_nodes
+from baftd.daemon.recovery.survey import SURVEY_TIMEOUT, JobSurvey, Surveyor
+from baftd.daemon.runtime._fanout import gather_from_live_nodes
 from baftd.daemon.runtime.wire_convert import wire_token
 from baftd.display import join_limited
 from baftd.errors import (

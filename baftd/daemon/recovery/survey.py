@@ -3,22 +3,25 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from dataclasses import dataclass, replace
-from typing import TypeVar
 
 from msgspec import structs
 
 from baftd.checkpoint.model.membership import NodeLease
 from baftd.checkpoint.model.metadata import ShardInventory, StoredShard
 from baftd.checkpoint.recovery.parity_sources import resolve_parity
+from baftd.daemon.runtime._fanout import (
+    ask_node,
+    gather_from_live_nodes,
+)
 from baftd.daemon.runtime.context import DaemonContext
-from baftd.errors import BaftError, ProtocolError, Unreachable
+from baftd.errors import BaftError, Unreachable
 from baftd.storage.base.recovery import NO_INSTANCE_ID
 from baftd.wire.messages.nodes import InventoryReply, InventoryRequest
 from baftd.wire.records import read_inventory
 
-__all__ = ["RETRY_DELAY", "SURVEY_TIMEOUT", "JobSurvey", "SurveyCheck", "Surveyor", "gather_from_live_nodes"]
+__all__ = ["RETRY_DELAY", "SURVEY_TIMEOUT", "JobSurvey", "SurveyCheck", "Surveyor"]
 
 SURVEY_TIMEOUT = 30.0
 """Seconds for a node to report its shards. It first digests the slots that were sealed last."""
@@ -28,14 +31,6 @@ QUICK_SURVEY_TIMEOUT = 3.0
 
 RETRY_DELAY = 0.5
 """Seconds before an unreachable daemon is asked again."""
-
-LIVENESS_CHECK_INTERVAL = 1.0
-"""Seconds between liveness checks of nodes that have not answered yet."""
-
-FIRST_CHECK_DELAY = 0.02
-"""Seconds until the first such check in a survey that may end early. The delay then doubles."""
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -97,46 +92,6 @@ class JobSurvey:
 
 SurveyCheck = Callable[[JobSurvey], Awaitable[bool]]
 """Returns True if a survey is sufficient without the replies of its `unreachable` nodes."""
-
-
-async def gather_from_live_nodes(
-    context: DaemonContext,
-    requests: Mapping[str, Coroutine[None, None, T]],
-    can_stop: Callable[[Mapping[str, T | BaseException], Collection[NodeLease]], Awaitable[bool]] | None = None,
-) -> dict[str, T | BaseException]:
-    """Return each node's reply or exception. Stop waiting for a node when its lease expires.
-
-    `can_stop` is polled with the results so far and the leases of the pending nodes, and may end the wait.
-    """
-    tasks = {node: asyncio.ensure_future(request) for node, request in requests.items()}
-    lost: dict[str, BaseException] = {}
-    delay = LIVENESS_CHECK_INTERVAL if can_stop is None else FIRST_CHECK_DELAY
-    try:
-        while (await asyncio.wait(tasks.values(), timeout=delay))[1]:
-            delay = min(2 * delay, LIVENESS_CHECK_INTERVAL)
-            try:
-                leases = {lease.info.name: lease for lease in await context.coordinator.nodes(sure=True)}
-            except Unreachable:  # rely on the control channel to detect lost nodes
-                continue
-            pending = {node for node, task in tasks.items() if not task.done() and node not in lost}
-            remote = {node: leases[node] for node in pending - {context.node} if node in leases}
-            for node, lease in remote.items():
-                if not lease.alive:
-                    message = f"node {node} is lost: its daemon has not responded for {lease.silent:.0f} s."
-                    lost[node] = Unreachable(message)
-                    tasks[node].cancel()
-            if can_stop is not None and pending and pending == remote.keys():
-                done = {node: task for node, task in tasks.items() if task.done() and node not in lost}
-                results = {node: task.exception() or task.result() for node, task in done.items()}
-                if await can_stop({**results, **lost}, remote.values()):
-                    for node in pending:
-                        lost.setdefault(node, Unreachable(f"node {node} is not responding and was not needed."))
-                    break
-    finally:
-        for task in tasks.values():
-            task.cancel()
-        results = dict(zip(tasks, await asyncio.gather(*tasks.values(), return_exceptions=True), strict=True))
-    return {**results, **lost}
 
 
 class Surveyor:
@@ -249,13 +204,9 @@ class Surveyor:
         until = self._context.clock() + self._context.settings.node_lease
         while True:
             try:
-                reply = await self._context.ask(node, message, timeout=timeout)
-                break
+                return await ask_node(self._context, node, message, InventoryReply, timeout)
             except Unreachable:
                 failed.add(node)
                 if not message.hold or node == self._context.node or self._context.clock() >= until:
                     raise
                 await asyncio.sleep(RETRY_DELAY)
-        if not isinstance(reply, InventoryReply):
-            raise ProtocolError(f"unexpected reply to a holdings request from node {node}: {type(reply).__name__}.")
-        return reply

@@ -30,7 +30,7 @@ def test_all_ranks_of_a_node_have_the_others_asked_once(shm_path: Path, monkeypa
         await asyncio.sleep(0)
         return InventoryReply(broken=node == "node-7")
 
-    async def nodes() -> list[SimpleNamespace]:
+    async def nodes(*, sure: bool) -> list[SimpleNamespace]:
         names = ["node-a", *(f"node-{number}" for number in range(1, 512))]
         return [SimpleNamespace(alive=True, info=NodeInfo(name, "0" * 32)) for name in names]
 
