@@ -1,19 +1,16 @@
-"""Detect that a job's steps have stopped, and name the rank that stalled. This module has no I/O."""
+"""Name the rank that stalled a hung job. This module has no I/O."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from math import inf
 
 from baftd.checkpoint.recovery.planner import format_ranks
 from baftd.display import join_limited
-from baftd.supervision.rank_state import Phase, Probe, RankState
+from baftd.supervision.rank_state import Probe, RankState
 
-__all__ = ["MAX_TICK", "HangDetector", "RemoteRank", "diagnose"]
+__all__ = ["SILENCE", "RemoteRank", "diagnose"]
 
-MAX_TICK = 5.0
-"""The most seconds that count between two observations. After a longer gap, the observer itself was suspended."""
 SILENCE = 5.0
 """Seconds without a heartbeat after which a rank on another node counts as unresponsive."""
 
@@ -27,83 +24,6 @@ class RemoteRank:
     step: int
     waiting: bool = False
     silent: float = 0.0
-
-
-class HangDetector:
-    """Measures for how long each trainer process has been expected to finish a step, and has not.
-
-    Until a job's first step, which may include compilation, that time counts from the start of the command and has its
-    own timeout. It does not advance while any rank of the job is waiting, because the others then wait for it. A
-    stopped process has no such excuse.
-
-    Attributes:
-        has_attached: Whether any rank has attached.
-        unattached: Seconds that have passed before that.
-    """
-
-    def __init__(self, timeout: float | None, start_timeout: float | None = None) -> None:
-        self.has_attached = False
-        self.unattached = 0.0
-        self._timeout = timeout or inf
-        self._start_timeout = start_timeout or inf
-        self._observed_at: float | None = None
-        self._steps: dict[tuple[int, str, str], int] = {}
-        self._started: set[tuple[str, str]] = set()
-        self._overdue: dict[int, list[RankState]] = {}
-        self._idle: dict[int, float] = {}
-        """Seconds by PID. A process with several jobs is alive as long as one of them advances."""
-
-    def observe(self, now: float, ranks: Sequence[RankState]) -> None:
-        """Record the state of all local ranks."""
-        elapsed = 0.0 if self._observed_at is None else min(now - self._observed_at, MAX_TICK)
-        if not self.has_attached:
-            self.unattached += elapsed
-            self.has_attached = bool(ranks)
-            if self._start_timeout < inf:
-                self._idle = {rank.pid: self.unattached - elapsed for rank in ranks}
-        steps = {(r.pid, r.job, r.attempt_id): r.step for r in ranks if r.step > r.resumed_step}
-        advanced = {key[0] for key, step in steps.items() if self._steps.get(key) != step}
-        started = {key[1:] for key in steps}
-        advanced |= {rank.pid for rank in ranks if (rank.job, rank.attempt_id) in started - self._started}
-        self._observed_at, self._steps, self._started = now, steps, started
-        jobs: dict[tuple[str, str], list[RankState]] = {}
-        for rank in ranks:
-            jobs.setdefault((rank.job, rank.attempt_id), []).append(rank)
-        waiting = {rank.pid for rank in ranks if rank.is_attached and rank.phase is Phase.WAITING}
-        busy = {rank.pid for rank in ranks if rank.is_attached and rank.phase is not Phase.TRAINING}
-        stepping = {rank.pid for rank in ranks if rank.is_attached and (rank.job, rank.attempt_id) in started}
-        overdue: dict[int, list[RankState]] = {}
-        for key, members in jobs.items():
-            excused = busy if key in started else waiting | stepping
-            expects_steps = self.timeout(members) < inf and not any(
-                rank.pid in excused or rank.phase is Phase.FINISHED for rank in members
-            )
-            overdue.update({r.pid: members for r in members if r.is_attached and (expects_steps or r.is_stopped)})
-        self._idle = {
-            pid: 0.0 if pid in advanced else self._idle.get(pid, 0.0) + (elapsed if pid in overdue else 0.0)
-            for pid in {rank.pid for rank in ranks if rank.is_attached}
-        }
-        self._overdue = overdue
-
-    def timeout(self, members: Sequence[RankState]) -> float:
-        """Return the timeout that applies to the local ranks of a job, which is infinite if it is off."""
-        if (members[0].job, members[0].attempt_id) in self._started:
-            return self._timeout
-        is_stopped = self._start_timeout == inf and any(rank.is_stopped for rank in members)
-        return self._timeout if is_stopped else self._start_timeout
-
-    def observe_remote(self, members: Sequence[RankState], remote: Sequence[RemoteRank] | None) -> None:
-        """Restart the timeout of a job's local ranks if they may be held up by a waiting rank on another node.
-
-        `remote` is None if the other nodes cannot be queried.
-        """
-        if remote is None or any(rank.waiting and rank.silent < SILENCE for rank in remote):
-            self._idle.update({rank.pid: 0.0 for rank in members if not rank.is_stopped})
-
-    def stalled(self, fraction: float = 1.0) -> list[RankState]:
-        """Return the local ranks of a job that has used up this fraction of the timeout, or an empty list."""
-        overdue = self._overdue.items()
-        return next((members for pid, members in overdue if self._idle[pid] >= fraction * self.timeout(members)), [])
 
 
 def diagnose(

@@ -38,7 +38,6 @@ __all__ = [
     "has_finished",
     "query_failures",
     "query_head",
-    "query_job",
     "query_remote_ranks",
     "request_prefetch",
     "save_last_step",
@@ -50,7 +49,7 @@ RETRY_INTERVAL = 0.2
 QUERY_TIMEOUT = 3.0
 
 
-def query_job(settings: Settings, job: str) -> JobStatus | None:
+def _query_job(settings: Settings, job: str) -> JobStatus | None:
     """Return the status of a job, or None if it is not on this node. Raises `Unreachable` if no daemon responds."""
     with Connection(settings.socket) as connection:
         reply = connection.request(StatusRequest(job=job), 10.0)
@@ -110,8 +109,9 @@ def _ask(settings: Settings, message: Message, timeout: float = QUERY_TIMEOUT) -
     return None
 
 
-def committed_step(status: JobStatus | None) -> int:
-    """Return the newest step that a job has committed in any tier, or 0."""
+def committed_step(settings: Settings, job: str) -> int:
+    """Return the newest step that a job has committed in any tier, or 0. Raises `Unreachable` without a daemon."""
+    status = _query_job(settings, job)
     return 0 if status is None else max([status.restored or 0, *status.committed.values()])
 
 
@@ -150,7 +150,7 @@ def save_last_step(
 
     while True:
         try:
-            status = query_job(settings, job)
+            status = _query_job(settings, job)
             if status is not None and _belongs_to_another_run(status, epoch):
                 report(f"job {job} now belongs to another run, and was left alone.")
                 return True

@@ -11,27 +11,28 @@ own history. The weaker the evidence, the more is required:
     a crashed rank lingers     longest step so far      the same
 
 A lost node looks the same as a node whose daemon is down. It counts only if it fell silent when the steps stopped.
+
+The start timeout runs from the start of the command to a job's first step, and the hang timeout from step to step.
+Neither runs while a rank of the job is waiting, because the others then wait for it. A stopped process has no such
+excuse. A process with several jobs is alive as long as one of them advances.
 """
 
 from __future__ import annotations
 
-import statistics
-from collections import deque
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from math import inf
 
 from baftd.checkpoint.recovery.planner import format_ranks
 from baftd.display import join_limited
-from baftd.launch.hang_detection import MAX_TICK, HangDetector, RemoteRank
+from baftd.launch._step_clock import RankGroup, StepClock
+from baftd.launch.hang_detection import SILENCE, RemoteRank
 from baftd.supervision.rank_state import Phase, RankState
 
 __all__ = ["AskFailures", "AskProgress", "AskRanks", "Broken", "Failures", "Hung", "LivenessMonitor", "NotStarted"]
 
-STEP_FACTOR = 2.0
-"""Steps are overdue after this multiple of a step's duration."""
-RECENT_STEPS = 8
-MIN_IDLE, MIN_SUSPECT_IDLE = 0.5, 3.0
-"""The fewest seconds without a step before another run's end counts, and before weaker evidence does."""
+MAX_TICK = 5.0
+"""The most seconds that count between two observations. After a longer gap, the observer itself was suspended."""
 CLOCK_SLACK = 2.0
 """Seconds by which a node's last sign of life may precede the last step that it contributed to."""
 LAUNCHER_MARGIN = 15.0
@@ -42,6 +43,8 @@ MIN_POLL_INTERVAL, MAX_POLL_INTERVAL = 0.2, 1.0
 """Between these limits, the daemon is asked at a tenth of the time for which steps have stopped."""
 REMOTE_FRACTION = 0.25
 """The fraction of a timeout after which, and at which interval, other nodes are asked whether they excuse it."""
+
+_Key = tuple[int, str, str, int]
 
 
 @dataclass(frozen=True)
@@ -109,51 +112,6 @@ class NotStarted:
     timeout: float
 
 
-class _Pace:
-    """The durations of one rank's steps. Time in which a rank of its job was paused is left out."""
-
-    def __init__(self) -> None:
-        self.idle = 0.0
-        """Seconds since the last step, including pauses."""
-        self.active = 0.0
-        """The same without them."""
-        self.longest: float | None = None
-        """None until the second step. The first includes compilation, so it says nothing about the others."""
-        self.signaled = 0.0
-        """Seconds since the rank received SIGTERM."""
-        self._step: int | None = None
-        self._recent: deque[float] = deque(maxlen=RECENT_STEPS)
-
-    def observe(self, rank: RankState, elapsed: float, *, paused: bool) -> bool:
-        """Let time pass, and return whether the rank has finished a step in it."""
-        self.idle += elapsed
-        self.active += 0.0 if paused else elapsed
-        self.signaled += elapsed if rank.is_signaled else 0.0
-        previous, self._step = self._step, rank.step
-        if rank.step in (previous, rank.resumed_step):
-            return False
-        if not self._recent and rank.step > rank.resumed_step + 1:
-            # The second step began and ended unobserved, or one launch ran several. `_recent` covers the latter.
-            self.longest = min(self.active, elapsed)
-        elif self._recent:
-            if self.longest is None:
-                self._recent.clear()
-            self.longest = max(self.longest or 0.0, self.active)
-        self._recent.append(self.active)
-        self.idle = self.active = 0.0
-        return True
-
-    @property
-    def is_late(self) -> bool:
-        """Whether the next step is overdue, judging by the recent ones."""
-        return self.idle >= max(MIN_IDLE, STEP_FACTOR * statistics.median_high(self._recent or [0.0]))
-
-    @property
-    def limit(self) -> float:
-        """The seconds after which the next step is overdue, judging by all of them."""
-        return max(MIN_SUSPECT_IDLE, STEP_FACTOR * max([self.longest or 0.0, *self._recent]))
-
-
 class LivenessMonitor:
     """Follows the ranks of one attempt on this node.
 
@@ -166,12 +124,16 @@ class LivenessMonitor:
     """
 
     def __init__(self, hang_timeout: float | None, start_timeout: float | None, grace: float) -> None:
-        self._hangs = HangDetector(hang_timeout, start_timeout)
-        self._start_timeout = start_timeout
+        self._hang_timeout = hang_timeout or inf
+        self._start_timeout = start_timeout or inf
         self._launcher_timeout = grace + LAUNCHER_MARGIN
         self._now: float | None = None
-        self._paces: dict[tuple[int, str, str], _Pace] = {}
-        self._lingering: dict[tuple[int, str, str], float] = {}
+        self._unattached = 0.0
+        """Seconds that have passed before the first rank attached."""
+        self._groups: dict[tuple[str, str], RankGroup] = {}
+        """By job and attempt ID."""
+        self._clocks: dict[_Key, StepClock] = {}
+        self._lingering: dict[_Key, float] = {}
         """Seconds for which each crashed rank has been exiting."""
         self._failures: dict[tuple[str, int], tuple[AskFailures, Failures]] = {}
         """The answers since the last step, by job and epoch."""
@@ -185,143 +147,170 @@ class LivenessMonitor:
         self, now: float, ranks: Sequence[RankState]
     ) -> Broken | Hung | NotStarted | AskFailures | AskRanks | AskProgress | None:
         """Record the state of all local ranks, and return a verdict, a question or nothing."""
-        elapsed = 0.0 if self._now is None else min(now - self._now, MAX_TICK)
+        self._record(ranks, 0.0 if self._now is None else min(now - self._now, MAX_TICK))
         self._now = now
-        self._hangs.observe(now, ranks)
-        groups: dict[tuple[str, str], list[RankState]] = {}
-        for rank in ranks:
-            groups.setdefault((rank.job, rank.attempt_id), []).append(rank)
-        running = [members for members in groups.values() if any(rank.is_attached for rank in members)]
-        self._paces = {_key(r): self._paces.get(_key(r)) or _Pace() for r in ranks if r.is_attached}
-        for members in running:
-            paused = any(_is_paused(rank) for rank in members)
-            for rank in members:
-                if rank.is_attached and self._pace(rank).observe(rank, elapsed, paused=paused):
-                    self._failures.clear()
-        self._lingering = {_key(r): self._lingering.get(_key(r), 0.0) + elapsed for r in ranks if r.is_lingering}
-        broken = self._find_failure(running) or self._find_stuck_exit(groups.values())
-        return broken or self._check_timeouts(now) or self._ask_for_failures(now, running)
+        broken = self._find_failure() or self._find_stuck_exit()
+        return broken or self._check_timeouts(now) or self._ask_for_failures(now)
 
     def on_failures(self, now: float, question: AskFailures, answer: Failures | None) -> None:
         """Record the answer to `AskFailures`, which is None if the daemon cannot tell."""
-        idle = min((pace.idle for pace in self._paces.values()), default=0.0)
+        idle = min((clock.idle for clock in self._clocks.values()), default=0.0)
         key = (question.job, question.epoch)
         self._ask_failures_at[key] = now + min(max(MIN_POLL_INTERVAL, idle / 10), MAX_POLL_INTERVAL)
         self._failures[key] = (question, answer or Failures())
 
     def on_ranks(self, question: AskRanks, answer: Sequence[RemoteRank] | None) -> None:
         """Record the answer to `AskRanks`, which is None if the daemon cannot tell."""
-        self._hangs.observe_remote(question.members, answer)
-        self._remote, self._is_confirmed = answer, bool(self._hangs.stalled())
+        if answer is None or any(rank.waiting and rank.silent < SILENCE for rank in answer):
+            self._restart_timeouts({rank.pid for rank in question.members if not rank.is_stopped})
+        self._remote, self._is_confirmed = answer, self._stalled() is not None
 
     def on_progress(self, has_progressed: bool) -> None:
         """Record the answer to `AskProgress`. A spare node waits for as long as the job trains without it."""
         if has_progressed:
-            self._hangs.unattached = 0.0
-        self._is_confirmed = self._hangs.unattached >= (self._start_timeout or 0.0)
+            self._unattached = 0.0
+        self._is_confirmed = self._unattached >= self._start_timeout
 
-    def _pace(self, rank: RankState) -> _Pace:
-        return self._paces[_key(rank)]
+    def _record(self, ranks: Sequence[RankState], elapsed: float) -> None:
+        """Group the ranks, and advance their clocks."""
+        groups, self._groups = self._groups, {}
+        clocks, self._clocks = self._clocks, {}
+        for rank in ranks:
+            group = self._groups.setdefault((rank.job, rank.attempt_id), RankGroup())
+            group.members.append(rank)
+            group.has_started |= rank.step > rank.resumed_step
+            if rank.is_attached:
+                clock = self._clocks[_key(rank)] = clocks.get(_key(rank)) or StepClock(rank)
+                clock.rank = rank
+                group.clocks.append(clock)
+                if not groups and self._start_timeout < inf:
+                    clock.unexcused = self._unattached
+        self._unattached += 0.0 if groups else elapsed
+        self._lingering = {_key(r): self._lingering.get(_key(r), 0.0) + elapsed for r in ranks if r.is_lingering}
+        advanced: set[int] = set()
+        for key, group in self._groups.items():
+            before = groups.get(key, RankGroup())
+            if group.has_started and not before.has_started:
+                advanced.update(rank.pid for rank in group.members)
+            known = {(rank.pid, rank.step) for rank in before.members}  # a session may close right after its step
+            advanced.update(r.pid for r in group.members if r.step > r.resumed_step and (r.pid, r.step) not in known)
+            paused, timed = any(clock.is_paused for clock in group.clocks), self._timed(group)
+            for clock in group.clocks:
+                if clock.advance(elapsed, paused=paused, excused=clock not in timed):
+                    advanced.add(clock.rank.pid)
+                    self._failures.clear()
+        self._restart_timeouts(advanced)
 
     # ------------------------------------------------------------------ failures
 
-    def _find_failure(self, running: Sequence[Sequence[RankState]]) -> Broken | None:
+    def _find_failure(self) -> Broken | None:
         """Return a verdict if every attached process is stuck in a broken job, and none of its other jobs advances."""
-        verdicts = [verdict for members in running if (verdict := self._judge(members)) is not None]
+        verdicts = [verdict for group in self._groups.values() if (verdict := self._judge(group)) is not None]
         stuck = {rank.pid for verdict in verdicts for rank in verdict.members}
-        if verdicts and all(pid in stuck and pace.is_late for (pid, _, _), pace in self._paces.items()):
+        if verdicts and all(clock.rank.pid in stuck and clock.is_late for clock in self._clocks.values()):
             return verdicts[0]
         return None
 
-    def _find_stuck_exit(self, groups: Iterable[Sequence[RankState]]) -> Broken | None:
+    def _find_stuck_exit(self) -> Broken | None:
         """Return a verdict if a crashed rank of a distributed job does not exit, and no process trains without it."""
-        for members in groups if self._lingering else ():
-            attached = [rank for rank in members if rank.is_attached]
-            if len(attached) < len(self._paces) or not all(map(self._is_stuck, attached)):
+        for group in self._groups.values() if self._lingering else ():
+            if len(group.clocks) < len(self._clocks) or not all(map(self._is_stuck, group.clocks)):
                 continue
-            for rank in members:
+            for rank in group.members:
                 allowed = self._launcher_timeout if rank.is_restartable else EXIT_HANDLER_TIME
                 if rank.world > 1 and self._lingering.get(_key(rank), 0.0) >= allowed:
-                    return Broken(members, f"rank {rank.rank} (pid {rank.pid}) has crashed but not exited", rank.rank)
+                    reason = f"rank {rank.rank} (pid {rank.pid}) has crashed but not exited"
+                    return Broken(group.members, reason, rank.rank)
         return None
 
-    def _is_stuck(self, rank: RankState) -> bool:
-        pace = self._pace(rank)
-        return pace.active >= pace.limit and not _is_paused(rank) and not self._is_saving(rank)
+    def _is_stuck(self, clock: StepClock) -> bool:
+        return clock.active >= clock.limit and not clock.is_paused and not self._is_saving(clock)
 
-    def _is_saving(self, rank: RankState) -> bool:
-        return rank.is_signaled and self._pace(rank).signaled < self._launcher_timeout
+    def _is_saving(self, clock: StepClock) -> bool:
+        return clock.rank.is_signaled and clock.signaled < self._launcher_timeout
 
-    def _judge(self, members: Sequence[RankState]) -> Broken | None:
-        attached = [rank for rank in members if rank.is_attached]
-        paces = [self._pace(rank) for rank in attached]
-        if any(map(self._is_saving, attached)):
+    def _judge(self, group: RankGroup) -> Broken | None:
+        members, clocks = group.members, group.clocks
+        if not clocks or any(map(self._is_saving, clocks)):
             return None
-        question, failures = self._failures.get((members[0].job, _epoch(members)), (None, Failures()))
+        question, failures = self._failures.get(group.attempt, (None, Failures()))
         died = failures.died
         if failures.ended_on:
-            rank = died[0] if died is not None else attached[0].rank
+            rank = died[0] if died is not None else clocks[0].rank.rank
             return Broken(members, f"its attempt on node {failures.ended_on} has ended", rank)
-        if not all(map(self._is_stuck, attached)):
+        if not all(map(self._is_stuck, clocks)):
             return None
-        if (
-            question is not None
-            and failures.missing
-            and not failures.waiting
-            and None not in [p.longest for p in paces]
-        ):
+        knows_pace = all(clock.longest is not None for clock in clocks)
+        if question is not None and failures.missing and not failures.waiting and knows_pace:
             # With a longer downtime, the job made steps without that daemon. With a shorter one, they had stopped.
-            shortest = question.max_downtime - CLOCK_SLACK - max(pace.limit for pace in paces)
+            shortest = question.max_downtime - CLOCK_SLACK - max(clock.limit for clock in clocks)
             bounds = failures.lost.items()
             lost = sorted(name for name, (low, high) in bounds if low <= question.max_downtime and high >= shortest)
             if lost:
                 reason = f"node {join_limited(lost)} is lost, with {format_ranks(failures.missing)}"
                 return Broken(members, reason, failures.missing[0])
-        if any(rank.is_restartable and self._pace(rank).active < self._launcher_timeout for rank in attached):
+        if any(clock.rank.is_restartable and clock.active < self._launcher_timeout for clock in clocks):
             return None
-        replaced = {rank.rank for rank in attached}
+        replaced = {clock.rank.rank for clock in clocks}
         if dead := [rank for rank in members if rank.has_died and rank.rank not in replaced]:
             return Broken(members, f"rank {dead[0].rank} (pid {dead[0].pid}) has died", dead[0].rank)
         if died is not None and died[0] not in {rank.rank for rank in members}:
             return Broken(members, f"rank {died[0]} has died on node {died[1]}", died[0])
         return None
 
-    def _ask_for_failures(self, now: float, running: Sequence[Sequence[RankState]]) -> AskFailures | None:
-        if not all(pace.is_late for pace in self._paces.values()):
+    def _ask_for_failures(self, now: float) -> AskFailures | None:
+        if not all(clock.is_late for clock in self._clocks.values()):
             return None
-        for members in running:
-            job, epoch = members[0].job, _epoch(members)
-            if epoch and len(members) < members[0].world and now >= self._ask_failures_at.get((job, epoch), now):
-                idle = min(self._pace(rank).idle for rank in members if rank.is_attached)
-                return AskFailures(job, epoch, idle + CLOCK_SLACK)
+        for group in self._groups.values():
+            job, epoch = group.attempt
+            if group.clocks and epoch and not group.is_local and now >= self._ask_failures_at.get((job, epoch), now):
+                return AskFailures(job, epoch, min(clock.idle for clock in group.clocks) + CLOCK_SLACK)
         return None
 
     # ------------------------------------------------------------------ timeouts
 
     def _check_timeouts(self, now: float) -> Hung | NotStarted | AskRanks | AskProgress | None:
-        hangs, is_confirmed, self._is_confirmed = self._hangs, self._is_confirmed, False
-        if not hangs.has_attached:
-            if self._start_timeout is None or hangs.unattached < self._start_timeout:
-                return None
+        is_confirmed, self._is_confirmed = self._is_confirmed, False
+        if not self._groups and self._unattached >= self._start_timeout:
             return NotStarted(self._start_timeout) if is_confirmed else AskProgress()
-        if not (members := hangs.stalled() or hangs.stalled(REMOTE_FRACTION)):
-            return None
-        timeout, is_local = hangs.timeout(members), len(members) >= members[0].world
-        if hangs.stalled() and (is_local or is_confirmed):
-            return Hung(members, None if is_local else self._remote, timeout)
-        if not is_local and (hangs.stalled() or now >= self._ask_remote_at):
-            self._ask_remote_at = now + REMOTE_FRACTION * timeout
-            return AskRanks(members)
+        expired = self._stalled()
+        if expired and (expired.is_local or is_confirmed):
+            return Hung(expired.members, None if expired.is_local else self._remote, self._timeout(expired))
+        group = expired or self._stalled(REMOTE_FRACTION)
+        if group and not group.is_local and (expired or now >= self._ask_remote_at):
+            self._ask_remote_at = now + REMOTE_FRACTION * self._timeout(group)
+            return AskRanks(group.members)
         return None
 
+    def _timeout(self, group: RankGroup) -> float:
+        is_stopped = self._start_timeout == inf and any(rank.is_stopped for rank in group.members)
+        return self._hang_timeout if group.has_started or is_stopped else self._start_timeout
 
-def _key(rank: RankState) -> tuple[int, str, str]:
-    return rank.pid, rank.job, rank.attempt_id
+    def _timed(self, group: RankGroup) -> list[StepClock]:
+        """Return the clocks of a group for which its timeout is running."""
+        if not group.clocks or self._timeout(group) == inf:
+            return []
+        pids = {rank.pid for rank in group.members}
+        sessions = [clock.rank for clock in self._clocks.values() if clock.rank.pid in pids]  # also of other jobs
+        if group.has_started:
+            excused = any(rank.phase is not Phase.TRAINING for rank in sessions)
+        else:
+            excused = any(r.phase is Phase.WAITING or self._groups[r.job, r.attempt_id].has_started for r in sessions)
+        excused |= any(rank.phase is Phase.FINISHED for rank in group.members)
+        return [clock for clock in group.clocks if clock.rank.is_stopped or not excused]
+
+    def _stalled(self, fraction: float = 1.0) -> RankGroup | None:
+        """Return a group that has used up this fraction of its timeout."""
+        for group in self._groups.values():
+            if any(clock.unexcused >= fraction * self._timeout(group) for clock in self._timed(group)):
+                return group
+        return None
+
+    def _restart_timeouts(self, pids: set[int]) -> None:
+        for clock in self._clocks.values():
+            if clock.rank.pid in pids:
+                clock.unexcused = 0.0
 
 
-def _epoch(members: Sequence[RankState]) -> int:
-    return max(rank.epoch or 0 for rank in members)
-
-
-def _is_paused(rank: RankState) -> bool:
-    return rank.is_attached and (rank.phase is Phase.WAITING or rank.is_stopped)
+def _key(rank: RankState) -> _Key:
+    return rank.pid, rank.job, rank.attempt_id, rank.rank

@@ -1,4 +1,4 @@
-"""Watch one attempt until none of its processes is left: forward signals, end it if it is stuck, and clean up."""
+"""Follow the processes of one attempt until none is left: forward signals, wait for workers, and clean up."""
 
 from __future__ import annotations
 
@@ -11,19 +11,13 @@ from dataclasses import dataclass, replace
 from baftd.display import join_limited
 from baftd.errors import BaftError
 from baftd.launch.attempt import Attempt
-from baftd.launch.hang_detection import diagnose
-from baftd.launch.jobs import announce_end, announce_restart, query_failures, query_remote_ranks
-from baftd.launch.liveness import AskFailures, AskProgress, AskRanks, Broken, Hung, LivenessMonitor, NotStarted
 from baftd.launch.signals import SignalInbox, signal_name
-from baftd.settings import Settings, format_duration
 from baftd.supervision.rank_file import RankDirectory
 from baftd.supervision.rank_state import Phase, Probe, RankState
 from baftd.system.processes import Process, Terminator, top_level
 
-__all__ = ["HANG_STATUS", "AttemptMonitor", "Outcome"]
+__all__ = ["AttemptMonitor", "Outcome"]
 
-HANG_STATUS = 124
-"""The status of an attempt that hung or lost a rank, as for timeout(1)."""
 
 POLL_INTERVAL = 0.05
 OBSERVE_INTERVAL = 0.25
@@ -51,6 +45,9 @@ class Outcome:
         return cls(returncode, f"{subject} exited with status {returncode}")
 
 
+Judge = Callable[[Sequence[RankState]], Outcome | None]
+
+
 class AttemptMonitor:
     """Supervises one attempt.
 
@@ -58,12 +55,10 @@ class AttemptMonitor:
         attempt: The running command.
         ranks: The directory in which its trainers report.
         signals: The signals to forward.
-        settings: Selects the daemon.
-        liveness: Decides when the attempt is terminated.
         grace: Seconds between SIGTERM and SIGKILL.
         report: Prints a message.
         on_ranks: Called regularly with the state of all ranks, and once after the last process has exited.
-        has_progressed: Returns whether the job has made progress on other nodes since the previous call.
+        release: Lets the signaled trainers of a job and epoch exit before their durable write has finished.
     """
 
     def __init__(
@@ -72,19 +67,15 @@ class AttemptMonitor:
         ranks: RankDirectory,
         signals: SignalInbox,
         *,
-        settings: Settings,
-        liveness: LivenessMonitor,
         grace: float,
         report: Callable[[str], None],
         on_ranks: Callable[[Sequence[RankState]], None],
-        has_progressed: Callable[[], bool],
+        release: Callable[[str, int], None],
     ) -> None:
         self._attempt = attempt
         self._ranks = ranks
         self._signals = signals
-        self._settings = settings
-        self._liveness = liveness
-        self._has_progressed = has_progressed
+        self._release = release
         self._grace = grace
         self._report = report
         self._on_ranks = on_ranks
@@ -94,27 +85,17 @@ class AttemptMonitor:
         self._asked_to_exit: set[Process] = set()
         self._released: set[tuple[str, int]] = set()
 
-    def run(self) -> Outcome:
-        """Wait for the attempt to end, and terminate what is left of it.
-
-        Raises:
-            BaftError: A process survived SIGKILL.
-        """
+    def wait(self, judge: Judge) -> Outcome:
+        """Wait until the command and its workers have exited, one of them has failed, or `judge` ends the attempt."""
         attempt = self._attempt
         for number in self._signals.pending:  # these arrived before the command existed, so it cannot have them
             attempt.take_recipients(number, ())
         while attempt.pid not in attempt.exits and not attempt.shim_died and self._verdict is None:
-            self._tick()
+            self._tick(judge)
         outcome = self._verdict or Outcome.of_exit("the command", attempt.exits.get(attempt.pid, -signal.SIGKILL))
-        if outcome.status == 0:
-            outcome = self._wait_for_workers() or outcome
-        self._terminate()
-        self._on_ranks(ranks := self._ranks.read())
-        if outcome.status or self._signals.termination is not None:
-            self._announce_end(ranks)
-        return outcome
+        return outcome if outcome.status else self._wait_for_workers(judge) or outcome
 
-    def _tick(self, *, judge: bool = True) -> None:
+    def _tick(self, judge: Judge | None = None) -> None:
         """Wait briefly, or until a process exits, then do what is due."""
         select.select([] if self._attempt.shim_died else [self._attempt], [], [], POLL_INTERVAL)
         self._attempt.poll()
@@ -124,14 +105,14 @@ class AttemptMonitor:
         if now < self._observe_at:
             return
         self._observe_at = now + OBSERVE_INTERVAL
-        known, self._states = self._states, self._read_ranks()
+        known, self._states = self._states, self.read_ranks()
         self._on_ranks(self._states)
         self._release_signaled(known)  # by now, a signal to the whole node has reached this process too
         if now >= self._scan_at or len(self._states) != len(known):
             self._scan_at = now + SCAN_INTERVAL
             self._attempt.processes()
         if judge and self._signals.termination is None and not self._attempt.exits.get(self._attempt.pid):
-            self._judge()
+            self._verdict = judge(self._states)
 
     def _release_signaled(self, ranks: Sequence[RankState]) -> None:
         """Overlap the restart with the durable write after SIGTERM, unless other code may rely on that write."""
@@ -139,50 +120,15 @@ class AttemptMonitor:
             is_unobserved = self._verdict is not None or self._attempt.is_command(rank.pid)
             if rank.is_signaled and rank.epoch and is_unobserved and (rank.job, rank.epoch) not in self._released:
                 self._released.add((rank.job, rank.epoch))
-                announce_restart(self._settings, rank.job, rank.epoch)
+                self._release(rank.job, rank.epoch)
 
-    def _read_ranks(self) -> list[RankState]:
+    def read_ranks(self) -> list[RankState]:
         """Return the state of the ranks. One that is known to have exited with 0 has not died, whatever it skipped."""
         exits = self._attempt.exits
         return [
             replace(rank, phase=Phase.LEFT, has_crashed=False) if rank.has_died and exits.get(rank.pid) == 0 else rank
             for rank in self._ranks.read()
         ]
-
-    def _judge(self) -> None:
-        """Answer the questions of the state machine, and record its verdict."""
-        liveness, settings = self._liveness, self._settings
-        result = liveness.observe(time.monotonic(), self._states)
-        if isinstance(result, AskFailures | AskRanks | AskProgress):
-            if isinstance(result, AskFailures):
-                failures = query_failures(settings, result)
-                liveness.on_failures(time.monotonic(), result, failures)
-            elif isinstance(result, AskRanks):
-                liveness.on_ranks(result, query_remote_ranks(settings, result.members))
-            else:
-                liveness.on_progress(self._has_progressed())
-            result = liveness.observe(time.monotonic(), self._read_ranks())  # a step may have finished meanwhile
-        if self._signals.termination is not None:
-            return
-        if isinstance(result, Broken):
-            job = result.members[0].job
-            self._report(f"job {job} has stopped making steps, and {result.reason}.")
-            announce_end(settings, result.members, result.rank)
-            self._verdict = Outcome(HANG_STATUS, f"job {job} could not continue and was terminated")
-        elif isinstance(result, Hung):
-            self._verdict = self._explain_hang(result)
-        elif isinstance(result, NotStarted):
-            description = f"no trainer attached within {format_duration(result.timeout)}, so the command was terminated"
-            self._verdict = Outcome(HANG_STATUS, description)
-
-    def _announce_end(self, ranks: Sequence[RankState]) -> None:
-        """Release the other nodes from the unfinished jobs that they share with this one."""
-        for job in {rank.job for rank in ranks}:
-            newest = max(rank.epoch or 0 for rank in ranks if rank.job == job)
-            members = [rank for rank in ranks if (rank.job, rank.epoch) == (job, newest)]
-            unfinished = [rank.rank for rank in members if rank.phase is not Phase.FINISHED]
-            if unfinished and len(members) < members[0].world:
-                announce_end(self._settings, members, unfinished[0])
 
     def _forward(self, number: int) -> None:
         """Send a signal to the processes that need it, unless its sender has reached them too."""
@@ -206,9 +152,8 @@ class AttemptMonitor:
                 if process.state == "T":
                     process.send(signal.SIGCONT)
 
-    def _explain_hang(self, verdict: Hung) -> Outcome:
-        hung = verdict.members
-        job, timeout = hung[0].job, format_duration(verdict.timeout)
+    def probe(self, hung: Sequence[RankState]) -> dict[int, Probe]:
+        """Ask ranks where they are, and return the answers that arrive in time, by rank."""
         wanted = {(rank.job, rank.attempt_id, rank.rank) for rank in hung if rank.is_attached and not rank.is_stopped}
         files = [f for f in self._ranks.files() if (f.identity.job, f.identity.attempt_id, f.identity.rank) in wanted]
         for file in files:
@@ -218,14 +163,9 @@ class AttemptMonitor:
         while len(probes) < len(files) and time.monotonic() < deadline:
             time.sleep(POLL_INTERVAL)
             probes = {file.identity.rank: probe for file in files if (probe := file.read_probe()) is not None}
-        conclusion, *places = diagnose(hung, probes, verdict.remote)
-        step = "a step for" if any(rank.step > rank.resumed_step for rank in hung) else "its first step within"
-        self._report(f"job {job} has not finished {step} {timeout}; {conclusion}")
-        for line in places:
-            self._report(line)
-        return Outcome(HANG_STATUS, f"job {job} hung and was terminated")
+        return probes
 
-    def _wait_for_workers(self) -> Outcome | None:
+    def _wait_for_workers(self, judge: Judge) -> Outcome | None:
         """Wait for the workers of a launcher that has returned successfully without them, as msrun does by default.
 
         Until a trainer attaches, any process that was left behind may be a worker. From then on, only those that run
@@ -256,16 +196,17 @@ class AttemptMonitor:
             if time.monotonic() >= notice_at:
                 notice_at = float("inf")
                 self._report(f"the command has returned; waiting for the processes that it left ({_pids(awaited)}).")
-            self._tick()
+            self._tick(judge)
             if self._verdict is not None:
                 return self._verdict
         return None
 
-    def _terminate(self) -> None:
+    def terminate(self) -> None:
+        """Terminate what is left of the attempt. Raises `BaftError` if a process survives SIGKILL."""
         attempt = self._attempt
         attempt.poll()
         while self._signals.pending and not attempt.is_over:  # they may have reached some processes already
-            self._tick(judge=False)
+            self._tick()
         terminator = Terminator(time.monotonic() + self._grace, self._asked_to_exit)
         killing = False
         while not attempt.is_over:
@@ -280,7 +221,8 @@ class AttemptMonitor:
                 killing = True
                 self._report(f"killing the processes that did not exit within {self._grace:g} s ({pids}).")
             terminator.advance(processes, now)
-            self._tick(judge=False)
+            self._tick()
+        self._on_ranks(self._ranks.read())
 
 
 def _roots(processes: Sequence[Process]) -> dict[int, int]:

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 
-__all__ = ["MAX_DELAY", "AttemptResult", "Restart", "RestartPolicy", "Stop"]
+from baftd.launch.hang_detection import RemoteRank
+from baftd.supervision.rank_state import RankState
+
+__all__ = ["MAX_DELAY", "AttemptResult", "RankZeroWait", "Restart", "RestartPolicy", "Stop"]
 
 FIRST_DELAY = 1.0
 """Seconds at which the back-off starts by default."""
@@ -25,7 +28,10 @@ class AttemptResult:
         resumed: The step from which each job resumed.
         committed: The newest committed step of each job.
         finished: The jobs that it trained to the end.
-        standby: For how many seconds it ran without a trainer, if the job made progress on other nodes meanwhile.
+        initial: If no trainer has ever reported, as from another container, the committed steps before the run.
+        duration: For how many seconds it ran.
+        advanced_in_cluster: Whether one of the run's jobs committed or finished on any node meanwhile.
+        finished_in_cluster: Whether all of them have finished.
     """
 
     status: int
@@ -33,7 +39,10 @@ class AttemptResult:
     resumed: Mapping[str, int] = field(default_factory=dict)
     committed: Mapping[str, int] = field(default_factory=dict)
     finished: Collection[str] = ()
-    standby: float = 0.0
+    initial: Mapping[str, int] | None = None
+    duration: float = 0.0
+    advanced_in_cluster: bool = False
+    finished_in_cluster: bool = False
 
 
 @dataclass(frozen=True)
@@ -49,6 +58,8 @@ class Stop:
     """Do not start the command again. `reason` is empty if it succeeded."""
 
     reason: str = ""
+    finished_elsewhere: bool = False
+    """Whether the run succeeds although its command failed, because the job has finished without this node."""
 
 
 class RestartPolicy:
@@ -56,6 +67,7 @@ class RestartPolicy:
 
     An attempt made progress if it committed a newer step than every earlier attempt that resumed from the same step.
     Steps after a rollback therefore count, and a script that starts from scratch each time does not restart forever.
+    A node is a spare if the job advanced although no trainer resumed on it. It waits until the job has finished.
 
     Args:
         max_restarts: Total number of restarts, or None for no limit.
@@ -69,18 +81,14 @@ class RestartPolicy:
         self._crash_loop_limit = crash_loop_limit
         self._first_delay = FIRST_DELAY if first_delay is None else first_delay
         self._delay_after_progress = first_delay or 0.0
-        self._restarts = 0
-        self._failures = 0
+        self.restarts = 0
+        self.failures = 0
+        """The number of attempts in a row that have failed without progress."""
         self._delay = self._first_delay
         self._newest: dict[tuple[str, int], int] = {}
         """The newest committed step, by job and the step from which it resumed."""
         self._latest: dict[str, int] = {}
         """The step of each job after its last attempt."""
-
-    @property
-    def failures(self) -> int:
-        """The number of attempts in a row that have failed without progress."""
-        return self._failures
 
     def decide(self, result: AttemptResult) -> Restart | Stop:
         """Record the result of an attempt and return what to do next."""
@@ -88,22 +96,27 @@ class RestartPolicy:
             return Stop()
         if result.terminated:
             return Stop("termination was requested")
+        is_spare = result.advanced_in_cluster and not result.resumed
+        if is_spare and result.finished_in_cluster:
+            return Stop(finished_elsewhere=True)
+        if (initial := result.initial) is not None:
+            result = replace(result, resumed={job: initial.get(job, 0) for job, n in result.committed.items() if n})
         if result.status in (126, 127) and not result.resumed:
             return Stop(f"status {result.status} means that a program is missing or cannot be executed")
-        progress = self._record_progress(result) or result.standby >= MIN_STANDBY
-        self._failures = 0 if progress else self._failures + 1
-        if self._failures >= self._crash_loop_limit:
+        progress = self._record_progress(result) or (is_spare and result.duration >= MIN_STANDBY)
+        self.failures = 0 if progress else self.failures + 1
+        if self.failures >= self._crash_loop_limit:
             return Stop(self._describe_crash_loop(result))
-        if self._max_restarts is not None and self._restarts >= self._max_restarts:
+        if self._max_restarts is not None and self.restarts >= self._max_restarts:
             return Stop(f"the limit of --max-restarts {self._max_restarts} is reached")
-        self._restarts += 1
+        self.restarts += 1
         longer = min(2 * self._delay, max(MAX_DELAY, self._first_delay))
-        self._delay = longer if self._failures > 1 else self._first_delay
-        return Restart(self._restarts, self._delay if self._failures else self._delay_after_progress)
+        self._delay = longer if self.failures > 1 else self._first_delay
+        return Restart(self.restarts, self._delay if self.failures else self._delay_after_progress)
 
     def _record_progress(self, result: AttemptResult) -> bool:
         # On a new node, auto-attach needs one attempt for each finished job that the script skips.
-        progress = self._restarts > 0 and any(step and job not in self._latest for job, step in result.resumed.items())
+        progress = self.restarts > 0 and any(step and job not in self._latest for job, step in result.resumed.items())
         for job, resumed in result.resumed.items():
             # Unfinished jobs that started from scratch are compared with each other: the name may change each time.
             start = (job if resumed or job in result.finished else "", resumed)
@@ -114,7 +127,7 @@ class RestartPolicy:
         return progress
 
     def _describe_crash_loop(self, result: AttemptResult) -> str:
-        attempts = "1 attempt" if self._failures == 1 else f"{self._failures} attempts in a row"
+        attempts = "1 attempt" if self.failures == 1 else f"{self.failures} attempts in a row"
         steps = ", ".join(
             f"job {job} started from step 0 instead of resuming"
             if step and result.resumed.get(job) == 0
@@ -122,3 +135,27 @@ class RestartPolicy:
             for job, step in sorted(self._latest.items())
         )
         return f"crash loop: {attempts} failed without committing a newer step ({steps or 'no job started training'})"
+
+
+class RankZeroWait:
+    """Delays a restart, at most until `deadline`, while rank 0 of the failed attempt still runs on another node.
+
+    That node usually hosts the launchers' store. A launcher that joins the old store never meets the new one.
+
+    Attributes:
+        members: The local ranks whose peers to ask for. It is empty if there is nothing to wait for.
+    """
+
+    def __init__(self, ranks: Sequence[RankState], deadline: float) -> None:
+        members = [rank for rank in ranks if rank.epoch]
+        self.members = [] if any(rank.rank == 0 for rank in members) else members
+        self._deadline = deadline
+        self._first: RemoteRank | None = None
+
+    def awaited_node(self, now: float, remote: Sequence[RemoteRank] | None) -> str | None:
+        """Return the node to wait for, given the live ranks on other nodes, or None if the restart may begin."""
+        zero = next((rank for rank in remote or () if rank.rank == 0), None)
+        if zero is None or now >= self._deadline:
+            return None
+        self._first = self._first or zero
+        return zero.node if zero.step <= self._first.step + 1 else None  # otherwise it trains without this node

@@ -1,36 +1,41 @@
-"""Run a command until it succeeds or the restart policy stops it, then make its last step durable."""
+"""The attempts of one `baftd run`, and the restart between two of them, in order.
+
+1. `_start` has the daemon prefetch the checkpoint, and starts the command.
+2. The attempt runs until the command exits, or until `_judge` finds it broken or hung (`LivenessMonitor`).
+3. `_end` terminates the remaining processes, which save their last step, and notifies the other nodes.
+4. `_decide` asks the daemon what the attempt achieved, and restarts or stops (`RestartPolicy`).
+5. `_wait` lets the delay pass and the old rank 0 exit (`RankZeroWait`). The next attempt then begins at 1.
+6. After the last attempt, `_save_jobs` makes the newest step of each job durable.
+
+The classes in parentheses make the decisions, without I/O. This module gathers their input and acts on the result.
+"""
 
 from __future__ import annotations
 
 import contextlib
 import hashlib
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 
 from baftd.errors import BaftError, Degraded
+from baftd.launch import jobs
+from baftd.launch._run_record import RunRecord
 from baftd.launch.attempt import Attempt, CannotExecute
 from baftd.launch.auto_attach import AttachReport, AutoAttach
 from baftd.launch.daemon_watch import DaemonWatch
-from baftd.launch.jobs import (
-    committed_step,
-    has_finished,
-    query_head,
-    query_job,
-    query_remote_ranks,
-    request_prefetch,
-    save_last_step,
-)
-from baftd.launch.liveness import LivenessMonitor
-from baftd.launch.monitor import HANG_STATUS, AttemptMonitor, Outcome
+from baftd.launch.hang_detection import diagnose
+from baftd.launch.liveness import AskFailures, AskProgress, AskRanks, Broken, Hung, LivenessMonitor, NotStarted
+from baftd.launch.monitor import AttemptMonitor, Outcome
 from baftd.launch.private_directory import PrivateDirectory
 from baftd.launch.restart_costs import RestartCostReporter
-from baftd.launch.restart_policy import AttemptResult, RestartPolicy, Stop
+from baftd.launch.restart_policy import AttemptResult, RankZeroWait, Restart, RestartPolicy, Stop
 from baftd.launch.signals import SignalInbox, signal_name
 from baftd.launch.warm.pool import WarmPool
 from baftd.settings import Settings, format_duration
 from baftd.supervision.rank_file import DIRECTORY_VARIABLE, RankDirectory
-from baftd.supervision.rank_state import Phase, RankState
+from baftd.supervision.rank_state import RankState
 from baftd.wire.client import Connection
 from baftd.wire.messages import HangReport
 from baftd.wire.messages.supervision import HeadReply
@@ -40,6 +45,8 @@ __all__ = ["RESTART_VARIABLE", "RunOptions", "Supervisor"]
 RESTART_VARIABLE = "BAFT_RESTART_COUNT"
 _INCARNATION_VARIABLE = "BAFTD_INCARNATION"
 
+HANG_STATUS = 124
+"""The status of an attempt that hung or lost a rank, as for timeout(1)."""
 EXIT_MARGIN = 10.0
 """Seconds that a process gets after SIGTERM in addition to `exit_wait`."""
 LAUNCHER_EXIT_TIME = 1.0
@@ -98,21 +105,9 @@ class Supervisor:
         self._auto_attach = None
         if options.auto_attach and options.job is not None:
             self._auto_attach = AutoAttach(options.job, directory.path() / "auto-attach")
-        self._attached: set[str] = set()
-        self._epochs: dict[str, int] = {}
-        """The jobs that the command has resumed, with their newest epochs. A job that was refused is not included."""
-        self._resumed: dict[str, int] = {}
-        """The step from which each job first resumed in the current attempt."""
-        self._finished: dict[str, int] = {}
-        """The last step of each job that the current attempt has trained to the end."""
-        self._reached = 0
-        """The last step that the previous attempt's ranks finished."""
-        self._step = 0
-        """The same for the current attempt."""
-        self._ranks: Sequence[RankState] = ()
-        """The local ranks of the current attempt."""
-        self._audited: set[str] = set()
-        """The jobs whose local ranks have all passed an audit, and have not failed one since."""
+        self._grace = settings.exit_wait + EXIT_MARGIN
+        self._policy = RestartPolicy(options.max_restarts, options.crash_loop_limit, options.restart_delay)
+        self._record = RunRecord()
         self._heads: dict[str, HeadReply] = {}
         """How far each job had come in the cluster when that was last asked."""
         self._reported: set[str] = set()
@@ -125,7 +120,7 @@ class Supervisor:
             status = self._run_attempts()
         except CannotExecute as error:
             self._report(str(error))
-            if not self._epochs:
+            if not self._record.epochs:
                 return error.exit_code
             status = error.exit_code
         except (BaftError, OSError) as error:
@@ -133,93 +128,40 @@ class Supervisor:
             status = BaftError.exit_code
         self._restart_costs.flush()
         if self._auto_attach is not None:
-            for line in (
-                self._auto_attach.report().summary(resumed=bool(self._epochs) or not self._attached).splitlines()
-            ):
+            resumed = bool(self._record.epochs) or not self._record.attached
+            for line in self._auto_attach.report().summary(resumed=resumed).splitlines():
                 self._report(line)
-        elif not self._attached:
+        elif not self._record.attached:
             self._report("no process of the command attached to baftd on this node.")
         return status if self._save_jobs() else status or Degraded.exit_code
 
     def _run_attempts(self) -> int:
-        options = self._options
-        policy = RestartPolicy(options.max_restarts, options.crash_loop_limit, options.restart_delay)
         initial = self._committed_steps()
-        restarts = 0
         while True:
-            self._has_progressed()
-            for name in self._attached or set(filter(None, [options.job])):
-                request_prefetch(self._settings, name)
-            began, heads = time.monotonic(), self._heads
-            outcome = self._run_attempt(restarts)
-            if outcome.status == HANG_STATUS:
-                self._report_hang()
-            terminated = self._signals.termination is not None
-            standby = 0.0
-            if outcome.status and not terminated and not self._resumed:
-                self._has_progressed()
-                if any(head != heads.get(job, head) for job, head in self._heads.items()):  # this node is a spare
-                    standby = time.monotonic() - began
-                    if all(head.finished or has_finished(self._settings, job) for job, head in self._heads.items()):
-                        self._report(f"{outcome.description}, but its job has finished on other nodes.")
-                        return 0
-            committed = self._committed_steps() if outcome.status and not terminated else {}
-            committed |= self._finished  # the daemon no longer lists these
-            if not self._attached:  # the trainers of --job may run where they cannot report, as in a container
-                self._resumed = {job: initial.get(job, 0) for job, step in committed.items() if step}
-            decision = policy.decide(
-                AttemptResult(outcome.status, terminated, self._resumed, committed, self._finished, standby)
-            )
+            heads, began = self._query_heads(), time.monotonic()
+            liveness = LivenessMonitor(self._options.hang_timeout, self._options.start_timeout, self._grace)
+            with self._start() as monitor:
+                outcome = monitor.wait(partial(self._judge, liveness, monitor))
+                self._end(monitor, outcome)
+            decision = self._decide(outcome, time.monotonic() - began, heads, initial)
             if isinstance(decision, Stop):
-                if decision.reason:
-                    self._report(f"{outcome.description}. Not restarting: {decision.reason}.")
-                return outcome.status
-            restarts = decision.number
-            if self._warm is not None:
-                self._warm.note_failures(policy.failures, options.crash_loop_limit, attached=bool(self._attached))
-            limit = "" if options.max_restarts is None else f" of {options.max_restarts}"
-            when = f"in {format_duration(decision.delay)}" if decision.delay else "now"
-            self._report(f"{outcome.description}. Restart {restarts}{limit} {when}.")
-            restart_at = time.monotonic() + decision.delay
-            if self._wait_for_rank_zero() and self._warm is not None:
-                restart_at = max(restart_at, time.monotonic() + LAUNCHER_EXIT_TIME)
-            while self._signals.termination is None and time.monotonic() < restart_at:
-                time.sleep(0.05)
+                return 0 if decision.finished_elsewhere else outcome.status
+            self._wait(decision.delay)
             if self._signals.termination is not None:
                 self._report(f"received {signal_name(self._signals.termination)}. Not restarting.")
                 return outcome.status
 
-    def _wait_for_rank_zero(self) -> bool:
-        """Wait until rank 0 of the failed attempt is gone, and return whether it ran on another node.
+    # ------------------------------------------------------------ 1. start the command
 
-        That node usually hosts the launchers' store. A launcher that joins the old store never meets the new one.
-        """
-        members = [rank for rank in self._ranks if rank.epoch]
-        if not members or any(rank.rank == 0 for rank in members):
-            return False
-        deadline, first_step = time.monotonic() + self._settings.rendezvous_timeout, None
-        while self._signals.termination is None and time.monotonic() < deadline:
-            zero = next((one for one in query_remote_ranks(self._settings, members) or () if one.rank == 0), None)
-            if zero is None:
-                break
-            if first_step is None:
-                first_step = zero.step
-                self._report(f"waiting for the attempt to end on node {zero.node}, which has rank 0.")
-            elif zero.step > first_step + 1:  # it trains without this node
-                break
-            time.sleep(0.2)
-        return True
-
-    def _run_attempt(self, restarts: int) -> Outcome:
-        options, save_signal = self._options, self._signals.save_signal
-        grace = self._settings.exit_wait + EXIT_MARGIN
-        self._resumed, self._finished = {}, {}
-        self._reached, self._step = self._step, 0
+    @contextlib.contextmanager
+    def _start(self) -> Iterator[AttemptMonitor]:
+        options, save_signal, restarts = self._options, self._signals.save_signal, self._policy.restarts
+        for job in self._expected_jobs():
+            jobs.request_prefetch(self._settings, job)
+        self._record.begin_attempt()
         directory = self._directory.path()
         probes = options.hang_timeout is not None or options.start_timeout is not None
-        self._audited |= {r.job for r in self._ranks} - {r.job for r in self._ranks if not r.passed_audit}
-        self._audited -= {rank.job for rank in self._ranks if rank.failed_audit}
-        ranks = RankDirectory(directory / f"attempt-{restarts}", probes=probes, audited=self._audited)
+        ranks = RankDirectory(directory / f"attempt-{restarts}", probes=probes, audited=self._record.audited)
         environment = {**self._environment, DIRECTORY_VARIABLE: str(ranks.path), RESTART_VARIABLE: str(restarts)}
         if self._auto_attach is not None:
             self._auto_attach.use_directory(directory / "auto-attach")
@@ -230,43 +172,191 @@ class Supervisor:
         self._signals.discard()
         ignored = [] if save_signal is None else [save_signal]  # it would kill launchers and spawned data loaders
         start = Attempt if self._warm is None else self._warm.start
-        attempt = start(options.command, environment, directory=directory, grace=grace, ignored_signals=ignored)
+        attempt = start(options.command, environment, directory=directory, grace=self._grace, ignored_signals=ignored)
         with contextlib.closing(attempt), contextlib.closing(ranks):
-            liveness = LivenessMonitor(options.hang_timeout, options.start_timeout, grace)
-            return AttemptMonitor(
-                attempt, ranks, self._signals, settings=self._settings, liveness=liveness, grace=grace,
-                report=self._report, on_ranks=self._on_ranks, has_progressed=self._has_progressed,
-            ).run()  # fmt: skip
+            yield AttemptMonitor(
+                attempt, ranks, self._signals, grace=self._grace, report=self._report, on_ranks=self._on_ranks,
+                release=partial(jobs.announce_restart, self._settings),
+            )  # fmt: skip
+
+    # ------------------------------------------------------------ 2. watch the ranks
 
     def _on_ranks(self, ranks: Sequence[RankState]) -> None:
-        self._ranks = ranks
+        is_first = not self._record.attached
+        self._record.observe(ranks)
         self._restart_costs.observe(ranks)
-        self._step = min((rank.step for rank in ranks), default=0)
         if self._warm is not None:
-            self._warm.is_catching_up = bool(self._reached) and self._step <= self._reached
+            self._warm.is_catching_up = self._record.is_catching_up
             self._warm.note_trainers(rank.pid for rank in ranks)
-        expected = self._options.job
-        is_first = not self._attached
-        self._attached.update(rank.job for rank in ranks)
-        if is_first and self._attached and expected is not None and expected not in self._attached:
+        self._report_attachments(is_first)
+
+    def _judge(self, liveness: LivenessMonitor, monitor: AttemptMonitor, ranks: Sequence[RankState]) -> Outcome | None:
+        """Answer the questions of `liveness`, and return an outcome if its verdict ends the attempt."""
+        result = liveness.observe(time.monotonic(), ranks)
+        if isinstance(result, AskFailures | AskRanks | AskProgress):
+            if isinstance(result, AskFailures):
+                failures = jobs.query_failures(self._settings, result)
+                liveness.on_failures(time.monotonic(), result, failures)
+            elif isinstance(result, AskRanks):
+                liveness.on_ranks(result, jobs.query_remote_ranks(self._settings, result.members))
+            else:
+                liveness.on_progress(self._has_advanced(self._heads))
+            result = liveness.observe(time.monotonic(), monitor.read_ranks())  # a step may have finished meanwhile
+        if self._signals.termination is not None or not isinstance(result, Broken | Hung | NotStarted):
+            return None
+        if isinstance(result, NotStarted):
+            timeout = format_duration(result.timeout)
+            return Outcome(HANG_STATUS, f"no trainer attached within {timeout}, so the command was terminated")
+        members, job = result.members, result.members[0].job
+        if isinstance(result, Broken):
+            self._report(f"job {job} has stopped making steps, and {result.reason}.")
+            jobs.announce_end(self._settings, members, result.rank)
+            return Outcome(HANG_STATUS, f"job {job} could not continue and was terminated")
+        conclusion, *places = diagnose(members, monitor.probe(members), result.remote)
+        step = "a step for" if any(rank.step > rank.resumed_step for rank in members) else "its first step within"
+        self._report(f"job {job} has not finished {step} {format_duration(result.timeout)}; {conclusion}")
+        for line in places:
+            self._report(line)
+        return Outcome(HANG_STATUS, f"job {job} hung and was terminated")
+
+    # ------------------------------------------------------------ 3. end the attempt
+
+    def _end(self, monitor: AttemptMonitor, outcome: Outcome) -> None:
+        monitor.terminate()
+        if outcome.status or self._signals.termination is not None:
+            for rank in self._record.abandoned():
+                jobs.announce_end(self._settings, [rank], rank.rank)
+        if outcome.status == HANG_STATUS:  # its ranks may have saved and exited as if they were preempted
+            try:
+                with Connection(self._settings.socket, connect_timeout=1.0) as connection:
+                    for job, epoch in self._record.epochs.items():
+                        connection.request(HangReport(job=job, epoch=epoch), 10.0)
+            except BaftError as error:
+                self._report(f"the daemon's metrics will not show this hang as a failure: {error}")
+
+    # ------------------------------------------------------------ 4. restart or stop
+
+    def _decide(
+        self, outcome: Outcome, duration: float, heads: Mapping[str, HeadReply], initial: Mapping[str, int]
+    ) -> Restart | Stop:
+        """Consult the policy and report its decision. `heads` precede the attempt, and `initial` steps the run."""
+        options, record, terminated = self._options, self._record, self._signals.termination is not None
+        has_failed = bool(outcome.status) and not terminated
+        advanced = has_failed and not record.resumed and self._has_advanced(heads)  # only a spare needs these queries
+        unfinished = [job for job, head in self._heads.items() if not head.finished]
+        is_over = advanced and all(jobs.has_finished(self._settings, job) for job in unfinished)
+        committed = self._committed_steps() if has_failed else {}
+        committed |= record.finished  # the daemon no longer lists these
+        result = AttemptResult(
+            outcome.status, terminated, record.resumed, committed, record.finished, duration=duration,
+            initial=None if record.attached else initial, advanced_in_cluster=advanced, finished_in_cluster=is_over,
+        )  # fmt: skip
+        decision = self._policy.decide(result)
+        if isinstance(decision, Restart):
+            if self._warm is not None:
+                self._warm.note_failures(
+                    self._policy.failures, options.crash_loop_limit, attached=bool(record.attached)
+                )
+            limit = "" if options.max_restarts is None else f" of {options.max_restarts}"
+            when = f"in {format_duration(decision.delay)}" if decision.delay else "now"
+            self._report(f"{outcome.description}. Restart {decision.number}{limit} {when}.")
+        elif decision.finished_elsewhere:
+            self._report(f"{outcome.description}, but its job has finished on other nodes.")
+        elif decision.reason:
+            self._report(f"{outcome.description}. Not restarting: {decision.reason}.")
+        return decision
+
+    # ------------------------------------------------------------ 5. wait for the restart
+
+    def _wait(self, delay: float) -> None:
+        restart_at, announced = time.monotonic() + delay, False
+        wait = RankZeroWait(self._record.ranks, time.monotonic() + self._settings.rendezvous_timeout)
+        while wait.members and self._signals.termination is None:
+            node = wait.awaited_node(time.monotonic(), jobs.query_remote_ranks(self._settings, wait.members))
+            if node is None:
+                break
+            if not announced:
+                announced = True
+                self._report(f"waiting for the attempt to end on node {node}, which has rank 0.")
+            time.sleep(0.2)
+        if wait.members and self._warm is not None:
+            restart_at = max(restart_at, time.monotonic() + LAUNCHER_EXIT_TIME)
+        while self._signals.termination is None and time.monotonic() < restart_at:
+            time.sleep(0.05)
+
+    # ------------------------------------------------------------ 6. save the last step
+
+    def _save_jobs(self) -> bool:
+        """Make the last step of every job durable, and return whether that succeeded. Another Ctrl-C stops waiting."""
+        interrupts, reached = self._signals.interrupts, self._record.reached
+
+        def check() -> None:
+            if self._signals.interrupts > interrupts:
+                raise KeyboardInterrupt
+
+        self._daemon.expedite()
+        try:
+            results = [
+                jobs.save_last_step(self._settings, job, epoch, reached=reached(job), report=self._report, check=check)
+                for job, epoch in sorted(self._jobs().items())
+            ]
+        except KeyboardInterrupt:
+            self._report("interrupted before the last step was durable. `baftd list` shows what the daemon has saved.")
+            return False
+        return all(results)
+
+    # ------------------------------------------------------------ queries and notices
+
+    def _expected_jobs(self) -> list[str]:
+        return sorted(self._record.attached or filter(None, [self._options.job]))
+
+    def _query_heads(self) -> Mapping[str, HeadReply]:
+        """Return how far each job has come in the cluster. If the daemon cannot tell, its previous answer stands."""
+        heads = {job: jobs.query_head(self._settings, job) or self._heads.get(job) for job in self._expected_jobs()}
+        self._heads = {job: head for job, head in heads.items() if head is not None}
+        return self._heads
+
+    def _has_advanced(self, since: Mapping[str, HeadReply]) -> bool:
+        """Return whether a job of this run has committed or finished on any node since those heads."""
+        return any(head != since.get(job, head) for job, head in self._query_heads().items())
+
+    def _jobs(self) -> dict[str, int | None]:
+        """Return the jobs of this run with their epochs. --job counts only if no trainer has reported."""
+        if self._record.attached or self._options.job is None or self._auto_attach is not None:
+            return dict(self._record.epochs)
+        return {self._options.job: None}
+
+    def _committed_steps(self) -> dict[str, int]:
+        """Return the newest committed step of each job, waiting for a daemon that is being replaced."""
+        deadline = time.monotonic() + self._settings.connect_timeout
+        while True:
+            try:
+                return {job: jobs.committed_step(self._settings, job) for job in self._jobs()}
+            except BaftError as error:
+                if time.monotonic() >= deadline or self._signals.termination is not None:
+                    self._report(f"cannot tell whether the attempt made progress: {error}")
+                    return {}
+            time.sleep(0.2)
+
+    def _report_attachments(self, is_first: bool) -> None:
+        """Report what the command has attached as, or that it has not attached."""
+        expected, attached = self._options.job, self._record.attached
+        if is_first and attached and expected is not None and expected not in attached:
             self._report(
-                f"--job is {expected}, but the command attached as {', '.join(sorted(self._attached))}. The script's "
+                f"--job is {expected}, but the command attached as {', '.join(sorted(attached))}. The script's "
                 f"name applies, and job {expected} is left alone."
             )
-        self._finished.update({rank.job: rank.step for rank in ranks if rank.phase is Phase.FINISHED})
-        for rank in ranks:
-            if rank.epoch is not None:
-                self._epochs[rank.job] = max(rank.epoch, self._epochs.get(rank.job, 0))
-                self._resumed.setdefault(rank.job, rank.resumed_step)
         report = self._auto_attach.report() if self._auto_attach is not None else AttachReport()
         for line in [*(f"checkpointing job {job}." for job in report.attached), *report.refused, *report.notes]:
-            self._report_once(f"auto-attach: {line}")
+            if line not in self._reported:
+                self._reported.add(line)
+                self._report(f"auto-attach: {line}")
         if time.monotonic() >= self._notice_at:
             self._notice_at = float("inf")
-            if self._attached or report.refused:
+            if attached or report.refused:
                 return
             if elsewhere := [
-                job for job, head in self._heads.items() if query_head(self._settings, job) not in (None, head)
+                job for job, head in self._heads.items() if jobs.query_head(self._settings, job) not in (None, head)
             ]:
                 self._report(f"job {elsewhere[0]} is training on other nodes. This node waits as a spare.")
             else:
@@ -276,64 +366,3 @@ class Supervisor:
                 )
                 if self._auto_attach is not None and not report.python_started:
                     self._report(report.summary())
-
-    def _has_progressed(self) -> bool:
-        """Return whether a job of this run has committed or finished on any node since the previous call."""
-        before = self._heads
-        jobs = self._attached or set(filter(None, [self._options.job]))
-        self._heads = {job: head for job in jobs if (head := query_head(self._settings, job) or before.get(job))}
-        return any(head != before.get(job, head) for job, head in self._heads.items())
-
-    def _report_hang(self) -> None:
-        """Tell the daemon that the attempt failed. Its ranks may have saved and exited as if they were preempted."""
-        try:
-            with Connection(self._settings.socket, connect_timeout=1.0) as connection:
-                for job, epoch in self._epochs.items():
-                    connection.request(HangReport(job=job, epoch=epoch), 10.0)
-        except BaftError as error:
-            self._report(f"the daemon's metrics will not show this hang as a failure: {error}")
-
-    def _report_once(self, message: str) -> None:
-        if message not in self._reported:
-            self._reported.add(message)
-            self._report(message)
-
-    def _jobs(self) -> dict[str, int | None]:
-        """Return the jobs of this run with their epochs. --job counts only if no trainer has reported."""
-        if self._attached or self._options.job is None or self._auto_attach is not None:
-            return dict(self._epochs)
-        return {self._options.job: None}
-
-    def _committed_steps(self) -> dict[str, int]:
-        """Return the newest committed step of each job, waiting for a daemon that is being replaced."""
-        deadline = time.monotonic() + self._settings.connect_timeout
-        while True:
-            try:
-                return {job: committed_step(query_job(self._settings, job)) for job in self._jobs()}
-            except BaftError as error:
-                if time.monotonic() >= deadline or self._signals.termination is not None:
-                    self._report(f"cannot tell whether the attempt made progress: {error}")
-                    return {}
-            time.sleep(0.2)
-
-    def _save_jobs(self) -> bool:
-        """Make the last step of every job durable, and return whether that succeeded. Another Ctrl-C stops waiting."""
-        interrupts = self._signals.interrupts
-
-        def check() -> None:
-            if self._signals.interrupts > interrupts:
-                raise KeyboardInterrupt
-
-        def reached(job: str) -> int:
-            return min((rank.step for rank in self._ranks if rank.job == job), default=0)
-
-        self._daemon.expedite()
-        try:
-            results = [
-                save_last_step(self._settings, job, epoch, reached=reached(job), report=self._report, check=check)
-                for job, epoch in sorted(self._jobs().items())
-            ]
-        except KeyboardInterrupt:
-            self._report("interrupted before the last step was durable. `baftd list` shows what the daemon has saved.")
-            return False
-        return all(results)

@@ -40,7 +40,7 @@ _SCAN_TIMEOUT = 1.0
 PROBES_MARKER = "probes"
 AUDITED_SUFFIX = ".audited"
 
-_STEP, _PHASE, _RESUMED_STEP, _EPOCH, _PROBE_REQUESTED, _IMPORT_MILLISECONDS = range(6)
+_STEP, _PHASE, _RESUMED_STEP, _EPOCH, _PROBE_REQUESTED, _IMPORT_MILLISECONDS, _BOUNDARIES = range(7)
 _HEADER_BYTES = 64
 _WORD_MASK = (1 << 64) - 1
 
@@ -96,6 +96,7 @@ class RankFile:
 
     def set_step(self, step: int) -> None:
         """Record that the rank has finished `step`."""
+        self._words[_BOUNDARIES] += step > self._words[_STEP]  # first, so that a reader never sees too few
         self._words[_STEP] = step & _WORD_MASK
 
     def set_phase(self, phase: Phase) -> None:
@@ -122,7 +123,7 @@ class RankFile:
             words[_RESUMED_STEP], epoch, process.state if process is not None else "",
             *(bool(self._map[flag]) for flag in RankFlag),
         )  # fmt: skip
-        return replace(state, import_seconds=words[_IMPORT_MILLISECONDS] / 1000)
+        return replace(state, import_seconds=words[_IMPORT_MILLISECONDS] / 1000, boundaries=words[_BOUNDARIES])
 
     @property
     def probe_requested(self) -> bool:

@@ -42,6 +42,7 @@ class RankState:
         passed_audit: Whether an audit has found a snapshot equal to the state.
         failed_audit: Whether one has found a write that the other mutation checks miss.
         import_seconds: An estimate of the time that its imports took before it attached, or 0.
+        boundaries: How often `step` has advanced, which a launch of several steps does once. 0 up to baftd 0.3.0.
     """
 
     job: str
@@ -60,6 +61,7 @@ class RankState:
     passed_audit: bool = False
     failed_audit: bool = False
     import_seconds: float = 0.0
+    boundaries: int = 0
 
     @property
     def has_died(self) -> bool:

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
 import pytest
 
-from baftd.launch.hang_detection import HangDetector, RemoteRank, diagnose
+from baftd.launch.hang_detection import RemoteRank, diagnose
+from baftd.launch.liveness import AskRanks, Hung, LivenessMonitor
 from baftd.supervision.rank_state import Phase, Probe, RankState
 
 
@@ -15,13 +17,15 @@ def rank(number: int, world: int = 2, **fields: Any) -> RankState:
     return replace(RankState("gpt", "a", number, world, pid=100 + number, step=7, epoch=1), **fields)
 
 
-def first_hang(*periods: tuple[int, list[RankState]]) -> int | None:
+def first_hang(*periods: tuple[int, list[RankState]], remote: Sequence[RemoteRank] | None = ()) -> int | None:
     """Observe each list of ranks for its number of seconds, and return when a 10 s timeout expires."""
-    detector = HangDetector(10.0)
+    monitor = LivenessMonitor(10.0, None, 30.0)
     timeline = [ranks for seconds, ranks in periods for _ in range(seconds)]
     for now, ranks in enumerate(timeline):
-        detector.observe(now, ranks)
-        if detector.stalled():
+        if isinstance(result := monitor.observe(now, ranks), AskRanks):
+            monitor.on_ranks(result, remote)
+            result = monitor.observe(now, ranks)
+        if isinstance(result, Hung):
             return now
     return None
 
@@ -66,10 +70,9 @@ def test_an_idle_job_does_not_hang_a_process_that_trains_another() -> None:
 
 
 def test_time_in_which_the_observer_was_suspended_does_not_count() -> None:
-    detector = HangDetector(10.0)
-    detector.observe(0.0, [rank(0)])
-    detector.observe(3600.0, [rank(0)])
-    assert not detector.stalled()
+    monitor = LivenessMonitor(10.0, None, 30.0)
+    assert [monitor.observe(now, [rank(0, 1)]) for now in (0.0, 3600.0)] == [None, None]
+    assert isinstance(monitor.observe(3605.0, [rank(0, 1)]), Hung)
 
 
 @pytest.mark.parametrize(
@@ -83,11 +86,7 @@ def test_time_in_which_the_observer_was_suspended_does_not_count() -> None:
     ],
 )
 def test_a_rank_that_is_paused_on_another_node_is_waited_for(remote: list[RemoteRank] | None, hangs: bool) -> None:
-    detector = HangDetector(10.0)
-    for now in range(11):
-        detector.observe(now, [rank(0)])
-    detector.observe_remote([rank(0)], remote)
-    assert bool(detector.stalled()) == hangs
+    assert first_hang((99, [rank(0)]), remote=remote) == (10 if hangs else None)
 
 
 WAITS, SLEEPS = Probe(["all_reduce (c10d.py:1)"]), Probe(["load (train.py:2)"])

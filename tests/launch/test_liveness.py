@@ -39,7 +39,7 @@ def simulate(
     progress: Callable[[float], bool] = lambda now: False,
     remote: Sequence[RemoteRank] = (),
 ) -> tuple[float, Broken | Hung | NotStarted] | None:
-    """Drive the state machine as `AttemptMonitor` does, and return its first verdict with the time."""
+    """Drive the state machine as `Supervisor` does, and return its first verdict with the time."""
     monitor = LivenessMonitor(None, start_timeout, GRACE)
     for now in (tick * TICK for tick in range(int(until / TICK))):
         result = monitor.observe(now, ranks(now))
@@ -180,8 +180,19 @@ def test_steps_that_finish_between_two_observations_show_the_pace(attached: floa
     assert verdict[0] <= 5 + LEASE + 1
 
 
-def test_a_first_launch_of_many_steps_does_not_make_the_second_one_late() -> None:
-    assert simulate(lambda now: [rank(step=100 * int(now // 30))], silent_since(30)) is None
+def test_a_long_compilation_does_not_hide_a_node_that_is_lost_a_few_fast_steps_later() -> None:
+    verdict = simulate(lambda now: [rank(step=3, boundaries=3) if now >= 120 else rank()], silent_since(120))
+    assert verdict is not None
+    assert verdict[0] <= 120 + LEASE + 1
+
+
+@pytest.mark.parametrize("counts_boundaries", [False, True])
+def test_a_first_launch_of_many_steps_does_not_make_the_second_one_late(counts_boundaries: bool) -> None:
+    def ranks(now: float) -> list[RankState]:
+        launches = int(now // 30)
+        return [rank(step=100 * launches, boundaries=launches * counts_boundaries)]
+
+    assert simulate(ranks, silent_since(30)) is None
 
 
 @pytest.mark.parametrize(("has_crashed", "is_ended"), [(False, False), (True, True)])

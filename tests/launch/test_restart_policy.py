@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from baftd.launch.restart_policy import MAX_DELAY, AttemptResult, Restart, RestartPolicy, Stop
+from baftd.launch.hang_detection import RemoteRank
+from baftd.launch.restart_policy import MAX_DELAY, AttemptResult, RankZeroWait, Restart, RestartPolicy, Stop
+from baftd.supervision.rank_state import RankState
 
 
 def failure(resumed: int, committed: int) -> AttemptResult:
@@ -101,5 +103,28 @@ def test_reaching_the_checkpoint_of_another_job_is_progress() -> None:
 @pytest.mark.parametrize(("standby", "stops"), [(5.0, True), (600.0, False)])
 def test_a_spare_nodes_wait_is_not_a_crash_loop(standby: float, stops: bool) -> None:
     policy = RestartPolicy(None, 3, None)
-    decisions = [policy.decide(AttemptResult(1, standby=standby)) for _ in range(3)]
+    decisions = [policy.decide(AttemptResult(1, duration=standby, advanced_in_cluster=True)) for _ in range(3)]
     assert isinstance(decisions[-1], Stop) == stops
+
+
+@pytest.mark.parametrize(
+    ("advanced", "resumed", "succeeds"), [(True, {}, True), (False, {}, False), (True, {"gpt": 5}, False)]
+)
+def test_only_a_spare_succeeds_with_the_other_nodes(advanced: bool, resumed: dict[str, int], succeeds: bool) -> None:
+    result = AttemptResult(1, resumed=resumed, advanced_in_cluster=advanced, finished_in_cluster=True)
+    assert RestartPolicy(None, 3, 1.0).decide(result) == (
+        Stop(finished_elsewhere=True) if succeeds else Restart(1, 1.0)
+    )
+
+
+def test_trainers_that_cannot_report_are_judged_by_their_commits() -> None:
+    policy = RestartPolicy(None, 1, 1.0)
+    decisions = [policy.decide(AttemptResult(1, committed={"gpt": step}, initial={"gpt": 5})) for step in (6, 7, 7)]
+    assert [type(decision) for decision in decisions] == [Restart, Restart, Stop]
+
+
+@pytest.mark.parametrize(("now", "step", "node"), [(1, 8, "a"), (1, 9, None), (1, None, None), (60, 7, None)])
+def test_rank_zero_is_awaited_until_it_exits_or_trains_on(now: float, step: int | None, node: str | None) -> None:
+    wait = RankZeroWait([RankState("gpt", "x", 1, 2, pid=100, epoch=1)], deadline=60)
+    assert wait.awaited_node(0, [RemoteRank(0, "a", 7)]) == "a"
+    assert wait.awaited_node(now, [] if step is None else [RemoteRank(0, "a", step)]) == node

@@ -1,0 +1,66 @@
+"""What one `baftd run` has learned from its ranks, across attempts. This module has no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from baftd.supervision.rank_state import Phase, RankState
+
+__all__ = ["RunRecord"]
+
+
+class RunRecord:
+    """Accumulates the states of the local ranks.
+
+    Attributes:
+        ranks: The ranks of the current attempt.
+        resumed: The step from which each job first resumed in it.
+        finished: The last step of each job that it has trained to the end.
+        attached: The jobs that the command has opened in any attempt.
+        epochs: Those that it has resumed, with their newest epochs. A job that was refused is not included.
+        audited: The jobs whose ranks have all passed an audit in an earlier attempt, and have not failed one since.
+    """
+
+    def __init__(self) -> None:
+        self.ranks: Sequence[RankState] = ()
+        self.resumed: dict[str, int] = {}
+        self.finished: dict[str, int] = {}
+        self.attached: set[str] = set()
+        self.epochs: dict[str, int] = {}
+        self.audited: set[str] = set()
+        self._previous_step = 0
+
+    def begin_attempt(self) -> None:
+        """Close the record of the previous attempt. Its ranks stay until the next `observe`."""
+        self.audited |= {r.job for r in self.ranks} - {r.job for r in self.ranks if not r.passed_audit}
+        self.audited -= {rank.job for rank in self.ranks if rank.failed_audit}
+        self.resumed, self.finished, self._previous_step = {}, {}, self.reached()
+
+    def observe(self, ranks: Sequence[RankState]) -> None:
+        """Record the state of all ranks of the current attempt."""
+        self.ranks = ranks
+        for rank in ranks:
+            self.attached.add(rank.job)
+            if rank.phase is Phase.FINISHED:
+                self.finished[rank.job] = rank.step
+            if rank.epoch is not None:
+                self.epochs[rank.job] = max(rank.epoch, self.epochs.get(rank.job, 0))
+                self.resumed.setdefault(rank.job, rank.resumed_step)
+
+    def reached(self, job: str | None = None) -> int:
+        """Return the last step that all ranks of a job, or of all jobs, have finished."""
+        return min((rank.step for rank in self.ranks if job in (None, rank.job)), default=0)
+
+    @property
+    def is_catching_up(self) -> bool:
+        """Whether the current attempt has yet to pass the last step of the previous one."""
+        return bool(self._previous_step) and self.reached() <= self._previous_step
+
+    def abandoned(self) -> Iterator[RankState]:
+        """Yield an unfinished rank of each job that the attempt shared with other nodes."""
+        for job in self.resumed:
+            epoch = max((rank.epoch or 0 for rank in self.ranks if rank.job == job), default=0)
+            members = [rank for rank in self.ranks if (rank.job, rank.epoch) == (job, epoch)]
+            unfinished = [rank for rank in members if rank.phase is not Phase.FINISHED]
+            if unfinished and len(members) < members[0].world:
+                yield unfinished[0]
