@@ -14,7 +14,8 @@ from baftd.checkpoint.model.metadata import EpochMetadata, StoredShard
 from baftd.checkpoint.node.commands import ReceiveSlot
 from baftd.checkpoint.recovery.parity_sources import ParityRebuild, resolve_parity
 from baftd.checkpoint.serialization.shard import TensorEntry
-from baftd.daemon.replication.parity_decoder import ParityDecoder, fetch_from_parity
+from baftd.daemon.recovery.shard_loader import fill_slot
+from baftd.daemon.replication.parity_decoder import ParityDecoder
 from baftd.daemon.replication.parity_encoder import ParityEncoder
 from baftd.daemon.runtime.wire_convert import wire_token
 from baftd.wire.messages.nodes import EncodeParityRequest, NodeReply, NodeRequest, RebuildRequest, ReplicateReply
@@ -102,7 +103,7 @@ class Group(FakeControlChannel):
         assert way is not None
         node.job.files.create(was.rank, slot, was.length)
         order = ReceiveSlot(was.rank, slot, 1)
-        shard = await fetch_from_parity(node.context, node.job, order, held, way, lambda rank, done: None)
+        shard = await fill_slot(node.job, order, held, lambda done: None)
         return shard == held.shard and node.job.files.get(was.rank, slot).pread(0, was.length) == was.image
 
 

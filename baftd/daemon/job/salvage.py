@@ -18,7 +18,7 @@ from typing import Protocol
 from baftd.checkpoint.model.ids import WriterId
 from baftd.checkpoint.model.metadata import ShardMetadata, StoredShard
 from baftd.checkpoint.model.records import Effects
-from baftd.checkpoint.node.commands import NodeCommand, ReceiveSlot, SalvageSlot
+from baftd.checkpoint.node.commands import NodeCommand, SalvageSlot
 from baftd.checkpoint.node.machine import NodeStateMachine
 from baftd.checkpoint.node.slots import DAEMON, Slot
 from baftd.checkpoint.recovery.salvage import SalvagePlan, plan_salvage
@@ -31,7 +31,8 @@ from baftd.daemon.runtime._fanout import (
 )
 from baftd.daemon.runtime.clients import ClientTable
 from baftd.daemon.runtime.context import DaemonContext, start_optional_task
-from baftd.daemon.slots.fetch import FetchingJob, fetch_chunks
+from baftd.daemon.slots.fetch import fetch_from_node
+from baftd.daemon.slots.files import SlotFiles
 from baftd.daemon.slots.partial import (
     PartialSnapshot,
     complete_after_fetch,
@@ -40,6 +41,8 @@ from baftd.daemon.slots.partial import (
     read_partial,
 )
 from baftd.errors import BaftError, Degraded, Unreachable
+from baftd.memory.slot_file import IMAGE_OFFSET
+from baftd.peers.file_range import FileRange
 from baftd.telemetry.counters import Counters
 from baftd.telemetry.log import Logger
 from baftd.wire.messages.nodes import InventoryReply
@@ -58,9 +61,11 @@ REQUEST_TIMEOUT = 10.0
 """Seconds for another node to answer."""
 
 
-class SalvagingJob(FetchingJob, Protocol):
+class SalvagingJob(Protocol):
     """The parts of `LocalJob` that salvaging uses."""
 
+    name: str
+    files: SlotFiles
     context: DaemonContext
     clients: ClientTable
     machine: NodeStateMachine
@@ -286,11 +291,11 @@ class _SalvageTask:
 
     async def _fetch(self, partial: PartialSnapshot, remote: StoredShard) -> ShardMetadata:
         """Fetch the missing chunks from a remote replica. Existing data is untouched, so a failure can be retried."""
-        job, command = self._job, self._command
+        job, missing = self._job, frozenset(partial.missing)
         self.copying = True
         try:
-            target = ReceiveSlot(command.rank, command.slot, command.generation)
-            digests = await fetch_chunks(job.context, job, target, remote, frozenset(partial.missing))
+            target = FileRange(partial.slot.fd, IMAGE_OFFSET, partial.slot.capacity)
+            _, digests = await fetch_from_node(job.context, job.name, remote, target, select=lambda table: missing)
             return await job.context.workers.urgent(complete_after_fetch, partial, digests)
         finally:
             self.copying = False

@@ -14,7 +14,6 @@ import threading
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from itertools import accumulate
 
 from baftd.checkpoint.model.history import BadSource
 from baftd.checkpoint.model.ids import FencingToken
@@ -24,14 +23,14 @@ from baftd.daemon.durable.allocation import allocate
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.recovery.retry import RetryWindow
 from baftd.daemon.recovery.shard_loader import describe_bad_shard
-from baftd.daemon.recovery.sources import fetch_from_tier, is_locally_readable
+from baftd.daemon.recovery.sources import fetch_into
 from baftd.daemon.runtime.context import DaemonContext
-from baftd.daemon.slots.fetch import ShardTransfer, run_until_stopped
+from baftd.daemon.slots.fetch import run_until_stopped
 from baftd.damage import is_damage
 from baftd.errors import BaftError, Degraded, NoRoom, TryAgain, UsageError
 from baftd.memory.slot_file import IMAGE_OFFSET, file_size
 from baftd.peers.file_range import FileRange
-from baftd.storage.base.interface import ChunkSelector, ChunkTable, FileSink
+from baftd.storage.base.interface import ChunkSelector, ChunkTable
 from baftd.storage.io.reader import chunk_runs
 from baftd.wire.messages import SlotShard
 from baftd.wire.messages.nodes import BadShard
@@ -205,7 +204,8 @@ class PartialShards:
                 raise NoRoom(f"{shard.path} cannot grow by {nbytes} bytes: {error.strerror}.") from error
 
         async with context.allocation_lock:
-            await self._run(shard, reserve, threading.Event())
+            with self._transferring(shard) as (fd, stop):
+                await run_until_stopped(context.workers.urgent, lambda: reserve(fd), stop)
 
     async def _transfer(
         self, shard: _PartialShard, select: ChunkSelector, on_progress: Callable[[], None] = lambda: None
@@ -214,7 +214,11 @@ class PartialShards:
         failures: list[BadShard] = []
         for source in tuple(shard.sources):
             try:
-                await self._transfer_from(shard, source, select, on_progress)
+                with self._transferring(shard) as (fd, stop):
+                    target = FileRange(fd, IMAGE_OFFSET, shard.metadata.image_length)
+                    shard.table, shard.digests = await fetch_into(
+                        self._job, source, target, lambda done: on_progress(), select=select, stop=stop
+                    )
             except NoRoom:
                 raise
             except (BaftError, OSError) as error:
@@ -229,44 +233,14 @@ class PartialShards:
                 return
         raise _NoSource(self._job.name, shard.metadata, failures)
 
-    async def _transfer_from(
-        self, shard: _PartialShard, source: StoredShard, select: ChunkSelector, on_progress: Callable[[], None]
-    ) -> None:
-        context, metadata, name = self._context, shard.metadata, self._job.name
-        transfer = ShardTransfer(context, name, source.source.node, metadata, tier=source.source.tier)
-
-        def from_node(fd: int) -> None:
-            offer = transfer.request_offer()  # checks the digests against the root digest
-            table = list(zip(accumulate(offer.lengths, initial=0), offer.lengths, strict=False))
-            wanted = select(table)
-            skipped = {number for number in range(len(table)) if number not in wanted}
-            target = FileRange(fd, IMAGE_OFFSET, metadata.image_length)
-            transfer.receive(offer, target, present=skipped, progress=lambda done: on_progress())
-            shard.table, shard.digests = table, offer.digests
-
-        if source.source.tier != "durable" or not await is_locally_readable(context, source):
-            await self._run(shard, from_node, transfer.stop)
-            return
-        with self._transferring(shard, transfer.stop) as fd:
-            sink = FileSink(fd, IMAGE_OFFSET, metadata.image_length)
-            fetched = await fetch_from_tier(
-                context, name, metadata, sink, lambda _: on_progress(), select, transfer.stop
-            )
-        shard.table, shard.digests = fetched.chunks, fetched.digests
-
-    async def _run(self, shard: _PartialShard, work: Callable[[int], None], stop: threading.Event) -> None:
-        """Call `work` in a thread, with a descriptor of the file."""
-        with self._transferring(shard, stop) as fd:
-            await run_until_stopped(self._context.workers.urgent, lambda: work(fd), stop)
-
     @contextmanager
-    def _transferring(self, shard: _PartialShard, stop: threading.Event) -> Iterator[int]:
-        """Yield a descriptor of the file that stays valid after `close`, which sets `stop`."""
+    def _transferring(self, shard: _PartialShard) -> Iterator[tuple[int, threading.Event]]:
+        """Yield a descriptor of the file that stays valid after `close`, and an event that `close` sets."""
         self._check_open()
-        fd = os.dup(shard.fd)
+        fd, stop = os.dup(shard.fd), threading.Event()
         self._transfers.add(stop)
         try:
-            yield fd
+            yield fd, stop
         finally:
             self._transfers.discard(stop)
             os.close(fd)

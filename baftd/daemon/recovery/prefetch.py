@@ -13,26 +13,23 @@ import random
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
 from dataclasses import dataclass, field
-from functools import partial
 
 from baftd.checkpoint.model.metadata import StoredShard
 from baftd.checkpoint.recovery.parity_sources import ParityRebuild
 from baftd.checkpoint.recovery.planner import RestorePlan
 from baftd.daemon.job.local_job import LocalJob
-from baftd.daemon.recovery.sources import fetch_from_tier, is_locally_readable, slot_capacity
+from baftd.daemon.recovery.sources import fetch_into, slot_capacity
 from baftd.daemon.recovery.survey import JobSurvey, Surveyor
 from baftd.daemon.runtime._fanout import (
     live_peers,
     memory_shards,
 )
 from baftd.daemon.runtime.context import DaemonContext
-from baftd.daemon.slots.fetch import ShardTransfer, run_until_stopped
 from baftd.daemon.slots.verify import digest_chunks, read_image_header
 from baftd.errors import BaftError, NothingRestorable
 from baftd.memory import freeing
 from baftd.memory.slot_file import IMAGE_OFFSET, SlotFile, file_size
 from baftd.peers.file_range import FileRange
-from baftd.storage.base.interface import FileSink
 
 __all__ = ["PrefetchedShard", "Prefetcher", "guess_local_shards"]
 
@@ -199,23 +196,14 @@ class Prefetcher:
     async def _fetch(self, job: LocalJob, prefetch: _Prefetch, shard: PrefetchedShard) -> None:
         context, held, started = self._context, shard.source, self._context.clock()
         rank, step, capacity = held.shard.rank, held.shard.step, slot_capacity(held)
-
-        def progress(done: int) -> None:
-            prefetch.on_progress(rank, done)
-
         try:
             with (
                 context.memory.allocating(job.name, shard.path, own=file_size(capacity)),
                 SlotFile.create(shard.path, capacity, sparse=True) as file,
             ):
                 job.arena.grant_access(shard.path)
-                if held.source.tier == "durable" and await is_locally_readable(context, held):
-                    sink = FileSink(file.fd, IMAGE_OFFSET, file.capacity)
-                    digests = (await fetch_from_tier(context, job.name, held.shard, sink, progress)).digests
-                else:
-                    transfer = ShardTransfer(context, job.name, held.source.node, held.shard, tier=held.source.tier)
-                    receive = partial(_receive, transfer, file, progress)
-                    digests = await run_until_stopped(context.workers.urgent, receive, transfer.stop)
+                target = FileRange(file.fd, IMAGE_OFFSET, file.capacity)
+                _, digests = await fetch_into(job, held, target, lambda done: prefetch.on_progress(rank, done))
                 # A slot has memory for all its pages, also those behind the shard.
                 end = IMAGE_OFFSET + held.shard.image_length
                 os.posix_fallocate(file.fd, end, file.size - end)
@@ -228,11 +216,6 @@ class Prefetcher:
             job.log.info("prefetched", rank=rank, step=step, tier=held.source.tier, seconds=seconds)
         finally:
             shard.finished.set()
-
-
-def _receive(transfer: ShardTransfer, file: SlotFile, progress: Callable[[int], None]) -> bytes:
-    target = FileRange(file.fd, IMAGE_OFFSET, file.capacity)
-    return transfer.receive(transfer.request_offer(), target, progress=progress).digests
 
 
 def _remove(shards: Collection[PrefetchedShard]) -> None:

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Callable
+import threading
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -18,25 +19,24 @@ from baftd.checkpoint.model.metadata import ShardAddress, ShardMetadata, StoredS
 from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.node.commands import ReceiveSlot, RefuseGrant
 from baftd.checkpoint.node.slots import DAEMON
-from baftd.checkpoint.recovery.parity_sources import ParityRebuild
 from baftd.checkpoint.recovery.planner import RestorePlan
 from baftd.daemon.durable.allocation import allocate
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.recovery.early_verification import EarlyVerifier
 from baftd.daemon.recovery.prefetch import PrefetchedShard, Prefetcher
-from baftd.daemon.recovery.sources import fetch_from_tier, is_locally_readable, slot_capacity
-from baftd.daemon.replication.parity_decoder import PartUnavailable, fetch_from_parity
+from baftd.daemon.recovery.sources import fetch_into, slot_capacity
+from baftd.daemon.replication.parity_decoder import PartUnavailable
 from baftd.daemon.runtime.context import DaemonContext
-from baftd.daemon.slots.fetch import fetch_shard, finish_fetch
+from baftd.daemon.slots.fetch import run_until_stopped
 from baftd.daemon.slots.verify import verify_slot
 from baftd.damage import is_damage, using_destination
 from baftd.errors import BaftError, NoRoom, UsageError, VerificationFailed
 from baftd.memory.slot_file import IMAGE_OFFSET, file_size
-from baftd.storage.base.interface import FileSink
+from baftd.peers.file_range import FileRange
 from baftd.wire.messages import RankShard, SlotShard
 from baftd.wire.messages.nodes import BadShard
 
-__all__ = ["LoadResult", "ProgressCallback", "ShardLoader", "describe_bad_shard"]
+__all__ = ["LoadResult", "ProgressCallback", "ShardLoader", "describe_bad_shard", "fill_slot"]
 
 ProgressCallback = Callable[[str, int, int], None]
 """Called with (description, bytes done, total bytes)."""
@@ -104,6 +104,23 @@ def describe_bad_shard(rank: int, source: ShardAddress, error: BaftError | OSErr
     return BadShard(
         rank=rank, tier=source.tier, node=source.node, reason=str(error)[:4000], absent=not is_damage(error)
     )
+
+
+async def fill_slot(
+    job: LocalJob, command: ReceiveSlot, held: StoredShard, progress: Callable[[int], None]
+) -> ShardMetadata:
+    """Fetch a shard into the slot of `command`, and mark the slot VERIFIED. Raises as `fetch_into`."""
+    with using_destination():
+        file = job.files.get(command.rank, command.slot)
+    with job.spans.span("fetch", rank=command.rank, step=held.shard.step, bytes=held.shard.image_length):
+        fetched = await fetch_into(job, held, FileRange(file.fd, IMAGE_OFFSET, file.capacity), progress)
+    return await _mark_verified(job, command, held.shard, fetched.digests)
+
+
+async def _mark_verified(job: LocalJob, command: ReceiveSlot, shard: ShardMetadata, digests: bytes) -> ShardMetadata:
+    finish = partial(job.files.finish_fetch, command.slot, command.generation, shard, digests)
+    with using_destination():
+        return await run_until_stopped(job.context.workers.urgent, finish, threading.Event())
 
 
 class ShardLoader:
@@ -243,7 +260,6 @@ class ShardLoader:
         self, job: LocalJob, rank: int, held: StoredShard, progress: Callable[[int, int], None]
     ) -> SlotShard:
         """Fetch a shard from the durable tier or another node into a slot, verifying each chunk."""
-        decode_plan = ParityRebuild.from_source(held.source)
 
         async def receive() -> ReceiveSlot:
             async with self._context.allocation_lock:
@@ -251,17 +267,7 @@ class ShardLoader:
                     return await self._reserve_slot(job, rank, held)
 
         command = await allocate(self._context, job, receive)
-        try:
-            if held.source.tier == "durable" and await is_locally_readable(self._context, held):
-                shard = await self._fetch_from_tier(job, command, held, progress)
-            elif decode_plan is not None:
-                shard = await fetch_from_parity(self._context, job, command, held, decode_plan, progress)
-            else:
-                shard = await fetch_shard(self._context, job, command, held, progress, job.replicas)
-        except BaseException:
-            job.apply(job.machine.receive_failed(rank, command.slot, command.generation))
-            raise
-        return self._accept(job, command, shard)
+        return await self._complete(job, command, fill_slot(job, command, held, partial(progress, rank)))
 
     async def _adopt(self, job: LocalJob, held: StoredShard, prefetched: PrefetchedShard) -> SlotShard:
         """Turn a prefetched shard into a verified slot."""
@@ -274,16 +280,16 @@ class ShardLoader:
         command = next((action for action in ready.actions if isinstance(action, ReceiveSlot)), None)
         if command is None:
             raise NoRoom(f"job {job.name}: the new slot of rank {rank} was not granted.")
+        return await self._complete(job, command, _mark_verified(job, command, held.shard, prefetched.digests))
+
+    async def _complete(self, job: LocalJob, command: ReceiveSlot, filling: Awaitable[ShardMetadata]) -> SlotShard:
+        """Wait until a reserved slot is filled, and report the outcome to the state machine."""
+        rank = command.rank
         try:
-            shard = await self._context.workers.urgent(finish_fetch, job, command, held.shard, prefetched.digests)
+            shard = await filling
         except BaseException:
             job.apply(job.machine.receive_failed(rank, command.slot, command.generation))
             raise
-        return self._accept(job, command, shard)
-
-    def _accept(self, job: LocalJob, command: ReceiveSlot, shard: ShardMetadata) -> SlotShard:
-        """Hand a slot that has received `shard` to the state machine."""
-        rank = command.rank
         # A slot that holds the same step but could not be read has been kept until now.
         if job.machine.find_slot(rank, shard.checkpoint) is not None:
             job.apply(job.machine.damaged(rank, shard.checkpoint, "it was unreadable and has been fetched again"))
@@ -313,12 +319,3 @@ class ShardLoader:
                 if isinstance(command, RefuseGrant):
                     reason = command.reason
         raise NoRoom(f"job {job.name}: no slot for the shard of rank {rank}: {reason}.")
-
-    async def _fetch_from_tier(
-        self, job: LocalJob, command: ReceiveSlot, held: StoredShard, progress: Callable[[int, int], None]
-    ) -> ShardMetadata:
-        with using_destination():
-            file = job.files.get(command.rank, command.slot)
-        sink = FileSink(file.fd, IMAGE_OFFSET, file.capacity)
-        fetched = await fetch_from_tier(self._context, job.name, held.shard, sink, partial(progress, command.rank))
-        return await self._context.workers.urgent(finish_fetch, job, command, held.shard, fetched.digests)

@@ -17,22 +17,18 @@ from functools import partial
 from typing import TypeAlias
 
 from baftd.checkpoint.model.ids import CheckpointId
-from baftd.checkpoint.model.metadata import ShardMetadata, StoredShard
-from baftd.checkpoint.node.commands import ReceiveSlot
+from baftd.checkpoint.model.metadata import ShardMetadata
 from baftd.checkpoint.recovery.parity_sources import ParityRebuild
 from baftd.checkpoint.redundancy.parity import ChunkRun, ParityBlock
 from baftd.checkpoint.serialization.shard import DIGEST_BYTES, root_digest
 from baftd.daemon.durable.allocation import allocate
 from baftd.daemon.job.local_job import LocalJob
-from baftd.daemon.replication.parity_encoder import chunks_outside
 from baftd.daemon.replication.receiver import LONG_POLL_TIMEOUT
 from baftd.daemon.replication.replicator import poll_until_done
 from baftd.daemon.runtime.context import DaemonContext, start_optional_task
-from baftd.daemon.slots.fetch import ShardTransfer, client_tls_context, finish_fetch, run_until_stopped
+from baftd.daemon.slots.fetch import FetchedChunks, ShardTransfer, client_tls_context, run_until_stopped
 from baftd.daemon.slots.parity_store import DECODE_BATCH_BYTES, ScratchBuffer
-from baftd.damage import using_destination
 from baftd.errors import BaftError, Degraded, Unreachable, VerificationFailed
-from baftd.memory.slot_file import IMAGE_OFFSET
 from baftd.peers.fetch import Peer, fetch
 from baftd.peers.file_range import FileRange
 from baftd.peers.missing import MissingChunks
@@ -179,11 +175,10 @@ class ParityDecoder:
             low, high = max(0, first), min(part.length, first + len(chunk))
             scratch.fold.add(chunk[low - first : high - first], low)
 
-        transfer = ShardTransfer(self._context, job.name, node, found[1].shard)
-        transfer.stop = stop
+        transfer = ShardTransfer(self._context, job.name, node, found[1].shard, stop=stop)
         try:
             transfer.receive(
-                transfer.request_offer(), take, present=chunks_outside(run.first, run.end, found[1]),
+                transfer.request_offer(), take, range(run.first, run.end),
                 progress=lambda done: work.done.update({run.rank: done}),
             )  # fmt: skip
         except (Degraded, Unreachable) as error:
@@ -194,20 +189,18 @@ class ParityDecoder:
 
 
 async def fetch_from_parity(
-    context: DaemonContext,
     job: LocalJob,
-    command: ReceiveSlot,
-    held: StoredShard,
+    shard: ShardMetadata,
     decode_plan: ParityRebuild,
-    progress: Callable[[int, int], None],
-) -> ShardMetadata:
-    """Have a lost shard reconstructed, and fetch its parts into the slot of `command`, like `fetch_shard`.
+    target: FileRange,
+    progress: Callable[[int], None],
+    stop: threading.Event,
+) -> FetchedChunks:
+    """Have a lost shard reconstructed, and fetch its parts into `target`.
 
     Raises `PartUnavailable`, or `VerificationFailed` if the parts do not add up to the expected shard.
     """
-    shard, stop = held.shard, threading.Event()
-    with using_destination():
-        target = job.files.get(command.rank, command.slot)
+    context = job.context
     done: dict[str, int] = {}
     portions: dict[int, RebuildOffer] = {}
 
@@ -217,20 +210,13 @@ async def fetch_from_parity(
 
         def on_progress(count: int) -> None:
             done[node] = before + count
-            progress(command.rank, sum(list(done.values())))
+            progress(sum(list(done.values())))
 
+        tls = client_tls_context(context, node, portion.certificate)
         fetch(
-            Peer(
-                node,
-                portion.address,
-                portion.ticket,
-                description,
-                client_tls_context(context, node, portion.certificate),
-            ),
+            Peer(node, portion.address, portion.ticket, description, tls),
             MissingChunks(portion.lengths, portion.digests),
-            FileRange(
-                target.fd, IMAGE_OFFSET + portion.start, min(target.capacity - portion.start, sum(portion.lengths))
-            ),
+            FileRange(target.fd, target.offset + portion.start, target.length - portion.start),
             cancel=lambda: stop.is_set() or context.workers.cancel.is_set(),
             progress=on_progress,
         )
@@ -262,24 +248,22 @@ async def fetch_from_parity(
         async with job.parity.fetch_limit:
             await fetch_part(node)
 
-    with job.spans.span("fetch", rank=command.rank, step=shard.step, bytes=shard.image_length):
-        results = await asyncio.gather(*map(fetch_part_limited, decode_plan.holders), return_exceptions=True)
-    for result in results:
+    for result in await asyncio.gather(*map(fetch_part_limited, decode_plan.holders), return_exceptions=True):
         if result is not None:
             raise result
     try:
-        digests = _join_digests([portion for _, portion in sorted(portions.items())])
-        if root_digest(digests, shard.image_length) != shard.root_digest:
+        chunks = _join_chunks([portion for _, portion in sorted(portions.items())])
+        if root_digest(chunks.digests, shard.image_length) != shard.root_digest:
             raise VerificationFailed("digest mismatch.")
     except VerificationFailed as error:
         raise VerificationFailed(
             f"the parity on {', '.join(decode_plan.holders)} decodes to a different shard: {error}"
         ) from error
-    return await context.workers.urgent(finish_fetch, job, command, shard, digests)
+    return chunks
 
 
-def _join_digests(portions: Sequence[RebuildOffer]) -> bytes:
-    """Concatenate the chunk digests of all batches.
+def _join_chunks(portions: Sequence[RebuildOffer]) -> FetchedChunks:
+    """Concatenate the chunk lists of all batches.
 
     Raises `VerificationFailed` if the batches are not contiguous: each chunk would verify, but the shard would be
     wrong.
@@ -290,7 +274,8 @@ def _join_digests(portions: Sequence[RebuildOffer]) -> bytes:
             raise VerificationFailed(f"chunk {portion.chunk}: expected offset {start}, got {portion.start}.")
         chunk += len(portion.lengths)
         start += sum(portion.lengths)
-    return b"".join(portion.digests for portion in portions)
+    lengths = [length for portion in portions for length in portion.lengths]
+    return FetchedChunks.from_lengths(lengths, b"".join(portion.digests for portion in portions))
 
 
 async def _request_portion(

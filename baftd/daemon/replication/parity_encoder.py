@@ -20,7 +20,7 @@ from baftd.daemon.slots.fetch import ShardTransfer, run_until_stopped
 from baftd.errors import Degraded, NoRoom, ProtocolError, TryAgain
 from baftd.wire.messages.nodes import EncodeParityRequest, ReplicateReply
 
-__all__ = ["ParityEncoder", "chunks_outside", "fetch_chunk_list"]
+__all__ = ["ParityEncoder"]
 
 AGREEMENT_TIMEOUT = 10.0
 """Seconds after the first member's request within which all members of the group must send theirs."""
@@ -155,7 +155,7 @@ class ParityEncoder:
         def run() -> ParityBlock:
             started_ns = time.monotonic_ns()
             found = {
-                node: tuple(fetch_chunk_list(self._context, job, node, shard, stop) for shard in shards)
+                node: tuple(_fetch_chunk_list(self._context, job, node, shard, stop) for shard in shards)
                 for node, shards in shards_by_node.items()
             }
             encoded = ParityBlock(group, self._context.node, found, work.token.epoch)
@@ -192,31 +192,18 @@ class ParityEncoder:
                 def progress(done: int, before: int = before) -> None:
                     work.fetched = before + done
 
-                transfer = ShardTransfer(self._context, job.name, node, held.shard, background=True)
-                transfer.stop = stop
-                skipped = chunks_outside(run.first, run.end, held)
-                transfer.receive(
-                    transfer.request_offer(),
-                    take,
-                    present=skipped,
-                    progress=progress,
-                    limiter=self._context.transfer_throttle(),
-                )
+                transfer = ShardTransfer(self._context, job.name, node, held.shard, background=True, stop=stop)
+                wanted, limiter = range(run.first, run.end), self._context.transfer_throttle()
+                transfer.receive(transfer.request_offer(), take, wanted, progress=progress, limiter=limiter)
         accumulator.end()
         job.parity.finish(index, parity)
 
 
-def fetch_chunk_list(
+def _fetch_chunk_list(
     context: DaemonContext, job: LocalJob, node: str, shard: ShardMetadata, stop: threading.Event
 ) -> ChunkedShard:
     """Return the chunk lengths and digests of a shard on another node. Blocks. Raises as `ShardTransfer`."""
-    transfer = ShardTransfer(context, job.name, node, shard, background=True)
-    transfer.stop = stop
+    transfer = ShardTransfer(context, job.name, node, shard, background=True, stop=stop)
     offer = transfer.request_offer()
     transfer.decline(offer)
     return ChunkedShard(replace(shard, digests=offer.digests), tuple(offer.lengths))
-
-
-def chunks_outside(first: int, end: int, held: ChunkedShard) -> frozenset[int]:
-    """Return the numbers of all chunks outside `range(first, end)`."""
-    return frozenset(range(len(held.lengths))) - frozenset(range(first, end))

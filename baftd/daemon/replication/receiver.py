@@ -143,18 +143,16 @@ class ReplicaReceiver:
 
         def receive(offer: FetchOffer, target: FileRange, numbers: set[int]) -> None:
             before = work.done.get(rank, 0)
-            missing = transfer.receive(
+            work.done[rank] = before + transfer.receive(
                 offer,
                 target,
-                present=set(range(len(offer.lengths))) - numbers,
+                numbers,
                 progress=lambda done: work.done.update({rank: before + done}),
                 limiter=context.transfer_throttle(),
             )
-            work.done[rank] = before + missing.done
 
         def on_chunk(received: int, reused: int) -> None:
-            if transfer.stop.is_set() or context.workers.cancel.is_set():
-                raise Degraded(f"storing the replica of rank {rank}, step {shard.step}, was canceled.")
+            transfer.check_stopped()
             work.done[rank] = work.done.get(rank, 0) + received
             work.reused += reused
             local_throttle(reused)

@@ -6,36 +6,25 @@ import asyncio
 import copy
 import ssl
 import threading
-from collections.abc import Awaitable, Callable, Container
+from collections.abc import Awaitable, Callable, Container, Sequence
 from concurrent.futures import wait
-from typing import Protocol, TypeVar
+from itertools import accumulate
+from typing import NamedTuple, TypeVar
 
 from baftd.checkpoint.model.metadata import ShardMetadata, StoredShard, TierName
-from baftd.checkpoint.node.commands import ReceiveSlot
 from baftd.checkpoint.serialization.shard import CHUNK, root_digest
 from baftd.daemon.runtime.context import DaemonContext
-from baftd.daemon.slots.files import SlotFiles
 from baftd.daemon.slots.replica_reuse import ReusableChunks
 from baftd.daemon.slots.replica_store import ReplicaStore
-from baftd.damage import using_destination
 from baftd.errors import Degraded, ProtocolError, Unreachable, VerificationFailed
-from baftd.memory.slot_file import IMAGE_OFFSET
 from baftd.peers.fetch import ChunkSink, Peer, fetch
 from baftd.peers.file_range import FileRange
 from baftd.peers.missing import MissingChunks
 from baftd.peers.tls import context as tls_context
-from baftd.telemetry.spans import Spans
+from baftd.storage.base.interface import ChunkSelector, ChunkTable
 from baftd.wire.messages.nodes import FetchOffer, FetchRequest, PatchRequest
 
-__all__ = [
-    "FetchingJob",
-    "ShardTransfer",
-    "client_tls_context",
-    "fetch_chunks",
-    "fetch_shard",
-    "finish_fetch",
-    "run_until_stopped",
-]
+__all__ = ["FetchedChunks", "ShardTransfer", "client_tls_context", "fetch_from_node", "run_until_stopped"]
 
 T = TypeVar("T")
 
@@ -47,87 +36,64 @@ MIN_REUSE_BYTES = 4 * CHUNK
 """A shard up to this size is always transferred, which takes milliseconds."""
 
 
-class FetchingJob(Protocol):
-    """The job whose slots receive a fetched shard."""
+class FetchedChunks(NamedTuple):
+    """The positions and digests of all chunks of a fetched shard, including those that were not selected."""
 
-    name: str
-    files: SlotFiles
-    spans: Spans
+    table: ChunkTable
+    digests: bytes
+
+    @classmethod
+    def from_lengths(cls, lengths: Sequence[int], digests: bytes) -> FetchedChunks:
+        """Describe consecutive chunks of the given lengths."""
+        return cls(list(zip(accumulate(lengths, initial=0), lengths, strict=False)), digests)
 
 
-async def fetch_shard(
+async def fetch_from_node(
     context: DaemonContext,
-    job: FetchingJob,
-    command: ReceiveSlot,
-    shard_copy: StoredShard,
-    progress: Callable[[int, int], None],
+    job: str,
+    held: StoredShard,
+    target: FileRange,
+    progress: Callable[[int], None] = lambda done: None,
+    *,
+    select: ChunkSelector | None = None,
+    stop: threading.Event | None = None,
     replicas: ReplicaStore | None = None,
-) -> ShardMetadata:
-    """Fetch `shard_copy` from another node's memory into the slot of `command`, and mark the slot VERIFIED.
+) -> FetchedChunks:
+    """Fetch a shard from the node that holds it. See `baftd.daemon.recovery.sources.fetch_into` for the arguments.
 
     Chunks that are intact in this node's `replicas` of the rank are copied from there, which costs less CPU time.
-
-    Worker threads call `progress` with (rank, bytes received). Once this returns or raises, no thread writes to the
-    slot, and the caller must report `received` or `receive_failed`. Raises as `ShardTransfer`.
+    Raises as `ShardTransfer`.
     """
-    shard, rank = shard_copy.shard, command.rank
-    transfer = ShardTransfer(context, job.name, shard_copy.source.node, shard, tier=shard_copy.source.tier)
-    local = [] if replicas is None or shard.image_length <= MIN_REUSE_BYTES else replicas.of_rank(rank)
+    shard = held.shard
+    transfer = ShardTransfer(context, job, held.source.node, shard, tier=held.source.tier, stop=stop)
+    local = [] if replicas is None or shard.image_length <= MIN_REUSE_BYTES else replicas.of_rank(shard.rank)
     copied = 0
 
     def on_chunk(nbytes: int) -> None:
         nonlocal copied
-        if transfer.is_stopped():
-            raise Degraded(f"fetching the shard of rank {rank}, step {shard.step}, was canceled.")
+        transfer.check_stopped()
         copied += nbytes
-        progress(rank, copied)
+        progress(copied)
 
-    def on_received(done: int) -> None:
-        progress(rank, copied + done)
-
-    def run() -> ShardMetadata:
+    def run() -> FetchedChunks:
         nonlocal copied
-        with job.spans.span("fetch", rank=rank, step=shard.step, bytes=shard.image_length):
-            with using_destination():
-                file = job.files.get(rank, command.slot)
-            target = FileRange(file.fd, IMAGE_OFFSET, file.capacity)
-            offer = transfer.request_offer()
-            numbers = frozenset(range(len(offer.lengths)))
-            reusable = ReusableChunks(offer.lengths, offer.digests, numbers, None, local)
-            # Use the offer before any local work, so that its ticket does not expire.
-            copied = transfer.receive(offer, target, present=reusable.numbers, progress=on_received).done
-            if replicas is not None and reusable.numbers:
-                try:
-                    failed = reusable.fill(replicas.files, file.fd, on_chunk, start=IMAGE_OFFSET)
-                except OSError as error:  # the transfer then shows whether the slot is at fault
-                    context.log.warning("replica_not_reused", job=job.name, rank=rank, why=str(error))
-                    failed = set(reusable.numbers)
-                if failed:
-                    transfer.receive(transfer.request_offer(), target, present=numbers - failed, progress=on_received)
-            return finish_fetch(job, command, shard, offer.digests)
-
-    return await run_until_stopped(context.workers.urgent, run, transfer.stop)
-
-
-def finish_fetch(job: FetchingJob, command: ReceiveSlot, shard: ShardMetadata, digests: bytes) -> ShardMetadata:
-    """Mark a slot VERIFIED once all chunks of `shard` have arrived intact. Blocks. Raises `Degraded`."""
-    with using_destination():
-        return job.files.finish_fetch(command.slot, command.generation, shard, digests)
-
-
-async def fetch_chunks(
-    context: DaemonContext, job: FetchingJob, command: ReceiveSlot, shard_copy: StoredShard, wanted: Container[int]
-) -> bytes:
-    """Fetch only the `wanted` chunks into the slot of `command`, leaving the rest of the slot unchanged.
-
-    Return the digests of all chunks of the source shard. Raises as `fetch_shard`.
-    """
-    transfer = ShardTransfer(context, job.name, shard_copy.source.node, shard_copy.shard)
-
-    def run() -> bytes:
-        file, offer = job.files.get(command.rank, command.slot), transfer.request_offer()
-        here = [number for number in range(len(offer.lengths)) if number not in wanted]
-        return transfer.receive(offer, FileRange(file.fd, IMAGE_OFFSET, file.capacity), present=frozenset(here)).digests
+        offer = transfer.request_offer()
+        chunks = FetchedChunks.from_lengths(offer.lengths, offer.digests)
+        if select is not None or replicas is None or not local:
+            transfer.receive(offer, target, select(chunks.table) if select else None, progress=progress)
+            return chunks
+        numbers = set(range(len(offer.lengths)))
+        reusable = ReusableChunks(offer.lengths, offer.digests, numbers, None, local)
+        # Use the offer before any local work, so that its ticket does not expire.
+        copied = transfer.receive(offer, target, numbers - reusable.numbers, progress=progress)
+        try:
+            failed = reusable.fill(replicas.files, target.fd, on_chunk, start=target.offset)
+        except OSError as error:  # the transfer then shows whether the slot is at fault
+            context.log.warning("replica_not_reused", job=job, rank=shard.rank, why=str(error))
+            failed = set(reusable.numbers)
+        if failed:
+            transfer.receive(transfer.request_offer(), target, failed, progress=lambda done: progress(copied + done))
+        return chunks
 
     return await run_until_stopped(context.workers.urgent, run, transfer.stop)
 
@@ -182,9 +148,10 @@ class ShardTransfer:
         *,
         background: bool = False,
         tier: TierName = "memory",
+        stop: threading.Event | None = None,
     ) -> None:
         """Create the transfer from `tier` or a more distant one. With `background`, it has the lowest priority."""
-        self.stop = threading.Event()
+        self.stop = stop or threading.Event()
         self._context = context
         self._job = job
         self._node = node
@@ -202,6 +169,12 @@ class ShardTransfer:
     def is_stopped(self) -> bool:
         """Return whether the transfer was stopped or the daemon is shutting down."""
         return self.stop.is_set() or self._context.workers.cancel.is_set()
+
+    def check_stopped(self) -> None:
+        """Raise `Degraded` if `is_stopped`."""
+        if self.is_stopped():
+            what = f"the shard of rank {self._shard.rank}, step {self._shard.step},"
+            raise Degraded(f"fetching {what} from node {self._node} was canceled.")
 
     def request_offer(self) -> FetchOffer:
         """Ask the other node to hold the shard for this transfer, and check that its offer matches the shard."""
@@ -222,9 +195,7 @@ class ShardTransfer:
         while not wait({future}, timeout=CANCEL_POLL_INTERVAL).done:
             if self.is_stopped():  # the event loop may be waiting for this thread
                 future.cancel()
-                raise Degraded(
-                    f"the request to node {node} for the shard of rank {shard.rank}, step {shard.step}, was canceled."
-                )
+                self.check_stopped()
         offer = future.result()
         if not isinstance(offer, FetchOffer):
             raise ProtocolError(
@@ -247,24 +218,25 @@ class ShardTransfer:
 
     def decline(self, offer: FetchOffer) -> None:
         """Fetch nothing, so that the other node can release the shard before the ticket expires."""
-        self.receive(offer, lambda chunk, at: None, present=range(len(offer.lengths)))
+        self.receive(offer, lambda chunk, at: None, wanted=())
 
     def receive(
         self,
         offer: FetchOffer,
         target: FileRange | ChunkSink,
+        wanted: Container[int] | None = None,
         *,
-        present: Container[int] = (),
         progress: Callable[[int], None] = lambda done: None,
         limiter: Callable[[int], float] | None = None,
-    ) -> MissingChunks:
-        """Receive the shard into `target`, skipping the chunk numbers in `present`, and return the transfer's state.
+    ) -> int:
+        """Receive the shard, or only its `wanted` chunks, into `target`. Return the number of bytes received.
 
         An interrupted transfer resumes under a new ticket, as long as each try makes progress.
         """
         shard = self._shard
         description = f"the shard of rank {shard.rank}, step {shard.step}, of {self._job}"
-        missing = MissingChunks(offer.lengths, offer.digests, present)
+        skipped = () if wanted is None else {number for number in range(len(offer.lengths)) if number not in wanted}
+        missing = MissingChunks(offer.lengths, offer.digests, skipped)
         while True:
             before = missing.done
             tls = client_tls_context(self._context, self._node, offer.certificate)
@@ -284,6 +256,6 @@ class ShardTransfer:
                 self._context.log.warning("fetch_goes_on", rank=shard.rank, **fields)
                 offer = self.request_offer()
             else:
-                return missing
+                return missing.done
             finally:
                 self._context.counters.add("bulk_fetched", missing.done - before)

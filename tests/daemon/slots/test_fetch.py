@@ -14,7 +14,7 @@ import pytest
 
 from baftd.checkpoint.model.metadata import StoredShard
 from baftd.checkpoint.model.slot_state import SlotState
-from baftd.daemon.slots.fetch import fetch_shard
+from baftd.daemon.recovery.shard_loader import fill_slot
 from baftd.errors import BaftError, Degraded, ProtocolError, Unreachable, VerificationFailed
 from baftd.peers.server import BulkServer
 from baftd.wire.messages.nodes import FetchOffer, FetchRequest, NodeReply, NodeRequest
@@ -51,9 +51,9 @@ def test_a_shard_comes_into_a_slot_of_this_node(shm_path: Path) -> None:
         async with two_nodes(shm_path, slot) as (a, b, _):
             held, told = held_by(a), []
             order = await b.reserve_slot_for(held)
-            shard = await fetch_shard(b.context, b.job, order, held, lambda rank, done: told.append((rank, done)))
+            shard = await fill_slot(b.job, order, held, told.append)
             assert shard == held.shard
-            assert max(told) == (0, slot.length)
+            assert max(told) == slot.length
             b.job.apply(b.job.machine.received(0, order.slot, order.generation, shard))
             assert b.job.machine.find_slot(0, shard.checkpoint) is not None
             header = b.job.files.get(0, 0).read_header()
@@ -73,11 +73,11 @@ def test_encryption_is_for_both_or_for_none(shm_path: Path, encrypts: tuple[bool
             held = held_by(a)
             order = await b.reserve_slot_for(held)
             if all(encrypts):
-                assert await fetch_shard(b.context, b.job, order, held, lambda rank, done: None) == held.shard
+                assert await fill_slot(b.job, order, held, lambda done: None) == held.shard
                 assert b.job.files.get(0, 0).pread(0, slot.length) == slot.image
             else:
                 with pytest.raises(Degraded, match=r"encrypts shard transfers and .* does not.*bulk_tls"):
-                    await fetch_shard(b.context, b.job, order, held, lambda rank, done: None)
+                    await fill_slot(b.job, order, held, lambda done: None)
             await unpinned(a)
 
     asyncio.run(body())
@@ -115,11 +115,11 @@ def test_a_node_that_lies_is_named_and_leaves_no_trace(shm_path: Path) -> None:
 
                 b.context.links = SimpleNamespace(request=ask, close=None)
                 with pytest.raises(BaftError) as caught:
-                    await fetch_shard(b.context, b.job, order, held, lambda rank, done: None)
+                    await fill_slot(b.job, order, held, lambda done: None)
                 assert type(caught.value) in (VerificationFailed, ProtocolError, Unreachable), lie
                 assert "node-a" in str(caught.value) or "digests" in str(caught.value), lie
             b.context.links = links
-            assert await fetch_shard(b.context, b.job, order, held, lambda rank, done: None) == held.shard
+            assert await fill_slot(b.job, order, held, lambda done: None) == held.shard
             assert b.job.files.get(0, 0).pread(0, slot.length) == slot.image
 
     asyncio.run(body())
@@ -136,14 +136,14 @@ def test_a_transfer_that_breaks_goes_on_under_a_new_ticket(shm_path: Path) -> No
             first = a.context.bulk
             assert first is not None
 
-            def progress(rank: int, done: int) -> None:
+            def progress(done: int) -> None:
                 told.append(done)
                 if len(told) == 6:  # by the thread that fetches: nothing more comes before it is done
                     first.close()
                     a.context.bulk = BulkServer("127.0.0.1:0")
                     a.context.bulk.start()
 
-            shard = await fetch_shard(b.context, b.job, order, held, progress)
+            shard = await fill_slot(b.job, order, held, progress)
             assert shard == held.shard
             assert links.asked == 2
             assert told == sorted(set(told))
@@ -173,14 +173,14 @@ def test_what_is_not_there_any_more_is_said_and_not_pinned(shm_path: Path) -> No
             order = await b.reserve_slot_for(held)
             other = replace(held, shard=replace(held.shard, root_digest=bytes(16)))
             with pytest.raises(Degraded, match="node-a holds a different shard of rank 0, step 8, than node node-b"):
-                await fetch_shard(b.context, b.job, order, other, lambda rank, done: None)
+                await fill_slot(b.job, order, other, lambda done: None)
             assert a.sending == 0
             a.job.apply(a.job.machine.damaged(0, held.shard.checkpoint, "a test says so"))
             with pytest.raises(Degraded, match="node node-a no longer holds a verified shard of rank 0, step 8"):
-                await fetch_shard(b.context, b.job, order, held, lambda rank, done: None)
+                await fill_slot(b.job, order, held, lambda done: None)
             gone = replace(held, source=replace(held.source, node="node-c"))
             with pytest.raises(Unreachable, match="node-c does not answer"):
-                await fetch_shard(b.context, b.job, order, gone, lambda rank, done: None)
+                await fill_slot(b.job, order, gone, lambda done: None)
 
     asyncio.run(body())
 
@@ -197,7 +197,7 @@ def test_nobody_writes_to_the_slot_after_a_fetch_was_given_up(shm_path: Path) ->
             a.context.bulk.start()
             begun = asyncio.Event()
             fetching = asyncio.create_task(
-                fetch_shard(b.context, b.job, order, held, lambda rank, done: b.context.call_in_loop(begun.set))
+                fill_slot(b.job, order, held, lambda done: b.context.call_in_loop(begun.set))
             )
             await begun.wait()
             fetching.cancel()
@@ -220,7 +220,7 @@ def test_a_node_that_fetches_with_all_its_threads_still_sends(shm_path: Path) ->
             fetching = [asyncio.ensure_future(a.context.workers.urgent(done.wait, 30)) for _ in range(8)]
             order = await b.reserve_slot_for(held)
             try:
-                await asyncio.wait_for(fetch_shard(b.context, b.job, order, held, lambda rank, done: None), 10)
+                await asyncio.wait_for(fill_slot(b.job, order, held, lambda done: None), 10)
                 assert not any(one.done() for one in fetching)
             finally:
                 done.set()
