@@ -15,7 +15,6 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from baft_client.process import memory_reserve as _memory_reserve
 from baft_torch._checkpointer import Checkpointer, describe_rank
 from baft_torch._dist.group import new_session, resolve_parallel
 from baft_torch._layout.layout import Declared, JobLayout, LayoutSource
@@ -30,8 +29,6 @@ if TYPE_CHECKING:
     from baftd.settings import Settings
 
 __all__ = ["Checkpointer", "Declared", "EventKind", "ParallelDescription", "attach"]
-
-_memory_reserve.fill_while_starting()  # for the optimizer state, which `resume()` allocates
 
 
 def attach(

@@ -39,7 +39,7 @@ SETTLE_TIME = 1.0
 """Seconds without new entries after which the process counts as ready."""
 CPU_SLICE = 0.05
 BUSY_SHARE = 1 / 3
-"""The share of one core that the preparation takes while other processes compete for it."""
+"""The share of one core that imports take while other processes compete for it."""
 
 
 def park(channel: socket.socket, journal: str, program: str, limit: str, limit_reason: str) -> None:
@@ -88,8 +88,6 @@ class _Parked(imports.ImportWatcher):
                 stream.flush()
             # A process that is still importing would compete with its copy, which imports the same.
             pid = self._forker.fork() if self._collected and self._forker.is_safe(streams) else None
-            if pid and (reserve := _memory_reserve()):
-                reserve.hand_to_fork()
             if pid != 0:
                 warm.send(self._channel, "running", pid or os.getpid(), *self._summary())
             if not pid:
@@ -97,8 +95,6 @@ class _Parked(imports.ImportWatcher):
             for descriptor in streams:
                 os.close(descriptor)
         self._forker.close()
-        if reserve := _memory_reserve():
-            reserve.release()
         self.uninstall()
         os.environ.__class__ = environ_class
         self._take_environment(variables)
@@ -123,8 +119,6 @@ class _Parked(imports.ImportWatcher):
                     gc.collect()  # or the first step would pay for it
                     self._collected = len(sys.modules)
                 warm.send(self._channel, "ready", *self._summary())
-            elif self._collected and (reserve := _memory_reserve()):
-                reserve.fill_while_parked(self._should_stop_filling)
             self._is_wanted(FOLLOW_INTERVAL)
 
     def _is_wanted(self, timeout: float) -> bool:
@@ -200,10 +194,6 @@ class _Parked(imports.ImportWatcher):
         """Note the initial state of a module."""
         self._forker.on_loaded(spec.name)
 
-    def _should_stop_filling(self) -> bool:
-        self._yield_cpu()
-        return self._is_wanted(0)
-
     def _yield_cpu(self) -> None:
         """Pause if other processes compete for the CPU."""
         elapsed, used = time.monotonic() - self._slice[0], time.process_time() - self._slice[1]
@@ -260,11 +250,6 @@ class _Parked(imports.ImportWatcher):
     def _refuse(self, reason: str) -> NoReturn:
         warm.send(self._channel, "refused", reason)
         os._exit(0)
-
-
-def _memory_reserve() -> Any:
-    """Return the module that prepares memory for the restore, if the script has imported an adapter."""
-    return sys.modules.get("baft_client.process.memory_reserve")
 
 
 def _set_variable(name: str, value: str | None = None) -> None:

@@ -41,7 +41,7 @@ from baft_client.device.blocking import DeviceCopier
 from baft_client.device.copier import StreamCopier
 from baft_client.engine.base import EngineHooks
 from baft_client.on_demand import COPY_TIMEOUT, OnDemandSaver
-from baft_client.process import fork_hooks, memory_reserve, sigterm
+from baft_client.process import fork_hooks, sigterm
 from baft_client.process.check_probe import CheckProbe
 from baft_client.process.exit_reason import current_error, describe_error, is_interrupted
 from baft_client.process.launcher import find_attempt_id, find_rank
@@ -178,7 +178,6 @@ class Session:
             RankIdentity(self.job, self.incarnation, self.rank, self.world, identity.pid, identity.pid_start)
         )
         """Reports this rank's progress to `baftd run`."""
-        self._layout.on_host_bytes = memory_reserve.record_size
         self._state.is_waiting = self.run_reporter.is_waiting
         self._snapshots.audit_policy.on_verdict = self.run_reporter.audited
         if self.run_reporter.was_audited:
@@ -310,7 +309,6 @@ class Session:
         self._check_usable()
         if self._state.phase != "attached":
             raise UsageError("resume() was called twice; a session resumes once.")
-        memory_reserve.release()
         resumed = self._handshake.resume(fresh=fresh, takeover=takeover, reshard=reshard, timeout=timeout)
         self._state.steps.current = self._state.steps.resumed = resumed.step
         self.run_reporter.resumed(resumed.step, resumed.epoch)

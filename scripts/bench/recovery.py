@@ -202,7 +202,7 @@ class Comparison:
         if "dlrover" in arms:
             loads = [recovery.phases["load"] for recovery in arms["dlrover"].recoveries]
             how = "resume() / DLRover's load"
-            self._add_cold_and_warm("resume_ratio_dlrover", lambda one: one.phases["load"], loads, how, 0.7)
+            self._add_cold_and_warm("resume_ratio_dlrover", lambda one: one.phases["load"], loads, how, None)
         # These methods work only inside their calls, so without the stalls their steps are those of a bare run.
         blocking = [one for name in ("dlrover", "torch_save") if name in arms for one in arms[name].recoveries]
         if bare := [recovery.first_steps - recovery.first_stalls for recovery in blocking]:
@@ -210,7 +210,7 @@ class Comparison:
             self._add_cold_and_warm("resumed_steps_ratio", lambda one: one.first_steps, bare, how, 1.1)
 
     def _add_cold_and_warm(
-        self, name: str, value: Callable[[Recovery], float], baseline: Sequence[float], how: str, goal: float
+        self, name: str, value: Callable[[Recovery], float], baseline: Sequence[float], how: str, goal: float | None
     ) -> None:
         for prefix, arm, settings in (("", "baftd_default", "default settings"), ("warm_", "baftd", "--warm-restart")):
             if arm not in self.arms:

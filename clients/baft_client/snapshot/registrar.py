@@ -151,6 +151,4 @@ class LayoutRegistrar:
         self._layout.publish(step=self._state.steps.entered)
         self._state.end_registration(reply)
         self._on_registered()
-        if not rank_info.caller_copies:  # only the caller knows where such state is
-            self._layout.on_host_bytes(sum(source.entry.nbytes for source in sources if not source.device))
         return None

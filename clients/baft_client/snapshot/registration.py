@@ -42,8 +42,6 @@ class RegisteredLayout:
         self.aux_capacity = 0
         self.dedup: DedupFilter | None = None
         """Selects the ranges that this rank saves, if the checkpoint is deduplicated."""
-        self.on_host_bytes: Callable[[int], None] = lambda nbytes: None
-        """Called after each registration with the size of the state in host memory."""
         self._identity = identity
         self._prefer = prefer
         self._witnesses = witnesses
