@@ -4,38 +4,69 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
+from baft_client._step import Omit, StepRunner
 from baft_client.process.check_probe import CheckProbe
 from baft_client.saving import StepSaver
-from baft_client.snapshot.records import Snapshot
+from baft_client.snapshot.records import Capture, Snapshot
 from baft_client.snapshot.registrar import RankDescription
-from baft_client.snapshot.registration import RegisteredLayout
+from baft_client.snapshot.standby import Standby
+from baft_client.source import Outcome
 from baftd.errors import Degraded
 from baftd.telemetry import Logger
 
-__all__ = ["CheckedRun"]
+__all__ = ["CheckedRunner"]
 
 
 @dataclass(eq=False)
-class CheckedRun:
-    """Reports the snapshots of one session to its `probe`."""
+class CheckedRunner(StepRunner):
+    """Takes the place of a session's `StepRunner`, and reports its snapshots to `probe`."""
 
     probe: CheckProbe
     rank_info: RankDescription
-    layout: RegisteredLayout
     saver: StepSaver
     log: Logger
     _sealed_early: Snapshot | None = None
     """The last snapshot, until the point at which a run without the check would have sealed it."""
     _torn_in_a_row: int = 0
 
-    def report(self, snapshot: Snapshot) -> None:
+    def boundary(self, capture: Capture, force: bool, gathered: float) -> Outcome:
+        self._test_barrier()
+        return super().boundary(capture, force, gathered)
+
+    def pass_by(self, step: int, standby: Standby | None, error: str) -> None:
+        self._test_barrier()
+        super().pass_by(step, standby, error)
+
+    def fence(self, updates: int | None) -> Outcome:
+        self._test_barrier()
+        return super().fence(updates)
+
+    def _advance(self, step: int, decision: Capture | Omit, force: bool = False, gathered: float = 0.0) -> Outcome:
+        """Force a snapshot of the checked job, seal it at once, and report its contents and its commit."""
+        if not (isinstance(decision, Capture) and self.state.is_active and self.probe.claim()):
+            return super()._advance(step, decision, force, gathered)
+        outcome = super()._advance(step, decision, True, gathered)
+        deadline = self.clock() + self.probe.timeout / 2
+        while outcome.code in ("no_slot", "not_divided") and self.clock() < deadline:
+            self.state.wait_for_change(0.05)
+            self.skips.withdraw_retryable_skip(step)
+            outcome = super()._advance(step, decision, True)
+        snapshot = self.state.steps.snapshot
+        self.fence(decision.updates)
+        self.snapshots.wait_for_copies()
+        if snapshot is not None and self.state.steps.last_sealed == snapshot.step:
+            self._report(snapshot)
+        self.await_commit()
+        return outcome
+
+    def _report(self, snapshot: Snapshot) -> None:
         """Report the contents of a sealed snapshot."""
         assert self.layout.writer is not None
         contents = self.layout.writer.contents(snapshot.slot, snapshot.header.small_length)
         self.probe.sealed(snapshot.step, *contents, self.rank_info.run_specific)
         self._sealed_early = replace(snapshot, audited=None) if self.rank_info.fences_updates else None
 
-    def test_barrier(self) -> None:
+    def _test_barrier(self) -> None:
         """Test whether the snapshot that was sealed at its boundary would have survived until here."""
         if self._sealed_early is None or (writer := self.layout.writer) is None:
             return

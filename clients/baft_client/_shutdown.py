@@ -6,6 +6,7 @@ import contextlib
 import threading
 from dataclasses import dataclass
 
+from baft_client._check import CheckedRunner
 from baft_client._step import StepRunner
 from baft_client.connection.auto_attach_report import record_no_checkpoint
 from baft_client.connection.handshake import Handshake
@@ -47,9 +48,9 @@ class Shutdown:
         runner, state = self.runner, self.runner.state
         runner.run_reporter.set_phase(Phase.WAITING)
         try:
-            if runner.check is not None:
-                runner.check.await_commit()
-                runner.check.probe.finishing()
+            if isinstance(runner, CheckedRunner):
+                runner.await_commit()
+                runner.probe.finishing()
             runner.close_step()
             if state.phase == "training":
                 runner.seal(None)

@@ -16,7 +16,6 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from baft_client._check import CheckedRun
 from baft_client.connection.health import ProblemReporter
 from baft_client.connection.io_thread import IoThread, LinkState
 from baft_client.connection.state import SessionState
@@ -34,11 +33,11 @@ from baft_client.source import Counters, Outcome, OutcomeKind
 from baft_client.windows.step_timings import StepTimings
 from baftd.errors import BaftError, Degraded, Fenced
 
-__all__ = ["StepRunner"]
+__all__ = ["Omit", "StepRunner"]
 
 
 @dataclass(slots=True)
-class _Omit:
+class Omit:
     """The decision for a step whose state was not collected. If a snapshot is due, `step` is reported as skipped."""
 
     step: int
@@ -65,16 +64,13 @@ class StepRunner:
     counters: Counters
     run_reporter: RunReporter
     problems: ProblemReporter
-    check: CheckedRun | None
     clock: Callable[[], float]
 
     # ------------------------------------------------------------ 1. the end of a step
 
     def boundary(self, capture: Capture, force: bool, gathered: float) -> Outcome:
         """End a step whose state has been collected."""
-        step, steps, check = capture.step, self.state.steps, self.check
-        if check is not None:
-            check.test_barrier()
+        step, steps = capture.step, self.state.steps
         self.close_step(step if force else None)
         if force:
             if step == steps.current == steps.last_started:  # promoted since the caller checked
@@ -82,8 +78,6 @@ class StepRunner:
             self.skips.withdraw_retryable_skip(step)
         self._raise_pending_at(step)
         if self.state.is_active:
-            if check is not None and check.probe.claim():
-                return self._checked_boundary(check, capture, force, gathered)
             force = force or self.on_demand.is_requested(step)
         waits = self.run_reporter.begin_wait()  # registration and forced snapshots wait for the daemon
         try:
@@ -93,15 +87,13 @@ class StepRunner:
 
     def pass_by(self, step: int, standby: Standby | None, error: str) -> None:
         """End a step that needs no snapshot."""
-        if self.check is not None:
-            self.check.test_barrier()
         if self.state.phase == "training":
             self.close_step()
             self._raise_pending_at(step)
             if error:
                 self.snapshots.standby.report("error", error)
             why = "the snapshot schedule that includes this step arrived too late"
-            self._advance(step, _Omit(step, "cadence", why, standby=standby))
+            self._advance(step, Omit(step, "cadence", why, standby=standby))
 
     def skip(self, step: int, reason: str, force: bool, expected: bool) -> None:
         """End a step that cannot be saved, or drop its snapshot."""
@@ -110,7 +102,7 @@ class StepRunner:
             self.cancel(reason)
         else:
             self.close_step(step)
-            self._advance(max(steps.current, step), _Omit(step, "asked", reason, expected), force)
+            self._advance(max(steps.current, step), Omit(step, "asked", reason, expected), force)
 
     def _raise_pending_at(self, step: int) -> None:
         """Raise a deferred error. The boundary of `step` still counts, or only this rank would save the next one."""
@@ -122,11 +114,11 @@ class StepRunner:
 
     # ------------------------------------------------------------ 2. the step boundary
 
-    def _advance(self, step: int, decision: Capture | _Omit, force: bool = False, gathered: float = 0.0) -> Outcome:
+    def _advance(self, step: int, decision: Capture | Omit, force: bool = False, gathered: float = 0.0) -> Outcome:
         """Close the current timing period, carry out `decision` and open the next period."""
         clock, state, snapshots, timings = self.clock, self.state, self.snapshots, self.timings
         began, began_ns = clock() - gathered, time.monotonic_ns() - int(gathered * 1e9)
-        keep, expected = (decision.standby, decision.expected) if isinstance(decision, _Omit) else (None, False)
+        keep, expected = (decision.standby, decision.expected) if isinstance(decision, Omit) else (None, False)
         if keep is None:
             snapshots.standby.discard()
         self.check_gate()
@@ -167,9 +159,9 @@ class StepRunner:
         sigterm.pause_if_terminating(self.session)
         return outcome
 
-    def _start(self, decision: Capture | _Omit, began: float, force: bool) -> Outcome:
+    def _start(self, decision: Capture | Omit, began: float, force: bool) -> Outcome:
         """Start the snapshot that is due, or report why there is none."""
-        if isinstance(decision, _Omit):
+        if isinstance(decision, Omit):
             return self.skips.skip(decision.step, decision.kind, decision.reason, expected=decision.expected)
         if self.state.fenced:
             return self.skips.skip(decision.step, "fenced", self.state.fenced, Fenced)
@@ -208,8 +200,6 @@ class StepRunner:
     def fence(self, updates: int | None) -> Outcome:
         """Run the staging barrier."""
         sigterm.pause_if_terminating(self.session)
-        if self.check is not None:
-            self.check.test_barrier()
         self.close_step()
         self.skips.raise_pending()
         return self.seal(updates)
@@ -239,25 +229,3 @@ class StepRunner:
         self.snapshots.standby.withdraw()
         if self.state.steps.snapshot is not None and (snapshot := self.snapshots.drop()) is not None:
             self.skips.skip(snapshot.step, "cancelled", reason, slot_owner=snapshot)
-
-    # ------------------------------------------------------------ under `baftd check`
-
-    def _checked_boundary(self, check: CheckedRun, capture: Capture, force: bool, gathered: float) -> Outcome:
-        """Force a snapshot, seal it at once, and report its contents and its commit."""
-        step = capture.step
-        if not force:
-            self.on_demand.is_requested(step)  # fixes the answer that `after_boundary` reads
-        with self.run_reporter.waiting():
-            outcome = self._advance(step, capture, True, gathered)
-            deadline = self.clock() + check.probe.timeout / 2
-            while outcome.code in ("no_slot", "not_divided") and self.clock() < deadline:
-                self.state.wait_for_change(0.05)
-                self.skips.withdraw_retryable_skip(step)
-                outcome = self._advance(step, capture, True)
-            snapshot = self.state.steps.snapshot
-            self.fence(capture.updates)
-            self.snapshots.wait_for_copies()
-            if snapshot is not None and self.state.steps.last_sealed == snapshot.step:
-                check.report(snapshot)
-            check.await_commit()
-            return outcome

@@ -27,7 +27,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Generic, Literal, TypeVar, cast
 
-from baft_client._check import CheckedRun
+from baft_client._check import CheckedRunner
 from baft_client._shutdown import Shutdown
 from baft_client._step import StepRunner
 from baft_client.connection._step_state import StepPhase
@@ -183,12 +183,12 @@ class Session:
         if self.run_reporter.was_audited:
             self._snapshots.audit_policy.postpone()
         probe = CheckProbe.create(self.job, self.rank, self.world)
-        self._check = CheckedRun(probe, self._rank_info, self._layout, self._saver, self._log) if probe else None
-        self._runner = StepRunner(
+        parts = (
             self, self._state, self._link, self._layout, self._snapshots, self._skips, self._on_demand,
-            self.clock_windows, self._timings, self._counters, self.run_reporter, ProblemReporter(self._log),
-            self._check, clock,
+            self.clock_windows, self._timings, self._counters, self.run_reporter, ProblemReporter(self._log), clock,
         )  # fmt: skip
+        self._check = CheckedRunner(*parts, probe, self._rank_info, self._saver, self._log) if probe else None
+        self._runner = self._check or StepRunner(*parts)
         self._shutdown = Shutdown(
             self, self._runner, self._saver, self._handshake, self.windows, self._rank_info, self._log
         )
