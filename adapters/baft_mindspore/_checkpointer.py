@@ -574,23 +574,17 @@ class Checkpointer(LoopCheckpointer):
             if name in interchangeable:
                 put(source.address, nbytes, partial(copy_tensor, source_shard, name, nbytes))
         self._report_unloaded(first, selected, ignored)
-        carried, dropped = split_aux_state({rank: _flatten(aux_state) for rank, aux_state in aux_states.items()})
-        aux_state: dict[str, Any] = {"imported": first.get("imported", False), **{key: {} for key in _PER_ITEM}}
-        for name, value in carried.items():
-            key, _, item = name.partition(".")
-            if key in _PER_ITEM:
-                aux_state[key][item] = value
-            else:
-                aux_state[name] = value
+        aux_state, dropped = split_aux_state(aux_states, _PER_ITEM)
+        aux_state["imported"] = first.get("imported", False)
         if shards.world != self.world:
             aux_state.pop("epoch_and_batch", None)  # an epoch had a different number of batches
         bookkeeping = ("strategy", "alike", "optional", "shared", "hyperparameters", "first_call")
-        self._not_carried = tuple(name for name in dropped if name not in bookkeeping)
+        self._not_carried = tuple(name for name in sorted(dropped) if name not in bookkeeping)
         if self._not_carried:
             self._log.warning(
                 "not_carried", step=shards.step, names=",".join(self._not_carried),
                 note=f"not restored when resharding from {shards.world} to {self.world} ranks: the value differs "
-"between the ranks that saved it",
+                "between the ranks that saved it",
             )  # fmt: skip
         self._load_aux_state(aux_state, shards.step, partly=True)
         return aux_state
@@ -658,12 +652,6 @@ class Checkpointer(LoopCheckpointer):
 def _is_same_tensor(saved: TensorEntry, entry: TensorEntry) -> bool:
     """Return True if the shapes are equal, locally or before sharding."""
     return saved.shape == entry.shape or (saved.global_shape or saved.shape) == (entry.global_shape or entry.shape)
-
-
-def _flatten(aux_state: Mapping[str, Any]) -> dict[str, object]:
-    """Return the auxiliary state with each value of `extra` and each callback as a top-level item."""
-    rest = {name: value for name, value in aux_state.items() if name not in _PER_ITEM}
-    return rest | {f"{key}.{name}": value for key in _PER_ITEM for name, value in aux_state.get(key, {}).items()}
 
 
 def _check_format(aux_state: Any) -> dict[str, Any]:

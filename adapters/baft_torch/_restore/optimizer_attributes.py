@@ -9,10 +9,10 @@ from typing import Any
 import torch
 
 from baft_torch._device.tensors import local_tensor
-from baft_torch._restore.shared_state import all_equal
 from baft_torch._state.aux_state import from_tree, walk_values
 from baft_torch._state.optimizer_attributes import Attribute, attribute_of
 from baft_torch._state.optimizers import OptimizerTree
+from baftd.checkpoint.serialization.state_tree import all_equal
 from baftd.errors import ModelMismatch
 
 __all__ = ["load_attributes"]
@@ -32,7 +32,7 @@ def load_attributes(tree: OptimizerTree, saved: Sequence[Mapping[str, Any]]) -> 
         ModelMismatch: The checkpoint has scaled state without the scales.
     """
     small = {number: each.get("attribute_values", {}) for number, each in enumerate(saved)}
-    if small and all_equal(small):
+    if small and all_equal(small.values()):
         if small[0] or tree.custom_format:  # it makes the next check rescan the whole state
             tree.attributes.load({None: from_tree(small[0])})
     elif names := sorted({attribute_of(key) for each in small.values() for key in each}):

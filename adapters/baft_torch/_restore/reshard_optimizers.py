@@ -21,7 +21,6 @@ from baft_torch._layout.layout import tensor_name, unsharded
 from baft_torch._layout.placements import Chunk
 from baft_torch._restore.restore import decode_placement, install, state_device, with_tensors
 from baft_torch._restore.saved_state import SavedGroup, SavedParam, SavedState, format_ranks, param_base
-from baft_torch._restore.shared_state import all_equal
 from baft_torch._restore.subclasses import rebuild, rebuild_problems
 from baft_torch._restore.targets import Reader, Target
 from baft_torch._state.aux_state import from_tree
@@ -30,7 +29,7 @@ from baft_torch._state.state import TrainingState
 from baft_torch._state.subclasses import flatten_if_wrapper
 from baft_torch._util.dtypes import dtype_of
 from baftd.checkpoint.planning.reshard import GlobalTensor, Problem
-from baftd.checkpoint.serialization.state_tree import encode
+from baftd.checkpoint.serialization.state_tree import all_equal, encode
 from baftd.formats.tensor_subclasses import Description, inner_names
 
 __all__ = ["OptimizerPlan", "plan_optimizer"]
@@ -159,7 +158,7 @@ def _plan_param(
         values: dict[int, Any] = {}
         for each in params:
             values.update(each.non_tensors.get(key, {}))
-        if not all_equal(values):
+        if not all_equal(values.values()):
             problems.append(f"state {key!r} of {name} differs between {format_ranks(values)}")
             continue
         plan.non_tensors.setdefault(name, {})[key] = value = next(iter(values.values()))
@@ -345,7 +344,7 @@ def _plan_global_state(
     values = {n: saved.aux_states[rank]["optimizers"][i].get("free", {}) for n, (rank, i) in enumerate(spec)}
     if not values:
         return []
-    if not all_equal(values):
+    if not all_equal(values.values()):
         return [f"{what}: state that belongs to no parameter differs between the optimizers that saved its parameters"]
     plan.global_state = values[0]
     return []

@@ -11,9 +11,12 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from baftd.checkpoint.serialization.state_tree import encode
+from baft_client.restore.checkpoint_reader import split_aux_state
+from baftd.checkpoint.serialization.state_tree import all_equal
 
-__all__ = ["SharedState", "all_equal", "select_shared_state"]
+__all__ = ["SharedState", "select_shared_state"]
+
+_DIFFERS = "the value differs between the ranks that saved it"
 
 
 @dataclass
@@ -31,22 +34,13 @@ class SharedState:
     """Whether the state of the loader in `ckpt.batches()` is valid."""
     data_mismatch: str = ""
     """Why no loader's state is valid in the new layout, or "" if equal states are."""
-    not_carried: tuple[str, ...] = ()
-    """Sorted names of what is not restored: "extra.<name>", "modules.<name>", "rng.<generator>", "dataloader"."""
     reasons: dict[str, str] = field(default_factory=dict)
-    """A short reason for each name in `not_carried`."""
+    """A short reason for each item that is not restored."""
 
-    def mark_not_carried(self, name: str, reason: str) -> None:
-        """Record an item that is not restored, and the reason."""
-        self.reasons[name] = reason
-        self.not_carried = tuple(sorted(self.reasons))
-
-
-def all_equal(values: Mapping[int, Any]) -> bool:
-    """Return True if the values of all ranks have identical encodings."""
-    encoded = iter(values.values())
-    first = encode(next(encoded))
-    return all(encode(value) == first for value in encoded)
+    @property
+    def not_carried(self) -> tuple[str, ...]:
+        """Sorted names of what is not restored: "extra.<name>", "modules.<name>", "rng.<generator>", "dataloader"."""
+        return tuple(sorted(self.reasons))
 
 
 def select_shared_state(
@@ -67,46 +61,31 @@ def select_shared_state(
         extra_loaders: The names in `extra` whose state is a data position.
     """
     shared = SharedState(data_mismatch=data_mismatch)
-    _merge_equal(
-        shared, "extra", shared.extra, {rank: aux_state.get("extra", {}) for rank, aux_state in aux_states.items()}
-    )
-    _merge_equal(
-        shared, "custom", shared.custom, {rank: aux_state.get("custom", {}) for rank, aux_state in aux_states.items()}
-    )
-    states: dict[str, Any] = {}
+
+    def carry(kind: str, items: Mapping[int, Mapping[str, Any]]) -> dict[str, Any]:
+        carried, lost = split_aux_state(items, allow_missing=True)  # pipeline stages save different items
+        shared.reasons.update({f"{kind}.{name}": _DIFFERS for name in lost})
+        return carried
+
+    shared.extra = carry("extra", {rank: each.get("extra", {}) for rank, each in aux_states.items()})
+    shared.custom = carry("custom", {rank: each.get("custom", {}) for rank, each in aux_states.items()})
     wanted = {rank: {k: v for k, v in items.items() if k in modules} for rank, items in saved_modules.items()}
-    _merge_equal(shared, "modules", states, wanted)
-    shared.modules = {modules[name]: state for name, state in states.items()}
+    shared.modules = {modules[name]: state for name, state in carry("modules", wanted).items()}
     rng = {rank: dict(aux_state.get("rng", {})) for rank, aux_state in aux_states.items()}
     generators = {rank: items.pop("generators", {}) for rank, items in rng.items()}
-    _merge_equal(shared, "rng", shared.rng, rng)
-    named: dict[str, Any] = {}
-    _merge_equal(shared, "rng", named, generators)
-    if named:
+    shared.rng = carry("rng", rng)
+    if named := carry("rng", generators):
         shared.rng["generators"] = named
-    loaders = {rank: aux_state["loader"] for rank, aux_state in aux_states.items() if "loader" in aux_state}
-    if loaders:
-        if not all_equal(loaders):
-            shared.mark_not_carried("dataloader", "the value differs between the ranks that saved it")
-        elif data_mismatch:
-            shared.mark_not_carried("dataloader", data_mismatch)
+    if loaders := [each["loader"] for each in aux_states.values() if "loader" in each]:
+        if reason := (data_mismatch if all_equal(loaders) else _DIFFERS):
+            shared.reasons["dataloader"] = reason
         else:
-            shared.loader = next(iter(loaders.values()))
+            shared.loader = loaders[0]
     for name in extra_loaders:
         if data_mismatch and name in shared.extra:
             del shared.extra[name]
-            shared.mark_not_carried(f"extra.{name}", data_mismatch)
-    if positions := {rank: each["batches"] for rank, each in aux_states.items() if "batches" in each}:
-        own = {rank: [each.get("loader"), each.get("previous_epoch")] for rank, each in positions.items()}
+            shared.reasons[f"extra.{name}"] = data_mismatch
+    if positions := [each["batches"] for each in aux_states.values() if "batches" in each]:
+        own = ([each.get("loader"), each.get("previous_epoch")] for each in positions)
         shared.keeps_batches_state = not data_mismatch and all_equal(own)
     return shared
-
-
-def _merge_equal(shared: SharedState, kind: str, into: dict[str, Any], items: Mapping[int, Mapping[str, Any]]) -> None:
-    """Store each item that is equal on all ranks that saved it in `into`, and mark the others as not carried."""
-    for name in dict.fromkeys(name for named in items.values() for name in named):
-        values = {rank: named[name] for rank, named in items.items() if name in named}
-        if all_equal(values):
-            into[name] = next(iter(values.values()))
-        else:
-            shared.mark_not_carried(f"{kind}.{name}", "the value differs between the ranks that saved it")

@@ -47,7 +47,7 @@ from baftd.errors import FormatError, StateTreeError
 if TYPE_CHECKING:
     from baftd.checkpoint.serialization.shard import BytesLike
 
-__all__ = ["MAX_DEPTH", "MAX_TREE_BYTES", "TreeTensor", "decode", "encode", "transform", "validate"]
+__all__ = ["MAX_DEPTH", "MAX_TREE_BYTES", "TreeTensor", "all_equal", "decode", "encode", "transform", "validate"]
 
 MAGIC: Final = b"BST1"
 MAX_DEPTH: Final = 64
@@ -378,6 +378,13 @@ def _scalar_to_wire(value: Any, numpy: Any) -> object:
 
 
 # -------------------------------------------------------------------------------------------------- decoding
+
+
+def all_equal(trees: Iterable[object]) -> bool:
+    """Return True if all trees have the same encoding. Unlike `==`, this tells 1 from 1.0 and accepts NaN."""
+    encodings = map(encode, trees)
+    first = next(encodings, None)
+    return all(other == first for other in encodings)
 
 
 def decode(data: BytesLike, *, enums: Iterable[type[enum.Enum]] = ()) -> Any:

@@ -15,7 +15,7 @@ from typing import Any
 
 import numpy as np
 
-from baftd.checkpoint.serialization.state_tree import TreeTensor, encode
+from baftd.checkpoint.serialization.state_tree import TreeTensor, all_equal
 from baftd.checkpoint.sharding.ranges import Box, full_box, split_row_major
 from baftd.convert.consolidate import ConsolidatedTensor
 from baftd.convert.dcp.archive import value_archive, write_tensor_archive
@@ -218,7 +218,7 @@ class _StateDictBuilder:
         """Yield an optimizer's groups. Pipeline stages hold different parameters of the same group."""
         params = _by_name(dict(enumerate(saved["params"])) for saved in ranks)
         for number, options in _by_name(dict(enumerate(saved["groups"])) for saved in ranks).items():
-            if not _all_equal([{k: v for k, v in each.items() if k != "param_names"} for each in options]):
+            if not all_equal([{k: v for k, v in each.items() if k != "param_names"} for each in options]):
                 raise UsageError(
                     f"the options of group {number} of optimizer {index} differ between ranks.", hint=_WEIGHTS_ONLY_HINT
                 )
@@ -254,7 +254,7 @@ class _StateDictBuilder:
             self.notes.append(f"{flat_key(path)} is not exported: {error}.")
 
     def _add_replicated(self, path: KeyPath, values: Sequence[Any]) -> None:
-        if not _all_equal(values):
+        if not all_equal(values):
             raise TypeError("it differs between ranks")
         self._add(path, values[0])
 
@@ -276,10 +276,6 @@ def _by_name(mappings: Iterable[Mapping[Any, Any]]) -> dict[Any, list[Any]]:
         for name, value in mapping.items():
             found.setdefault(name, []).append(value)
     return found
-
-
-def _all_equal(values: Sequence[Any]) -> bool:
-    return len(set(map(encode, values))) == 1
 
 
 def _from_tree(value: Any) -> Any:

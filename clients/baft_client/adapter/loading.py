@@ -146,12 +146,7 @@ def load_aux_state(
             raise FormatError(f"the auxiliary state of rank {rank} is a {type(own).__name__}, not a dict.")
         return own, own, ()
     states = read_aux_states(shards)
-    carried, lost = split_aux_state(states)
-    names = [name for name in lost if name not in groups]
-    for group in groups:
-        carried[group], lost = split_aux_state({saver: state.get(group, {}) for saver, state in states.items()})
-        names += [f"{group}.{name}" for name in lost]
-    return states[0], carried, tuple(names)
+    return states[0], *split_aux_state(states, groups)
 
 
 def read_aux_states(shards: SavedShards) -> dict[int, dict[str, Any]]:

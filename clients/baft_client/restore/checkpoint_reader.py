@@ -288,18 +288,24 @@ def _storage_layout(entry: TensorEntry) -> tuple[object, ...]:
     return entry.dtype, entry.shape, entry.strides, entry.global_shape, entry.ranges
 
 
-def split_aux_state(trees: Mapping[int, Mapping[str, object]]) -> tuple[dict[str, object], tuple[str, ...]]:
-    """Return the items that are identical on all ranks, and the sorted names of the remaining items.
+def split_aux_state(
+    trees: Mapping[int, Mapping[str, Any]], groups: Sequence[str] = (), *, allow_missing: bool = False
+) -> tuple[dict[str, Any], tuple[str, ...]]:
+    """Return the items that are identical on all ranks, and the names of the remaining items.
 
     State that differs between ranks, such as RNG state or a data position, cannot be assigned to a rank of another
-    layout.
+    layout. The items in `groups` are dicts, whose own items are carried separately and named "<group>.<name>". With
+    `allow_missing`, only the ranks that have an item must agree on it.
     """
-    first = trees[min(trees)]
-    names = sorted({name for tree in trees.values() for name in tree})
-    carried: dict[str, object] = {}
+    carried: dict[str, Any] = {}
+    names = dict.fromkeys(name for tree in trees.values() for name in tree if name not in groups)
     for name in names:
-        if all(name in tree for tree in trees.values()):
-            encoded = state_tree.encode(first[name])
-            if all(state_tree.encode(tree[name]) == encoded for tree in trees.values()):
-                carried[name] = first[name]
-    return carried, tuple(name for name in names if name not in carried)
+        values = [tree[name] for tree in trees.values() if name in tree]
+        if (allow_missing or len(values) == len(trees)) and state_tree.all_equal(values):
+            carried[name] = values[0]
+    lost = sorted(names.keys() - carried.keys())
+    for group in groups:
+        items = {rank: tree.get(group, {}) for rank, tree in trees.items()}
+        carried[group], differing = split_aux_state(items, allow_missing=allow_missing)
+        lost += [f"{group}.{name}" for name in differing]
+    return carried, tuple(lost)

@@ -193,6 +193,14 @@ def test_small_state_that_all_ranks_share() -> None:
     assert split_aux_state({3: {"x": 1}}) == ({"x": 1}, ())
 
 
+def test_the_items_of_a_group_are_carried_separately() -> None:
+    trees = {0: {"rng": 0, "extra": {"lr": 1, "seen": 0, "stage": 5}}, 1: {"rng": 1, "extra": {"lr": 1, "seen": 1}}}
+    carried, lost = split_aux_state(trees, ("extra", "absent"))
+    assert (carried, lost) == ({"extra": {"lr": 1}, "absent": {}}, ("rng", "extra.seen", "extra.stage"))
+    carried, lost = split_aux_state(trees, ("extra",), allow_missing=True)
+    assert (carried, lost) == ({"extra": {"lr": 1, "stage": 5}}, ("rng", "extra.seen"))
+
+
 # ---------------------------------------------------------------------------------------------- refusals
 
 
