@@ -1,4 +1,4 @@
-"""Format sizes and lists for messages and tables."""
+"""Format sizes, durations and lists for messages and tables."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from fractions import Fraction
 from typing import Literal
 
-__all__ = ["format_bytes", "join_limited"]
+__all__ = ["format_age", "format_bytes", "join_limited", "pluralize"]
 
 _UNITS = ("B", "KiB", "MiB", "GiB", "TiB")
 
@@ -31,3 +31,17 @@ def join_limited(items: Sequence[str], limit: int = 8, separator: str = ", ") ->
     """Join the first `limit` items and count the rest, as in "a, b and 3 more"."""
     rest = f" and {len(items) - limit} more" if len(items) > limit else ""
     return separator.join(items[:limit]) + rest
+
+
+def pluralize(count: int, noun: str) -> str:
+    """Format a count with its noun: "1 rank", "2 ranks"."""
+    return f"{count} {noun}{'s' * (count != 1)}"
+
+
+def format_age(seconds: float) -> str:
+    """Format a duration in a suitable unit, such as "3 min" or "2.5 h"."""
+    for unit, factor, limit in (("s", 1.0, 120.0), ("min", 60.0, 7200.0), ("h", 3600.0, 172800.0)):
+        if seconds < limit:
+            value = seconds / factor
+            return f"{value:.0f} {unit}" if value >= 10 or value == int(value) else f"{value:.1f} {unit}"
+    return f"{seconds / 86400:.1f} days"

@@ -1,46 +1,152 @@
-"""Rate a job's health from a daemon's status, in the same way for `baftd status` and the web page."""
+"""List the problems in a daemon's status, and rate each job by them, for `baftd status`, `doctor` and the web page."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Literal
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Literal, NamedTuple
 
-from baftd.inspection.faults import has_faults
+from baftd.display import format_age, join_limited, pluralize
+from baftd.inspection._node_loss import node_loss_line
 
 if TYPE_CHECKING:
-    from baftd.wire.messages import JobStatus, StatusReply
+    from baftd.wire.messages import HostFault, JobStatus, StatusReply
 
-__all__ = ["RUNNING_STATES", "dead_ranks", "job_health"]
+__all__ = [
+    "RUNNING_STATES",
+    "Issue",
+    "daemon_issues",
+    "describe_faults",
+    "is_degraded",
+    "job_health",
+    "job_issues",
+    "node_issues",
+    "node_loss_issue",
+    "peer_faults",
+]
 
 RUNNING_STATES = ("starting", "training", "paused", "stalled")
+MAX_PEER_FAULTS = 16
+"""Distinct faults of other nodes that are described."""
+
+
+class Issue(NamedTuple):
+    """A problem, or with the severity "note", a risk that is normal. `baftd status` exits with 5 if it is degraded."""
+
+    severity: Literal["degraded", "warning", "note"]
+    text: str
+    label: str = ""
+
+    def __str__(self) -> str:
+        label = self.label or ("degraded" if self.severity == "degraded" else "")
+        return f"{label}: {self.text}" if label else self.text
+
+
+def is_degraded(status: StatusReply) -> bool:
+    """Return whether the daemon or any job has a problem that degrades it."""
+    names = {*status.progress, *(job.job for job in status.jobs)}
+    issues = [*daemon_issues(status), *(issue for name in names for issue in job_issues(status, name))]
+    return any(issue.severity == "degraded" for issue in issues)
 
 
 def job_health(status: StatusReply, name: str) -> Literal["degraded", "warning", "healthy", ""]:
-    """Return a job's health, which is empty if it neither trains nor has a problem.
-
-    `baftd status` exits with 5 for a job that is "degraded".
-    """
+    """Return a job's health, which is empty if it neither trains nor has a problem."""
     job = next((job for job in status.jobs if job.job == name), None)
-    progress = status.progress.get(name)
-    state = progress.state if progress is not None else ""
-    if state == "stalled" or (has_faults(status) and (job is not None or state in RUNNING_STATES)):
+    state = status.progress[name].state if name in status.progress else ""
+    severities = {issue.severity for issue in job_issues(status, name)}
+    has_faults = status.faults or status.peer_faults or status.coordinator_away is not None
+    if "degraded" in severities or (has_faults and (job is not None or state in RUNNING_STATES)):
         return "degraded"
-    if job is not None and (
-        job.problems or any(one is not None and one.late for one in (job.node_loss, job.incomplete))
-    ):
-        return "degraded"
-    if state == "failed" or (progress is not None and progress.warnings) or (job is not None and _has_warning(job)):
+    if "warning" in severities or state == "failed":
         return "warning"
-    if progress is None and job is not None:  # a daemon before 0.3.0 reports only its own ranks
+    if not state and job is not None:  # a daemon before 0.3.0 reports only its own ranks
         return "healthy" if any(client.state == "training" for client in job.clients) else ""
     return "healthy" if state in ("training", "paused") else ""
 
 
-def dead_ranks(job: JobStatus) -> list[int]:
-    """Return the ranks that died on this node. SIGTERM also kills a rank, but only after it has saved."""
-    return [client.rank for client in job.clients if client.state == "dead" and job.outcome != "stopped"]
+def job_issues(status: StatusReply, name: str) -> Iterator[Issue]:
+    """Yield the problems of a job, which may have no ranks on this node."""
+    if (progress := status.progress.get(name)) is not None:
+        if progress.stall:
+            yield Issue("degraded", progress.stall, "stalled")
+        yield from (Issue("warning", text) for text in progress.warnings)
+    if (job := next((job for job in status.jobs if job.job == name), None)) is None:
+        return
+    if loss := node_loss_issue(status, job):
+        yield loss
+    yield from (Issue("degraded", text, "unprotected") for text in job.problems)
+    # SIGTERM also kills a rank, but only after it has saved.
+    if dead := [str(client.rank) for client in job.clients if client.state == "dead" and job.outcome != "stopped"]:
+        yield Issue("warning", f"died on this node: rank{'s' * (len(dead) > 1)} {join_limited(dead, 16)}")
+    if (stall := job.incomplete) is not None:
+        yield Issue(
+            "degraded" if stall.late else "warning",
+            f"no snapshot has completed for {format_age(stall.seconds)} ({stall.steps} in a row); latest failure: "
+            f"{stall.why}; run `baftd status` on that rank's node for details",
+        )
+    if job.copies_on and job.copies_problem:
+        yield Issue("warning", job.copies_problem, "reduced redundancy")
+    if job.durable_failure:
+        yield Issue("warning", job.durable_failure, "not durable")
 
 
-def _has_warning(job: JobStatus) -> bool:
-    loss = job.node_loss
-    lacks_replicas = (loss is not None and (loss.gone or loss.why)) or (job.copies_on and job.copies_problem)
-    return bool(lacks_replicas or job.durable_failure or job.incomplete is not None or dead_ranks(job))
+def node_loss_issue(status: StatusReply, job: JobStatus) -> Issue | None:
+    """Describe and rate what the loss of a node would cost a job, if it spans several."""
+    if (loss := job.node_loss) is None:
+        return None
+    text = node_loss_line(loss, [node.name for node in status.nodes if not node.alive])
+    return Issue("degraded" if loss.late else "warning" if loss.gone or loss.why else "note", text)
+
+
+def daemon_issues(status: StatusReply) -> Iterator[Issue]:
+    """Yield the problems that affect all jobs."""
+    yield from (Issue("degraded", text) for text in describe_faults(status))
+    if status.coordinator_away is not None:
+        fault = next((fault for fault in status.faults if fault.dependency == "redis"), None)
+        cause = f": {fault.message}" if fault is not None else f" ({status.coordinator_why})."
+        hint = fault.hint if fault is not None and fault.hint else "Run `baftd doctor` to diagnose it."
+        yield Issue(
+            "degraded",
+            f"the coordinator has been unavailable for {format_age(status.coordinator_away)}{cause} Training "
+            "continues, and snapshots are taken while slots are free, but none is committed until the coordinator is "
+            f"back ({pluralize(status.waiting, 'report')} queued). {hint}",
+        )
+    yield from (Issue("degraded", text, "incompatible") for text in status.incompatible)
+    if status.disagreement:
+        yield Issue("warning", f"settings differ, but must match on all nodes: {status.disagreement}")
+    if status.ending:
+        text = f"the daemon exits when {status.ending} is durable; `baftd stop --force` stops it without waiting"
+        yield Issue("warning", text, "stopping")
+
+
+def node_issues(status: StatusReply) -> Iterator[Issue]:
+    """Yield warnings about the nodes that are lost or do not answer."""
+    if lost := [node.name for node in status.nodes if not (node.alive or node.stopped)]:
+        advice = "if a lost node is still up, run `baftd start` on it to recover its in-memory checkpoints"
+        yield Issue("warning", f"no heartbeat from {join_limited(lost, 16)}: {advice}")
+    if silent := list(status.unresponsive):
+        yield Issue("warning", f"no answer from {join_limited(silent, 16)}: faults and ranks there are unknown")
+
+
+def peer_faults(status: StatusReply) -> list[tuple[HostFault, list[str]]]:
+    """Return the distinct faults of other nodes, each with the nodes that have it.
+
+    Their Redis faults are left out if this node cannot reach Redis either.
+    """
+    groups: dict[tuple[str, str], tuple[HostFault, list[str]]] = {}
+    for node, faults in status.peer_faults.items():
+        for fault in faults:
+            if fault.dependency != "redis" or status.coordinator_away is None:
+                groups.setdefault((fault.dependency, fault.message), (fault, []))[1].append(node)
+    return list(groups.values())
+
+
+def describe_faults(status: StatusReply) -> list[str]:
+    """Describe the faults of this node, then those of others, except an outage of the coordinator."""
+    own = [fault for fault in status.faults if fault.dependency != "redis" or status.coordinator_away is None]
+    groups = [*((fault, [status.node]) for fault in own), *peer_faults(status)]
+    shown, omitted = groups[: len(own) + MAX_PEER_FAULTS], groups[len(own) + MAX_PEER_FAULTS :]
+    texts = [f"host fault on {join_limited(nodes)}: {fault.message} {fault.hint}".rstrip() for fault, nodes in shown]
+    if omitted:
+        names = sorted({node for _, nodes in omitted for node in nodes})
+        texts.append(f"more host faults on {join_limited(names)}: `baftd status --json` lists them all.")
+    return texts

@@ -19,7 +19,8 @@ from typing import TYPE_CHECKING
 
 from baftd.cli.common.options import add_json, add_settings, duration_argument, job_name, print_json, resolve_settings
 from baftd.cli.common.progress import ProgressLine
-from baftd.cli.common.render import pluralize, print_stderr, print_wrapped
+from baftd.cli.common.render import print_stderr, print_wrapped
+from baftd.display import pluralize
 from baftd.errors import Degraded, UsageError, VerificationFailed
 
 if TYPE_CHECKING:

@@ -13,11 +13,11 @@ from typing import TYPE_CHECKING
 
 from baftd import __version__
 from baftd.cli.common.options import add_json, add_settings, connect, print_json, request_reply, resolve_settings
-from baftd.cli.common.render import format_age, print_table
+from baftd.cli.common.render import print_table
 from baftd.cli.doctor.finding import Finding
-from baftd.display import join_limited
+from baftd.display import format_age, join_limited
 from baftd.errors import BaftError, Degraded, Unreachable
-from baftd.inspection.faults import peer_faults
+from baftd.inspection.health import peer_faults
 
 if TYPE_CHECKING:
     from baftd.settings import Settings

@@ -25,9 +25,9 @@ from baftd.cli.common.help import mark_advanced
 from baftd.cli.common.labels import resolve_label
 from baftd.cli.common.options import add_json, add_settings, connect, job_name, print_json, request_reply, step_number
 from baftd.cli.common.progress import ProgressLine
-from baftd.cli.common.render import format_age, print_line
+from baftd.cli.common.render import print_line
 from baftd.cli.common.source import SOURCE_SETTINGS, CheckpointSource
-from baftd.display import format_bytes
+from baftd.display import format_age, format_bytes
 from baftd.errors import BaftError, NothingRestorable, TryAgain, Unreachable, UsageError, VerificationFailed
 
 if TYPE_CHECKING:

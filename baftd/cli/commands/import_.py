@@ -40,8 +40,8 @@ from baftd.cli.common.options import (
     step_number,
 )
 from baftd.cli.common.progress import ProgressLine
-from baftd.cli.common.render import format_age, print_line
-from baftd.display import format_bytes
+from baftd.cli.common.render import print_line
+from baftd.display import format_age, format_bytes
 from baftd.errors import BaftError, TryAgain, Unreachable, UsageError
 from baftd.input_files import within_memory
 

@@ -27,9 +27,9 @@ from baftd.cli.common.options import (
     request_reply,
 )
 from baftd.cli.common.progress import ProgressLine
-from baftd.cli.common.render import format_age, print_line, print_stderr, print_table
+from baftd.cli.common.render import print_line, print_stderr, print_table
 from baftd.cli.common.source import SOURCE_SETTINGS, CheckpointSource
-from baftd.display import format_bytes
+from baftd.display import format_age, format_bytes
 from baftd.errors import Unreachable, UsageError
 
 if TYPE_CHECKING:

@@ -16,7 +16,6 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from baftd.cli.common.node_loss import copies_line, node_loss_line
 from baftd.cli.common.options import (
     add_json,
     add_settings,
@@ -29,12 +28,11 @@ from baftd.cli.common.options import (
     resolve_settings,
 )
 from baftd.cli.common.protection import wait_until_protected
-from baftd.cli.common.render import format_age, pluralize, print_wrapped
+from baftd.cli.common.render import print_wrapped
 from baftd.cli.common.scheduling import device_lines, pacing_lines, pacing_summary, seconds
-from baftd.display import format_bytes, join_limited
+from baftd.display import format_age, format_bytes, join_limited, pluralize
 from baftd.errors import BaftError, Degraded
-from baftd.inspection.faults import describe_faults, describe_outage, has_faults
-from baftd.inspection.health import RUNNING_STATES, dead_ranks, job_health
+from baftd.inspection import health
 
 if TYPE_CHECKING:
     from baftd.wire.messages import ClientStatus, JobStatus, NodeStatus, StatusReply
@@ -80,7 +78,7 @@ def run(arguments: argparse.Namespace) -> int:
             reply = request_reply(connection, StatusRequest(job=arguments.job, remains=True), StatusReply)
             # --watch waits for the job to appear, and a fault or a stall matters more than its absence.
             has_stalled = any(progress.stall for progress in reply.progress.values())
-            if arguments.job and not (reply.jobs or arguments.watch or has_stalled or describe_faults(reply)):
+            if arguments.job and not (reply.jobs or arguments.watch or has_stalled or health.describe_faults(reply)):
                 raise _no_job(arguments.job, reply, request_reply(connection, StatusRequest(job=None), StatusReply))
             if arguments.json:
                 print_json("status", reply_fields(reply))
@@ -89,12 +87,7 @@ def run(arguments: argparse.Namespace) -> int:
                     print("\x1b[H\x1b[2J", end="")
                 _print_status(reply, arguments.job, verbose=arguments.verbose)
             if not arguments.watch:
-                is_degraded = (
-                    has_faults(reply)
-                    or has_stalled
-                    or any(job_health(reply, job.job) == "degraded" for job in reply.jobs)
-                )
-                return Degraded.exit_code if is_degraded or reply.incompatible else 0
+                return Degraded.exit_code if health.is_degraded(reply) else 0
             sys.stdout.flush()
             time.sleep(arguments.watch)
 
@@ -119,9 +112,9 @@ def _no_job(job: str, reply: StatusReply, all_jobs: StatusReply) -> BaftError:
 
 def _print_status(reply: StatusReply, job: str | None, *, verbose: bool) -> None:
     """Print cluster-wide problems first, then the jobs, then the daemon."""
-    if problems := _daemon_problems(reply):
+    if problems := list(health.daemon_issues(reply)):
         for problem in problems:
-            print_wrapped(problem)
+            print_wrapped(str(problem))
         print()
     for status in reply.jobs:
         _print_job(status, reply, verbose=verbose)
@@ -129,9 +122,9 @@ def _print_status(reply: StatusReply, job: str | None, *, verbose: bool) -> None
     local = {status.job for status in reply.jobs}
     others = {name: progress for name, progress in reply.progress.items() if name not in local}
     for name, progress in others.items():
-        if progress.state in (*RUNNING_STATES, "failed"):
+        if progress.state in (*health.RUNNING_STATES, "failed"):
             print_wrapped(_headline(reply, name, progress.state, progress.step, progress.world))
-            for line in _progress_lines(progress, reply.node, name):
+            for line in (*_progress_lines(progress, reply.node, name), *map(str, health.job_issues(reply, name))):
                 print_wrapped(line, indent=2)
             print()
     notes = [] if reply.jobs else [f"No job {job} on this node." if job else "No job on this node."]
@@ -146,29 +139,10 @@ def _print_status(reply: StatusReply, job: str | None, *, verbose: bool) -> None
         print_wrapped(line)
 
 
-def _daemon_problems(reply: StatusReply) -> list[str]:
-    problems = [f"degraded: {text}" for text in describe_faults(reply)]
-    if reply.coordinator_away is not None:
-        effect = (
-            "Training continues, and snapshots are taken while slots are free, but none is committed until the "
-            f"coordinator is back ({pluralize(reply.waiting, 'report')} queued)."
-        )
-        problems.append(f"degraded: {describe_outage(reply, format_age(reply.coordinator_away), effect)}")
-    problems += [f"incompatible: {text}" for text in reply.incompatible]
-    if reply.disagreement:
-        problems.append(f"settings differ, but must match on all nodes: {reply.disagreement}")
-    if reply.ending:
-        problems.append(
-            f"stopping: the daemon exits when {reply.ending} is durable; `baftd stop --force` stops it without waiting"
-        )
-    return problems
-
-
 def _daemon_lines(reply: StatusReply, *, verbose: bool) -> Iterator[str]:
     if reply.nodes:
         yield from _node_lines(reply.nodes)
-    if reply.unresponsive:
-        yield f"no answer from {join_limited(list(reply.unresponsive), 16)}: faults and ranks there are unknown"
+    yield from map(str, health.node_issues(reply))
     daemon = f"baftd {reply.version} on {reply.node}, pid {reply.pid}, up {format_age(reply.uptime)}"
     yield f"{daemon}, coordinator {reply.coordinator}"
     yield f"durable tier {'in ' + reply.durable_dir if reply.durable_dir else 'off'}"
@@ -199,8 +173,6 @@ def _node_lines(nodes: Sequence[NodeStatus]) -> Iterator[str]:
     if len(versions) > 1:
         groups = (f"{version} on {join_limited(names, 16)}" for version, names in sorted(versions.items()))
         yield f"  versions differ: {'; '.join(groups)}"
-    if lost:
-        yield "  if a lost node is still up, run `baftd start` on it to recover its in-memory checkpoints"
 
 
 def _print_job(job: JobStatus, reply: StatusReply, *, verbose: bool) -> None:
@@ -218,16 +190,14 @@ def _print_job(job: JobStatus, reply: StatusReply, *, verbose: bool) -> None:
         lines.append(f"trainers run baftd {', '.join(versions)}")
     if job.adaptation:
         lines.append(job.adaptation)
-    if job.node_loss is not None:
-        lines.append(node_loss_line(job.node_loss, [node.name for node in reply.nodes if not node.alive]))
-    lines += _job_problems(job)
+    lines += map(str, health.job_issues(reply, job.job))
     if verbose:
         lines += _job_details(job)
     for line in lines:
         print_wrapped(line, indent=2)
     if verbose and job.clients:
         _print_ranks(job.clients)
-    if state not in RUNNING_STATES and job.clients and all(client.state in _EXITED for client in job.clients):
+    if state not in health.RUNNING_STATES and job.clients and all(client.state in _EXITED for client in job.clients):
         print_wrapped(
             f"no rank is running on this node; `baftd restore --job {job.job} --dry-run` shows where a restart resumes",
             indent=2,
@@ -236,25 +206,22 @@ def _print_job(job: JobStatus, reply: StatusReply, *, verbose: bool) -> None:
 
 def _headline(reply: StatusReply, name: str, state: str, step: int, world: int) -> str:
     ranks = pluralize(world, "rank") if world else "world size unknown"
-    return f"{name}   {state}, step {step}, {ranks}   {job_health(reply, name)}".rstrip()
+    return f"{name}   {state}, step {step}, {ranks}   {health.job_health(reply, name)}".rstrip()
 
 
 def _progress_lines(progress: JobProgress, node: str, name: str) -> Iterator[str]:
-    """Yield when the job last finished a step, and why it does not finish another."""
+    """Yield when the job last finished a step, how its last attempt failed, and where it runs."""
     if progress.step_age is not None:
         usual = f"; steps take {seconds(progress.step_seconds)}" if progress.step_seconds else ""
         yield f"last step {format_age(progress.step_age)} ago{usual}"
     elif progress.state in ("training", "paused"):
         yield "no step since the start of this attempt"
-    if progress.stall:
-        yield f"stalled: {progress.stall}"
-    yield from progress.warnings
     if (failure := progress.failure) is not None:
         cause = " ".join(failure.error.split()) or "it crashed or was killed"
         yield f"the last attempt failed in rank {failure.rank} on {failure.node} at step {failure.step}: {cause}"
     elif progress.state == "failed":
         yield "the last attempt failed; see the job's output"
-    if progress.state in RUNNING_STATES and node not in progress.nodes:
+    if progress.state in health.RUNNING_STATES and node not in progress.nodes:
         yield _runs_on(name, progress.nodes)
 
 
@@ -282,26 +249,23 @@ def _snapshot_summary(job: JobStatus) -> str:
     return memory if job.pacing is None else f"{pacing_summary(job.pacing)}, {memory}"
 
 
-def _job_problems(job: JobStatus) -> list[str]:
-    problems = [f"unprotected: {problem}" for problem in job.problems]
-    if dead := [str(rank) for rank in dead_ranks(job)]:
-        problems.append(f"died on this node: rank{'s' * (len(dead) > 1)} {join_limited(dead, 16)}")
-    if (stall := job.incomplete) is not None:
-        problems.append(
-            f"{'degraded: ' if stall.late else ''}no snapshot has completed for {format_age(stall.seconds)} "
-            f"({stall.steps} in a row); latest failure: {stall.why}; run `baftd status` on that rank's node for details"
-        )
-    if job.copies_on and job.copies_problem:
-        problems.append(f"reduced redundancy: {job.copies_problem}")
-    if job.durable_failure:
-        problems.append(f"not durable: {job.durable_failure}")
-    return problems
+def _replicas_line(job: JobStatus) -> str:
+    """Format where this node's ranks are replicated and which replicas it holds. Return "" if there are none."""
+    from baftd.checkpoint.recovery.planner import format_ranks
+
+    parts = []
+    if job.copies_on:
+        subject = "parity of this node's ranks is" if job.parity else "replicas of this node's ranks are"
+        parts.append(f"{subject} on {', '.join(job.copies_on)}")
+    if job.copies_kept:
+        parts.append(f"this node holds replicas of {format_ranks(job.copies_kept)} ({format_bytes(job.copies_bytes)})")
+    return "; ".join(parts)
 
 
 def _job_details(job: JobStatus) -> Iterator[str]:
     """Yield the lines that only --verbose prints."""
     yield f"epoch {job.epoch}"
-    if replicas := copies_line(job):
+    if replicas := _replicas_line(job):
         yield replicas
     if job.pacing is not None:
         yield from pacing_lines(job.pacing)

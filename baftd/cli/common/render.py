@@ -1,4 +1,4 @@
-"""Print and format text output: lines, tables and durations."""
+"""Print lines and tables."""
 
 from __future__ import annotations
 
@@ -6,15 +6,7 @@ import re
 import sys
 from collections.abc import Sequence
 
-__all__ = [
-    "format_age",
-    "pluralize",
-    "print_line",
-    "print_stderr",
-    "print_table",
-    "print_wrapped",
-    "printable",
-]
+__all__ = ["print_line", "print_stderr", "print_table", "print_wrapped", "printable"]
 
 _WIDTH = 100
 _WORD = re.compile(r"( *)((?:`[^`]{1,80}`|[^ ])+)")
@@ -46,23 +38,9 @@ def print_wrapped(text: str, *, indent: int = 0, hanging: int = 2) -> None:
     print(line)
 
 
-def pluralize(count: int, noun: str) -> str:
-    """Format a count with its noun: "1 rank", "2 ranks"."""
-    return f"{count} {noun}{'s' * (count != 1)}"
-
-
 def print_stderr(text: str) -> None:
     """Print one line to stderr with the "baftd:" prefix."""
     print(f"baftd: {printable(text)}", file=sys.stderr)
-
-
-def format_age(seconds: float) -> str:
-    """Format a duration in a suitable unit, such as "3 min" or "2.5 h"."""
-    for unit, factor, limit in (("s", 1.0, 120.0), ("min", 60.0, 7200.0), ("h", 3600.0, 172800.0)):
-        if seconds < limit:
-            value = seconds / factor
-            return f"{value:.0f} {unit}" if value >= 10 or value == int(value) else f"{value:.1f} {unit}"
-    return f"{seconds / 86400:.1f} days"
 
 
 def print_table(columns: Sequence[str], rows: Sequence[Sequence[str]], *, right: Sequence[str] = ()) -> None:

@@ -5,8 +5,7 @@ from __future__ import annotations
 from math import floor, log10
 from typing import TYPE_CHECKING
 
-from baftd.cli.common.render import format_age, pluralize
-from baftd.display import join_limited
+from baftd.display import format_age, join_limited, pluralize
 
 if TYPE_CHECKING:
     from baftd.wire.messages import PacingStatus, RankPacing

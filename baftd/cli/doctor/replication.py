@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Literal
 
 from baftd.checkpoint.redundancy.replica_buffers import NUM_BUFFERS
-from baftd.cli.common.node_loss import node_loss_line
 from baftd.cli.doctor.finding import Finding
-from baftd.display import format_bytes
+from baftd.display import format_bytes, pluralize
+from baftd.inspection.health import node_loss_issue
 from baftd.wire.messages import JobStatus, StatusReply
 
 __all__ = ["check_replication"]
@@ -48,26 +48,20 @@ def check_replication(status: StatusReply, *, enabled: bool) -> list[Finding]:
     unreachable = [node.name for node in status.nodes if not node.alive]
     free_bytes = {node.name: node.free for node in others if node.free is not None}
     for job in status.jobs:
-        if job.node_loss is not None and job.node_loss.gone:
-            text = f"job {job.job}: {node_loss_line(job.node_loss, unreachable)}"
-            next_step = "Restart the job to create new replicas."
-            if unreachable:
+        if job.node_loss is None or (issue := node_loss_issue(status, job)) is None:
+            continue
+        if issue.severity != "note":
+            next_step = f"Fix the cause, and follow it with `baftd status --job {job.job} --watch`."
+            if job.node_loss.gone and unreachable:
                 next_step = (
                     f"Run `baftd start` on {', '.join(unreachable[:4])}: the job continues if its ranks are still "
                     "alive. Otherwise, restart the job."
                 )
-            findings.append(Finding(_FINDING_NAME, "warn", text, next_step))
-        elif job.node_loss is not None and (job.node_loss.late or job.node_loss.why):
-            state: Literal["warn", "fail"] = "fail" if job.node_loss.late else "warn"
-            text = f"job {job.job}: {node_loss_line(job.node_loss)}"
-            next_step = f"Fix the cause, and follow it with `baftd status --job {job.job} --watch`."
-            findings.append(Finding(_FINDING_NAME, state, text, next_step))
-        elif (
-            job.node_loss is not None
-            and not job.copies_on
-            and free_bytes
-            and max(free_bytes.values()) < (need := _replica_bytes(job))
-        ):
+            elif job.node_loss.gone:
+                next_step = "Restart the job to create new replicas."
+            state: Literal["warn", "fail"] = "fail" if issue.severity == "degraded" else "warn"
+            findings.append(Finding(_FINDING_NAME, state, f"job {job.job}: {issue}", next_step))
+        elif not job.copies_on and free_bytes and max(free_bytes.values()) < (need := _replica_bytes(job)):
             freest = max(free_bytes, key=lambda node: free_bytes[node])
             text = (
                 f"job {job.job} may need {format_bytes(need)} on another node, but the most free memory is "
@@ -79,9 +73,7 @@ def check_replication(status: StatusReply, *, enabled: bool) -> list[Finding]:
     if not findings:
         free_note = f", {format_bytes(min(free_bytes.values()))} or more free on each" if free_bytes else ""
         findings.append(
-            Finding(
-                _FINDING_NAME, "ok", f"can be stored on {len(others)} other node{'s' * (len(others) > 1)}{free_note}"
-            )
+            Finding(_FINDING_NAME, "ok", f"can be stored on {pluralize(len(others), 'other node')}{free_note}")
         )
     return findings
 

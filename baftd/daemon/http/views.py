@@ -6,27 +6,31 @@ Fields are copied one by one, so that nothing is published by accident, and all 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
-from typing import Any, Literal
+from collections.abc import Iterable, Sequence
+from typing import Any
 
 from baftd.daemon.http.redaction import Redactor
 from baftd.daemon.runtime.activity import JobActivity
-from baftd.display import join_limited
-from baftd.inspection.faults import describe_faults, describe_outage
-from baftd.inspection.health import RUNNING_STATES, job_health
+from baftd.inspection.health import RUNNING_STATES, Issue, daemon_issues, job_health, job_issues, node_issues
 from baftd.wire.messages import JobStatus, ListReply, NodeStatus, StatusReply
 
 __all__ = ["checkpoints_view", "daemon_view", "jobs_view", "nodes_view"]
 
 Json = dict[str, Any]
-_Issue = tuple[Literal["degraded", "warning"], str]
+
 
 MAX_NODES = 256
 MAX_CHECKPOINTS = 100
 
 
-def _issues_view(issues: Iterable[_Issue], redact: Redactor) -> list[Json]:
-    return [{"severity": severity, "text": redact(text)} for severity, text in issues]
+def _issues_view(issues: Iterable[Issue], redact: Redactor) -> list[Json]:
+    """Format the problems as sentences, except those that an earlier one quotes."""
+    rows: list[Json] = []
+    for issue in issues:
+        if issue.severity != "note" and not any(redact(issue.text) in row["text"] for row in rows):
+            text = redact(str(issue) if issue.label else issue.text)
+            rows.append({"severity": issue.severity, "text": text[:1].upper() + text[1:]})
+    return rows
 
 
 # ---------------------------------------------------------------- the daemon and the cluster
@@ -34,6 +38,9 @@ def _issues_view(issues: Iterable[_Issue], redact: Redactor) -> list[Json]:
 
 def daemon_view(status: StatusReply, redact: Redactor, *, stopping: bool) -> Json:
     """Describe the daemon and the problems that affect all of its jobs."""
+    issues = [*daemon_issues(status), *node_issues(status)]
+    if stopping and not status.ending:
+        issues.append(Issue("warning", "The daemon is stopping."))
     return {
         "node": status.node,
         "version": status.version,
@@ -42,29 +49,8 @@ def daemon_view(status: StatusReply, redact: Redactor, *, stopping: bool) -> Jso
         "rss_bytes": status.rss_bytes,
         "coordinator": redact(status.coordinator),
         "durable": redact(status.durable_dir),
-        "issues": _issues_view(_daemon_issues(status, stopping), redact),
+        "issues": _issues_view(issues, redact),
     }
-
-
-def _daemon_issues(status: StatusReply, stopping: bool) -> Iterator[_Issue]:
-    for text in describe_faults(status):
-        yield "degraded", text
-    if status.coordinator_away is not None:
-        effect = "Training continues, but no step is committed until it is back."
-        text = describe_outage(status, f"{status.coordinator_away:.0f} s", effect)
-        yield "degraded", text[0].upper() + text[1:]
-    if status.unresponsive:
-        yield (
-            "warning",
-            f"No answer from {join_limited(list(status.unresponsive))}: faults and ranks there are unknown.",
-        )
-    if lost := [node.name for node in status.nodes if _node_state(node) == "lost"]:
-        yield "warning", f"No heartbeat from {join_limited(lost)}."
-    if status.disagreement:
-        yield "warning", f"Settings differ, but must match on all nodes: {status.disagreement}"
-    if stopping:
-        until = f" It exits when {status.ending} is durable." if status.ending else ""
-        yield "warning", f"The daemon is stopping.{until}"
 
 
 def _node_state(node: NodeStatus) -> str:
@@ -109,9 +95,6 @@ def jobs_view(
 def _job_view(record: JobActivity, status: StatusReply, redact: Redactor) -> Json:
     """Describe one job, which may have no memory on this node."""
     job, progress = next((job for job in status.jobs if job.job == record.name), None), status.progress[record.name]
-    issues: list[_Issue] = [("degraded", f"Stalled: {progress.stall}")] if progress.stall else []
-    issues += [("warning", text) for text in progress.warnings]
-    issues += _job_issues(job) if job is not None else ()
     failure = progress.failure and {
         "rank": progress.failure.rank,
         "node": progress.failure.node,
@@ -126,7 +109,7 @@ def _job_view(record: JobActivity, status: StatusReply, redact: Redactor) -> Jso
         "failure": failure,
         "step_age": progress.step_age,
         "nodes": progress.nodes[:MAX_NODES],
-        "issues": _issues_view(issues, redact),
+        "issues": _issues_view(job_issues(status, record.name), redact),
         "step": max([progress.step, *(one.step for one in record.checkpoints.values())]),
         "world": job.world if job is not None else progress.world,
         "memory_bytes": job.slot_bytes if job is not None else 0,
@@ -141,23 +124,6 @@ def _job_view(record: JobActivity, status: StatusReply, redact: Redactor) -> Jso
         "events": _events_view(record, redact),
         "ranks": _ranks_view(job, record) if job is not None else [],
     }
-
-
-def _job_issues(job: JobStatus) -> Iterator[_Issue]:
-    """Yield a job's problems. They are "degraded" exactly if `baftd status` exits with 5 because of them."""
-    for problem in job.problems:
-        yield "degraded", f"Unprotected: {problem}"
-    if (stall := job.incomplete) is not None:
-        text = f"No snapshot has completed for {stall.seconds:.0f} s ({stall.steps} in a row): {stall.why}"
-        yield "degraded" if stall.late else "warning", text
-    if (loss := job.node_loss) is not None and (loss.late or loss.why):
-        cost = f"Losing a node now would repeat training from step {loss.step}"
-        text = f"Replication has made no progress for {loss.waited:.0f} s: {loss.why or 'it is still running'}. {cost}."
-        yield "degraded" if loss.late else "warning", text
-    if job.copies_on and job.copies_problem:
-        yield "warning", f"Reduced redundancy: {job.copies_problem}"
-    if job.durable_failure and not any(job.durable_failure in problem for problem in job.problems):
-        yield "warning", f"Not durable: {job.durable_failure}"
 
 
 def _events_view(record: JobActivity, redact: Redactor) -> list[Json]:
@@ -204,11 +170,11 @@ def _ranks_view(job: JobStatus, record: JobActivity) -> list[Json]:
 
 def checkpoints_view(listing: ListReply, listed_at: float, redact: Redactor) -> Json:
     """Describe the newest checkpoints of a job, and what could not be listed."""
-    issues: list[_Issue] = []
+    issues: list[Issue] = []
     if listing.durable_problem:
-        issues.append(("degraded", f"The durable tier could not be listed: {listing.durable_problem}"))
+        issues.append(Issue("degraded", f"The durable tier could not be listed: {listing.durable_problem}"))
     if listing.absent:
-        issues.append(("warning", f"Some nodes could not be listed: {listing.absent}"))
+        issues.append(Issue("warning", f"Some nodes could not be listed: {listing.absent}"))
     rows = [
         {
             "step": row.step,

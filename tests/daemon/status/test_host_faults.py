@@ -83,7 +83,7 @@ def test_another_nodes_fault_is_named(run_dirs, cli, redis_server, monkeypatch):
             assert ("durable on b", "fail") in [
                 (one["name"], one["state"]) for one in cli.json("doctor")[1]["findings"]
             ]
-            wait_until(lambda: text in issues(service), "the page names the fault")
+            wait_until(lambda: text.lower() in issues(service).lower(), "the page names the fault")
 
             with blocked(peer):
                 assert "no answer from b: faults and ranks there are unknown" in cli("status")[1]

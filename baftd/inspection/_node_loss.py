@@ -1,17 +1,16 @@
-"""Describe how much training a job would lose if a node failed now, for `baftd status` and `baftd doctor`."""
+"""Describe how much training a job would lose if a node failed now."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from baftd.cli.common.render import format_age, pluralize
-from baftd.display import format_bytes, join_limited
+from baftd.display import format_age, join_limited, pluralize
 
 if TYPE_CHECKING:
-    from baftd.wire.messages import JobStatus, NodeLossStatus
+    from baftd.wire.messages import NodeLossStatus
 
-__all__ = ["copies_line", "node_loss_line"]
+__all__ = ["node_loss_line"]
 
 
 def node_loss_line(loss: NodeLossStatus, unreachable: Sequence[str] = ()) -> str:
@@ -26,7 +25,7 @@ def node_loss_line(loss: NodeLossStatus, unreachable: Sequence[str] = ()) -> str
         return _format_after_failure(loss, event)
     if not loss.steps and loss.tier is None:
         return "losing one node now costs nothing: no step has completed yet"
-    return f"{'degraded: ' if loss.late else ''}losing one node now costs {_format_cost(loss)}{_format_cause(loss)}"
+    return f"losing one node now costs {_format_cost(loss)}{_format_cause(loss)}"
 
 
 def _format_after_failure(loss: NodeLossStatus, event: str) -> str:
@@ -59,16 +58,3 @@ def _format_cause(loss: NodeLossStatus) -> str:
     if loss.late:
         return f"; replication is still running after {format_age(loss.waited)}"
     return "" if loss.tier == "peer" else "; the first replication is in progress"
-
-
-def copies_line(job: JobStatus) -> str:
-    """Format where this node's ranks are replicated and which replicas it holds. Return "" if there are none."""
-    from baftd.checkpoint.recovery.planner import format_ranks
-
-    parts = []
-    if job.copies_on:
-        subject = "parity of this node's ranks is" if job.parity else "replicas of this node's ranks are"
-        parts.append(f"{subject} on {', '.join(job.copies_on)}")
-    if job.copies_kept:
-        parts.append(f"this node holds replicas of {format_ranks(job.copies_kept)} ({format_bytes(job.copies_bytes)})")
-    return "; ".join(parts)
