@@ -43,12 +43,12 @@ from baftd.daemon.job.snapshot_requests import SnapshotRequester
 from baftd.daemon.job.waiters import SaveWaiters
 from baftd.daemon.management.local import LocalOperations
 from baftd.daemon.management.manager import CheckpointManager
+from baftd.daemon.recovery._planning import Restorer
 from baftd.daemon.recovery.leader import RendezvousLeader
 from baftd.daemon.recovery.manual_restore import ManualRestoreHandler
 from baftd.daemon.recovery.rank_failures import RankFailureNotifier
 from baftd.daemon.recovery.reopen import open_job
 from baftd.daemon.recovery.replica_flush import ReplicaFlusher
-from baftd.daemon.recovery.restore import Restorer
 from baftd.daemon.replication.aux_replicator import AuxStateReplicator
 from baftd.daemon.replication.parity_group import ParityReplicator
 from baftd.daemon.replication.replicator import Replicator

@@ -15,16 +15,11 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 from baftd.checkpoint.recovery.planner import format_ranks
+from baftd.daemon.job._restore_spec import RestoreSpec
 from baftd.errors import BaftError, RankError, TryAgain
+from baftd.wire.messages.nodes import RankPresence
 
-__all__ = [
-    "Member",
-    "Phase",
-    "Predecessor",
-    "Rendezvous",
-    "RendezvousResult",
-    "validate_new_rank",
-]
+__all__ = ["Phase", "Predecessor", "Rendezvous", "validate_new_rank"]
 
 NODE_TIMEOUT = 15.0
 """Seconds without a report after which a node's ranks are considered lost. Nodes report every few seconds."""
@@ -48,19 +43,6 @@ class Predecessor:
 
 
 @dataclass(frozen=True)
-class Member:
-    """One rank of an attempt, as reported by its node's daemon."""
-
-    rank: int
-    pid: int
-    state: Literal["here", "resumes", "loads", "loaded"] = "here"
-    """here: connected; resumes: has called resume(); loads: is loading; loaded: waits for the other ranks to load."""
-    fresh: bool = False
-    takeover: bool = False
-    reshard: bool = False
-
-
-@dataclass(frozen=True)
 class Phase:
     """The state of an attempt, as reported to its ranks.
 
@@ -78,21 +60,6 @@ class Phase:
     waited: float = 0.0
     deadline: float = 0.0
     error: BaftError | None = None
-
-
-@dataclass(frozen=True)
-class RendezvousResult:
-    """All ranks have arrived and no predecessor blocks them. Plan the restore, then call `mark_ready` or `fail`."""
-
-    attempt_id: str
-    world: int
-    rank_nodes: tuple[tuple[int, str], ...]
-    """(rank, node), sorted by rank."""
-    fresh: bool
-    takeover: bool
-    reshard: bool = False
-    partially_loaded: bool = False
-    """Some ranks already got their plan from a previous leader, so the others must resume from the same checkpoint."""
 
 
 def validate_new_rank(
@@ -132,7 +99,7 @@ class _Attempt:
     attempt_id: str
     world: int
     stage: Literal["gathering", "restoring", "loading", "training", "failed"] = "gathering"
-    members: dict[int, tuple[str, Member]] = field(default_factory=dict)
+    members: dict[int, tuple[str, RankPresence]] = field(default_factory=dict)
     last_report_at: dict[str, float] = field(default_factory=dict)
     """Node -> time of its last report."""
     first_resume: float | None = None
@@ -189,7 +156,7 @@ class Rendezvous:
         attempt_id: str,
         world: int,
         node: str,
-        members: Sequence[Member],
+        members: Sequence[RankPresence],
         now: float,
         *,
         lost: bool = False,
@@ -205,7 +172,7 @@ class Rendezvous:
                 the processes, and the state is unchanged.
         """
         attempt = self._attempts.get(attempt_id)
-        if attempt is not None and attempt.has_ended and attempt.stage == "failed":
+        if attempt is not None and attempt.stage == "failed":
             return
         if attempt is not None and attempt.stage == "training" and any(m.state in ("here", "resumes") for m in members):
             attempt = None  # new processes reuse the ID of an attempt that has trained; they get an error later
@@ -227,7 +194,7 @@ class Rendezvous:
             elif attempt.stage == "gathering" and not attempt.in_state("resumes"):
                 attempt.stage, attempt.loading_started_at = "loading", now  # a previous leader gave them their plan
 
-    def _validate(self, attempt: _Attempt | None, world: int, node: str, members: Sequence[Member]) -> None:
+    def _validate(self, attempt: _Attempt | None, world: int, node: str, members: Sequence[RankPresence]) -> None:
         for member in members:
             who = f"rank {member.rank} (pid {member.pid} on node {node})"
             if member.rank >= world:
@@ -235,7 +202,9 @@ class Rendezvous:
             if attempt is None:
                 continue
             if attempt.world != world:
-                rank, (other, known) = next(iter(attempt.members.items()), (0, (self.node, Member(0, 0))))
+                rank, (other, known) = next(
+                    iter(attempt.members.items()), (0, (self.node, RankPresence(rank=0, pid=0)))
+                )
                 raise _world_size_error(
                     self.job, who, world, f"rank {rank} (pid {known.pid} on node {other})", attempt.world
                 )
@@ -303,12 +272,12 @@ class Rendezvous:
 
     # ------------------------------------------------------------------ decisions
 
-    def check(self, now: float, predecessor: Predecessor | None) -> tuple[RendezvousResult, ...]:
+    def check(self, now: float, predecessor: Predecessor | None) -> tuple[RestoreSpec, ...]:
         """Apply timeouts and return the attempts that can be restored now.
 
-        Each is returned once, unless `retry` is called.
+        Each is returned once, unless `retry` is called. Restore it, then call `mark_ready` or `fail`.
         """
-        found: list[RendezvousResult] = []
+        found: list[RestoreSpec] = []
         for attempt in self._attempts.values():
             if attempt.has_ended or attempt.first_resume is None:
                 continue
@@ -319,24 +288,20 @@ class Rendezvous:
                 nodes = ", ".join(sorted({attempt.members[rank][0] for rank in unresponsive}))
                 text = f"{format_ranks(unresponsive)} on node {nodes}: the node's daemon stopped responding"
                 hint = "Check that the node is up and its daemon is running, then restart the job."
-                self._mark_failed(attempt, TryAgain(f"job {self.job}: {text}.", hint=hint))
+                self.fail(attempt.attempt_id, TryAgain(f"job {self.job}: {text}.", hint=hint))
             elif self._has_lost_ranks(attempt, now):
                 text = f"{format_ranks(attempt.unreported())} had asked to resume, but no node reports them any more"
                 hint = "Check `baftd status` for a lost node, then restart the job."
-                self._mark_failed(attempt, TryAgain(f"job {self.job}: {text}.", hint=hint))
+                self.fail(attempt.attempt_id, TryAgain(f"job {self.job}: {text}.", hint=hint))
             elif attempt.stage == "loading":
                 self._check_load_timeout(attempt, now)
             elif attempt.stage == "gathering" and attempt.missing():
                 waited = now - attempt.first_resume
                 if waited >= self.gather_wait:
-                    self._mark_failed(attempt, self._missing_error(attempt, waited))
+                    self.fail(attempt.attempt_id, self._missing_error(attempt, waited))
             elif attempt.stage == "gathering" and self._is_unblocked(attempt, now, predecessor):
                 found.append(self._complete(attempt))
         return tuple(found)
-
-    @staticmethod
-    def _mark_failed(attempt: _Attempt, error: BaftError) -> None:
-        attempt.stage, attempt.error = "failed", error
 
     @staticmethod
     def _has_lost_ranks(attempt: _Attempt, now: float) -> bool:
@@ -352,7 +317,7 @@ class Rendezvous:
         if now - attempt.loading_started_at >= LOAD_TIMEOUT:
             late = [rank for rank in range(attempt.world) if rank not in attempt.in_state("loaded")]
             text = f"{format_ranks(late)} did not finish loading the checkpoint within {LOAD_TIMEOUT:.0f} s"
-            self._mark_failed(attempt, TryAgain(f"job {self.job}: {text}."))
+            self.fail(attempt.attempt_id, TryAgain(f"job {self.job}: {text}."))
 
     def _is_unblocked(self, attempt: _Attempt, now: float, predecessor: Predecessor | None) -> bool:
         """Return True if no predecessor blocks the attempt. Fail the attempt if it has been blocked for too long."""
@@ -374,16 +339,16 @@ class Rendezvous:
                 f"{', '.join(predecessor.processes[:8])}; waited {waited:.0f} s.",
                 hint="Stop it, or resume with takeover=True to fence it.",
             )
-            self._mark_failed(attempt, error)
+            self.fail(attempt.attempt_id, error)
         return False
 
-    def _complete(self, attempt: _Attempt) -> RendezvousResult:
+    def _complete(self, attempt: _Attempt) -> RestoreSpec:
         attempt.stage = "restoring"
         members = [member for _, member in attempt.members.values()]
-        return RendezvousResult(
+        return RestoreSpec(
             attempt_id=attempt.attempt_id,
             world=attempt.world,
-            rank_nodes=tuple((rank, attempt.members[rank][0]) for rank in sorted(attempt.members)),
+            rank_nodes={rank: attempt.members[rank][0] for rank in sorted(attempt.members)},
             fresh=any(member.fresh for member in members),
             takeover=any(member.takeover for member in members),
             reshard=any(member.reshard for member in members),

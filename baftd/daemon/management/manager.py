@@ -18,7 +18,7 @@ from baftd.daemon.management.local import LocalOperations
 from baftd.daemon.management.pins import pin, unpin
 from baftd.daemon.management.remove import Remover
 from baftd.daemon.management.save import JobSaver
-from baftd.daemon.recovery.restore import Restorer
+from baftd.daemon.recovery._planning import Restorer
 from baftd.daemon.runtime._fanout import (
     ask_node,
 )

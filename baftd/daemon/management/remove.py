@@ -8,10 +8,11 @@ from dataclasses import replace
 
 from baftd.checkpoint.model.ids import CheckpointId
 from baftd.checkpoint.recovery.planner import RestorePlan
+from baftd.daemon.job._restore_spec import RestoreSpec
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.management.catalog import Catalog, broadcast, read_catalog
 from baftd.daemon.management.pins import persist
-from baftd.daemon.recovery.restore import Restorer
+from baftd.daemon.recovery._planning import Restorer
 from baftd.daemon.recovery.survey import JobSurvey
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.display import join_limited
@@ -128,7 +129,7 @@ class Remover:
 
     async def _plan(self, survey: JobSurvey) -> RestorePlan | None:
         try:
-            plan = await self._restorer.plan(self._job, survey, world=None)
+            plan = await self._restorer.plan(self._job, survey, RestoreSpec())
         except NothingRestorable:
             return None
         return plan if plan.checkpoint is not None else None

@@ -10,9 +10,11 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable
 
+from baftd.daemon.job._restore_spec import RestoreSpec
 from baftd.daemon.job.local_job import LocalJob
-from baftd.daemon.job.rendezvous import Member, Phase, Predecessor, RendezvousResult
-from baftd.daemon.recovery.restore import Restorer
+from baftd.daemon.job.rendezvous import Phase, Predecessor
+from baftd.daemon.recovery._planning import Restorer
+from baftd.daemon.recovery.restore import Restore
 from baftd.daemon.recovery.survey import JobSurvey
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.errors import BaftError, RankError, TryAgain, Unreachable
@@ -56,13 +58,9 @@ class RendezvousLeader:
         if message.failed is not None:
             rendezvous.fail(message.incarnation, reply_error(message.failed))
         else:
-            members = [
-                Member(entry.rank, entry.pid, entry.state, entry.fresh, entry.takeover, entry.reshard)
-                for entry in message.ranks
-            ]
             try:
                 rendezvous.report_ranks(
-                    message.incarnation, message.world, node, members, clock(), lost=message.lost,
+                    message.incarnation, message.world, node, message.ranks, clock(), lost=message.lost,
                     complete=bool(message.complete),
                 )  # fmt: skip
             except RankError as error:  # two nodes disagree, so this attempt can never complete
@@ -122,50 +120,44 @@ class RendezvousLeader:
             and now - cached[0] < PREDECESSOR_CHECK_INTERVAL
         ):
             return cached[1]
-        token = job.token
-        survey = None
-        if token is not None:
+        predecessor = None
+        if (token := job.token) is not None:
             survey = await self._restorer.survey(job.name, shards=False, is_sufficient=_has_lost_rank)
-        predecessor = (
-            None if token is None or survey is None else _live_predecessor(survey, token.incarnation, token.epoch)
-        )
+            predecessor = _live_predecessor(survey, token.incarnation, token.epoch)
         self._predecessor_cache[job.name] = (now, predecessor)
         return predecessor
 
     # ------------------------------------------------------------------ restore
 
-    async def _restore(self, job: LocalJob, result: RendezvousResult) -> None:
+    async def _restore(self, job: LocalJob, spec: RestoreSpec) -> None:
         if job.name in self._restoring:  # another attempt is being restored; this one is next
-            job.rendezvous.retry(result.attempt_id)
+            job.rendezvous.retry(spec.attempt_id)
             return
         self._restoring.add(job.name)
         try:
-            await self._restore_with_retries(job, result)
+            await self._restore_with_retries(job, spec)
         except BaftError as error:
             job.log.error("restore_failed", why=str(error), code=error.code)
-            job.rendezvous.fail(result.attempt_id, error)
+            job.rendezvous.fail(spec.attempt_id, error)
         except Exception as error:
-            job.rendezvous.fail(result.attempt_id, BaftError(f"the daemon failed to restore: {error!r}"))
+            job.rendezvous.fail(spec.attempt_id, BaftError(f"the daemon failed to restore: {error!r}"))
             raise
         finally:
             self._restoring.discard(job.name)
             self._wake(job)
 
-    async def _restore_with_retries(self, job: LocalJob, result: RendezvousResult) -> None:
-        """Restore under the job's lease, retrying while the coordinator is unreachable or another restore holds it.
-
-        Every step of a restore can be repeated safely.
-        """
+    async def _restore_with_retries(self, job: LocalJob, spec: RestoreSpec) -> None:
+        """Restore under the job's lease, retrying while it is taken or the coordinator is unreachable."""
         context = self._context
         # The holder identifies the attempt, not this daemon, so that a new leader of it need not wait for the lease.
-        holder, lease = f"a start of the job ({result.attempt_id[:8]}...)", context.settings.node_lease
+        holder, lease = f"a start of the job ({spec.attempt_id[:8]}...)", context.settings.node_lease
         until = context.clock() + context.settings.rendezvous_timeout
-        while job.rendezvous.phase(result.attempt_id, context.clock()).kind != "failed":
+        while job.rendezvous.phase(spec.attempt_id, context.clock()).kind != "failed":
             has_lease = False
             try:
                 async with self._restorer.exclusive(job, holder, lease=lease):
                     has_lease = True
-                    await self._restore_once(job, result)
+                    await self._restore_once(job, spec)
                 break
             except (TryAgain, Unreachable) as error:
                 if (has_lease and isinstance(error, TryAgain)) or context.clock() >= until:
@@ -173,36 +165,22 @@ class RendezvousLeader:
                 job.log.warning("restore_waits", why=str(error))
                 await asyncio.sleep(RETRY_DELAY)
 
-    async def _restore_once(self, job: LocalJob, result: RendezvousResult) -> None:
+    async def _restore_once(self, job: LocalJob, spec: RestoreSpec) -> None:
         started, started_ns = self._context.clock(), time.monotonic_ns()
-        world, reshard, rank_nodes = result.world, result.reshard, dict(result.rank_nodes)
-        highest_step = job.highest_step  # read before the new epoch resets it
-        token, plan, survey = await self._restorer.open_epoch(
-            job, result.attempt_id, world, fresh=result.fresh, reshard=reshard, rank_nodes=rank_nodes,
-            partially_loaded=result.partially_loaded,
-        )  # fmt: skip
-        plan = await self._restorer.load_shards(
-            job,
-            token,
-            plan,
-            survey,
-            world=world,
-            rank_nodes=rank_nodes,
-            reshard=reshard,
-            partially_loaded=result.partially_loaded,
-        )
+        restore = Restore(job, spec)
+        token, plan = await restore.run(), restore.plan
+        assert token is not None
         self._predecessor_cache.pop(job.name, None)
         seconds = self._context.clock() - started
-        nbytes = sum(held.shard.image_length for held in plan.sources.values())
-        job.spans.add("restore", started_ns, step=plan.step, bytes=nbytes)
+        job.spans.add("restore", started_ns, step=plan.step, bytes=plan.nbytes)
         job.counters.add("restores")
         job.counters.add("passed_over", len(plan.passed_over))
         job.log.info(
             "restore_plan", step=plan.step, epoch=token.epoch, seconds=round(seconds, 3),
-            lost_steps=max(0, max(highest_step, survey.highest_step) - plan.step), passed_over=list(plan.passed_over),
-            world=world, saved_by=len(plan.sources), reshard=reshard, nodes=sorted(set(rank_nodes.values())),
+            lost_steps=restore.lost_steps, passed_over=list(plan.passed_over), world=spec.world,
+            saved_by=len(plan.sources), reshard=spec.reshard, nodes=sorted(set(spec.rank_nodes.values())),
         )  # fmt: skip
-        job.rendezvous.mark_ready(result.attempt_id, self._context.clock())
+        job.rendezvous.mark_ready(spec.attempt_id, self._context.clock())
 
     def close(self, job: LocalJob) -> None:
         """Wake pending long polls and drop the job's cached state."""

@@ -7,19 +7,15 @@ in the lineage, so the next `resume()` finds exactly this checkpoint as the newe
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import secrets
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import Awaitable, Callable
 
-from baftd.checkpoint.model.ids import FencingToken
 from baftd.checkpoint.model.metadata import StoredShard
-from baftd.checkpoint.recovery.availability import RestoreRefused
 from baftd.checkpoint.recovery.parity_sources import ParityRebuild
-from baftd.checkpoint.recovery.planner import RestorePlan
+from baftd.daemon.job._restore_spec import RestoreSpec
 from baftd.daemon.job.local_job import LocalJob
-from baftd.daemon.recovery.restore import Restorer, format_searched_tier
-from baftd.daemon.recovery.retry import RetryWindow
-from baftd.daemon.recovery.survey import JobSurvey
+from baftd.daemon.recovery._planning import Restorer, format_searched_tier
+from baftd.daemon.recovery.restore import Restore
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.errors import NothingRestorable, TryAgain
 from baftd.wire.messages import Progress, RestoreReply, RestoreRequest, RestoreSource
@@ -71,29 +67,32 @@ class ManualRestoreHandler:
                 job.manual_restore_active = False
 
     async def _restore(self, job: LocalJob, peer: Peer, message: RestoreRequest, started: float) -> None:
-        node, restorer = self._context.node, self._restorer
-        token: FencingToken | None = None
-        changes = not message.dry_run
-        if changes and not message.force:  # check first: holding all nodes' slots costs a running job snapshots
-            _check_not_training(job.name, await restorer.survey(job.name, shards=False))
-        with job.hold_slots():
-            survey, plan = await self._select(job, message)
-            trainers = list(survey.live_trainers)
-            highest_step = max(job.highest_step, survey.highest_step)  # read before the new epoch resets it
-            if changes:
-                attempt_id = secrets.token_hex(16)
-                async with self._report_progress(peer, message.id, f"step {plan.step}", lambda: 0, plan.nbytes):
-                    token, plan, survey = await restorer.open_epoch(job, attempt_id, plan.world, chosen=(survey, plan))
-        if token is not None:
-            done = 0
-
-            def on_progress(nbytes: int) -> None:
-                nonlocal done
-                done += nbytes
-
-            async with self._report_progress(peer, message.id, f"step {plan.step}", lambda: done, plan.nbytes):
-                plan = await restorer.load_shards(job, token, plan, survey, world=None, on_progress=on_progress)
-        lost = max(0, highest_step - plan.step)
+        spec = RestoreSpec(
+            secrets.token_hex(16),
+            takeover=message.force,
+            step=message.step,
+            at_most=message.at_most,
+            epoch=message.epoch,
+            dry_run=message.dry_run,
+        )
+        restore = Restore(job, spec)
+        reporter = asyncio.ensure_future(self._report_progress(peer, message.id, restore))
+        try:
+            await restore.run()
+        except NothingRestorable as error:
+            history = job.machine.history
+            is_training = history.head is not None and len(restore.survey.live_trainers) >= history.head.world
+            is_selected = restore.planned.is_set() or spec.step is not None or spec.at_most is not None
+            if not is_training or not history.highest_step or is_selected:
+                raise
+            raise TryAgain(
+                f"job {job.name} is training but has no complete step yet: its ranks are at step "
+                f"{restore.highest_step}.",
+                hint="`baftd status` shows when there is one.",
+            ) from error
+        finally:
+            reporter.cancel()
+        plan, survey, lost = restore.plan, restore.survey, restore.lost_steps
         reply = RestoreReply(
             id=message.id,
             job=job.name,
@@ -111,68 +110,23 @@ class ManualRestoreHandler:
                 for rank, held in sorted(plan.sources.items())
             ],
             passed_over=[text[:4000] for text in plan.passed_over],
-            fenced=trainers,
+            fenced=list(survey.live_trainers),
             lost_steps=lost,
             seconds=self._context.clock() - started,
             dry_run=message.dry_run,
             nodes=max(1, len(survey.holdings)),
         )
-        job.log.info("restore_fixed", step=plan.step, dry_run=message.dry_run, lost_steps=lost, node=node)
+        job.log.info("restore_fixed", step=plan.step, dry_run=message.dry_run, lost_steps=lost, node=self._context.node)
         self._context.server.send(peer, reply)
 
-    async def _select(self, job: LocalJob, message: RestoreRequest) -> tuple[JobSurvey, RestorePlan]:
-        """Survey the job and plan. Unless it is a dry run, retry for a while if something is unavailable."""
-        retry = RetryWindow(self._context)
+    async def _report_progress(self, peer: Peer, id: int, restore: Restore) -> None:
+        """Send progress every second, once a checkpoint is chosen. The CLI treats a silent daemon as dead."""
+        await restore.planned.wait()
+        what, total = f"step {restore.plan.step}", restore.plan.nbytes
         while True:
-            survey = await self._restorer.survey(job.name, hold=not message.dry_run)
-            if not message.dry_run and not message.force:
-                _check_not_training(job.name, survey)
-            try:
-                return survey, await self._plan(job, survey, message)
-            except (NothingRestorable, RestoreRefused):
-                if message.dry_run or not survey.is_partial or not await retry.wait(survey.unreachable):
-                    raise
-
-    async def _plan(self, job: LocalJob, survey: JobSurvey, message: RestoreRequest) -> RestorePlan:
-        try:
-            candidates = survey if message.epoch is None else survey.of_epoch(message.epoch)
-            plan = await self._restorer.plan(job, candidates, world=None, step=message.step, at_most=message.at_most)
-            if message.step is None:
-                await self._restorer.check_nothing_skipped(job, candidates, plan, at_most=message.at_most)
-            if plan.checkpoint is None:
-                raise NothingRestorable(
-                    f"no step of job {job.name} is committed yet: there is nothing to restore.",
-                    hint="Start the job as usual; it begins at step 0.",
-                )
-        except NothingRestorable as error:
-            head, reached = job.machine.history.head, max(job.highest_step, survey.highest_step)
-            selected = message.step is not None or message.at_most is not None
-            is_training = head is not None and len(survey.live_trainers) >= head.world
-            if not is_training or not job.machine.history.highest_step or selected:
-                raise
-            raise TryAgain(
-                f"job {job.name} is training but has no complete step yet: its ranks are at step {reached}.",
-                hint="`baftd status` shows when there is one.",
-            ) from error
-        return plan
-
-    @contextlib.asynccontextmanager
-    async def _report_progress(
-        self, peer: Peer, id: int, what: str, done: Callable[[], int], total: int
-    ) -> AsyncIterator[None]:
-        """Send progress every second while the body runs. The CLI treats a silent daemon as dead."""
-
-        async def report() -> None:
-            while True:
-                progress = Progress(id=id, what=what, done=min(done(), total), total=total, unit="bytes")
-                self._context.server.send(peer, progress)
-                await asyncio.sleep(1.0)
-
-        reporter = asyncio.ensure_future(report())
-        try:
-            yield
-        finally:
-            reporter.cancel()
+            done = min(restore.loaded_bytes, total)
+            self._context.server.send(peer, Progress(id=id, what=what, done=done, total=total, unit="bytes"))
+            await asyncio.sleep(1.0)
 
     def _format_location(self, job: LocalJob, held: StoredShard) -> str:
         if held.source.tier == "peer" and held.source.node != self._context.node:
@@ -191,11 +145,3 @@ def _format_parity_source(held: StoredShard) -> str:
     """Describe the parity that a lost shard is reconstructed from; empty if the shard is stored directly."""
     decode_plan = ParityRebuild.from_source(held.source)
     return f"rebuilt from parity on nodes {', '.join(decode_plan.holders)}" if decode_plan is not None else ""
-
-
-def _check_not_training(job: str, survey: JobSurvey) -> None:
-    """Raise `TryAgain` if the job is training."""
-    trainers = list(survey.live_trainers)
-    if trainers and any(one.advances for one in survey.holdings.values()):
-        names = ", ".join(trainers[:8])
-        raise TryAgain(f"job {job} is training: {names}.", hint="Stop it first, or fence it with --force.")

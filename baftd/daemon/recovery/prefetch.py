@@ -20,10 +20,7 @@ from baftd.checkpoint.recovery.planner import RestorePlan
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.recovery.sources import fetch_into, slot_capacity
 from baftd.daemon.recovery.survey import JobSurvey, Surveyor
-from baftd.daemon.runtime._fanout import (
-    live_peers,
-    memory_shards,
-)
+from baftd.daemon.runtime._fanout import live_peers, memory_shards
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.slots.verify import digest_chunks, read_image_header
 from baftd.errors import BaftError, NothingRestorable

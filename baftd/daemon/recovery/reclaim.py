@@ -9,8 +9,8 @@ from baftd.checkpoint.node.eviction import checkpoint_at_risk
 from baftd.checkpoint.node.leftovers import Purpose
 from baftd.daemon.durable.persist import persist_newest
 from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.recovery._planning import Restorer
 from baftd.daemon.recovery.eviction import evict_leftovers
-from baftd.daemon.recovery.restore import Restorer
 from baftd.daemon.runtime.clients import ClientTable
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.display import format_bytes, join_limited

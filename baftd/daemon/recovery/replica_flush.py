@@ -15,8 +15,10 @@ from baftd.checkpoint.model.ids import PROVISIONAL_SUFFIX, CheckpointId, Fencing
 from baftd.checkpoint.recovery.planner import RestorePlan
 from baftd.daemon.durable.drain import newest_persistable
 from baftd.daemon.durable.persist import persist_newest
+from baftd.daemon.job._restore_spec import RestoreSpec
 from baftd.daemon.job.local_job import LocalJob
-from baftd.daemon.recovery.restore import Restorer
+from baftd.daemon.recovery._planning import Restorer
+from baftd.daemon.recovery.restore import Restore
 from baftd.daemon.recovery.survey import RETRY_DELAY, JobSurvey
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.errors import BaftError, Degraded, NothingRestorable, TryAgain
@@ -79,7 +81,7 @@ class ReplicaFlusher:
     async def _plan(self, job: LocalJob, survey: JobSurvey) -> RestorePlan | None:
         """Return the plan that a restart would use, or None unless it depends on replicas."""
         try:
-            plan = await self._restorer.plan(job, survey, world=None)
+            plan = await self._restorer.plan(job, survey, RestoreSpec())
         except NothingRestorable:
             return None
         if plan.checkpoint is None or any(_is_complete(survey, plan.checkpoint, one) for one in ("memory", "durable")):
@@ -135,10 +137,9 @@ class ReplicaFlusher:
                 return None
             await self._check_can_restore(job, survey, plan, newest_persistable(job))
             job.log.warning("crashed", step=plan.step, note="shards were lost; persisting the step from replicas")
-            restored, plan, survey = await restorer.open_epoch(
-                job, secrets.token_hex(8) + PROVISIONAL_SUFFIX, plan.world, chosen=(survey, plan)
-            )
-        await restorer.load_shards(job, restored, plan, survey, world=None)
+            restore = Restore(job, RestoreSpec(secrets.token_hex(8) + PROVISIONAL_SUFFIX), (survey, plan))
+            restored = await restore.open_epoch((await self._context.coordinator.history(job.name)).epoch)
+        await restore.load(restored)
         return restored
 
     async def _persist(self, job: LocalJob, token: FencingToken) -> None:

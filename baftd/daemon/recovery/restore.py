@@ -1,8 +1,13 @@
-"""Restoring a job across its nodes: survey the shards, plan, open the epoch and load the shards.
+"""One restore of a job across its nodes, in order. `Restore.run` has steps 2 to 5.
 
-The order matters. The epoch is opened, which fences all older attempts, before any shard is fetched. If a shard then
-fails verification, it is quarantined, the restore is planned again, and the epoch gets an older parent. The ranks
-continue only when every node has all the shards that it needs verified in its slots.
+1. All ranks of an attempt arrive at the rendezvous (`leader`), or an operator runs `baftd restore` (`manual_restore`).
+   Either takes the job's restore lease. So does a crash flush (`replica_flush`), which has its own plan and skips 2.
+2. `_choose` surveys the nodes and the durable tier, and plans the checkpoint and the source of each shard.
+3. `open_epoch` fences all older attempts, before any shard is fetched.
+4. `_load_with_fallback` has each node verify or fetch its shards (`shard_loader`, `sources`). If a shard is damaged, it
+   is quarantined, the restore is planned again, and the epoch may get an older parent.
+5. Concurrently, `_fence_durable` fences the older attempts in the durable tier too.
+6. Each node gives its ranks their slots (`baftd.daemon.handlers.resume_shards`). They train once all have loaded.
 
 Opening an epoch, or giving it an older parent, abandons all newer steps. Neither happens while a newer step is merely
 unavailable (`baftd.damage`), unless an operator has selected the step. The restore retries and then refuses.
@@ -15,18 +20,17 @@ shards (`baftd.daemon.recovery.partial_shards`).
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import time
-from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
 
 import msgpack
 from msgspec import structs
 
-from baftd.checkpoint.model.history import BadSource, History
+from baftd.checkpoint.model.history import BadSource
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
-from baftd.checkpoint.model.metadata import ShardInventory, StoredShard
-from baftd.checkpoint.recovery.availability import RestoreRefused, find_unavailable_step, restore_command
+from baftd.checkpoint.model.metadata import EpochMetadata, ShardInventory, StoredShard
+from baftd.checkpoint.recovery.availability import RestoreRefused, restore_command
 from baftd.checkpoint.recovery.codec import inventory_record, plan_record
 from baftd.checkpoint.recovery.distribution import (
     assign_shards,
@@ -38,10 +42,12 @@ from baftd.checkpoint.recovery.distribution import (
 from baftd.checkpoint.recovery.parity_sources import ParityRebuild
 from baftd.checkpoint.recovery.planner import RestorePlan, has_newest_commit, restorable
 from baftd.daemon.durable.persist import persist_newest
+from baftd.daemon.job._restore_spec import RestoreSpec
 from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.recovery._planning import Restorer
 from baftd.daemon.recovery.retry import RetryWindow
-from baftd.daemon.recovery.survey import SURVEY_TIMEOUT, JobSurvey, Surveyor
-from baftd.daemon.runtime._fanout import gather_from_live_nodes
+from baftd.daemon.recovery.survey import SURVEY_TIMEOUT, JobSurvey
+from baftd.daemon.runtime._fanout import ask_node, gather_from_live_nodes
 from baftd.daemon.runtime.wire_convert import wire_token
 from baftd.display import join_limited
 from baftd.errors import (
@@ -50,12 +56,10 @@ from baftd.errors import (
     Fenced,
     NoRoom,
     NothingRestorable,
-    ProtocolError,
     TryAgain,
     Unreachable,
     UsageError,
 )
-from baftd.settings import Settings
 from baftd.storage.base.lineage import StoredLineage
 from baftd.storage.base.recovery import NO_INSTANCE_ID
 from baftd.wire.messages.nodes import (
@@ -66,272 +70,166 @@ from baftd.wire.messages.nodes import (
     WireTag,
 )
 
-__all__ = ["Restorer", "format_searched_tier"]
-
-RESTORE_LEASE = 30.0
-"""Duration in seconds of the exclusive restore lease. It is renewed during a restore, so that a dead daemon does not
-block the job for long.
-"""
+__all__ = ["Restore"]
 
 LOAD_TIMEOUT = 3600.0
 """Seconds for a node to load its part of a restore plan. A node that dies is detected sooner."""
 
-_MISSING_TIER_HINT = (
-    "If the job has durable checkpoints, check that the daemon runs with their durable_dir or durable_url, and that "
-    "the storage is mounted."
-)
 
+class Restore:
+    """One restore, on the daemon that leads it. Every step can be repeated safely by a new `Restore`."""
 
-class Restorer(Surveyor):
-    """Plans restores and has the nodes execute them. Used by the daemon that leads a restore."""
+    survey: JobSurvey
+    """The survey from which the checkpoint was first chosen."""
+    plan: RestorePlan
+    """The current plan. After `run`, it is the one that was executed."""
 
-    @contextlib.asynccontextmanager
-    async def exclusive(self, job: LocalJob, holder: str, *, lease: float = RESTORE_LEASE) -> AsyncIterator[None]:
-        """Hold the job's restore lease. Raises `TryAgain` with the current holder if it is taken.
+    def __init__(self, job: LocalJob, spec: RestoreSpec, chosen: tuple[JobSurvey, RestorePlan] | None = None) -> None:
+        """With a plan that is already `chosen`, call `open_epoch` and `load` instead of `run`."""
+        if chosen is not None:
+            self.survey, self.plan = chosen
+        self.planned = asyncio.Event()
+        """Set when there is a `plan` that will be executed."""
+        self.loaded_bytes = 0
+        """The bytes of the nodes that have finished loading."""
+        self.highest_step = job.highest_step
+        """The highest step that the job had reached. The job's own record is reset by the new epoch."""
+        self._context = job.context
+        self._job = job
+        self._spec = spec
+        self._planner = Restorer(job.context)
+        self._unavailable: dict[tuple[int, str, str], str] = {}
+        """(rank, tier, node) -> why that source of the planned checkpoint could not be read."""
 
-        `lease` is the number of seconds that others wait if this daemon dies.
-        """
-        coordinator = self._context.coordinator
-        await coordinator.lease(job.name, holder, lease)
+    @property
+    def lost_steps(self) -> int:
+        """Return the number of steps that have to be trained again."""
+        return max(0, self.highest_step - self.plan.step)
 
-        async def renew() -> None:
-            while True:
-                await asyncio.sleep(lease / 3)
-                try:
-                    await coordinator.lease(job.name, holder, lease)
-                except BaftError as error:  # safe to continue: opening the epoch is a compare-and-set
-                    job.log.warning("lease_not_renewed", holder=holder, why=str(error))
-
-        renewing = asyncio.ensure_future(renew())
-        try:
-            yield
-        finally:
-            renewing.cancel()
-            try:
-                await coordinator.release(job.name, holder)
-            except BaftError as error:
-                job.log.warning("lease_not_released", holder=holder, why=str(error), note="it will expire")
-
-    # ------------------------------------------------------------------ survey
-
-    async def _survey_for_resume(self, name: str, rank_nodes: Collection[str]) -> JobSurvey:
-        """Survey a job for an attempt whose ranks are on `rank_nodes`.
-
-        A silent node is not awaited if it has no rank in the attempt and the others have the newest committed step.
-        """
-        coordinator = self._context.coordinator
-
-        async def is_sufficient(survey: JobSurvey) -> bool:
-            if any(node in survey.unreachable for node in rank_nodes):
-                return False
-            return has_newest_commit(await coordinator.history(name), await coordinator.view(name), survey.inventories)
-
-        return await self.survey(name, is_sufficient=is_sufficient)
-
-    # ------------------------------------------------------------------ planning
-
-    async def plan(
-        self,
-        job: LocalJob,
-        survey: JobSurvey,
-        *,
-        world: int | None,
-        step: int | None = None,
-        at_most: int | None = None,
-        fresh: bool = False,
-        reshard: bool = False,
-        rank_nodes: Mapping[int, str] | None = None,
-    ) -> RestorePlan:
-        """Return the plan that an attempt would resume from, without changing anything.
-
-        `rank_nodes` maps each rank to its node, whose memory is the preferred source. With None, shards stay where they
-        are.
-        """
-        for holdings in survey.holdings.values():
-            if holdings.relocated:
-                raise UsageError(holdings.relocated)
-        saved = {held.shard.rank for inventory in survey.inventories for held in inventory.shards}
-        durable_errors = [f"the durable tier could not be read: {problem}" for problem in survey.durable_problems]
-        try:
-            plan = await self._context.coordinator.plan(
-                job.name,
-                survey.inventories,
-                world=world,
-                step=step,
-                at_most=at_most,
-                fresh=fresh,
-                reshard=reshard,
-                prefer={rank: (rank_nodes or {}).get(rank, self._context.node) for rank in saved},
-            )
-        except NothingRestorable as error:
-            missing = await self._format_missing_nodes(survey)
-            history = await self._context.coordinator.history(job.name)
-            await self._check_same_store(job.name, survey)
-            unreadable = [*survey.durable_problems, *(why for one in survey.inventories for _, why in one.unavailable)]
-            is_automatic = step is None and at_most is None
-            if is_automatic and not durable_errors and _never_committed(history, survey, bool(missing)):
-                warning = "the previous run ended before it committed a checkpoint, so training restarts from step 0"
-                return RestorePlan(None, None, 0, world or 0, {}, (warning,), history.highest_step)
-            message = f"{error.message} Missing nodes: {missing}." if missing else error.message
-            alternative = ""
-            if is_automatic and (candidates := restorable(history, survey.inventories)):
-                alternative = f"To resume from one of these anyway, run `{restore_command(job.name, candidates[-1])}`."
-            if unreadable:  # the checkpoint may be intact there, so do not suggest starting over
-                raise _unreadable_tier_error(message, unreadable[0], alternative) from error
-            message = f"{message} {format_searched_tier(self._context.settings)}"
-            if missing or not is_automatic:
-                raise NothingRestorable(message, hint=error.hint) from error
-            hint = (
-                "No node is missing. To train from step 0 and keep what is stored, use a new job name. If you deleted "
-                f"the checkpoints on purpose, `baftd rm --job {job.name}` frees this one."
-            )
-            if not any(held.source.tier == "durable" for one in survey.inventories for held in one.shards):
-                hint = f"{_MISSING_TIER_HINT} {hint}"
-            raise NothingRestorable(message, hint=alternative or hint) from error
-        await self._check_same_store(job.name, survey)
-        if fresh:
-            return plan
-        if plan.checkpoint is None:
-            # An empty history does not show that the job is new: it may have run with another state directory.
-            if durable_errors:
-                place = self._context.settings.durable_place
-                message = f"job {job.name} has no checkpoint in memory, and it is unknown whether {place} has one."
-                raise _unreadable_tier_error(message, survey.durable_problems[0])
-            return plan
-        notes = [f"node {node} could not be queried for its shards: {why}" for node, why in survey.unreachable.items()]
-        if plan.passed_over and (lost := await self.unreachable_nodes(replace(survey, unreachable={}))):
-            notes.append(
-                f"nodes that were not queried may hold newer steps: {join_limited(lost)}; run `baftd start` there if "
-                "these machines are up"
-            )
-        return replace(plan, passed_over=(*plan.passed_over, *notes, *durable_errors))
-
-    async def check_nothing_skipped(
-        self, job: LocalJob, survey: JobSurvey, plan: RestorePlan, *, at_most: int | None = None
-    ) -> None:
-        """Raise `RestoreRefused` if `plan` may skip a step up to `at_most` only because something is unavailable.
-
-        A node whose lease has expired is lost, and is no reason to refuse.
-        """
-        if not survey.is_partial:
-            return
-        coordinator = self._context.coordinator
-        alive = {lease.info.name for lease in await coordinator.nodes(sure=True) if lease.alive}
-        silent = [f"node {node} cannot be asked: {why}" for node, why in survey.unreachable.items() if node in alive]
-        found = find_unavailable_step(
-            await coordinator.history(job.name),
-            await coordinator.view(job.name),
-            survey.inventories,
-            plan.checkpoint,
-            at_most=at_most,
-            node_problem=join_limited(silent, 3, " "),
-            tier_problem=next((f"the durable tier could not be read: {why}" for why in survey.durable_problems), ""),
-        )
-        if found is not None:
-            raise RestoreRefused.of(job.name, *found, plan.checkpoint)
-
-    async def _format_missing_nodes(self, survey: JobSurvey) -> str:
-        return join_limited(await self.unreachable_nodes(survey, include_expired=True))
-
-    async def unreachable_nodes(self, survey: JobSurvey, *, include_expired: bool = False) -> list[str]:
-        """Describe the unresponsive and lost nodes, which may hold shards that the survey missed.
-
-        With `include_expired`, also list nodes that have been lost for longer than the memory retention.
-        """
-        reasons = dict.fromkeys(survey.unreachable, "not responding")
-        # List the most recently lost first; the others may have been replaced long ago.
-        for lease in sorted(await self._context.coordinator.nodes(), key=lambda lease: lease.silent):
-            if not lease.alive and (include_expired or lease.silent < self._context.settings.memory_retention):
-                reason = "its daemon was stopped" if lease.stopped else f"unresponsive for {lease.silent:.0f} s"
-                reasons.setdefault(lease.info.name, reason)
-        return [f"{node} ({reason})" for node, reason in reasons.items()]
-
-    async def open_epoch(
-        self,
-        job: LocalJob,
-        attempt_id: str,
-        world: int,
-        *,
-        fresh: bool = False,
-        reshard: bool = False,
-        rank_nodes: Mapping[int, str] | None = None,
-        chosen: tuple[JobSurvey, RestorePlan] | None = None,
-        partially_loaded: bool = False,
-    ) -> tuple[FencingToken, RestorePlan, JobSurvey]:
-        """Open the epoch of an attempt, or return the one that it has already opened.
-
-        `chosen` is an existing survey and plan to use. For `partially_loaded`, see `RendezvousResult`.
+    async def run(self) -> FencingToken | None:
+        """Restore the job and return the attempt's token. A dry run only chooses the plan, and returns None.
 
         Raises:
             NothingRestorable: No checkpoint can be restored.
-            RestoreRefused: The newest checkpoint is unavailable.
+            RestoreRefused: The newest checkpoint is unavailable. If the epoch is open, it remains its parent.
             EpochConflict: Another attempt opened an epoch meanwhile.
-            UsageError: The attempt has already trained, or its world size differs from the newest checkpoint's and
-                `reshard` is False.
+            Fenced: The durable tier has a newer token.
+            NoRoom: The shards do not fit in a node's memory.
+            TryAgain: A node was lost, or a manual restore found the job training.
+            UsageError: The attempt has already trained, or has another world size and may not reshard.
         """
+        if self._must_be_idle:  # check first: holding all nodes' slots costs a running job snapshots
+            _check_not_training(self._job.name, await self._planner.survey(self._job.name, shards=False))
         # Hold local slots until the epoch retains the chosen checkpoint. Other nodes hold theirs for a few seconds.
-        with job.hold_slots():
-            nodes, retry = set((rank_nodes or {}).values()), RetryWindow(self._context)
-            while True:
-                survey, plan = chosen or (await self._survey_for_resume(job.name, nodes), None)
-                try:
-                    token, plan = await self._open_epoch(
-                        job, attempt_id, world, fresh, reshard, rank_nodes, survey, plan, partially_loaded
-                    )
-                    return token, plan, survey
-                except (NothingRestorable, RestoreRefused):
-                    if not survey.is_partial or not await retry.wait(survey.unreachable):
-                        raise
+        with self._job.hold_slots():
+            epoch, own = await self._choose()
+            if self._spec.dry_run:
+                return None
+            self.planned.set()
+            token = own.token if own is not None else await self.open_epoch(epoch)
+            if own is not None and self.plan.checkpoint != own.parent:
+                await self._reparent(token, own.parent)
+        await self.load(token)
+        return token
 
-    async def _open_epoch(
-        self,
-        job: LocalJob,
-        attempt_id: str,
-        world: int,
-        fresh: bool,
-        reshard: bool,
-        rank_nodes: Mapping[int, str] | None,
-        survey: JobSurvey,
-        plan: RestorePlan | None,
-        partially_loaded: bool,
-    ) -> tuple[FencingToken, RestorePlan]:
-        coordinator = self._context.coordinator
-        history = await coordinator.history(job.name)
-        expected, head = history.epoch, history.head  # read before planning, to detect a concurrent attempt
-        if head is not None and head.token.incarnation == attempt_id:
-            view = await coordinator.view(job.name)
-            if view.has_own_commit or head.world != world:
-                raise UsageError(
-                    f"job {job.name}: attempt ID {attempt_id[:8]}... has already been used for training (epoch "
-                    f"{head.token.epoch}).",
-                    hint="BAFTD_INCARNATION must have a new value for each run of the job.",
-                )
-            if head.parent is None:
-                return head.token, await self.plan(job, survey, world=world, fresh=True)
-            at_most = head.parent.step
-            plan = await self.plan(job, survey, world=world, at_most=at_most, reshard=reshard, rank_nodes=rank_nodes)
-            if plan.checkpoint != head.parent:  # the checkpoint chosen earlier is no longer available
-                await self.check_nothing_skipped(job, survey, plan, at_most=at_most)
-                await self._reparent(job, head.token, plan, head.parent, partially_loaded)
-            return head.token, plan
-        rollback = plan is not None  # An operator chose it.
-        if plan is None:
-            plan = await self.plan(job, survey, world=world, fresh=fresh, reshard=reshard, rank_nodes=rank_nodes)
-            if not fresh:
-                await self.check_nothing_skipped(job, survey, plan)
-        if fresh or rollback:
-            plan = replace(plan, passed_over=(*plan.passed_over, *await self._preserve_newest(job, survey, plan)))
-            await self._check_same_store(job.name, survey)
-        view = await coordinator.open_epoch(job.name, attempt_id, plan, world=world, expected=expected)
-        token = view.token
-        if token is None or token.incarnation != attempt_id:
+    # ------------------------------------------------------------------ choosing
+
+    @property
+    def _must_be_idle(self) -> bool:
+        """Return whether a job that is training refuses this restore. For ranks, the rendezvous has decided that."""
+        return self._spec.is_manual and not self._spec.takeover and not self._spec.dry_run
+
+    async def _choose(self) -> tuple[int, EpochMetadata | None]:
+        """Set `survey` and `plan`, retrying for a while if something is unavailable.
+
+        Return the number of the newest epoch, and its metadata if this attempt has already opened it.
+        """
+        name, spec, retry = self._job.name, self._spec, RetryWindow(self._context)
+        while True:
+            self.survey = await (
+                self._planner.survey(name, hold=not spec.dry_run) if spec.is_manual else self._survey()
+            )
+            self.highest_step = max(self.highest_step, self.survey.highest_step)
+            if self._must_be_idle:
+                _check_not_training(name, self.survey)
+            history = await self._context.coordinator.history(name)
+            epoch, head = history.epoch, history.head  # read before planning, to detect a concurrent attempt
+            own = head if head is not None and head.token.incarnation == spec.attempt_id else None
+            try:
+                self.plan = await (self._plan_new_epoch() if own is None else self._plan_own_epoch(own))
+                return epoch, own
+            except (NothingRestorable, RestoreRefused):
+                if spec.dry_run or not self.survey.is_partial or not await retry.wait(self.survey.unreachable):
+                    raise
+
+    async def _survey(self) -> JobSurvey:
+        """Survey the job. A silent node is not awaited if it has no rank and the others have the newest commit."""
+        name, coordinator = self._job.name, self._context.coordinator
+
+        async def is_sufficient(survey: JobSurvey) -> bool:
+            if any(node in survey.unreachable for node in self._spec.rank_nodes.values()):
+                return False
+            return has_newest_commit(await coordinator.history(name), await coordinator.view(name), survey.inventories)
+
+        return await self._planner.survey(name, is_sufficient=is_sufficient)
+
+    async def _plan_new_epoch(self) -> RestorePlan:
+        job, spec = self._job, self._spec
+        candidates = self.survey if spec.epoch is None else self.survey.of_epoch(spec.epoch)
+        plan = await self._planner.plan(job, candidates, spec)
+        if not spec.fresh and spec.step is None:
+            await self._planner.check_nothing_skipped(job, candidates, plan, at_most=spec.at_most)
+        if spec.is_manual and plan.checkpoint is None:
+            raise NothingRestorable(
+                f"no step of job {job.name} is committed yet: there is nothing to restore.",
+                hint="Start the job as usual; it begins at step 0.",
+            )
+        return plan
+
+    async def _plan_own_epoch(self, own: EpochMetadata) -> RestorePlan:
+        """Plan for an attempt whose epoch an earlier try or an earlier leader has opened."""
+        job, spec = self._job, self._spec
+        if (await self._context.coordinator.view(job.name)).has_own_commit or own.world != spec.world:
+            raise UsageError(
+                f"job {job.name}: attempt ID {spec.attempt_id[:8]}... has already been used for training (epoch "
+                f"{own.token.epoch}).",
+                hint="BAFTD_INCARNATION must have a new value for each run of the job.",
+            )
+        if own.parent is None:
+            return await self._planner.plan(job, self.survey, RestoreSpec(world=spec.world, fresh=True))
+        return await self._plan_up_to(own.parent, self.survey)
+
+    async def _plan_up_to(self, parent: CheckpointId, survey: JobSurvey) -> RestorePlan:
+        """Plan to resume from the epoch's `parent`, or from an older checkpoint if that one is damaged or lost."""
+        spec = replace(self._spec, fresh=False, step=None, at_most=parent.step)
+        plan = await self._planner.plan(self._job, survey, spec)
+        if plan.checkpoint != parent:
+            await self._planner.check_nothing_skipped(self._job, survey, plan, at_most=parent.step)
+        return plan
+
+    def _add_notes(self, *notes: str) -> None:
+        self.plan = replace(self.plan, passed_over=(*self.plan.passed_over, *notes))
+
+    # ------------------------------------------------------------------ opening the epoch
+
+    async def open_epoch(self, expected: int) -> FencingToken:
+        """Open the attempt's epoch, provided that `expected` is still the newest. The caller holds the slots."""
+        job, spec = self._job, self._spec
+        if spec.fresh or spec.is_manual:
+            self._add_notes(*await self._preserve_newest())
+            await self._planner.check_same_store(job.name, self.survey)
+        view = await self._context.coordinator.open_epoch(
+            job.name, spec.attempt_id, self.plan, world=spec.world or self.plan.world, expected=expected
+        )
+        if view.token is None or view.token.incarnation != spec.attempt_id:
             raise UsageError(f"job {job.name}: another run has taken over.")
-        if plan.checkpoint is None:
+        if self.plan.checkpoint is None:
             await job.annotate(replace(view.lineage[0], has_committed=False))
-        return token, plan
+        return view.token
 
-    async def _preserve_newest(self, job: LocalJob, survey: JobSurvey, plan: RestorePlan) -> list[str]:
-        """Make the newest checkpoint durable if `plan` abandons it. Return a note on how to undo that, if it does."""
+    async def _preserve_newest(self) -> list[str]:
+        """Make the newest checkpoint durable if the plan abandons it. Return a note on how to undo that, if it does."""
+        job, survey, plan = self._job, self.survey, self.plan
         history = await self._context.coordinator.history(job.name)
         newest = max((c for c in restorable(history, survey.inventories) if not history.is_abandoned(c)), default=None)
         if newest is None or history.descends_from(plan.checkpoint, newest):
@@ -356,203 +254,126 @@ class Restorer(Surveyor):
             f"step {newest.step} (epoch {newest.epoch}) {kept}; to return to it: `{restore_command(job.name, newest)}`"
         ]
 
-    async def _reparent(
-        self, job: LocalJob, token: FencingToken, plan: RestorePlan, before: CheckpointId | None, partially_loaded: bool
-    ) -> None:
+    async def _reparent(self, token: FencingToken, before: CheckpointId | None) -> None:
         """Make the planned checkpoint the epoch's parent. Raises `TryAgain` if ranks already loaded a different one."""
-        if partially_loaded and plan.checkpoint != before:
+        if self._spec.partially_loaded and self.plan.checkpoint != before:
             raise TryAgain(
-                f"job {job.name}: some ranks have loaded {before}, which is no longer available to the others.",
+                f"job {self._job.name}: some ranks have loaded {before}, which is no longer available to the others.",
                 hint="Restart the job; it will resume from an older step.",
             )
-        await self._context.coordinator.reparent(job.name, token, plan)
-
-    async def _check_same_store(self, name: str, survey: JobSurvey) -> None:
-        """Raise `Unreachable` if the coordinator may have lost the history from `survey`, which invalidates a plan."""
-        if survey.coordinator_store not in ("", (await self._context.coordinator.view(name)).store):
-            raise Unreachable(
-                f"job {name}: the coordinator restarted or failed over while the restore was being planned.",
-                hint="Try again.",
-            )
-
-    async def _fence_durable(self, job: LocalJob, token: FencingToken, survey: JobSurvey, *, manual: bool) -> str:
-        """Fence older tokens in the durable tier, record the lineage there, and remove the leftovers of killed writers.
-
-        Return why that failed, or "". `manual` means that an operator selected the checkpoint.
-        """
-        tier, workers = self._context.tier, self._context.workers
-        own = survey.holdings.get(self._context.node)
-        if tier is None:
-            return ""
-        if own is not None and own.durable_problem:  # do not make the ranks wait for it a second time
-            job.log.warning("durable_not_fenced", why=own.durable_problem)
-            return own.durable_problem
-        try:
-            await workers.query_storage(tier.open_epoch, job.name, token)
-            await self._record_lineage(job, token, survey, manual=manual)
-            await workers.query_storage(tier.sweep, job.name)
-        except Fenced:
-            raise
-        except (BaftError, OSError) as error:  # every durable write also fences before it writes
-            job.log.warning("durable_not_fenced", why=str(error))
-            return str(error)
-        return ""
-
-    async def _record_lineage(self, job: LocalJob, token: FencingToken, survey: JobSurvey, *, manual: bool) -> None:
-        """Write the lineage tag to every store, unless the newest checkpoint is the right one to resume from anyway.
-
-        A manual restore always writes it, because it may undo the rollback that the present tag records. A provisional
-        epoch leaves the lineage as it is.
-        """
-        if not survey.inventories or token.is_provisional:
-            return
-        context = self._context
-        history = await context.coordinator.history(job.name)
-        if history.token != token:
-            return
-        if not manual and not any(map(history.is_abandoned, restorable(history, survey.inventories))):
-            return
-        saved_epochs = {held.shard.token.epoch for one in survey.inventories for held in one.shards}
-        tag = StoredLineage.from_history(history, saved_epochs).to_tag(time.time())
-        wire_tag = WireTag(tag.kind, tag.name, (tag.checkpoint.epoch, tag.checkpoint.step), tag.detail)
-        request = UpdateTags(node=context.node, job=job.name, put=[wire_tag])
-        writes = {node: context.ask(node, request, timeout=SURVEY_TIMEOUT) for node in survey.stores}
-        for result in (await gather_from_live_nodes(context, writes)).values():
-            if isinstance(result, BaseException):
-                raise result
+        await self._context.coordinator.reparent(self._job.name, token, self.plan)
 
     # ------------------------------------------------------------------ loading
 
-    async def load_shards(
-        self,
-        job: LocalJob,
-        token: FencingToken,
-        plan: RestorePlan,
-        survey: JobSurvey,
-        *,
-        world: int | None,
-        rank_nodes: Mapping[int, str] | None = None,
-        reshard: bool = False,
-        on_progress: Callable[[int], None] = lambda nbytes: None,
-        partially_loaded: bool = False,
-    ) -> RestorePlan:
-        """Have every node load its ranks' shards into slots, falling back to older checkpoints if one is damaged.
-
-        `rank_nodes` maps each rank to its node; with None, no rank has started and shards stay where they are.
-        `on_progress` receives the byte count of each node that finishes. On return, older tokens are fenced in the
-        durable tier if it was readable.
-
-        Returns:
-            The plan that was executed.
-
-        Raises:
-            NothingRestorable: No checkpoint is left.
-            RestoreRefused: The checkpoint is unavailable. It remains the epoch's parent.
-            NoRoom: The shards do not fit in a node's memory.
-            UsageError: The next older checkpoint has a different world size.
-            Fenced: The durable tier has a newer token than `token`.
-        """
+    async def load(self, token: FencingToken) -> None:
+        """Execute `plan` in the epoch of `token`, and fence older tokens in the durable tier if it is readable."""
         # Fence concurrently, so that a directory that is slow to sync does not delay the load.
-        manual = rank_nodes is None
-        fencing = asyncio.ensure_future(self._fence_durable(job, token, survey, manual=manual))
+        fencing = asyncio.ensure_future(self._fence_durable(token))
         try:
-            plan = await self._load_with_fallback(
-                job, token, plan, survey, world, rank_nodes, reshard, on_progress, partially_loaded
-            )
+            await self._load_with_fallback(token)
         finally:
             problem = await fencing
-        if manual and problem:
-            note = (
+        if self._spec.is_manual and problem:
+            self._add_notes(
                 "recording this selection in the durable tier, so it is lost if the job's history is; repeat the "
                 f"command when the tier is writable: {problem}"
             )
-            plan = replace(plan, passed_over=(*plan.passed_over, note))
-        return plan
 
-    async def _load_with_fallback(
-        self,
-        job: LocalJob,
-        token: FencingToken,
-        plan: RestorePlan,
-        survey: JobSurvey,
-        world: int | None,
-        rank_nodes: Mapping[int, str] | None,
-        reshard: bool,
-        on_progress: Callable[[int], None],
-        partially_loaded: bool,
-    ) -> RestorePlan:
-        """Load `plan` from any of its sources, or else the newest older checkpoint if it is damaged or lost."""
-        notes: list[str] = list(plan.passed_over)
-        unavailable: dict[tuple[int, str, str], str] = {}
+    async def _load_with_fallback(self, token: FencingToken) -> None:
+        """Load the plan from any of its sources, or else the newest older checkpoint if it is damaged or lost."""
+        notes, rank_nodes = list(self.plan.passed_over), self._spec.rank_nodes
+        survey = usable = self.survey
         retry: RetryWindow | None = None
-
-        def is_unavailable(held: StoredShard) -> bool:
-            source = (held.shard.rank, held.source.tier, held.source.node)
-            return held.shard.checkpoint == plan.checkpoint and source in unavailable
-
-        async def plan_again(checkpoint: CheckpointId) -> tuple[JobSurvey, RestorePlan]:
-            usable = survey.filter_sources(lambda held: not is_unavailable(held))
-            history = await self._context.coordinator.history(job.name)
-            left = restorable(history, usable.inventories)
-            if checkpoint not in left and checkpoint in restorable(history, survey.inventories):
-                older = (one for one in left if history.valid(one) and one.step < checkpoint.step)
-                fallback = max((one for one in older if not history.divergence(one)), default=None)
-                raise RestoreRefused.of(
-                    job.name, checkpoint, join_limited(sorted({*unavailable.values()}), 3, " "), fallback
-                )
-            step = checkpoint.step
-            other = await self.plan(job, usable, world=world, at_most=step, reshard=reshard, rank_nodes=rank_nodes)
-            await self.check_nothing_skipped(job, usable, other, at_most=step)
-            return usable, other
-
-        usable = survey
         while True:
-            before = plan.checkpoint
+            before = self.plan.checkpoint
             try:
-                bad = await self._load_plan(job, token, plan, usable, rank_nodes, reshard, on_progress)
+                bad = await self._load_plan(token, usable)
             except NoRoom:
-                if before is None or rank_nodes is None:
+                if before is None or self._spec.is_manual:
                     raise
                 # The shards that other nodes have fetched meanwhile may be redundant on the node that is full.
-                placed = count_placed(plan, rank_nodes)
-                survey = await self._survey_for_resume(job.name, set(rank_nodes.values()))
-                usable, plan = await plan_again(before)
-                if plan.checkpoint != before or count_placed(plan, rank_nodes) <= placed:
+                placed, survey = count_placed(self.plan, rank_nodes), await self._survey()
+                usable = await self._plan_again(before, survey)
+                if self.plan.checkpoint != before or count_placed(self.plan, rank_nodes) <= placed:
                     raise
                 continue
             if not bad:
                 break
             assert before is not None
-            unavailable.update(await self._record_failures(job, token, plan, bad))
-            causes = [f"step {before.step}: {cause}" for cause in unavailable.values()]
+            await self._record_failures(token, bad)
+            causes = [f"step {before.step}: {cause}" for cause in self._unavailable.values()]
             retry = retry or RetryWindow(self._context)
             while True:
                 try:
-                    usable, plan = await plan_again(before)
+                    usable = await self._plan_again(before, survey)
                     break
                 except (NothingRestorable, RestoreRefused):
-                    if not (unavailable or survey.is_partial) or not await retry.wait(survey.unreachable):
+                    if not (self._unavailable or survey.is_partial) or not await retry.wait(survey.unreachable):
                         raise
-                # A directory that has vanished lists nothing, so keep the shared files that could not be read.
-                unread = survey.filter_sources(lambda held: is_unavailable(held) and not held.source.node)
-                survey = await self._survey_for_resume(job.name, set((rank_nodes or {}).values()))
-                kept = (ShardInventory(one.node, one.incarnation, one.shards) for one in unread.inventories)
-                survey = replace(survey, inventories=(*survey.inventories, *kept))
-                unavailable.clear()
-            if plan.checkpoint != before:
+                survey = await self._survey_again(survey)
+            if self.plan.checkpoint != before:
                 notes += causes
-                unavailable.clear()
+                self._unavailable.clear()
                 retry = None
-            notes += plan.passed_over
-            await self._reparent(job, token, plan, before, partially_loaded)
-        return replace(plan, passed_over=tuple(dict.fromkeys(notes)))
+            notes += self.plan.passed_over
+            await self._reparent(token, before)
+        self.plan = replace(self.plan, passed_over=tuple(dict.fromkeys(notes)))
 
-    async def _record_failures(
-        self, job: LocalJob, token: FencingToken, plan: RestorePlan, bad: Iterable[tuple[str, BadShard]]
-    ) -> dict[tuple[int, str, str], str]:
-        """Quarantine the damaged sources. Return the cause for each unavailable one, by (rank, tier, node)."""
+    async def _load_plan(self, token: FencingToken, survey: JobSurvey) -> list[tuple[str, BadShard]]:
+        """Try to load the plan once. Return (node, shard) for each shard that failed."""
+        context, job, spec, plan = self._context, self._job, self._spec, self.plan
+        request = LoadShardsRequest(
+            node=context.node, job=job.name, token=wire_token(token), plan=b"", reshard=spec.reshard
+        )
+        holders, nodes = assign_shards(plan, spec.rank_nodes or None, context.node), set(spec.rank_nodes.values())
+        if not spec.is_manual and (redundant := redundant_slots(plan, holders, survey.inventories)):
+            kept = {rank: plan.sources[rank].source.node for ranks in redundant.values() for rank in ranks}
+            if bad := await self._load_parts(request, split_plan(plan, kept)):
+                return bad
+            request.redundant = redundant
+        if spec.is_manual or not (spec.reshard or plan.is_deduplicated):
+            return await self._load_parts(request, split_plan(plan, holders, nodes))
+        if context.coordinator.is_multi_node:
+            # Shards that change nodes are loaded first, so that the other nodes can fetch their chunks from there.
+            current = {rank: held.source.node for rank, held in plan.sources.items() if held.source.tier == "memory"}
+            moving = {rank: node for rank, node in holders.items() if current.get(rank) != node}
+            if moving and (bad := await self._load_parts(request, split_plan(plan, moving))):
+                return bad
+            history = await context.coordinator.history(job.name)
+            sources = chunk_sources(plan, holders, survey.inventories, history)
+            request.chunk_sources = msgpack.packb(
+                inventory_record(ShardInventory(context.node, NO_INSTANCE_ID, sources))
+            )
+        return await self._load_parts(request, dict.fromkeys(nodes, plan))
+
+    async def _load_parts(
+        self, request: LoadShardsRequest, parts: Mapping[str, RestorePlan]
+    ) -> list[tuple[str, BadShard]]:
+        """Send `request` to each node with its part of the plan. Return (node, shard) for each shard that failed."""
+        requests = {node: self._load_on_node(node, request, parts[node]) for node in sorted(parts)}
+        bad: list[tuple[str, BadShard]] = []
+        for node, result in (await gather_from_live_nodes(self._context, requests)).items():
+            if isinstance(result, LoadShardsReply):
+                bad += [(node, shard) for shard in result.bad]
+            elif isinstance(result, Unreachable) and node != self._context.node:
+                raise TryAgain(
+                    f"job {self._job.name}: node {node} was lost while its ranks were being restored: {result.message}",
+                    hint="Restart the job without that node, or once its daemon is running again.",
+                ) from result
+            else:
+                raise result
+        return bad
+
+    async def _load_on_node(self, node: str, request: LoadShardsRequest, part: RestorePlan) -> LoadShardsReply:
+        message = structs.replace(request, plan=msgpack.packb(plan_record(part)))
+        reply = await ask_node(self._context, node, message, LoadShardsReply, LOAD_TIMEOUT)
+        self.loaded_bytes += part.nbytes
+        return reply
+
+    async def _record_failures(self, token: FencingToken, bad: Iterable[tuple[str, BadShard]]) -> None:
+        """Quarantine the damaged sources, and remember the unavailable ones."""
+        job, plan, unavailable = self._job, self.plan, self._unavailable
         assert plan.checkpoint is not None
-        unavailable: dict[tuple[int, str, str], str] = {}
         for node, shard in bad:
             fields = {"rank": shard.rank, "step": plan.step, "tier": shard.tier, "node": node, "why": shard.reason}
             if not shard.absent:
@@ -568,95 +389,85 @@ class Restorer(Surveyor):
             origin = f"node {shard.node}" if shard.node else "the durable tier"
             cause = f"node {node} could not load rank {shard.rank} from {origin}: {shard.reason}"
             unavailable[shard.rank, shard.tier, shard.node] = unavailable[shard.rank, shard.tier, holder] = cause
-        return unavailable
 
-    async def _load_plan(
-        self,
-        job: LocalJob,
-        token: FencingToken,
-        plan: RestorePlan,
-        survey: JobSurvey,
-        rank_nodes: Mapping[int, str] | None,
-        reshard: bool,
-        on_progress: Callable[[int], None],
-    ) -> list[tuple[str, BadShard]]:
-        """Try to load `plan` once. Return (node, shard) for each shard that failed."""
-        context = self._context
-        request = LoadShardsRequest(node=context.node, job=job.name, token=wire_token(token), plan=b"", reshard=reshard)
-        holders, nodes = assign_shards(plan, rank_nodes, context.node), set((rank_nodes or {}).values())
-        if rank_nodes is not None and (redundant := redundant_slots(plan, holders, survey.inventories)):
-            kept = {rank: plan.sources[rank].source.node for ranks in redundant.values() for rank in ranks}
-            if bad := await self._load_parts(job, request, split_plan(plan, kept), on_progress):
-                return bad
-            request.redundant = redundant
-        if rank_nodes is None or not (reshard or plan.is_deduplicated):
-            return await self._load_parts(job, request, split_plan(plan, holders, nodes), on_progress)
-        if context.coordinator.is_multi_node:
-            # Shards that change nodes are loaded first, so that the other nodes can fetch their chunks from there.
-            current = {rank: held.source.node for rank, held in plan.sources.items() if held.source.tier == "memory"}
-            moving = {rank: node for rank, node in holders.items() if current.get(rank) != node}
-            if moving and (bad := await self._load_parts(job, request, split_plan(plan, moving), on_progress)):
-                return bad
-            history = await context.coordinator.history(job.name)
-            sources = chunk_sources(plan, holders, survey.inventories, history)
-            request.chunk_sources = msgpack.packb(
-                inventory_record(ShardInventory(context.node, NO_INSTANCE_ID, sources))
-            )
-        return await self._load_parts(job, request, dict.fromkeys(nodes, plan), on_progress)
+    def _is_unavailable(self, held: StoredShard) -> bool:
+        source = (held.shard.rank, held.source.tier, held.source.node)
+        return held.shard.checkpoint == self.plan.checkpoint and source in self._unavailable
 
-    async def _load_parts(
-        self,
-        job: LocalJob,
-        request: LoadShardsRequest,
-        parts: Mapping[str, RestorePlan],
-        on_progress: Callable[[int], None],
-    ) -> list[tuple[str, BadShard]]:
-        """Send `request` to each node with its part of the plan. Return (node, shard) for each shard that failed."""
-        requests = {node: self._load_on_node(node, request, parts[node], on_progress) for node in sorted(parts)}
-        bad: list[tuple[str, BadShard]] = []
-        for node, result in (await gather_from_live_nodes(self._context, requests)).items():
-            if isinstance(result, LoadShardsReply):
-                bad += [(node, shard) for shard in result.bad]
-            elif isinstance(result, Unreachable) and node != self._context.node:
-                raise TryAgain(
-                    f"job {job.name}: node {node} was lost while its ranks were being restored: {result.message}",
-                    hint="Restart the job without that node, or once its daemon is running again.",
-                ) from result
-            else:
+    async def _plan_again(self, parent: CheckpointId, survey: JobSurvey) -> JobSurvey:
+        """Replace the plan with one that avoids the failed sources. Return `survey` without the unavailable ones."""
+        usable = survey.filter_sources(lambda held: not self._is_unavailable(held))
+        history = await self._context.coordinator.history(self._job.name)
+        left = restorable(history, usable.inventories)
+        if parent not in left and parent in restorable(history, survey.inventories):
+            older = (one for one in left if history.valid(one) and one.step < parent.step)
+            fallback = max((one for one in older if not history.divergence(one)), default=None)
+            cause = join_limited(sorted(set(self._unavailable.values())), 3, " ")
+            raise RestoreRefused.of(self._job.name, parent, cause, fallback)
+        self.plan = await self._plan_up_to(parent, usable)
+        return usable
+
+    async def _survey_again(self, previous: JobSurvey) -> JobSurvey:
+        """Return a new survey, in which the unavailable sources get another try."""
+        # A directory that has vanished lists nothing, so keep the shared files that could not be read.
+        unread = previous.filter_sources(lambda held: self._is_unavailable(held) and not held.source.node)
+        kept = (ShardInventory(one.node, one.incarnation, one.shards) for one in unread.inventories)
+        survey = await self._survey()
+        self._unavailable.clear()
+        return replace(survey, inventories=(*survey.inventories, *kept))
+
+    # ------------------------------------------------------------------ fencing the durable tier
+
+    async def _fence_durable(self, token: FencingToken) -> str:
+        """Fence older tokens in the durable tier, record the lineage there, and remove the leftovers of killed writers.
+
+        Return why that failed, or "".
+        """
+        job, tier, workers = self._job, self._context.tier, self._context.workers
+        own = self.survey.holdings.get(self._context.node)
+        if tier is None:
+            return ""
+        if own is not None and own.durable_problem:  # do not make the ranks wait for it a second time
+            job.log.warning("durable_not_fenced", why=own.durable_problem)
+            return own.durable_problem
+        try:
+            await workers.query_storage(tier.open_epoch, job.name, token)
+            await self._record_lineage(token)
+            await workers.query_storage(tier.sweep, job.name)
+        except Fenced:
+            raise
+        except (BaftError, OSError) as error:  # every durable write also fences before it writes
+            job.log.warning("durable_not_fenced", why=str(error))
+            return str(error)
+        return ""
+
+    async def _record_lineage(self, token: FencingToken) -> None:
+        """Write the lineage tag to every store, unless the newest checkpoint is the right one to resume from anyway.
+
+        A manual restore always writes it, because it may undo the rollback that the present tag records. A provisional
+        epoch leaves the lineage as it is.
+        """
+        context, job, survey = self._context, self._job, self.survey
+        if not survey.inventories or token.is_provisional:
+            return
+        history = await context.coordinator.history(job.name)
+        if history.token != token:
+            return
+        if not self._spec.is_manual and not any(map(history.is_abandoned, restorable(history, survey.inventories))):
+            return
+        saved_epochs = {held.shard.token.epoch for one in survey.inventories for held in one.shards}
+        tag = StoredLineage.from_history(history, saved_epochs).to_tag(time.time())
+        wire_tag = WireTag(tag.kind, tag.name, (tag.checkpoint.epoch, tag.checkpoint.step), tag.detail)
+        request = UpdateTags(node=context.node, job=job.name, put=[wire_tag])
+        writes = {node: context.ask(node, request, timeout=SURVEY_TIMEOUT) for node in survey.stores}
+        for result in (await gather_from_live_nodes(context, writes)).values():
+            if isinstance(result, BaseException):
                 raise result
-        return bad
-
-    async def _load_on_node(
-        self, node: str, request: LoadShardsRequest, plan: RestorePlan, on_progress: Callable[[int], None]
-    ) -> LoadShardsReply:
-        message = structs.replace(request, plan=msgpack.packb(plan_record(plan)))
-        reply = await self._context.ask(node, message, timeout=LOAD_TIMEOUT)
-        if not isinstance(reply, LoadShardsReply):
-            raise ProtocolError(f"unexpected reply to a load request from node {node}: {type(reply).__name__}.")
-        on_progress(plan.nbytes)
-        return reply
 
 
-def format_searched_tier(settings: Settings) -> str:
-    """Return a sentence that says which durable tier a failed restore has searched."""
-    place = settings.durable_place
-    return f"The durable tier that was searched is {place}." if place else "No durable tier is configured."
-
-
-def _unreadable_tier_error(message: str, problem: str, alternative: str = "") -> NothingRestorable:
-    hint = "Restart the job when the tier is readable: resume(fresh=True) would abandon the checkpoints stored there."
-    return NothingRestorable(
-        f"{message} The durable tier could not be read: {problem}", hint=f"{hint} {alternative}".rstrip()
-    )
-
-
-def _never_committed(history: History, survey: JobSurvey, nodes_missing: bool) -> bool:
-    """Return True if the last attempt started at step 0 and is known to have left no checkpoint."""
-    head = history.head
-    if head is None or head.has_committed is not False:
-        return False
-    epoch = survey.of_epoch(head.token.epoch).inventories
-    if any(one.bad for one in epoch):
-        return False
-    # Nothing commits while the coordinator is down, so missing nodes may hold the rest of these shards.
-    return not (nodes_missing and any(one.shards for one in epoch))
+def _check_not_training(job: str, survey: JobSurvey) -> None:
+    """Raise `TryAgain` if the job is training."""
+    trainers = list(survey.live_trainers)
+    if trainers and any(one.advances for one in survey.holdings.values()):
+        names = ", ".join(trainers[:8])
+        raise TryAgain(f"job {job} is training: {names}.", hint="Stop it first, or fence it with --force.")

@@ -10,7 +10,7 @@ from baftd.checkpoint.model.metadata import ShardInventory
 from baftd.checkpoint.model.view import JobView
 from baftd.checkpoint.recovery.parity_sources import resolve_parity
 from baftd.daemon.job.local_job import LocalJob
-from baftd.daemon.recovery.restore import Restorer
+from baftd.daemon.recovery._planning import Restorer
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.display import join_limited
 from baftd.errors import BaftError, Unreachable

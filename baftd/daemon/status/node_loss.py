@@ -11,7 +11,7 @@ from baftd.checkpoint.model.membership import NodeInfo, NodeLease
 from baftd.checkpoint.model.view import JobView
 from baftd.checkpoint.recovery.planner import recovery_points
 from baftd.daemon.job.local_job import LocalJob
-from baftd.daemon.recovery.restore import Restorer
+from baftd.daemon.recovery._planning import Restorer
 from baftd.daemon.runtime.clients import Client
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.errors import BaftError

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from baftd.daemon.durable.writer import DurableWriter
 from baftd.daemon.job.local_job import LocalJob
-from baftd.daemon.recovery.restore import Restorer
+from baftd.daemon.recovery._planning import Restorer
 from baftd.daemon.replication.replicator import Replicator
 from baftd.daemon.runtime.clients import ClientTable
 from baftd.daemon.runtime.context import DaemonContext

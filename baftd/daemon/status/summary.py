@@ -15,7 +15,7 @@ from baftd.checkpoint.model.membership import NodeLease, describe_settings_misma
 from baftd.daemon.durable.writer import DurableWriter
 from baftd.daemon.job.adaptation import recorded_adaptation
 from baftd.daemon.job.local_job import LocalJob
-from baftd.daemon.recovery.restore import Restorer
+from baftd.daemon.recovery._planning import Restorer
 from baftd.daemon.replication.replicator import Replicator
 from baftd.daemon.runtime.clients import Client
 from baftd.daemon.runtime.context import DaemonContext, start_optional_task

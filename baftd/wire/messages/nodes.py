@@ -104,6 +104,7 @@ class RankPresence(Struct, frozen=True, kw_only=True):
     rank: Rank
     pid: Count
     state: Literal["here", "resumes", "loads", "loaded"] = "here"
+    """here: connected; resumes: has called resume(); loads: is loading; loaded: waits for the other ranks to load."""
     fresh: bool = False
     takeover: bool = False
     reshard: bool = False

@@ -8,19 +8,19 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from baftd.daemon.job._restore_spec import RestoreSpec
 from baftd.daemon.job.rendezvous import (
     LOAD_TIMEOUT,
     MAX_ENDED_ATTEMPTS,
     NODE_TIMEOUT,
-    Member,
     Phase,
     Predecessor,
     Rendezvous,
-    RendezvousResult,
     validate_new_rank,
 )
 from baftd.daemon.scheduling.progress import StepProgress
 from baftd.errors import BaftError, RankError, TryAgain
+from baftd.wire.messages.nodes import RankPresence
 
 A = "a" * 32
 B = "b" * 32
@@ -31,8 +31,8 @@ def machine(**changes: Any) -> Rendezvous:
     return Rendezvous("gpt", node="n", **{"gather_wait": 30.0, "restore_wait": 60.0, **changes})
 
 
-def members(ranks: tuple[int, ...], state: Any = "resumes", **flags: bool) -> list[Member]:
-    return [Member(rank, 100 + rank, state, **flags) for rank in ranks]
+def members(ranks: tuple[int, ...], state: Any = "resumes", **flags: bool) -> list[RankPresence]:
+    return [RankPresence(rank=rank, pid=100 + rank, state=state, **flags) for rank in ranks]
 
 
 def test_all_ranks_of_all_nodes_complete_it_once() -> None:
@@ -44,7 +44,7 @@ def test_all_ranks_of_all_nodes_complete_it_once() -> None:
     assert not rendezvous.has_gathered
     rendezvous.report_ranks(A, 4, "m", members((2, 3), fresh=True), 1.0)
     assert rendezvous.has_gathered
-    completed = RendezvousResult(A, 4, ((0, "n"), (1, "n"), (2, "m"), (3, "m")), fresh=True, takeover=False)
+    completed = RestoreSpec(A, 4, {0: "n", 1: "n", 2: "m", 3: "m"}, fresh=True, takeover=False)
     assert rendezvous.check(1.0, None) == (completed,)
     assert rendezvous.check(2.0, None) == ()
     assert rendezvous.phase(A, 2.0).kind == "waiting"
@@ -57,7 +57,9 @@ def test_all_ranks_of_all_nodes_complete_it_once() -> None:
 @pytest.mark.parametrize("said", [(True, False), (False, True), (False, False)])
 def test_one_rank_speaks_for_all(said: tuple[bool, bool]) -> None:
     rendezvous = machine()
-    here = [Member(rank, 100 + rank, "resumes", reshard=reshard) for rank, reshard in enumerate(said)]
+    here = [
+        RankPresence(rank=rank, pid=100 + rank, state="resumes", reshard=reshard) for rank, reshard in enumerate(said)
+    ]
     rendezvous.report_ranks(A, 2, "n", here, 0.0)
     assert rendezvous.check(0.0, None)[0].reshard is any(said)
 
@@ -105,7 +107,7 @@ def test_what_a_node_has_lost_is_brought_again() -> None:
 
 def test_missing_ranks_are_named_at_the_deadline() -> None:
     rendezvous = machine()
-    here = [*members((0, 1, 5)), Member(2, 102, "here")]
+    here = [*members((0, 1, 5)), RankPresence(rank=2, pid=102, state="here")]
     for now in (0.0, 14.0, 28.0):
         rendezvous.report_ranks(A, 16, "n", here, now)
     assert rendezvous.check(29.0, None) == ()
@@ -220,7 +222,7 @@ def test_ranks_that_never_finish_loading_are_named() -> None:
     rendezvous.report_ranks(A, 2, "n", members((0, 1)), 0.0)
     rendezvous.check(0.0, None)
     rendezvous.mark_ready(A, 0.0)
-    here = [Member(0, 100, "loaded"), Member(1, 101, "loads")]
+    here = [RankPresence(rank=0, pid=100, state="loaded"), RankPresence(rank=1, pid=101, state="loads")]
     rendezvous.report_ranks(A, 2, "n", here, LOAD_TIMEOUT)
     rendezvous.check(LOAD_TIMEOUT, None)
     assert "rank 1 did not finish loading" in str(rendezvous.phase(A, LOAD_TIMEOUT).error)
@@ -260,7 +262,7 @@ def test_an_incarnation_that_has_trained_is_judged_anew() -> None:
     rendezvous = machine()
     rendezvous.report_ranks(A, 1, "n", members((0,), "loaded"), 0.0)
     assert rendezvous.phase(A, 0.0).kind == "trains"
-    rendezvous.report_ranks(A, 1, "n", [Member(0, 200, "resumes")], 1.0)
+    rendezvous.report_ranks(A, 1, "n", [RankPresence(rank=0, pid=200, state="resumes")], 1.0)
     assert len(rendezvous.check(1.0, None)) == 1
 
 
@@ -283,7 +285,7 @@ def test_nothing_completes_or_trains_without_every_rank(events: list[tuple[int, 
     for now, (node, state, lost, action) in enumerate(events):
         count = 1 + state % 2
         told[node] = (count, state)
-        here = [Member(2 * node + i, 100, STATES[state]) for i in range(count)]  # type: ignore[arg-type]
+        here = [RankPresence(rank=2 * node + i, pid=100, state=STATES[state]) for i in range(count)]  # type: ignore[arg-type]
         rendezvous.report_ranks(A, 6, f"n{node}", here, now * 0.1, lost=lost)
         if action == 0:
             rendezvous.mark_ready(A, now * 0.1)

@@ -12,7 +12,8 @@ import pytest
 
 from baftd.checkpoint.model.ids import FencingToken
 from baftd.checkpoint.recovery.planner import RestorePlan
-from baftd.daemon.recovery.restore import Restorer
+from baftd.daemon.job._restore_spec import RestoreSpec
+from baftd.daemon.recovery.restore import Restore
 from baftd.daemon.recovery.survey import JobSurvey
 from baftd.daemon.runtime.workers import WorkerPools
 from baftd.errors import Fenced
@@ -51,11 +52,11 @@ def bring(tier: Tier) -> RestorePlan:
     async def run() -> RestorePlan:
         workers = WorkerPools()
         context: Any = SimpleNamespace(node="node-a", tier=tier, workers=workers, ask=ask)
-        job: Any = SimpleNamespace(name="job")
+        job: Any = SimpleNamespace(name="job", context=context, highest_step=0)
+        restore = Restore(job, RestoreSpec(TOKEN.incarnation, 1, {0: "node-a"}), (JobSurvey((), {}, {}), AFRESH))
         try:
-            return await Restorer(context).load_shards(
-                job, TOKEN, AFRESH, JobSurvey((), {}, {}), world=1, rank_nodes={0: "node-a"}
-            )
+            await restore.load(TOKEN)
+            return restore.plan
         finally:
             workers.close()
 

@@ -11,7 +11,9 @@ import msgpack
 import pytest
 
 from baftd.checkpoint.recovery.codec import plan_record
+from baftd.daemon.job._restore_spec import RestoreSpec
 from baftd.daemon.recovery.leader import LONG_POLL_TIMEOUT
+from baftd.daemon.recovery.restore import Restore
 from baftd.daemon.runtime.wire_convert import wire_token
 from baftd.daemon.service import Service
 from baftd.errors import TryAgain, Unreachable
@@ -164,7 +166,9 @@ def test_a_new_leader_finds_less_than_the_one_before(run_dirs: RunDirs, first: L
         try:
             await asyncio.to_thread(train_some)
             job, coordinator = await service.job(WireRank.job), service.context.coordinator
-            token, chosen, _ = await service.restorer.open_epoch(job, "2" * 32, 2)
+            restore = Restore(job, RestoreSpec("2" * 32, 2, dict.fromkeys((0, 1), service.settings.node)))
+            token, chosen = await restore.run(), restore.plan
+            assert token is not None
             assert chosen.checkpoint is not None
             await coordinator.quarantine(job.name, chosen.checkpoint, "the test says so")
             members = [RankPresence(rank=0, pid=1, state=first), RankPresence(rank=1, pid=2, state="resumes")]

@@ -15,7 +15,9 @@ from baftd.checkpoint.model.membership import NodeInfo, NodeLease
 from baftd.checkpoint.model.metadata import ShardAddress
 from baftd.checkpoint.recovery.codec import inventory_record, plan_from_record
 from baftd.checkpoint.recovery.planner import RestorePlan
-from baftd.daemon.recovery.restore import Restorer
+from baftd.daemon.job._restore_spec import RestoreSpec
+from baftd.daemon.recovery._planning import Restorer
+from baftd.daemon.recovery.restore import Restore
 from baftd.daemon.recovery.shard_loader import ShardLoader
 from baftd.daemon.recovery.survey import JobSurvey
 from baftd.daemon.runtime.context import DaemonContext
@@ -70,8 +72,9 @@ def test_a_node_dies_while_another_one_fetches_from_it(shm_path: Path) -> None:
             assert token is not None
             plan = await coordinator.plan(JOB, found.inventories, world=1)
             assert plan.step == held.shard.step
-            restorer = Restorer(b.context)
-            done = await restorer.load_shards(b.job, token, plan, found, world=1, rank_nodes={0: "node-b"})
+            restore = Restore(b.job, RestoreSpec(token.incarnation, 1, {0: "node-b"}), (found, plan))
+            await restore.load(token)
+            done = restore.plan
             assert [(one.node, one.absent) for one in bad] == [("node-a", True)]
             assert "node-a" not in links.nodes, "it was fetched from"
             assert (done.step, [one.step for one in asked]) == (4, [held.shard.step, 4])
