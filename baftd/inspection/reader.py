@@ -16,7 +16,7 @@ from baftd.display import join_limited
 from baftd.errors import Degraded, NothingRestorable, TryAgain, UsageError
 from baftd.inspection.history import plan_from_tier, reconstruct_history
 from baftd.inspection.locations import CheckpointLocations
-from baftd.inspection.rows import checkpoint_row, pin_names
+from baftd.inspection.rows import checkpoint_row, matches, pin_names
 from baftd.inspection.verify import Finding, build_report, bytes_to_verify, durable_findings, verify_durable
 from baftd.settings import Settings
 from baftd.settings.state_dir import node_state_dir
@@ -107,7 +107,7 @@ class DurableReader:
             TryAgain: Every matching checkpoint was deleted before it could be verified.
         """
         for _ in range(_ATTEMPTS):
-            chosen = [one for one in reversed(self._read(job).checkpoints) if _matches(one.checkpoint, step, epoch)]
+            chosen = [one for one in reversed(self._read(job).checkpoints) if matches(one.checkpoint, step, epoch)]
             if not chosen:
                 subject = f"step {step} of job {job}" if step is not None else f"job {job}"
                 raise UsageError(
@@ -134,7 +134,7 @@ class DurableReader:
             jobs = join_limited(self.jobs(), 5) or "none"
             raise NothingRestorable(f"{self.location} has no checkpoints of job {job}.", hint=f"Jobs found: {jobs}.")
         found = [one.checkpoint for one in stored.checkpoints]
-        if any(_matches(one, step, epoch) and (at_most is None or one.step <= at_most) for one in found):
+        if any(matches(one, step, epoch, at_most) for one in found):
             try:
                 plan = plan_from_tier(stored, self._history(job, stored), step=step, at_most=at_most, epoch=epoch)
             except NothingRestorable as error:
@@ -239,7 +239,3 @@ class DurableReader:
             elsewhere=sorted({f"the durable directory of {node}" for one in chosen for _, node in one.elsewhere}),
             none_whole=not any(one.state in ("complete", "unavailable") for one in chosen),
         )
-
-
-def _matches(checkpoint: CheckpointId, step: int | None, epoch: int | None) -> bool:
-    return step in (None, checkpoint.step) and epoch in (None, checkpoint.epoch)

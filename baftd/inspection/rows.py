@@ -11,10 +11,16 @@ from baftd.inspection.locations import CheckpointLocations
 from baftd.storage.base.tags import PIN, Tag
 from baftd.wire.messages import CheckpointRow
 
-__all__ = ["UNREADABLE", "checkpoint_row", "pin_names"]
+__all__ = ["UNREADABLE", "checkpoint_row", "matches", "pin_names"]
 
 UNREADABLE = " (unreadable)"
 """Suffix of a pin's name in `CheckpointRow.pins` if its tag is damaged."""
+
+
+def matches(checkpoint: CheckpointId, step: int | None, epoch: int | None, at_most: int | None = None) -> bool:
+    """Return whether --step, --epoch and --at-most select a checkpoint."""
+    is_in_range = at_most is None or checkpoint.step <= at_most
+    return is_in_range and step in (None, checkpoint.step) and epoch in (None, checkpoint.epoch)
 
 
 def pin_names(tags: Iterable[Tag], checkpoint: CheckpointId) -> list[str]:

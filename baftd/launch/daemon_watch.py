@@ -120,16 +120,15 @@ class DaemonWatch:
         except OSError:  # it runs in another container
             is_ours = False
         # The daemon does not reveal its Redis password.
-        self._can_replace = self._may_start and is_ours and actual.get("redis") in ("off", self._own("redis"))
+        self._can_replace = (
+            self._may_start and is_ours and actual.get("redis") in ("off", self._settings.shown("redis"))
+        )
         self._overrides = {
             SETTINGS[name].variable: "" if (name, value) == ("domain", "none") else value
             for name, value in actual.items()
-            if name in SETTINGS and SETTINGS[name].reader == "daemon" and value != self._own(name)
+            if name in SETTINGS and SETTINGS[name].reader == "daemon" and value != self._settings.shown(name)
         }
         return actual
-
-    def _own(self, name: str) -> str:
-        return self._settings.shown(name)
 
     def _check_settings(self, status: StatusReply, actual: Mapping[str, str]) -> None:
         """Compare the running daemon with the settings that were given explicitly."""
@@ -137,11 +136,11 @@ class DaemonWatch:
         # In another container, the same directory can have another path.
         check_placement(self._settings, status, [name for name in given if self._may_start or name != "shm_dir"])
         if ignored := [
-            f"{name}={actual[name]} (requested: {self._own(name)})"
+            f"{name}={actual[name]} (requested: {self._settings.shown(name)})"
             for name in given
             if SETTINGS[name].reader == "daemon"
             and name not in PLACEMENT_SETTINGS
-            and actual.get(name, self._own(name)) != self._own(name)
+            and actual.get(name, self._settings.shown(name)) != self._settings.shown(name)
         ]:
             self._report(f"the running daemon keeps {', '.join(ignored)}. To change that, run `baftd stop` first.")
 

@@ -41,6 +41,7 @@ __all__ = [
     "query_remote_ranks",
     "request_prefetch",
     "save_last_step",
+    "try_request",
 ]
 
 SNAPSHOT_TIMEOUT = 3.0
@@ -59,12 +60,12 @@ def _query_job(settings: Settings, job: str) -> JobStatus | None:
 def request_prefetch(settings: Settings, job: str) -> None:
     """Have the daemon fetch or verify the job's checkpoint while the command starts."""
     # Only an optimization, which an older daemon refuses. `resume()` fetches what is missing and reports any fault.
-    _ask(settings, PrefetchRequest(job=job), 1.0)
+    try_request(settings, PrefetchRequest(job=job), 1.0)
 
 
 def query_remote_ranks(settings: Settings, local: Sequence[RankState]) -> list[RemoteRank] | None:
     """Return the live ranks of the same job other than `local`, or None if the daemon cannot tell."""
-    reply = _ask(settings, StatusRequest(job=local[0].job, ranks=True), 10.0)
+    reply = try_request(settings, StatusRequest(job=local[0].job, ranks=True), 10.0)
     if not isinstance(reply, StatusReply) or reply.ranks is None:
         return None
     known = {rank.rank for rank in local}
@@ -73,7 +74,7 @@ def query_remote_ranks(settings: Settings, local: Sequence[RankState]) -> list[R
 
 def query_failures(settings: Settings, question: AskFailures) -> Failures | None:
     """Return what the other nodes report about an attempt, or None if the daemon cannot tell."""
-    reply = _ask(settings, FailuresRequest(question.job, question.epoch, question.max_downtime))
+    reply = try_request(settings, FailuresRequest(question.job, question.epoch, question.max_downtime))
     if not isinstance(reply, FailuresReply):
         return None
     return Failures(reply.ended_on, reply.died, reply.lost, reply.missing, reply.waiting)
@@ -81,7 +82,7 @@ def query_failures(settings: Settings, question: AskFailures) -> Failures | None
 
 def query_head(settings: Settings, job: str, *, ask_nodes: bool = False) -> HeadReply | None:
     """Return how far a job has come in the cluster, or None if the daemon cannot tell."""
-    reply = _ask(settings, HeadRequest(job, ask_nodes))
+    reply = try_request(settings, HeadRequest(job, ask_nodes))
     return reply if isinstance(reply, HeadReply) else None
 
 
@@ -94,15 +95,16 @@ def has_finished(settings: Settings, job: str) -> bool:
 def announce_end(settings: Settings, members: Sequence[RankState], rank: int) -> None:
     """Tell all nodes that the attempt of `members` is over. Without a daemon, they notice only that ranks are gone."""
     if epoch := max(member.epoch or 0 for member in members):
-        _ask(settings, AttemptEnded(members[0].job, epoch, rank))
+        try_request(settings, AttemptEnded(members[0].job, epoch, rank))
 
 
 def announce_restart(settings: Settings, job: str, epoch: int) -> None:
     """Let the terminating trainers of an attempt exit early. Without this notice, they wait for their durable write."""
-    _ask(settings, RestartNotice(job, epoch), 1.0)
+    try_request(settings, RestartNotice(job, epoch), 1.0)
 
 
-def _ask(settings: Settings, message: Message, timeout: float = QUERY_TIMEOUT) -> Reply | None:
+def try_request(settings: Settings, message: Message, timeout: float = QUERY_TIMEOUT) -> Reply | None:
+    """Return the daemon's reply, or None if the request fails."""
     # An outage of the daemon or of Redis is reported elsewhere, and an older daemon may not know the request.
     with contextlib.suppress(BaftError), Connection(settings.socket, connect_timeout=1.0) as connection:
         return connection.request(message, timeout)

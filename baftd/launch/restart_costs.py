@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-import contextlib
 import threading
 import time
 from collections.abc import Callable, Sequence
 
-from baftd.errors import BaftError
+from baftd.display import pluralize
+from baftd.launch.jobs import try_request
 from baftd.settings import Settings
 from baftd.supervision.rank_state import RankState
-from baftd.wire.client import Connection
 from baftd.wire.messages import StatusReply, StatusRequest
 from baftd.wire.messages.progress import RestartCost
 
@@ -26,7 +25,7 @@ MIN_IMPORT_TIME = 1.5
 def format_cost(job: str, cost: RestartCost) -> str:
     """Return the line that is printed after a restart."""
     phases = ", ".join(f"{phase} {seconds:.1f} s" for phase, seconds in cost.seconds.items())
-    steps = "1 step" if cost.steps_redone == 1 else f"{cost.steps_redone} steps"
+    steps = pluralize(cost.steps_redone, "step")
     return f"job {job} has caught up. The restart cost {cost.total:.1f} s ({phases}) and {steps} redone."
 
 
@@ -82,10 +81,7 @@ class RestartCostReporter:
 
     def _query(self, jobs: Sequence[str]) -> None:
         for job in jobs:
-            reply = None
-            # `DaemonWatch` reports an outage, and the next query is the retry.
-            with contextlib.suppress(BaftError), Connection(self._settings.socket, connect_timeout=1.0) as connection:
-                reply = connection.request(StatusRequest(job=job), QUERY_TIMEOUT)
+            reply = try_request(self._settings, StatusRequest(job=job), QUERY_TIMEOUT)  # the next query is the retry
             progress = reply.progress.get(job) if isinstance(reply, StatusReply) else None
             for cost in progress.restarts if progress is not None else ():
                 if cost.epoch > self._reported[job]:

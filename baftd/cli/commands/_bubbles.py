@@ -5,10 +5,10 @@ from __future__ import annotations
 import argparse
 from typing import TYPE_CHECKING
 
-from baftd.cli.common.options import connect, find_only_job, print_json, reply_fields, request_reply, resolve_settings
+from baftd.cli.common.options import ask_daemon, find_only_job, print_json, reply_fields, resolve_settings
 from baftd.cli.common.render import print_line, print_table
 from baftd.cli.common.scheduling import device_lines, pacing_lines, percent, seconds
-from baftd.display import format_bytes
+from baftd.display import format_bytes, pluralize
 from baftd.errors import BaftError
 
 if TYPE_CHECKING:
@@ -22,9 +22,7 @@ def show_bubbles(arguments: argparse.Namespace) -> int:
     from baftd.wire.messages import BubblesReply, BubblesRequest
 
     settings = resolve_settings(arguments)
-    with connect(settings) as connection:
-        job = arguments.job or find_only_job(connection)
-        reply = request_reply(connection, BubblesRequest(job=job), BubblesReply)
+    reply = ask_daemon(settings, BubblesRequest(job=arguments.job or find_only_job(settings)), BubblesReply)
     if not reply.rows and reply.pacing is None:
         raise BaftError(
             f"no rank of job {reply.job} on this node has reported step timings.",
@@ -40,7 +38,7 @@ def show_bubbles(arguments: argparse.Namespace) -> int:
 def _print(reply: BubblesReply) -> None:
     print_line(
         f"job {reply.job} epoch {reply.epoch}: {reply.schedule or 'no known pipeline schedule'}, "
-        f"measured over {reply.steps} step{'s' if reply.steps != 1 else ''}"
+        f"measured over {pluralize(reply.steps, 'step')}"
     )
     if reply.pacing is not None:
         for line in (*pacing_lines(reply.pacing), *device_lines(reply.pacing)):

@@ -15,9 +15,18 @@ import argparse
 import contextlib
 import os
 import re
+from functools import partial
 from typing import TYPE_CHECKING
 
-from baftd.cli.common.options import add_json, add_settings, duration_argument, job_name, print_json, resolve_settings
+from baftd.cli.common.options import (
+    add_json,
+    add_settings,
+    duration_argument,
+    integer_argument,
+    job_name,
+    print_json,
+    resolve_settings,
+)
 from baftd.cli.common.progress import ProgressLine
 from baftd.cli.common.render import print_stderr, print_wrapped
 from baftd.display import pluralize
@@ -39,6 +48,7 @@ _NOTICE = (
 )
 _OUTPUT_LINES = 30
 _MAX_VALUES = 6
+_count = partial(integer_argument, positive=True, maximum=10**9 - 1)
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -192,9 +202,3 @@ def _print_difference(title: str, difference: Difference) -> None:
         print_wrapped(f"{value.name} {'differs' if is_opaque else f'is {actual} instead of {expected}'}", indent=2)
     if (more := len(difference.values) - _MAX_VALUES) > 0:
         print_wrapped(f"and {pluralize(more, 'more value')}", indent=2)
-
-
-def _count(text: str) -> int:
-    if not text.isdecimal() or not 1 <= int(text[:12]) < 10**9:
-        raise argparse.ArgumentTypeError(f"{text!r} is not a positive integer below one billion")
-    return int(text)

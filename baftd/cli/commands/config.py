@@ -11,12 +11,11 @@ import argparse
 from baftd.cli.common.options import add_json, add_settings, print_json, resolve_settings
 from baftd.cli.common.render import print_table
 from baftd.cli.common.setting_groups import ALSO_READ_BY_TRAINERS, group_settings
+from baftd.settings import SETTINGS
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `baftd config`."""
-    from baftd.settings import SETTINGS
-
     actions = parser.add_subparsers(dest="action", metavar="ACTION", required=True)
     show = actions.add_parser("show", help="print all settings", description=__doc__)
     form = show.add_mutually_exclusive_group()
@@ -28,8 +27,6 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def markdown() -> str:
     """Return the settings reference as one Markdown table per topic. A test compares it with the docs."""
-    from baftd.settings import SETTINGS
-
     sections = []
     for topic, names in group_settings(list(SETTINGS)).items():
         lines = [
@@ -49,8 +46,6 @@ def markdown() -> str:
 
 def run(arguments: argparse.Namespace) -> int:
     """Print the settings."""
-    from baftd.settings import SETTINGS
-
     settings = resolve_settings(arguments)
     if arguments.markdown:
         print(markdown())

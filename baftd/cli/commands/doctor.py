@@ -12,15 +12,15 @@ from dataclasses import asdict, replace
 from typing import TYPE_CHECKING
 
 from baftd import __version__
-from baftd.cli.common.options import add_json, add_settings, connect, print_json, request_reply, resolve_settings
+from baftd.cli.common.options import add_json, add_settings, ask_daemon, print_json, resolve_settings
 from baftd.cli.common.render import print_table
 from baftd.cli.doctor.finding import Finding
 from baftd.display import format_age, join_limited
 from baftd.errors import BaftError, Degraded, Unreachable
 from baftd.inspection.health import peer_faults
+from baftd.settings import SETTINGS, Settings
 
 if TYPE_CHECKING:
-    from baftd.settings import Settings
     from baftd.wire.messages import StatusReply
 
 _TIER_SETTINGS = ("durable_dir", "durable_url", "durable_endpoint", "durable_incremental")
@@ -102,8 +102,7 @@ def _query_daemon(settings: Settings) -> StatusReply | Finding:
     try:
         if not check_socket_access(settings.socket):
             return Finding("daemon", "warn", "not running", "Run `baftd start`.")
-        with connect(settings) as connection:
-            return request_reply(connection, StatusRequest(look=True), StatusReply, timeout=_DAEMON_TIMEOUT)
+        return ask_daemon(settings, StatusRequest(look=True), StatusReply, timeout=_DAEMON_TIMEOUT)
     except Unreachable as error:
         return Finding("daemon", "fail", error.message, f"{error.hint} Its log is {settings.run_dir / 'baftd.log'}.")
     except BaftError as error:
@@ -112,8 +111,6 @@ def _query_daemon(settings: Settings) -> StatusReply | Finding:
 
 def _with_daemon_tier(settings: Settings, status: StatusReply) -> Settings:
     """Return `settings` with the durable tier that the daemon uses, if it has one."""
-    from baftd.settings import SETTINGS
-
     values = {name: SETTINGS[name].parse(status.settings[name]) for name in _TIER_SETTINGS if name in status.settings}
     return replace(settings, **values) if values.get("durable_dir") or values.get("durable_url") else settings
 
@@ -125,8 +122,6 @@ def _compare_settings(settings: Settings, status: StatusReply) -> tuple[list[Fin
         A finding if they differ, and a `baftd start` command that applies the values that are set here and keeps the
         daemon's others. It never turns the durable tier off.
     """
-    from baftd.settings import SETTINGS
-
     differing = {
         name: value
         for name, value in status.settings.items()

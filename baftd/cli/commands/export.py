@@ -23,7 +23,15 @@ from typing import TYPE_CHECKING
 from baftd.checkpoint.model.ids import CheckpointId
 from baftd.cli.common.help import mark_advanced
 from baftd.cli.common.labels import resolve_label
-from baftd.cli.common.options import add_json, add_settings, connect, job_name, print_json, request_reply, step_number
+from baftd.cli.common.options import (
+    add_json,
+    add_settings,
+    ask_daemon,
+    job_name,
+    print_json,
+    size_argument,
+    step_number,
+)
 from baftd.cli.common.progress import ProgressLine
 from baftd.cli.common.render import print_line
 from baftd.cli.common.source import SOURCE_SETTINGS, CheckpointSource
@@ -54,19 +62,8 @@ _FORMAT_OPTIONS = {
 }
 """The export formats that accept each option."""
 _ADVANCED = ("--max-shard-size", "--module", "--model-key", "--optimizer-key", "--files", "--onto")
+_file_size = partial(size_argument, minimum=1)
 _DTYPES = {"bf16": "BF16", "bfloat16": "BF16", "fp16": "F16", "float16": "F16"}
-
-
-def _file_size(text: str) -> int:
-    from baftd.settings import parse_size
-
-    try:
-        size = parse_size(text)
-    except ValueError as error:
-        raise argparse.ArgumentTypeError(str(error)) from None
-    if size < 1:
-        raise argparse.ArgumentTypeError("expected a positive size")
-    return size
 
 
 def _dtype(text: str) -> str:
@@ -227,41 +224,18 @@ def _write(
         )
     from baftd.convert.to_safetensors import FILE_LIMIT, export_shards
 
-    file_limit = arguments.max_shard_size or FILE_LIMIT
     weights_only = bool(arguments.weights_only)
+    export = partial(export_shards, weights_only=weights_only, dtype=arguments.dtype)
     if arguments.format == "huggingface":
         from baftd.convert.to_huggingface import export_huggingface
 
-        return export_huggingface(
-            images,
-            arguments.to,
-            module=arguments.module,
-            dtype=arguments.dtype,
-            model_key=arguments.model_key,
-            file_limit=file_limit,
-            progress=progress,
-        )
-    if arguments.format == "dcp":
+        export = partial(export_huggingface, module=arguments.module, dtype=arguments.dtype)
+    elif arguments.format == "dcp":
         from baftd.convert.dcp.exporter import export_dcp
 
-        return export_dcp(
-            images,
-            arguments.to,
-            weights_only=weights_only,
-            model_key=arguments.model_key,
-            optimizer_key=arguments.optimizer_key,
-            file_limit=file_limit,
-            progress=progress,
-        )
-    return export_shards(
-        images,
-        arguments.to,
-        weights_only=weights_only,
-        dtype=arguments.dtype,
-        model_key=arguments.model_key,
-        file_limit=file_limit,
-        progress=progress,
-    )
+        export = partial(export_dcp, weights_only=weights_only, optimizer_key=arguments.optimizer_key)
+    file_limit = arguments.max_shard_size or FILE_LIMIT
+    return export(images, arguments.to, model_key=arguments.model_key, file_limit=file_limit, progress=progress)
 
 
 # ---------------------------------------------------------------- with a daemon
@@ -277,8 +251,7 @@ def _export_with_daemon(arguments: argparse.Namespace, source: CheckpointSource)
     request = RestoreRequest(
         job=arguments.job, step=arguments.step, at_most=arguments.at_most, epoch=arguments.epoch, dry_run=True
     )
-    with connect(source.settings) as connection:
-        plan = request_reply(connection, request, RestoreReply, timeout=120)
+    plan = ask_daemon(source.settings, request, RestoreReply, timeout=120)
     stored = next((one.where for one in plan.sources if one.tier == "durable" and "://" in one.where), None)
     settings = source.settings if stored is None else source.settings_for(_tier_root(stored))
     checkpoint, shards = CheckpointId(plan.epoch, plan.step), _planned_shards(plan, arguments.job, settings)
@@ -359,16 +332,13 @@ def _open_tier(settings: Settings, root: str) -> Tier:
 
 def _is_durable(arguments: argparse.Namespace, source: CheckpointSource) -> bool:
     """Return True if the durable tier of this shell's settings has a checkpoint that matches the arguments."""
+    from baftd.inspection.rows import matches
+
     try:
         rows = source.read_tier(lambda reader: reader.tier.list(arguments.job)) if source.settings.durable_place else ()
     except NothingRestorable:  # the directory does not exist yet
         return False
-    return any(
-        row.checkpoint.epoch == arguments.epoch
-        and arguments.step in (None, row.checkpoint.step)
-        and (arguments.at_most is None or row.checkpoint.step <= arguments.at_most)
-        for row in rows
-    )
+    return any(matches(row.checkpoint, arguments.step, arguments.epoch, arguments.at_most) for row in rows)
 
 
 # ---------------------------------------------------------------- without a daemon

@@ -13,11 +13,10 @@ import argparse
 from baftd.cli.common.options import (
     add_json,
     add_settings,
-    connect,
+    ask_daemon,
     job_name,
     print_json,
     reply_fields,
-    request_reply,
     resolve_settings,
 )
 from baftd.cli.common.progress import ProgressLine
@@ -40,13 +39,8 @@ def run(arguments: argparse.Namespace) -> int:
     from baftd.wire.messages import GcReply, GcRequest
 
     settings = resolve_settings(arguments)
-    progress = ProgressLine(silent=arguments.json)
-    with connect(settings) as connection:
-        try:
-            request = GcRequest(dry_run=arguments.dry_run, job=arguments.job, force=arguments.force)
-            reply = request_reply(connection, request, GcReply, timeout=120, progress=progress)
-        finally:
-            progress.close()
+    request = GcRequest(dry_run=arguments.dry_run, job=arguments.job, force=arguments.force)
+    reply = ask_daemon(settings, request, GcReply, timeout=120, progress=ProgressLine(silent=arguments.json))
     code = Degraded.exit_code if reply.durable_problem else 0
     if arguments.json:
         print_json("gc", {**reply_fields(reply), "dry_run": arguments.dry_run})

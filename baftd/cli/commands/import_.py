@@ -22,7 +22,7 @@ import secrets
 import tempfile
 import time
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -32,16 +32,16 @@ from baftd.cli.common.help import mark_advanced
 from baftd.cli.common.options import (
     add_json,
     add_settings,
-    connect,
+    ask_daemon,
     job_name,
     print_json,
-    request_reply,
     resolve_settings,
     step_number,
 )
 from baftd.cli.common.progress import ProgressLine
 from baftd.cli.common.render import print_line
-from baftd.display import format_age, format_bytes
+from baftd.cli.common.source import same_location
+from baftd.display import format_age, format_bytes, pluralize
 from baftd.errors import BaftError, TryAgain, Unreachable, UsageError
 from baftd.input_files import within_memory
 
@@ -108,23 +108,20 @@ def run(arguments: argparse.Namespace) -> int:
     job_progress = _JobProgress.of(arguments.job, settings, status, tier)
     is_dcp = is_dcp_directory(arguments.dir)
     open_source = _open_dcp if is_dcp else _open_mindspore
-    try:
-        with open_source(arguments, lambda step: job_progress.check(arguments.job, step), line) as source:
-            total = sum(entry.nbytes for shard in source.shards for entry in shard.entries)
-            checkpoint = CheckpointId(job_progress.epoch + 1, source.step)
-            imported = import_checkpoint(
-                tier,
-                tempfile.gettempdir() if "://" in root else root,
-                arguments.job,
-                checkpoint,
-                source.shards,
-                token=FencingToken(checkpoint.epoch, secrets.token_hex(16)),
-                parent=job_progress.parent,
-                updates=source.updates,
-                progress=lambda done: line.show("writing", min(done, total), total, unit="bytes"),
-            )
-    finally:
-        line.close()
+    with closing(line), open_source(arguments, lambda step: job_progress.check(arguments.job, step), line) as source:
+        total = sum(entry.nbytes for shard in source.shards for entry in shard.entries)
+        checkpoint = CheckpointId(job_progress.epoch + 1, source.step)
+        imported = import_checkpoint(
+            tier,
+            tempfile.gettempdir() if "://" in root else root,
+            arguments.job,
+            checkpoint,
+            source.shards,
+            token=FencingToken(checkpoint.epoch, secrets.token_hex(16)),
+            parent=job_progress.parent,
+            updates=source.updates,
+            progress=lambda done: line.show("writing", min(done, total), total, unit="bytes"),
+        )
     _print_result(arguments, imported, total, source.notes, time.monotonic() - begin)
     if arguments.json:
         return 0
@@ -196,7 +193,7 @@ def _print_result(
         fields = {"job": imported.job, "epoch": epoch, "step": step, "world": imported.world, "path": imported.path}
         print_json("import", {**fields, "bytes": nbytes, "notes": notes, "seconds": round(seconds, 3)})
         return
-    ranks = f"{imported.world} rank{'s' * (imported.world != 1)}"
+    ranks = pluralize(imported.world, "rank")
     print_line(
         f"job {imported.job}, step {step} (epoch {epoch}): {ranks}, {format_bytes(nbytes)}, written in "
         f"{format_age(max(0.1, seconds))}"
@@ -214,8 +211,7 @@ def _query_status(settings: Settings, job: str) -> StatusReply | None:
     from baftd.wire.messages import StatusReply, StatusRequest
 
     try:
-        with connect(settings) as connection:
-            return request_reply(connection, StatusRequest(job=job), StatusReply)
+        return ask_daemon(settings, StatusRequest(job=job), StatusReply)
     except Unreachable:
         return None
 
@@ -229,12 +225,7 @@ def _durable_location(settings: Settings, status: StatusReply | None) -> str:
             hint="Start it with --durable-dir or --durable-url.",
         )
     of_command = settings.durable_place
-    if (
-        of_daemon
-        and of_command
-        and of_daemon != of_command
-        and ("://" in of_daemon + of_command or Path(of_command).resolve() != Path(of_daemon).resolve())
-    ):
+    if of_daemon and of_command and not same_location(of_daemon, of_command):
         flag = "--durable-url" if settings.durable_url else "--durable-dir"
         raise UsageError(f"the durable tier is {of_command} here, but {of_daemon} in the daemon.", hint=f"Omit {flag}.")
     if not of_daemon and not of_command:
@@ -262,6 +253,7 @@ class _JobProgress:
 
         Raise `TryAgain` if the job is running.
         """
+        from baftd.checkpoint.model.metadata import EpochMetadata
         from baftd.memory.arena import ArenaRoot
         from baftd.settings.state_dir import node_state_dir
 
@@ -277,7 +269,7 @@ class _JobProgress:
         history, steps = _read_history(node_state_dir(settings) / job)
         durable = [one for one in tier.list(job) if one.state == "complete"]
         fence = tier.newest_token(job)
-        _merge_durable_epochs(history, durable)
+        history.merge(EpochMetadata(one.token, one.world, one.parent) for one in durable if one.token is not None)
         epochs = [history.epoch, *(one.checkpoint.epoch for one in tier.list(job)), *(one.epoch for one in running)]
         steps += [one.checkpoint.step for one in durable] + [one.highest_step for one in running if one.epoch]
         before = [one.checkpoint for one in durable if not history.is_abandoned(one.checkpoint)]
@@ -315,10 +307,3 @@ def _read_history(directory: Path) -> tuple[History, list[int]]:
     history = History.replay(records)
     steps = [int(record["step"]) for record in hints if record.get("k") == "step"]
     return history, [*steps, history.highest_step] if history.epoch else steps
-
-
-def _merge_durable_epochs(history: History, durable: list[DurableCheckpoint]) -> None:
-    """Add to `history` the epochs that only the durable tier records."""
-    from baftd.checkpoint.model.metadata import EpochMetadata
-
-    history.merge(EpochMetadata(one.token, one.world, one.parent) for one in durable if one.token is not None)

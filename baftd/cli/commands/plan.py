@@ -19,7 +19,7 @@ from baftd.capacity.plan import CapacityPlan, available_slot_memory, default_nod
 from baftd.capacity.reshard import estimate_reshard
 from baftd.capacity.sources import JobPacing, LayoutSource, layout_file
 from baftd.cli.common.help import mark_advanced
-from baftd.cli.common.options import add_json, add_settings, print_json, resolve_settings
+from baftd.cli.common.options import add_json, add_settings, print_json, resolve_settings, size_argument
 from baftd.cli.common.output_file import write_output
 from baftd.cli.common.render import print_line, print_stderr, print_table
 from baftd.cli.plan.bubbles import add_bubble_arguments, bubbles_document, print_bubbles, read_bubbles
@@ -107,16 +107,6 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add_json(output)
     mark_advanced(parser, _ADVANCED.split())
     add_settings(parser, ["run_dir", "shm_dir", "interval", "overhead_budget", "memory_limit", "deduplicate"])
-
-
-def size_argument(text: str) -> int:
-    """Parse a size with a unit, and return it in bytes."""
-    from baftd.settings import parse_size
-
-    try:
-        return parse_size(text)
-    except ValueError as error:
-        raise argparse.ArgumentTypeError(str(error)) from None
 
 
 def rank_range(text: str) -> tuple[int, int]:

@@ -12,24 +12,16 @@ It needs a running daemon. With --to DIR, it is the same as `baftd export`.
 from __future__ import annotations
 
 import argparse
-from contextlib import closing
 from typing import TYPE_CHECKING
 
 from baftd.cli.commands import export
 from baftd.cli.common.help import mark_advanced
 from baftd.cli.common.labels import list_from_daemon, resolve_label
-from baftd.cli.common.options import (
-    add_json,
-    add_settings,
-    connect,
-    print_json,
-    reply_fields,
-    request_reply,
-)
+from baftd.cli.common.options import add_json, add_settings, ask_daemon, print_json, reply_fields
 from baftd.cli.common.progress import ProgressLine
 from baftd.cli.common.render import print_line, print_stderr, print_table
 from baftd.cli.common.source import SOURCE_SETTINGS, CheckpointSource
-from baftd.display import format_age, format_bytes
+from baftd.display import format_age, format_bytes, pluralize
 from baftd.errors import Unreachable, UsageError
 
 if TYPE_CHECKING:
@@ -92,8 +84,7 @@ def _request_restore(arguments: argparse.Namespace, source: CheckpointSource) ->
         force=arguments.force,
         epoch=arguments.epoch,
     )
-    with connect(settings) as connection, closing(ProgressLine(silent=arguments.json)) as progress:
-        return request_reply(connection, request, RestoreReply, timeout=120, progress=progress)
+    return ask_daemon(settings, request, RestoreReply, timeout=120, progress=ProgressLine(silent=arguments.json))
 
 
 def _estimate_seconds(reply: RestoreReply) -> float:
@@ -103,7 +94,7 @@ def _estimate_seconds(reply: RestoreReply) -> float:
 
 def _print(reply: RestoreReply) -> None:
     total = sum(source.bytes for source in reply.sources)
-    ranks = f"{reply.world} rank{'s' if reply.world != 1 else ''}"
+    ranks = pluralize(reply.world, "rank")
     what = f"step {reply.step} (epoch {reply.epoch}, {reply.updates} updates), {ranks}, {format_bytes(total)}"
     print_line(f"{'would restore' if reply.dry_run else 'restore plan for'} job {reply.job}: {what}")
     print_table(

@@ -11,17 +11,18 @@ import argparse
 import contextlib
 import os
 import sys
+from functools import partial
 from typing import TYPE_CHECKING
 
 from baftd.cli.common.help import Parser, mark_advanced
-from baftd.cli.common.options import add_settings, duration_argument, job_name, resolve_settings
+from baftd.cli.common.options import add_settings, duration_argument, integer_argument, job_name, resolve_settings
 from baftd.cli.common.render import printable
 from baftd.cli.common.setting_groups import ALSO_READ_BY_TRAINERS
 from baftd.deadline import check_responsive
 from baftd.errors import UsageError
+from baftd.settings import SETTINGS, Settings
 
 if TYPE_CHECKING:
-    from baftd.settings import Settings
     from baftd.wire.messages import StatusReply
 
 _EXIT_STATUS = """\
@@ -32,15 +33,13 @@ executed, and 5 if it succeeded but its last step could not be made durable."""
 
 def add_arguments(parser: Parser) -> None:
     """Add the arguments of `baftd run`."""
-    from baftd.settings import SETTINGS
-
     parser.usage = "baftd run [OPTIONS] [SETTINGS] -- COMMAND [ARGUMENT ...]"
     parser.full_description = f"{__doc__}\n{_EXIT_STATUS}"
     parser.add_argument("--job", type=job_name, help="name of the job [the name that the script attaches with]")
-    parser.add_argument("--max-restarts", type=_count, metavar="N", help="restart at most N times [no limit]")
+    parser.add_argument("--max-restarts", type=integer_argument, metavar="N", help="restart at most N times [no limit]")
     parser.add_argument(
         "--crash-loop-limit",
-        type=_positive_count,
+        type=partial(integer_argument, positive=True),
         default=3,
         metavar="N",
         help="stop after N failures in a row that committed no newer step [3]",
@@ -142,16 +141,12 @@ def _check_durable_flag(settings: Settings) -> None:
 
 def _with_flags(arguments: argparse.Namespace) -> dict[str, str]:
     """Return this process's environment with the settings flags as variables."""
-    from baftd.settings import SETTINGS
-
     flags = {setting.variable: getattr(arguments, f"setting_{name}") for name, setting in SETTINGS.items()}
     return {**os.environ, **{variable: value for variable, value in flags.items() if value is not None}}
 
 
 def _command_environment(settings: Settings) -> dict[str, str]:
     """Return this process's environment with the flags that trainers read. The others may hold passwords."""
-    from baftd.settings import SETTINGS
-
     names = [
         name
         for name, setting in SETTINGS.items()
@@ -181,18 +176,6 @@ def _report(message: str) -> None:
     """Print a message in one write, so that it does not mix with the command's output."""
     with contextlib.suppress(OSError):  # a closed terminal or pipe must not prevent the final save
         os.write(2, f"baftd: {printable(message)}\n".encode(sys.getfilesystemencoding(), "backslashreplace"))
-
-
-def _count(text: str) -> int:
-    if not text.isdecimal():
-        raise argparse.ArgumentTypeError(f"{text!r} is not a non-negative integer")
-    return int(text)
-
-
-def _positive_count(text: str) -> int:
-    if not text.isdecimal() or int(text) < 1:
-        raise argparse.ArgumentTypeError(f"{text!r} is not a positive integer")
-    return int(text)
 
 
 def _hang_timeout(text: str) -> float | None:

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import argparse
 import os
+from functools import partial
 from typing import TYPE_CHECKING
 
 from baftd.cli.common.options import (
@@ -21,6 +22,7 @@ from baftd.cli.common.options import (
     duration_argument,
     print_json,
     resolve_settings,
+    size_argument,
 )
 from baftd.cli.common.progress import ProgressLine
 from baftd.cli.common.render import print_line, print_table, print_wrapped
@@ -34,7 +36,7 @@ if TYPE_CHECKING:
     from baftd.selftest.runner import Result
     from baftd.selftest.verdict import Finding
 
-_MIN_SIZE = 1 << 20
+_size = partial(size_argument, minimum=1 << 20)
 _STEPS = range(4, 65)
 """The upper limit keeps all rounds together within the steps for which the reference is exact."""
 _MAX_RANKS = 16
@@ -240,18 +242,6 @@ def _print_verdict(findings: list[Finding], *, ok: bool) -> None:
     for finding in findings:
         print_wrapped(f"{finding.state}: {finding.name}: {finding.text.rstrip('.')}. {finding.advice}".rstrip())
     print_line("PASSED: every restored checkpoint matches the reference bit for bit." if ok else "FAILED")
-
-
-def _size(text: str) -> int:
-    from baftd.settings import parse_size
-
-    try:
-        size = parse_size(text)
-    except ValueError as error:
-        raise argparse.ArgumentTypeError(str(error)) from None
-    if size < _MIN_SIZE:
-        raise argparse.ArgumentTypeError(f"expected at least {format_bytes(_MIN_SIZE)}, got {text!r}")
-    return size
 
 
 def _trials(text: str) -> int:

@@ -14,14 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from baftd.cli.commands.list_ import describe_state, warn_durable_unreadable
-from baftd.cli.common.options import (
-    add_json,
-    add_settings,
-    job_name,
-    print_json,
-    reply_fields,
-    step_number,
-)
+from baftd.cli.common.options import add_json, add_settings, job_name, print_json, reply_fields, step_number
 from baftd.cli.common.render import print_line, print_table
 from baftd.cli.common.source import SOURCE_SETTINGS, CheckpointSource
 from baftd.display import format_bytes
@@ -64,11 +57,7 @@ def run(arguments: argparse.Namespace) -> int:
         raise UsageError("STEP is missing.", hint="Run `baftd list` to see the steps, or use --bubbles.")
     source = CheckpointSource(arguments)
     reply = source.list_checkpoints()
-    rows = [
-        row
-        for row in reply.rows
-        if row.step == arguments.step and (arguments.epoch is None or row.epoch == arguments.epoch)
-    ]
+    rows = [row for row in reply.rows if row.step == arguments.step and arguments.epoch in (None, row.epoch)]
     jobs = sorted({row.job for row in rows})
     if len(jobs) > 1:
         problem = f"step {arguments.step} exists in several jobs: {', '.join(jobs)}."

@@ -12,29 +12,22 @@ import contextlib
 import os
 import resource
 import signal
-from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from baftd.cli.common.options import (
-    add_settings,
-    duration_argument,
-    resolve_settings,
-)
+from baftd.cli.common.options import add_settings, duration_argument, resolve_settings
 from baftd.cli.common.progress import ProgressLine
 from baftd.cli.common.render import print_line, print_stderr
 from baftd.errors import TryAgain
 from baftd.launch.daemon import PLACEMENT_SETTINGS, DaemonExited, check_placement, log_path, query_daemon, spawn_daemon
+from baftd.settings import SETTINGS, Settings
 
 if TYPE_CHECKING:
-    from baftd.settings import Settings
     from baftd.wire.messages import StatusReply
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `baftd start`."""
-    from baftd.settings import SETTINGS
-
     parser.add_argument("--foreground", action="store_true", help="run in the foreground and log to stderr")
     parser.add_argument("--detached", action="store_true", help=argparse.SUPPRESS)  # marks the background process
     parser.add_argument(
@@ -54,7 +47,7 @@ def run(arguments: argparse.Namespace) -> int:
         return _serve(settings, detached=arguments.detached)
     flags = _settings_flags(arguments)
     with contextlib.closing(ProgressLine()) as progress:
-        status = query_daemon(settings, raise_if_hung=True, on_silence=_waiting_notice(progress))
+        status = query_daemon(settings, raise_if_hung=True, on_silence=progress.show_waiting)
     if status is not None:
         return _report_already_running(settings, status, flags)
     return _spawn(settings, flags, arguments.wait)
@@ -90,8 +83,6 @@ def _serve(settings: Settings, *, detached: bool) -> int:
 
 def _report_already_running(settings: Settings, status: StatusReply, flags: list[str]) -> int:
     """Report that a daemon is already running, and warn about the settings `flags` that were not applied."""
-    from baftd.settings import SETTINGS
-
     if status.ending:
         raise TryAgain(
             f"the daemon (pid {status.pid}) is stopping, and exits when {status.ending} is durable.",
@@ -111,8 +102,6 @@ def _report_already_running(settings: Settings, status: StatusReply, flags: list
 
 def _settings_flags(arguments: argparse.Namespace) -> list[str]:
     """Return this command's settings flags, to pass on to the background process."""
-    from baftd.settings import SETTINGS
-
     return [
         f"{setting.flag}={value}"
         for name, setting in SETTINGS.items()
@@ -123,10 +112,9 @@ def _settings_flags(arguments: argparse.Namespace) -> list[str]:
 def _spawn(settings: Settings, flags: list[str], wait: float) -> int:
     from baftd.cli.doctor.startup import warn_about_new_daemon
 
-    progress = ProgressLine()
     try:
-        with contextlib.closing(progress):
-            status, started = spawn_daemon(settings, flags, wait, on_silence=_waiting_notice(progress))
+        with contextlib.closing(ProgressLine()) as progress:
+            status, started = spawn_daemon(settings, flags, wait, on_silence=progress.show_waiting)
     except DaemonExited as error:
         print_stderr(str(error))
         print_stderr(f"its log is {error.log}.")
@@ -141,7 +129,3 @@ def _spawn(settings: Settings, flags: list[str], wait: float) -> int:
         print_line(f"Web page at {status.http_url}, metrics at {status.http_url}metrics.")
     warn_about_new_daemon(settings, status)
     return 0
-
-
-def _waiting_notice(progress: ProgressLine) -> Callable[[], None]:
-    return lambda: progress.show("waiting for the daemon", 0, 0)

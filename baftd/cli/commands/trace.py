@@ -14,11 +14,10 @@ from baftd.cli.common.options import (
     MAX_STEP,
     add_json,
     add_settings,
-    connect,
+    ask_daemon,
     find_only_job,
     job_name,
     print_json,
-    request_reply,
     resolve_settings,
     step_number,
 )
@@ -29,7 +28,6 @@ from baftd.errors import BaftError, UsageError
 
 if TYPE_CHECKING:
     from baftd.telemetry.chrome_trace import NodeTrace
-    from baftd.wire.client import Connection
     from baftd.wire.messages import TraceReply
 
 
@@ -59,6 +57,8 @@ def steps_range(text: str) -> tuple[int, int]:
 
 def run(arguments: argparse.Namespace) -> int:
     """Fetch the trace from the local daemon and write it."""
+    from baftd.wire.messages import TraceReply, TraceRequest
+
     to_stdout = arguments.output == "-" or is_standard_output(arguments.output)  # if so, print nothing else
     if not to_stdout:
         check_output(arguments.output, "-o")
@@ -68,8 +68,8 @@ def run(arguments: argparse.Namespace) -> int:
         )
     settings = resolve_settings(arguments)
     first, last = arguments.steps
-    with connect(settings) as connection:
-        reply = _request_trace(connection, arguments.job or find_only_job(connection), first, last)
+    request = TraceRequest(job=arguments.job or find_only_job(settings), first=first, last=last)
+    reply = ask_daemon(settings, request, TraceReply)
     if not reply.steps:
         raise _no_steps_error(reply, first, last)
     from baftd.telemetry.chrome_trace import chrome_trace
@@ -88,7 +88,7 @@ def run(arguments: argparse.Namespace) -> int:
         fields = {"job": reply.job, "node": reply.node, "epoch": reply.epoch, "path": written, "bytes": len(text)}
         print_json("trace", {**fields, "steps": [steps[0], steps[-1]], "ranks": ranks, "slices": slices})
         return 0
-    step_text = f"step {steps[0]}" if len(steps) == 1 else f"steps {steps[0]} to {steps[-1]}"
+    step_text = _format_steps(steps[0], steps[-1])
     rank_text = f"rank {ranks[0]}" if len(ranks) == 1 else f"{len(ranks)} ranks"
     print_line(
         f"{written}: {step_text} of {rank_text} of job {reply.job} on {reply.node}, "
@@ -100,12 +100,6 @@ def run(arguments: argparse.Namespace) -> int:
         )
     print_line("Open it at https://ui.perfetto.dev (or chrome://tracing).")
     return 0
-
-
-def _request_trace(connection: Connection, job: str, first: int, last: int) -> TraceReply:
-    from baftd.wire.messages import TraceReply, TraceRequest
-
-    return request_reply(connection, TraceRequest(job=job, first=first, last=last), TraceReply)
 
 
 def _no_steps_error(reply: TraceReply, first: int, last: int) -> BaftError:

@@ -16,16 +16,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from baftd.cli.commands.list_ import warn_unreachable_nodes
-from baftd.cli.common.options import (
-    add_json,
-    add_settings,
-    connect,
-    job_name,
-    print_json,
-    reply_fields,
-    request_reply,
-    step_number,
-)
+from baftd.cli.common.options import add_json, add_settings, ask_daemon, job_name, print_json, reply_fields, step_number
 from baftd.cli.common.progress import ProgressLine
 from baftd.cli.common.render import print_line, print_stderr
 from baftd.cli.common.source import SOURCE_SETTINGS, CheckpointSource
@@ -85,8 +76,7 @@ def _verify_in_daemon(arguments: argparse.Namespace, source: CheckpointSource) -
     from baftd.wire.messages import VerifyReply, VerifyRequest
 
     request = VerifyRequest(job=arguments.job, step=arguments.step, epoch=arguments.epoch)
-    with connect(source.settings) as connection, closing(ProgressLine(silent=arguments.json)) as progress:
-        return request_reply(connection, request, VerifyReply, timeout=120, progress=progress)
+    return ask_daemon(source.settings, request, VerifyReply, timeout=120, progress=ProgressLine(silent=arguments.json))
 
 
 def _verify_tier(arguments: argparse.Namespace, source: CheckpointSource, reader: DurableReader) -> VerifyReply:

@@ -6,7 +6,7 @@ import argparse
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from baftd.cli.common.options import connect, request_reply
+from baftd.cli.common.options import ask_daemon
 from baftd.display import join_limited
 from baftd.errors import Degraded, UsageError
 
@@ -21,8 +21,7 @@ def list_from_daemon(settings: Settings, job: str | None) -> ListReply:
     """Return the daemon's list of checkpoints."""
     from baftd.wire.messages import ListReply, ListRequest
 
-    with connect(settings) as connection:
-        return request_reply(connection, ListRequest(job=job), ListReply)
+    return ask_daemon(settings, ListRequest(job=job), ListReply)
 
 
 def resolve_label(arguments: argparse.Namespace, list_checkpoints: Callable[[], ListReply]) -> None:

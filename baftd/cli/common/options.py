@@ -6,14 +6,17 @@ import argparse
 import json
 import os
 import sys
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import closing
+from math import inf
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from baftd.cli.common.help import set_brief_help
 from baftd.cli.common.progress import ProgressLine
 from baftd.cli.common.render import print_stderr
 from baftd.cli.common.setting_groups import EVERYDAY, group_settings
-from baftd.errors import BaftError, FormatError, ProtocolError, UsageError
+from baftd.display import format_bytes
+from baftd.errors import BaftError, FormatError, JobNameError, ProtocolError, UsageError
 from baftd.limits import LARGEST
 from baftd.text import shorten
 
@@ -26,15 +29,19 @@ __all__ = [
     "MAX_STEP",
     "add_json",
     "add_settings",
+    "ask_daemon",
     "connect",
     "duration_argument",
     "error_fields",
     "find_only_job",
+    "integer_argument",
     "job_name",
+    "parse_argument",
     "print_error",
     "print_json",
     "request_reply",
     "resolve_settings",
+    "size_argument",
     "step_number",
 ]
 
@@ -107,24 +114,43 @@ def step_number(text: str) -> int:
     return int(text)
 
 
+def integer_argument(text: str, *, positive: bool = False, maximum: float = inf) -> int:
+    """Parse an integer that must not be negative."""
+    if not text.isdecimal() or (positive and not float(text)):
+        raise argparse.ArgumentTypeError(f"{text!r} is not a {'positive' if positive else 'non-negative'} integer")
+    if float(text) > maximum:  # `int` refuses very long numbers
+        raise argparse.ArgumentTypeError(f"{text!r} exceeds the maximum of {maximum:,}")
+    return int(text)
+
+
 def duration_argument(text: str) -> float:
     """Parse a duration with a unit, and return it in seconds."""
     from baftd.settings import parse_duration
 
-    try:
-        return parse_duration(text)
-    except ValueError as error:
-        raise argparse.ArgumentTypeError(str(error)) from None
+    return parse_argument(parse_duration, text)
+
+
+def size_argument(text: str, minimum: int = 0) -> int:
+    """Parse a size with a unit, and return it in bytes."""
+    from baftd.settings import parse_size
+
+    if (size := parse_argument(parse_size, text)) < minimum:
+        raise argparse.ArgumentTypeError(f"expected at least {format_bytes(minimum)}, got {text!r}")
+    return size
 
 
 def job_name(text: str) -> str:
     """Validate a job name."""
     from baftd.checkpoint.model.ids import check_job_name
-    from baftd.errors import JobNameError
 
+    return parse_argument(check_job_name, text)
+
+
+def parse_argument(parse: Callable[[str], R], text: str) -> R:
+    """Call `parse`, and make argparse print its error instead of a generic one."""
     try:
-        return check_job_name(text)
-    except JobNameError as error:
+        return parse(text)
+    except (ValueError, JobNameError) as error:
         raise argparse.ArgumentTypeError(str(error)) from None
 
 
@@ -139,20 +165,14 @@ def connect(settings: Settings, *, timeout: float = 5.0) -> Connection:
 
 
 def request_reply(
-    connection: Connection, message: Any, kind: type[R], *, timeout: float = 30.0, progress: Any = None
+    connection: Connection, message: Any, kind: type[R], *, timeout: float = 30.0, progress: ProgressLine | None = None
 ) -> R:
     """Send `message` and return the reply, which must have type `kind`. An error reply is raised as its exception.
 
-    If the daemon takes more than a few seconds, print a notice, through `progress` if that is a `ProgressLine`.
+    If the daemon takes more than a few seconds, print a notice. `progress` also shows its reports, and is then closed.
     """
-    line = progress if isinstance(progress, ProgressLine) else ProgressLine()
-    try:
-        reply = connection.request(
-            message, timeout, on_progress=progress, on_silence=lambda: line.show("waiting for the daemon", 0, 0)
-        )
-    finally:
-        if line is not progress:
-            line.close()
+    with closing(progress or ProgressLine()) as line:
+        reply = connection.request(message, timeout, on_progress=progress, on_silence=line.show_waiting)
     if not isinstance(reply, kind):
         raise ProtocolError(
             f"unexpected reply to {type(message).__name__} from the daemon: expected {kind.__name__}, got "
@@ -163,11 +183,19 @@ def request_reply(
     return reply
 
 
-def find_only_job(connection: Connection) -> str:
+def ask_daemon(
+    settings: Settings, message: Any, kind: type[R], *, timeout: float = 30.0, progress: ProgressLine | None = None
+) -> R:
+    """Call `request_reply` on a connection of its own."""
+    with connect(settings) as connection:
+        return request_reply(connection, message, kind, timeout=timeout, progress=progress)
+
+
+def find_only_job(settings: Settings) -> str:
     """Return the only job on this node. Raise `UsageError` if there are several, and `BaftError` if there is none."""
     from baftd.wire.messages import StatusReply, StatusRequest
 
-    jobs = [job.job for job in request_reply(connection, StatusRequest(job=None), StatusReply).jobs]
+    jobs = [job.job for job in ask_daemon(settings, StatusRequest(job=None), StatusReply).jobs]
     if not jobs:
         raise BaftError("no job is running on this node.", hint="Run `baftd list` to see existing checkpoints.")
     if len(jobs) > 1:

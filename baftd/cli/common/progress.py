@@ -63,6 +63,10 @@ class ProgressLine:
                 amount = _amount(done, total, unit, task.speed)
                 self._bar.update(task.id, total=total or None, completed=done, amount=amount)
 
+    def show_waiting(self) -> None:
+        """Show that the daemon is slow to reply."""
+        self.show("waiting for the daemon", 0, 0)
+
     def close(self) -> None:
         """Erase the bar."""
         with self._lock:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING
 
-from baftd.cli.common.options import connect, request_reply
+from baftd.cli.common.options import ask_daemon
 from baftd.cli.common.progress import ProgressLine
 from baftd.errors import Degraded, Unreachable
 
@@ -73,8 +73,7 @@ def wait_until_protected(settings: Settings, job: str | None, timeout: float, *,
     try:
         while True:
             try:
-                with connect(settings) as connection:
-                    pending = check.pending(request_reply(connection, StatusRequest(job=job), StatusReply))
+                pending = check.pending(ask_daemon(settings, StatusRequest(job=job), StatusReply))
             except Unreachable:
                 if time.monotonic() >= deadline:
                     raise

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from baftd.settings import Settings
     from baftd.wire.messages import ListReply, StatusReply
 
-__all__ = ["SOURCE_SETTINGS", "CheckpointSource", "resolve_source_settings"]
+__all__ = ["SOURCE_SETTINGS", "CheckpointSource", "resolve_source_settings", "same_location"]
 
 SOURCE_SETTINGS = ("run_dir", "durable_dir", "durable_url", "durable_endpoint")
 """The settings that a command with a `CheckpointSource` accepts as flags."""
@@ -63,7 +63,7 @@ class CheckpointSource:
     def names_other_tier(self) -> str:
         """Return the running daemon's tier ("off" if it has none) if a flag names a different one, else ""."""
         status = self._status() if self._is_explicit else None
-        if status is None or _same_location(status.durable_dir, self.settings.durable_place):
+        if status is None or same_location(status.durable_dir, self.settings.durable_place):
             return ""
         return status.durable_dir or "off"
 
@@ -71,7 +71,7 @@ class CheckpointSource:
         """Return the result of `from_daemon`, or that of `from_tier` if the tier has to be read directly."""
         if not self.is_direct and self._is_explicit:
             status = self._status()
-            self.is_direct = status is None or not _same_location(status.durable_dir, self.settings.durable_place)
+            self.is_direct = status is None or not same_location(status.durable_dir, self.settings.durable_place)
         if not self.is_direct:
             try:
                 if self.settings.durable_place:
@@ -192,7 +192,8 @@ def resolve_source_settings(arguments: argparse.Namespace) -> Settings:
     return resolve_settings(flags)
 
 
-def _same_location(one: str, other: str) -> bool:
+def same_location(one: str, other: str) -> bool:
+    """Return whether two directories or URLs name the same durable tier."""
     if not one or "://" in one + other:
         return one == other
     return os.path.realpath(one) == os.path.realpath(other)

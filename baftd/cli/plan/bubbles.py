@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import re
 from collections.abc import Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from baftd.capacity.bubbles import (
@@ -19,15 +20,16 @@ from baftd.capacity.bubbles import (
     pipeline_rank_loads,
 )
 from baftd.capacity.sources import JobPacing
+from baftd.cli.common.options import parse_argument
 from baftd.cli.common.render import print_line, print_table
 from baftd.cli.plan.sources import count_argument
 from baftd.display import format_bytes
 from baftd.errors import UsageError
+from baftd.settings import Every, parse_rate
 
 if TYPE_CHECKING:
     from baftd.checkpoint.planning.assignment import Assignment
     from baftd.checkpoint.sharding.layout import Layout
-    from baftd.settings import Every
 
 __all__ = ["add_bubble_arguments", "bubbles_document", "print_bubbles", "read_bubbles"]
 
@@ -36,14 +38,6 @@ _FLAGS = ("micro", "forward_ms", "backward_ms", "step_ms", "chunks", "schedules"
 
 def add_bubble_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the flags that give operation times."""
-    from baftd.settings import parse_rate
-
-    def rate(text: str) -> int:
-        try:
-            return parse_rate(text)
-        except ValueError as error:
-            raise argparse.ArgumentTypeError(str(error)) from None
-
     group = parser.add_argument_group(
         "bubbles and snapshot interval", "Requires --forward-ms or --step-ms, and --micro for a pipeline."
     )
@@ -66,7 +60,7 @@ def add_bubble_arguments(parser: argparse.ArgumentParser) -> None:
         f"[{','.join(DEFAULT_SCHEDULES)}]",
     )  # fmt: skip
     group.add_argument(
-        "--copy-rate", type=rate, metavar="RATE",
+        "--copy-rate", type=partial(parse_argument, parse_rate), metavar="RATE",
         help="copy rate of a rank [4 GB/s, a third of the rate measured on one otherwise idle core; 20 GB/s with "
         "--accelerator]",
     )  # fmt: skip

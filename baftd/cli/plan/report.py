@@ -9,11 +9,8 @@ from typing import TYPE_CHECKING, Any
 from baftd.capacity.plan import CapacityPlan, broken_domains, join_words, steps_per_snapshot
 from baftd.capacity.rows import share_rows, stages_of
 from baftd.cli.common.render import print_line, print_table
-from baftd.cli.plan.rows import (
-    merged_saver_rows,
-    merged_stage_rows,
-)
-from baftd.display import format_bytes
+from baftd.cli.plan.rows import merged_saver_rows, merged_stage_rows
+from baftd.display import format_bytes, pluralize
 from baftd.errors import NoRoom
 
 if TYPE_CHECKING:
@@ -41,7 +38,7 @@ def print_plan(plan: CapacityPlan, ranks: range, rank: int | None, *, bubbles: b
     """Print the tables of stages, savers and modes, and a summary. `bubbles` is True if bubble estimates follow."""
     layout = plan.source.layout
     nodes = len(set(plan.nodes))
-    print_line(f"{plan.source.description}, on {nodes} node{'s' * (nodes != 1)}{plan.nodes_note}")
+    print_line(f"{plan.source.description}, on {pluralize(nodes, 'node')}{plan.nodes_note}")
     times = layout.held_bytes / layout.unique_bytes if layout.unique_bytes else 1.0
     print_line(
         f"{len(layout.tensors)} tensors, {format_bytes(layout.unique_bytes)} unique; "
@@ -214,7 +211,7 @@ def _memory_lines(plan: CapacityPlan) -> list[str]:
 
 def _format_commit(plan: CapacityPlan) -> str:
     parts, aux_parts = plan.commit.range_parts, plan.commit.aux_parts
-    return f"commit plan: {parts} part{'s' * (parts != 1)} for the tensors, {aux_parts} for the ranks' auxiliary state"
+    return f"commit plan: {pluralize(parts, 'part')} for the tensors, {aux_parts} for the ranks' auxiliary state"
 
 
 def survival_sentences(plan: CapacityPlan) -> list[str]:

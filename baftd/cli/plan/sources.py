@@ -5,11 +5,12 @@ from __future__ import annotations
 import argparse
 import re
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from baftd.capacity.sources import LayoutSource, layout_file, source_from_job, source_from_mindspore, source_from_model
-from baftd.cli.common.options import connect, job_name, request_reply, resolve_settings
+from baftd.cli.common.options import ask_daemon, integer_argument, job_name, resolve_settings
 from baftd.errors import UsageError
 
 if TYPE_CHECKING:
@@ -46,7 +47,7 @@ _STYLES: dict[str, dict[str, Any]] = {
     "llama": {"gated": True, "bias": False, "norm_bias": False, "learned_positions": False, "tied": False},
 }
 _OPTIMIZERS = {"adam": ("exp_avg", "exp_avg_sq"), "momentum": ("momentum",), "none": ()}
-_MAX_COUNT = 10**9 - 1
+count_argument = partial(integer_argument, maximum=10**9 - 1)
 
 
 def add_source_arguments(parser: argparse.ArgumentParser) -> None:
@@ -88,15 +89,6 @@ def add_source_arguments(parser: argparse.ArgumentParser) -> None:
         help="world size; determines dp if that is not given [with --mindspore: from the files]",
     )
     parallel.add_argument("--stage-layers", metavar="LIST", help="layers per stage, such as 7,8x14,7 [equal]")
-
-
-def count_argument(text: str) -> int:
-    """Parse a non-negative integer."""
-    if not (text.isascii() and text.isdigit()):
-        raise argparse.ArgumentTypeError(f"{text!r} is not a non-negative integer")
-    if len(text.lstrip("0")) > len(str(_MAX_COUNT)):
-        raise argparse.ArgumentTypeError(f"{text!r} exceeds the maximum of {_MAX_COUNT:,}")
-    return int(text)
 
 
 def parse_stage_layers(text: str) -> tuple[int, ...]:
@@ -147,8 +139,7 @@ def read_source(arguments: argparse.Namespace) -> LayoutSource:
 def _from_job(arguments: argparse.Namespace) -> LayoutSource:
     from baftd.wire.messages import LayoutReply, LayoutRequest
 
-    with connect(resolve_settings(arguments)) as connection:
-        reply = request_reply(connection, LayoutRequest(job=arguments.job), LayoutReply)
+    reply = ask_daemon(resolve_settings(arguments), LayoutRequest(job=arguments.job), LayoutReply)
     return source_from_job(reply)
 
 
