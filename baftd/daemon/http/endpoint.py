@@ -39,9 +39,8 @@ class HttpEndpoint:
 
     def attach(self, source: StatusSource) -> None:
         """Begin to serve the state of a daemon that has finished starting."""
-        activity = source.queries.activity
         readiness = ReadinessProbe(source)
-        exporter = MetricsExporter(source, activity, readiness)
+        exporter = MetricsExporter(source, readiness)
 
         async def ready(request: Request) -> Response:
             reasons = readiness.reasons()
@@ -52,7 +51,7 @@ class HttpEndpoint:
 
         self._routes["/readyz"] = Route(ready, any_host=True)
         self._routes["/metrics"] = Route(metrics, any_host=True)
-        self._routes.update(PageApi(source, activity).routes())
+        self._routes.update(PageApi(source).routes())
 
     async def close(self) -> None:
         """Stop serving."""

@@ -24,7 +24,7 @@ from baftd.daemon.http.status import StatusSource
 from baftd.daemon.runtime.activity import JOB_STATES, SKIP_REASONS, STALL_BUCKETS, TIERS, JobActivity
 from baftd.daemon.runtime.faults import DEPENDENCIES, FAULT_KINDS
 from baftd.daemon.status.summary import private_rss_bytes
-from baftd.daemon.status.tracker import PROBLEM_KINDS, ActivityTracker
+from baftd.daemon.status.tracker import PROBLEM_KINDS
 from baftd.wire.messages.progress import RESTART_PHASES
 
 __all__ = ["METRICS", "MetricSpec", "MetricsExporter"]
@@ -128,9 +128,9 @@ class _Samples:
 class MetricsExporter(Collector):
     """Collects and encodes the metrics of a daemon. Use only on the event loop."""
 
-    def __init__(self, source: StatusSource, activity: ActivityTracker, readiness: ReadinessProbe) -> None:
+    def __init__(self, source: StatusSource, readiness: ReadinessProbe) -> None:
         self._context = source.context
-        self._activity = activity
+        self._activity = source.queries.activity
         self._readiness = readiness
         self._started_at = time.time()
         self._registry = CollectorRegistry()

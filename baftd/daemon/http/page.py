@@ -21,7 +21,6 @@ from baftd.daemon.http.timeline import Timeline, select_timeline
 from baftd.daemon.http.views import Json, checkpoints_view, daemon_view, jobs_view, nodes_view
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.status.bubbles import pacing_status
-from baftd.daemon.status.tracker import ActivityTracker
 from baftd.wire.messages import ListRequest
 
 __all__ = ["PageApi", "static_routes"]
@@ -81,10 +80,10 @@ class PageApi:
 
     PATHS = ("/api/overview", "/api/timeline", "/api/history", "/api/checkpoints")
 
-    def __init__(self, source: StatusSource, activity: ActivityTracker) -> None:
+    def __init__(self, source: StatusSource) -> None:
         self._source = source
         self._context = context = source.context
-        self._activity = activity
+        self._activity = source.queries.activity
         self._redact = Redactor(known_secrets(context.settings, os.environ))
         self._jobs: dict[str, _JobData] = {}
         """The jobs of the overview. Requests cannot add entries."""

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import TypeVar
 
 from baftd.checkpoint.model.history import History
 from baftd.checkpoint.model.ids import CheckpointId
@@ -16,10 +17,12 @@ from baftd.display import join_limited
 from baftd.errors import BaftError, Unreachable
 from baftd.inspection.locations import CheckpointLocations
 from baftd.inspection.rows import checkpoint_row, pin_names
-from baftd.storage.base.interface import DurableCheckpoint
+from baftd.storage.base.interface import Tier
 from baftd.wire.messages import CheckpointRow, ListReply, ListRequest
 
 __all__ = ["CheckpointLister"]
+
+T = TypeVar("T")
 
 
 class CheckpointLister:
@@ -36,26 +39,26 @@ class CheckpointLister:
         An error in reading the tier is logged and appended to `durable_errors`.
         """
         names = {*self._jobs, *self._context.root.jobs(), *await self._context.coordinator.jobs()}
-        tier = self._context.tier
-        if tier is not None:
-            try:
-                names.update(await self._context.workers.query_storage(lambda: list(tier.jobs())))
-            except (BaftError, OSError) as error:
-                self._context.log.warning("durable_unreadable", why=str(error))
-                if durable_errors is not None:
-                    durable_errors.append(str(error))
+        errors = [] if durable_errors is None else durable_errors
+        names.update(await self._read_tier(lambda tier: tier.jobs(), errors))
+        if errors:
+            self._context.log.warning("durable_unreadable", why=errors[0])
         return names
 
-    async def _job_names(self, only: str | None, durable_errors: list[str]) -> list[str]:
-        if only is not None:
-            return [only]
-        return sorted(await self.known_jobs(durable_errors))
+    async def _read_tier(self, read: Callable[[Tier], Iterable[T]], errors: list[str]) -> list[T]:
+        """Read from the durable tier, unless it is off or `errors` shows that it has failed. A failure is appended."""
+        if (tier := self._context.tier) is not None and not errors:
+            try:
+                return await self._context.workers.query_storage(lambda: list(read(tier)))
+            except (BaftError, OSError) as error:
+                errors.append(str(error))
+        return []
 
     async def list_checkpoints(self, message: ListRequest) -> ListReply:
         """List checkpoints. This reads the durable tier and asks the other nodes, so it can take long."""
         durable_errors: list[str] = []
         unreachable: dict[str, None] = {}
-        names = await self._job_names(message.job, durable_errors)
+        names = sorted(await self.known_jobs(durable_errors)) if message.job is None else [message.job]
         rows = [row for name in names for row in await self._rows(name, durable_errors, unreachable)]
         problem = durable_errors[0][:4000] if durable_errors else ""
         absent = join_limited(list(unreachable))[:4000]
@@ -71,16 +74,10 @@ class CheckpointLister:
         """
         found: dict[CheckpointId, CheckpointLocations] = {}
         inventories = await self._memory_inventories(name, unreachable)
-        tier = self._context.tier
-        durable: Sequence[DurableCheckpoint] = ()
-        if tier is not None and not durable_errors:
-            try:
-                durable = await self._context.workers.query_storage(lambda: list(tier.list(name)))
-            except (BaftError, OSError) as error:
-                durable_errors.append(str(error))
-                inventories = await self._memory_inventories(
-                    name, unreachable
-                )  # refresh: the job kept training during the timeout
+        had_failed = bool(durable_errors)
+        durable = await self._read_tier(lambda tier: tier.list(name), durable_errors)
+        if durable_errors and not had_failed:  # the job kept training during the timeout
+            inventories = await self._memory_inventories(name, unreachable)
         for inventory in resolve_parity(inventories):
             for held in inventory.shards:
                 if held.source.tier != "durable":
@@ -105,13 +102,7 @@ class CheckpointLister:
     async def _rows(self, name: str, durable_errors: list[str], unreachable: dict[str, None]) -> list[CheckpointRow]:
         found, history, view = await self.locate(name, durable_errors, unreachable)
         rows = [checkpoint_row(name, checkpoint, locations, history, view) for checkpoint, locations in found.items()]
-        tier = self._context.tier
-        if tier is not None and not durable_errors:
-            try:
-                tags = await self._context.workers.query_storage(tier.tags, name)
-            except (BaftError, OSError) as error:
-                durable_errors.append(str(error))
-            else:
-                for checkpoint, row in zip(found, rows, strict=True):
-                    row.pins = pin_names(tags, checkpoint)
+        tags = await self._read_tier(lambda tier: tier.tags(name), durable_errors)
+        for checkpoint, row in zip(found, rows, strict=True):
+            row.pins = pin_names(tags, checkpoint)
         return sorted(rows, key=lambda row: (row.epoch, row.step), reverse=True)

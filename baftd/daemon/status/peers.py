@@ -38,7 +38,7 @@ class PeerReports:
     async def refresh(self, *, wait: float, max_age: float = 0.0) -> None:
         """Ask the nodes whose last result is older than `max_age`, and wait at most `wait` seconds for all answers."""
         now = self._context.clock()
-        for node in self._peers - self._requests.keys():
+        for node in sorted(self._peers - self._requests.keys()):
             if node not in self._results or now - self._results[node][0] >= max_age:
                 self._requests[node] = self._context.tasks.start(self._ask(node), f"status of node {node}")
         if self._requests:

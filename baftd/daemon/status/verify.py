@@ -10,7 +10,6 @@ from msgspec import structs
 
 from baftd.checkpoint.model.history import BadSource
 from baftd.checkpoint.model.ids import CheckpointId
-from baftd.checkpoint.node.slots import Slot
 from baftd.checkpoint.recovery.availability import restore_command
 from baftd.daemon.durable.inventory import private_store_id
 from baftd.daemon.job.local_job import LocalJob
@@ -20,7 +19,7 @@ from baftd.daemon.status.verify_replicas import verify_replicas
 from baftd.display import join_limited
 from baftd.errors import BaftError, Degraded, UsageError, VerificationFailed
 from baftd.inspection.locations import CheckpointLocations
-from baftd.inspection.rows import checkpoint_row
+from baftd.inspection.rows import checkpoint_row, matches
 from baftd.inspection.verify import Finding, build_report, bytes_to_verify, durable_findings, verify_durable
 from baftd.storage.base.interface import DurableCheckpoint
 from baftd.wire.messages import Progress, VerifyReply, VerifyRequest
@@ -44,11 +43,7 @@ class CheckpointVerifier:
         durable_errors: list[str] = []
         unreachable: dict[str, None] = {}
         found, _, view = await self._lister.locate(message.job, durable_errors, unreachable)
-        chosen = sorted(
-            checkpoint
-            for checkpoint in found
-            if message.step in (None, checkpoint.step) and message.epoch in (None, checkpoint.epoch)
-        )
+        chosen = sorted(checkpoint for checkpoint in found if matches(checkpoint, message.step, message.epoch))
         if not chosen:
             subject = f"step {message.step} of job {message.job}" if message.step is not None else f"job {message.job}"
             if durable_errors:
@@ -60,10 +55,9 @@ class CheckpointVerifier:
             )
         findings: list[Finding] = []
         elsewhere: set[str] = set()
+        job = self._jobs.get(message.job)
         for checkpoint in chosen:
-            local_ranks = {
-                rank for rank in found[checkpoint].memory if self._local_slot(message.job, rank, checkpoint) is not None
-            }
+            local_ranks = {rank for rank in found[checkpoint].memory if job and job.machine.find_slot(rank, checkpoint)}
             nodes = found[checkpoint].nodes(without=local_ranks) - {self._context.node}
             elsewhere.update(f"the memory of {node}" for node in nodes)
             if (kept := found[checkpoint].durable) is not None:
@@ -96,10 +90,6 @@ class CheckpointVerifier:
             none_whole=not any(checkpoint_row(message.job, one, found[one], history, view).tiers for one in chosen),
             absent=join_limited(list(unreachable))[:4000],
         )
-
-    def _local_slot(self, name: str, rank: int, checkpoint: CheckpointId) -> Slot | None:
-        job = self._jobs.get(name)
-        return job.machine.find_slot(rank, checkpoint) if job is not None else None
 
     async def _verify_checkpoint(
         self,
