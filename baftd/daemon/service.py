@@ -26,7 +26,7 @@ from baftd import __version__
 from baftd.checkpoint.model.ids import check_job_name
 from baftd.checkpoint.model.membership import CLUSTER_PROTOCOL, NodeInfo
 from baftd.daemon.durable.crash_flush import CrashFlusher
-from baftd.daemon.durable.writer import DurableWriter
+from baftd.daemon.durable.drain import drain
 from baftd.daemon.gc import GarbageCollector
 from baftd.daemon.handlers.coordinator import CoordinatorHandler
 from baftd.daemon.handlers.peer import PeerHandler
@@ -40,7 +40,6 @@ from baftd.daemon.host.watcher import classify
 from baftd.daemon.interim.coordinator import ClusterCoordinator
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.job.snapshot_requests import SnapshotRequester
-from baftd.daemon.job.waiters import SaveWaiters
 from baftd.daemon.management.local import LocalOperations
 from baftd.daemon.management.manager import CheckpointManager
 from baftd.daemon.recovery._planning import Restorer
@@ -252,25 +251,23 @@ class Service:
         self.host = HostChecks(context, self.jobs, self._request_restart)
         self._ticker = CoordinatorTicker(context)
         self._is_open = True
-        self.waiters = SaveWaiters(server)
         if settings.redis:
-            coordinator = context.coordinator = ClusterCoordinator(context, self.jobs, self.waiters)
-        self.durable = DurableWriter(context, tier, self.waiters) if tier is not None else None
+            coordinator = context.coordinator = ClusterCoordinator(context, self.jobs)
         self.restorer = Restorer(context)
         rank_failures, requester = RankFailureNotifier(context), SnapshotRequester(context, self.jobs)
         self.leader = RendezvousLeader(context, self.restorer, self.job)
-        self._local = LocalOperations(context, self.clients, self.jobs, self.release, self._forget)
+        self._local = LocalOperations(context, self.clients, self.jobs, self.release)
         self.manager = CheckpointManager(context, self.restorer, self._local, self.job, requester)
-        self.trainers = TrainerHandler(context, self.waiters, rank_failures, requester, self.manager)
+        self.trainers = TrainerHandler(context, rank_failures, requester, self.manager)
         context.handle_peer_request = PeerHandler(
             context, self.clients, self.trainers.shards, self.leader, rank_failures, self.job,
-            lambda job: job in self.jobs, self.durable, self.manager,
+            lambda job: job in self.jobs, self.manager,
         ).handle  # fmt: skip
         self.supervisors = SupervisorHandler(context, self.jobs, rank_failures)
         self.garbage_collector = GarbageCollector(context, self.clients, self.jobs, self.release)
         http_url = self.http.url if self.http is not None else ""
         self.queries = QueryHandler(
-            context, self.clients, self.jobs, self.replicators, self.durable, self.restorer, self.started, http_url
+            context, self.clients, self.jobs, self.replicators, self.restorer, self.started, http_url
         )
         self.manual_restore = ManualRestoreHandler(context, self.restorer, self.job, self.queries.known_jobs)
         metadata = NodeInfo(
@@ -287,7 +284,7 @@ class Service:
             metadata = await self._open_peer_channels(metadata)
         await coordinator.start(
             metadata,
-            CoordinatorHandler(context, self.jobs, self.waiters, self.durable, self.release, self._ticker.tick_within),
+            CoordinatorHandler(context, self.jobs, self.release, self._ticker.tick_within),
         )
         await check_cluster(context)
         if tier is not None and settings.durable_url:
@@ -319,10 +316,8 @@ class Service:
             loop.add_signal_handler(signal.SIGINT, lambda: self.stop(force=self._stop.is_set()))
         self._ticker.start()
         self.garbage_collector.start()
-        if self.durable is not None:
-            self.crash_flusher = CrashFlusher(
-                context, self.clients, self.durable, ReplicaFlusher(context, self.restorer).flush
-            )
+        if self.context.tier is not None:
+            self.crash_flusher = CrashFlusher(context, ReplicaFlusher(context, self.restorer).flush)
             context.tasks.start(self.crash_flusher.watch(self.jobs.values()), "crash flusher")
 
     def _create_arena(self, root: ArenaRoot) -> None:
@@ -432,8 +427,8 @@ class Service:
         return self._stop.is_set() or self._termination is not None
 
     async def _shut_down(self, server: Server) -> None:
-        if self._is_open and self.durable is not None and not self._forced.is_set():
-            await self._drain(self.durable)
+        if self._is_open and self.context.tier is not None and not self._forced.is_set():
+            await self._drain()
         await self._close_components()
         if self.state is not None:
             self.has_hung_threads |= not await asyncio.to_thread(self.state.close)
@@ -471,13 +466,13 @@ class Service:
             self._log.warning("threads_hang", why="a file system is not responding; continuing without these threads")
         context.root.remove_if_empty()
 
-    async def _drain(self, durable: DurableWriter) -> None:
+    async def _drain(self) -> None:
         """Wait for running durable writes, while still answering status queries and forced stops."""
 
         async def finish_writes() -> None:
             if hasattr(self, "crash_flusher"):  # absent if startup failed
                 await self.crash_flusher.flush_before_stop(self.jobs.values())
-            await durable.drain(self.jobs.values())
+            await drain(self.context, self.jobs.values())
 
         receiving = asyncio.ensure_future(self._receive_while_draining())
         conditions = {asyncio.ensure_future(one) for one in (finish_writes(), self._forced.wait())}
@@ -499,7 +494,7 @@ class Service:
         self._sigterm_pending = self._restart.is_set()
         if self._sigterm_pending:
             return
-        if self.durable is None or (self._termination is not None and now - self._sigterm_at >= NOTICE_GRACE):
+        if self.context.tier is None or (self._termination is not None and now - self._sigterm_at >= NOTICE_GRACE):
             self.stop()
         elif self._termination is None:
             self._sigterm_at = now
@@ -666,7 +661,7 @@ class Service:
             if job is None:
                 if self._jobs_reopened.is_set():
                     await self.host.require_arena()
-                job = await open_job(self.context, self.clients, name, self.durable)
+                job = await open_job(self.context, self.clients, name)
                 if self.context.links is not None:
                     replicator_class = ParityReplicator if self.settings.redundancy == "parity" else Replicator
                     self.replicators[name] = replicator = replicator_class(self.context, job)
@@ -689,12 +684,6 @@ class Service:
         if foreign:
             job.log.warning("foreign_files", files=foreign[:8])
         self.context.root.remove_if_empty()
-
-    def _forget(self, name: str) -> None:
-        """Discard what is cached about a removed job, so that a new job can take its name."""
-        self.context.activity.remove(name)
-        if self.durable is not None:
-            self.durable.forget(name)
 
     def _close(self, job: LocalJob) -> None:
         for replicator in (self.replicators.pop(job.name, None), self.aux_replicators.pop(job.name, None)):

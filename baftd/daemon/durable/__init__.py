@@ -1,1 +1,1 @@
-"""Writing checkpoints to the durable tier, finalizing them and applying retention."""
+"""The daemon's own uses of the durable tier: persisting on demand, after a crash and before a stop."""

@@ -9,11 +9,8 @@ import asyncio
 from collections.abc import Awaitable, Callable, Collection
 
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
-from baftd.coordination.calls import WantDurable
-from baftd.daemon.durable.drain import newest_persistable
-from baftd.daemon.durable.writer import DurableWriter
+from baftd.daemon.durable.persist import newest_persistable
 from baftd.daemon.job.local_job import LocalJob
-from baftd.daemon.runtime.clients import ClientTable
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.errors import BaftError, Degraded, Unreachable
 
@@ -36,27 +33,20 @@ FlushReplicas = Callable[[LocalJob, Callable[[LocalJob], bool]], Awaitable[None]
 class CrashFlusher:
     """Watches all jobs on this node and makes the newest step of crashed ones durable."""
 
-    def __init__(
-        self, context: DaemonContext, clients: ClientTable, durable: DurableWriter, flush_replicas: FlushReplicas
-    ) -> None:
+    def __init__(self, context: DaemonContext, flush_replicas: FlushReplicas) -> None:
         self._context = context
-        self._clients = clients
-        self._durable = durable
         self._idle_since: dict[str, tuple[FencingToken, float]] = {}
         """Job -> (its attempt's token, time since which it has had no live trainer on this node)."""
         self._requested_at: dict[str, float] = {}
         self._flush_replicas = flush_replicas
         self._tasks: dict[str, asyncio.Task[None]] = {}
         """Job -> its running flush."""
-        self._failures: dict[str, tuple[FencingToken | None, str]] = {}
-        """Job -> (its token, why its step could not be persisted from replicas)."""
 
     async def watch(self, jobs: Collection[LocalJob]) -> None:
         """Poll until the daemon stops. `jobs` must be a live view of the daemon's jobs."""
         while True:
             await asyncio.sleep(POLL_INTERVAL)
             for job in list(jobs):
-                self._clear_stale_failure(job)
                 if self.is_due(job) and job.name not in self._tasks:
                     self._start_flush(job)
 
@@ -70,12 +60,12 @@ class CrashFlusher:
     async def flush_before_stop(self, jobs: Collection[LocalJob]) -> None:
         """Persist crashed jobs that have lost a node, whose replicas may exist only in this node's memory."""
         await self._wait_for_flushes()
-        failures = dict(self._failures)
+        failures = {job: job.durable.requests.flush_failure for job in jobs}
         for job in list(jobs):
             if self._has_crashed(job) and job.name not in self._tasks:
                 self._start_flush(job, only_replicas=True)
         await self._wait_for_flushes()
-        if self._failures != failures:
+        if any(job.durable.requests.flush_failure not in ("", before) for job, before in failures.items()):
             await asyncio.sleep(STATUS_GRACE)
 
     def is_due(self, job: LocalJob) -> bool:
@@ -98,7 +88,7 @@ class CrashFlusher:
             token is not None
             and view is not None
             and not (view.finished or job.orphans or job.rendezvous.active_attempts)
-            and not any(client.is_present for client in self._clients.of_job(job.name))
+            and not any(client.is_present for client in job.clients.of_job(job.name))
             and job.machine.participates_in(token)
         )
 
@@ -111,14 +101,6 @@ class CrashFlusher:
         if self._tasks:
             await asyncio.wait(list(self._tasks.values()))
 
-    def _clear_stale_failure(self, job: LocalJob) -> None:
-        """Stop reporting a failed flush once the job has been restarted or restored."""
-        token, reason = self._failures.get(job.name, (job.token, ""))
-        if token != job.token:
-            del self._failures[job.name]
-            if self._durable.last_failure.get(job.name) == reason:
-                del self._durable.last_failure[job.name]
-
     async def _handle_lost_shards(self, job: LocalJob) -> None:
         """Persist the job from replicas if shards of its newest step were lost."""
         coordinator = self._context.coordinator
@@ -126,14 +108,9 @@ class CrashFlusher:
             return
         try:
             await self._flush_replicas(job, self._has_crashed)
-        except Degraded as error:
-            failure = (job.token, str(error))
-            if self._failures.get(job.name) != failure:
-                job.log.warning("crashed_not_saved", why=str(error))
-            self._failures[job.name] = failure
-            self._durable.last_failure[job.name] = str(error)
         except BaftError as error:
-            job.log.warning("crashed_not_saved", why=str(error))
+            if not isinstance(error, Degraded) or job.durable.requests.on_flush_failed(error):
+                job.log.warning("crashed_not_saved", why=str(error))
 
     async def _flush(self, job: LocalJob, only_replicas: bool) -> None:
         coordinator = self._context.coordinator
@@ -157,9 +134,9 @@ class CrashFlusher:
         await self._handle_lost_shards(job)
 
     async def _request_write(self, job: LocalJob, token: FencingToken, newest: CheckpointId, *, log: bool) -> None:
-        self._durable.expedite(job)
+        job.durable.expedite()
         try:
-            await self._context.coordinator.submit(job.name, WantDurable(token, newest.step))
+            await job.durable.request(token, newest.step)
         except BaftError as error:
             job.log.info("crashed_not_saved", step=newest.step, why=error.message)
             return

@@ -1,60 +1,50 @@
-"""Checks whether a multi-node durable write can still finish, for a stopping daemon and for waiting trainers."""
+"""Let durable writes finish before the daemon stops."""
 
 from __future__ import annotations
 
-from baftd.checkpoint.model.ids import CheckpointId
-from baftd.coordination.interface import OUTAGE_TIMEOUT
+from collections.abc import Collection
+
+from baftd.daemon.job._durable_requests import RECHECK_INTERVAL, Reason, Request
 from baftd.daemon.job.local_job import LocalJob
-from baftd.daemon.runtime._fanout import (
-    live_peers,
-    memory_shards,
-)
 from baftd.daemon.runtime.context import DaemonContext
-from baftd.errors import BaftError, Unreachable
 
-__all__ = ["RECHECK_INTERVAL", "can_become_durable", "newest_persistable"]
-
-RECHECK_INTERVAL = 2.0
-"""Seconds between checks while waiting for a durable write."""
+__all__ = ["drain", "format_pending"]
 
 
-def newest_persistable(job: LocalJob) -> CheckpointId | None:
-    """Return the newest checkpoint committed in memory, if the current attempt can persist it.
+async def drain(context: DaemonContext, jobs: Collection[LocalJob]) -> None:
+    """Wait until no write is running and no selected step can still become durable, since this node may finalize it.
 
-    The restored checkpoint qualifies only if the world size is unchanged. After resharding, ranks hold shards other
-    than their own, and no rank writes those.
+    `jobs` must be a live view of the daemon's jobs. The caller sets the deadline.
     """
-    view = job.view
-    if view is None or view.committed is None or not view.lineage:
-        return None
-    origin = job.machine.history.find(view.committed.epoch)
-    return view.committed if origin is not None and origin.world == view.lineage[0].world else None
+    context.is_draining = True
+    for each in jobs:
+        each.durable.expedite()
+    abandoned: set[LocalJob] = set()
+
+    def is_pending(job: LocalJob) -> bool:
+        return job.durable.is_busy or bool(job.view and job.view.persist and not job.closed and job not in abandoned)
+
+    if any(map(is_pending, jobs)):
+        context.log.info("ending", when=f"{format_pending(jobs)} is durable", or_else="baftd stop --force")
+    while job := next(filter(is_pending, jobs), None):
+        if not await _finish_step(job):
+            abandoned.add(job)
 
 
-async def can_become_durable(context: DaemonContext, job: LocalJob) -> bool:
-    """Return True if live nodes may still hold every shard of the step that is being persisted.
-
-    The step's slots are retained until it is durable or aborted, so a shard that is in no node's memory was lost with
-    its node. A live node that does not answer may hold the missing shards.
-
-    Raises `Unreachable` if the job has had no coordinator for `OUTAGE_TIMEOUT` seconds.
-    """
-    coordinator = context.coordinator
-    try:
-        await coordinator.require(job.name)
-    except Unreachable:
-        if coordinator.health().away >= OUTAGE_TIMEOUT:
-            raise
+async def _finish_step(job: LocalJob) -> bool:
+    """Wait for this node's work, or else for that of the others. Return False if theirs cannot finish."""
+    if job.durable.is_busy:
+        await job.wait_until(lambda: not job.durable.is_busy, RECHECK_INTERVAL)
         return True
-    view = job.view
-    if view is None or view.token is None or not view.persist:
-        return False
-    try:
-        peers = await live_peers(context, sure=coordinator.health().reachable)
-    except BaftError:  # unknown for now, so assume that it can
-        return True
-    shards, answers = await memory_shards(context, [context.node, *peers], job.name)
-    ranks = {
-        held.shard.rank for held in shards if held.source.tier == "memory" and held.shard.checkpoint in view.persisting
-    }
-    return bool(answers.errors) or len(ranks) == view.lineage[0].world
+    assert job.token is not None
+    outcome = await job.durable.wait(Request(Reason.DRAIN, job.token))
+    if outcome.status == "unreachable":
+        job.log.warning("not_durable", why=str(outcome.error))
+    return outcome.status not in ("lost", "unreachable")
+
+
+def format_pending(jobs: Collection[LocalJob]) -> str:
+    """Describe the steps that the stopping daemon waits for."""
+    steps = {(job.name, checkpoint.step) for job in jobs for checkpoint, _ in job.durable.writes}
+    steps |= {(job.name, step) for job in jobs if job.view is not None for step in job.view.persist}
+    return ", ".join(f"step {step} of job {job}" for job, step in sorted(steps)) or "the last step"

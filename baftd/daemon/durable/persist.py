@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-import contextlib
+import asyncio
 
 from baftd.checkpoint.model.ids import CheckpointId
-from baftd.checkpoint.model.view import JobView
-from baftd.coordination.calls import WantDurable
-from baftd.daemon.durable.drain import RECHECK_INTERVAL, can_become_durable, newest_persistable
+from baftd.daemon.job._durable_requests import (
+    RECHECK_INTERVAL,
+    Reason,
+    Request,
+)
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.runtime._fanout import (
     REQUEST_TIMEOUT,
@@ -18,19 +20,23 @@ from baftd.daemon.runtime._fanout import (
 )
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.wire_convert import wire_token
-from baftd.errors import Degraded, Unreachable, UsageError
+from baftd.errors import Degraded, UsageError
 from baftd.wire.messages.nodes import InventoryReply, InventoryRequest
 
-__all__ = ["persist_newest", "persist_parent", "required_view"]
+__all__ = ["newest_persistable", "persist_newest", "persist_parent"]
 
 
-async def required_view(context: DaemonContext, job: str) -> JobView:
-    """Return a job's view for a caller that waits for a commit. See `Coordinator.require`."""
-    if context.coordinator.health().serves(job):
-        with contextlib.suppress(Unreachable):  # `require` raises it again if there is no other coordinator.
-            return await context.coordinator.view(job)
-    await context.coordinator.require(job)
-    return await context.coordinator.view(job)
+def newest_persistable(job: LocalJob) -> CheckpointId | None:
+    """Return the newest checkpoint committed in memory, if the current attempt can persist it.
+
+    The restored checkpoint qualifies only if the world size is unchanged. After resharding, ranks hold shards other
+    than their own, and no rank writes those.
+    """
+    view = job.view
+    if view is None or view.committed is None or not view.lineage:
+        return None
+    origin = job.machine.history.find(view.committed.epoch)
+    return view.committed if origin is not None and origin.world == view.lineage[0].world else None
 
 
 async def persist_newest(
@@ -59,44 +65,28 @@ async def persist_newest(
     token, newest = job.token, newest_persistable(job)
     if token is None or newest is None:
         return None
-    requested_in = ""
-    next_check = context.clock()
-    deadline = next_check + timeout
-    while True:
-        seen = _write_state(job)
-        view = await required_view(context, job.name)
-        if view.durable is not None and view.durable >= newest:
-            return view.durable
-        if not requested_in or (view.store != requested_in and view.committed is not None):  # a new coordinator
-            await context.coordinator.submit(job.name, WantDurable(token, newest.step))
-            requested_in = view.store
-            continue
-        is_requested = view.store == requested_in
-        if view.token != token or (is_requested and not view.persist):
-            cause = "the write failed"
-            break
-        if context.clock() >= deadline:
-            cause = f"the write did not finish within {timeout:g} s"
-            break
-        if is_requested and context.clock() >= next_check:
-            next_check = context.clock() + RECHECK_INTERVAL
-            nodes = [context.node, *await live_peers(context)]
-            (await expedite_writes(context, nodes, job.name, hold=hold)).log_errors(context, job.name)
-            if not await can_become_durable(context, job) and job.view == view:
-                cause = "a node that held part of it is gone"
-                break
-        left = min(RECHECK_INTERVAL, deadline - context.clock())
-        await job.wait_until(lambda: _write_state(job) != seen, left)  # noqa: B023  # awaited within the iteration
+    deadline = context.clock() + timeout
+    await job.durable.refresh_view()
+    pending = await job.durable.begin_wait(Request(Reason.PERSIST, token, newest.step))
+    try:
+        while not pending.done() and context.clock() < deadline:  # The effect on other nodes expires unless renewed.
+            answers = await expedite_writes(context, [context.node, *await live_peers(context)], job.name, hold=hold)
+            answers.log_errors(context, job.name)
+            await asyncio.wait([pending], timeout=min(RECHECK_INTERVAL, deadline - context.clock()))
+    finally:
+        pending.cancel()
+    if pending.cancelled():
+        cause = f"the write did not finish within {timeout:g} s"
+    elif (outcome := pending.result()).status == "durable":
+        return outcome.checkpoint
+    elif outcome.status == "unreachable" and outcome.error is not None:
+        raise outcome.error
+    else:
+        cause = "a node that held part of it is gone" if outcome.status == "lost" else "the write failed"
     raise Degraded(
         f"step {newest.step} of job {job.name} could not be made durable: {cause}.",
         hint=f"Run `baftd status --job {job.name}` for details.",
     )
-
-
-def _write_state(job: LocalJob) -> tuple[object, ...]:
-    """Return the parts of the job's view that a wait for a durable write depends on."""
-    view = job.view
-    return (view.store, view.token, view.durable, view.persist, view.committed is None) if view else ()
 
 
 async def persist_parent(context: DaemonContext, job: LocalJob, parent: CheckpointId) -> str:

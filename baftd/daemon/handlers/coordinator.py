@@ -18,11 +18,9 @@ from baftd.checkpoint.commit.events import (
     WriteManifest,
 )
 from baftd.checkpoint.commit.peer import MIN_AUX_SECONDS
-from baftd.daemon.durable.writer import DurableWriter
+from baftd.checkpoint.model.ids import CheckpointId
 from baftd.daemon.job.local_job import LocalJob
-from baftd.daemon.job.waiters import SaveWaiters
 from baftd.daemon.runtime.context import DaemonContext
-from baftd.wire.messages import Saved
 
 __all__ = ["CoordinatorHandler"]
 
@@ -38,18 +36,13 @@ class CoordinatorHandler:
         self,
         context: DaemonContext,
         jobs: Mapping[str, LocalJob],
-        waiters: SaveWaiters,
-        durable: DurableWriter | None,
         release: Callable[[LocalJob], None],
         tick_within: Callable[[float], None],
     ) -> None:
         self._context = context
         self._jobs = jobs
-        self._waiters = waiters
-        self._durable = durable
         self._release = release
         self._tick_within = tick_within
-        waiters.durable_path = self._durable_path
 
     def __call__(self, name: str, event: CoordinatorEvent) -> None:
         """Handle one event. Never raises. Events for jobs that are not open on this node are ignored."""
@@ -67,7 +60,6 @@ class CoordinatorHandler:
             job.apply(job.machine.apply_view(event.view))
             job.copy_watch.observe(event.view, self._context.clock())
             job.planner.sync_view()
-            self._waiters.on_view(job)
             single_node = not self._context.coordinator.is_multi_node
             replicated = event.view.committed == event.view.peer and event.view.is_replicated_by_current_attempt
             if not single_node and event.view.replicating is None and not replicated:
@@ -83,31 +75,34 @@ class CoordinatorHandler:
             job.recorder.on_commit_failure("memory")
             job.incomplete.on_aborted(event.checkpoint, f"rank {event.rank}: {event.reason}", self._context.clock())
             job.log.info("dead", rank=event.rank, step=event.checkpoint.step, why=event.reason)
-            self._waiters.on_step_aborted(job, event.checkpoint, f"rank {event.rank}: {event.reason}")
+            self._on_step_aborted(job, event.checkpoint, f"rank {event.rank}: {event.reason}")
         elif isinstance(event, CheckpointQuarantined):
             job.counters.add("quarantined")
             where = [f"rank {rank} on node {node}" if node else f"rank {rank}, durable" for rank, node in event.ranks]
             step, epoch = event.checkpoint.step, event.checkpoint.epoch
             job.log.error("quarantined", step=step, epoch=epoch, ranks=where, why=event.reason)
             if job.token is not None and epoch == job.token.epoch:
-                self._waiters.on_step_aborted(job, event.checkpoint, event.reason)
+                self._on_step_aborted(job, event.checkpoint, event.reason)
         elif isinstance(event, CommitWithdrawn):
             job.withdrawn_in = job.token
             job.log.warning("withdrawn", step=event.checkpoint.step, ranks=list(event.ranks), why=event.reason)
-        elif isinstance(event, WriteManifest) and self._durable is not None:
-            self._durable.write_manifest(job, event)
+        elif isinstance(event, WriteManifest) and self._context.tier is not None:
+            job.durable.write_manifest(event)
         elif isinstance(event, TierAborted) and event.tier == "peer":
             job.counters.add("not_copied")
             job.recorder.on_commit_failure("peer")
             job.copy_watch.record_failure(event.reason)
             job.log.debug("not_copied", step=event.checkpoint.step, rank=event.rank, why=event.reason)
-        elif isinstance(event, TierAborted) and self._durable is not None:
+        elif isinstance(event, TierAborted) and self._context.tier is not None:
             job.recorder.on_commit_failure("durable")
-            self._durable.on_aborted(job, event)
-        elif isinstance(event, ApplyRetention) and self._durable is not None:
-            self._durable.retain(job, event)
+            job.durable.on_aborted(event)
+        elif isinstance(event, ApplyRetention) and self._context.tier is not None:
+            job.durable.retain(event)
         elif isinstance(event, JobFinished):
-            self._on_finished(job, event)
+            job.recorder.on_finish()
+            job.durable.on_finished(event)
+            if event.tier == "durable":
+                self._release(job)
 
     def _on_committed(self, job: LocalJob, event: CheckpointCommitted) -> None:
         job.recorder.on_commit(event.tier, event.checkpoint)
@@ -123,36 +118,12 @@ class CoordinatorHandler:
         elif event.tier == "peer":
             job.counters.add("copied")
             job.log.debug("committed", step=event.checkpoint.step, epoch=event.checkpoint.epoch, tier=event.tier)
-        elif self._durable is not None:
+        elif self._context.tier is not None:
             job.planner.failures.on_durable(event.checkpoint.step, self._context.clock())
-            self._durable.on_committed(job, event)
+            job.durable.on_committed(event.checkpoint)
 
-    def _durable_path(self, job: LocalJob) -> str:
-        view = job.view
-        if self._durable is None or view is None or view.durable is None:
-            return ""
-        return self._durable.path(job, view.durable)
-
-    def _on_finished(self, job: LocalJob, event: JobFinished) -> None:
-        job.recorder.on_finish()
-        step = event.checkpoint.step if event.checkpoint is not None else 0
-        if event.tier == "durable":
-            path = self._durable.path(job, event.checkpoint) if self._durable and event.checkpoint else ""
-            job.log.info("finished", step=step, tier="durable", path=path)
-            try:
-                self._release(job)
-            finally:  # the step is durable even if its memory cannot be freed
-                saved = Saved(step=step, tier="durable", path=path, note=job.divergence.problem)
-                self._waiters.on_job_finished(job, saved)
-            return
-        if event.checkpoint is None:
-            note = "no checkpoint was committed"
-        elif self._durable is None:
-            note = "no durable tier is configured (set durable_dir)"
-        elif failure := self._durable.last_failure.get(job.name, ""):
-            note = f"the step could not be made durable ({failure})"
-        else:
-            note = f"nothing was trained since step {step} was restored, so nothing new was written"
-        note += f"; the slots stay in {job.arena.path} for memory_retention. {job.divergence.problem}".rstrip()
-        job.log.warning("finished", step=step, tier="memory", note=note)
-        self._waiters.on_job_finished(job, Saved(step=step, tier="memory", note=note))
+    def _on_step_aborted(self, job: LocalJob, checkpoint: CheckpointId, reason: str) -> None:
+        if job.stats.aborted is None or checkpoint > job.stats.aborted[0]:
+            job.stats.aborted = (checkpoint, reason)
+        job.durable.requests.on_step_aborted(checkpoint.step, reason)
+        job.durable.advance()

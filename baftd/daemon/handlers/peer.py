@@ -10,7 +10,6 @@ import msgpack
 from baftd.checkpoint.model.ids import check_job_name
 from baftd.checkpoint.recovery.codec import inventory_record
 from baftd.daemon.durable.inventory import read_durable
-from baftd.daemon.durable.writer import DurableWriter
 from baftd.daemon.handlers.resume_shards import ResumeShards
 from baftd.daemon.interim.coordinator import ClusterCoordinator
 from baftd.daemon.job.local_job import LocalJob
@@ -70,7 +69,6 @@ class PeerHandler:
         rank_failures: RankFailureNotifier,
         open_job: Callable[[str], Awaitable[LocalJob]],
         is_open: Callable[[str], bool],
-        durable: DurableWriter | None,
         manager: CheckpointManager,
     ) -> None:
         """Create the handler. `is_open` returns whether this node has a job in memory."""
@@ -81,7 +79,6 @@ class PeerHandler:
         self._rank_failures = rank_failures
         self._open_job = open_job
         self._is_open = is_open
-        self._durable = durable
         self._manager = manager
         self._receiver = ReplicaReceiver(context)
         self._encoder = ParityEncoder(context)
@@ -134,8 +131,8 @@ class PeerHandler:
             return await self._encoder.encode(await self._job_in_memory(message.job), message)
         if isinstance(message, RebuildRequest):
             return await self._decoder.decode(await self._job_in_memory(message.job), message)
-        if isinstance(message, FinalizeRequest) and self._durable is not None:
-            return await self._durable.finalize_for_peer(await self._job_in_any_tier(message.job), message)
+        if isinstance(message, FinalizeRequest) and self._context.tier is not None:
+            return await (await self._job_in_any_tier(message.job)).durable.finalize_for_peer(message)
         raise ProtocolError(f"this daemon does not handle {type(message).__name__}.", field="type")
 
     async def _job_in_memory(self, name: str) -> LocalJob:
@@ -181,8 +178,8 @@ class PeerHandler:
             attempt, ranks = message.report_parent
             for rank in job.machine.tables.keys() & ranks:
                 job.apply(job.machine.restored(rank, read_token(attempt)))
-        if message.ends and self._durable is not None:
-            self._durable.expedite(job)
+        if message.ends and self._context.tier is not None:
+            job.durable.expedite()
             self._rank_failures.request_flush(job)
         if message.shards:
             if message.hold and node != self._context.node:

@@ -20,8 +20,11 @@ from baftd.daemon.durable.persist import persist_parent
 from baftd.daemon.handlers.dedup import DedupHandler
 from baftd.daemon.handlers.provision import RankSlots, SlotProvisioner
 from baftd.daemon.handlers.step_validation import check_step, is_plausible_step
+from baftd.daemon.job._durable_requests import (
+    Reason,
+    Request,
+)
 from baftd.daemon.job.local_job import LocalJob
-from baftd.daemon.job.waiters import SaveWaiters
 from baftd.daemon.runtime.clients import Client, ClientState
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.wire_convert import read_token, wire_cadence, wire_token
@@ -131,9 +134,8 @@ class _Registration:
 class SnapshotHandler:
     """Handles the messages of trainers that have a fencing token."""
 
-    def __init__(self, context: DaemonContext, waiters: SaveWaiters) -> None:
+    def __init__(self, context: DaemonContext) -> None:
         self._context = context
-        self._waiters = waiters
         self._dedup = DedupHandler(context)
         self._registrations: WeakKeyDictionary[Client, _Registration] = WeakKeyDictionary()
 
@@ -448,7 +450,8 @@ class SnapshotHandler:
                 f"step {message.step} of rank {client.rank} has no snapshot, so it cannot be made durable "
                 f"({job.stats.last_skip or 'it was not taken'})."
             )
-        await self._waiters.request(job, client, message.id, token, message.step)
+        outcome = await job.durable.wait(Request(Reason.SAVE, token, message.step))
+        self._context.server.send(client.peer, job.durable.reply(outcome, message.id))
 
     async def finish(self, job: LocalJob, client: Client, message: Finish) -> None:
         """Record that the rank has finished training."""
@@ -456,7 +459,8 @@ class SnapshotHandler:
         token = self.authorize(job, client, message.token, message.rank)
         client.state = ClientState.FINISHED
         job.apply(job.machine.finish(client.rank, job.writer_of(client)))
-        await self._waiters.request(job, client, message.id, token, message.step, finish=True)
+        outcome = await job.durable.wait(Request(Reason.FINISH, token, message.step, client.rank))
+        self._context.server.send(client.peer, job.durable.reply(outcome, message.id))
 
     def leave(self, job: LocalJob, client: Client, message: Leave) -> None:
         """Record that the rank exits without finishing. Its slots are kept."""

@@ -58,7 +58,8 @@ class SupervisorHandler:
         elif isinstance(message, AttemptEnded):
             self._notifier.on_attempt_ended(job, job.token, message.rank)
         elif isinstance(message, RestartNotice):
-            job.expect_restart()
+            job.restart_expected_in = job.token
+            job.changed.set()
         else:
             reply = await self._failures(job, job.token, message.max_downtime)
         reply.id = message.id

@@ -14,16 +14,18 @@ Its resume waits for the write for as long as they would have.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
-from functools import partial
+from math import inf
 
 from baftd.checkpoint.model.ids import FencingToken
-from baftd.coordination.calls import WantDurable
-from baftd.daemon.durable.drain import RECHECK_INTERVAL, can_become_durable, newest_persistable
+from baftd.daemon.durable.persist import newest_persistable
 from baftd.daemon.handlers.snapshot import SnapshotHandler
+from baftd.daemon.job._durable_requests import (
+    Outcome,
+    Reason,
+    Request,
+)
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.job.snapshot_requests import SnapshotRequester, committed_step, finished_step
-from baftd.daemon.job.waiters import SaveWaiters
 from baftd.daemon.recovery.rank_failures import RankFailureNotifier
 from baftd.daemon.runtime._fanout import (
     expedite_writes,
@@ -53,7 +55,6 @@ class TerminationHandler:
     def __init__(
         self,
         context: DaemonContext,
-        waiters: SaveWaiters,
         snapshots: SnapshotHandler,
         rank_failures: RankFailureNotifier,
         requester: SnapshotRequester,
@@ -61,7 +62,6 @@ class TerminationHandler:
         self._requester = requester
         self._context = context
         self._rank_failures = rank_failures
-        self._waiters = waiters
         self._snapshots = snapshots
         self._pending_queries: dict[str, asyncio.Task[bool]] = {}
         """Job -> the running query to other nodes."""
@@ -118,9 +118,10 @@ class TerminationHandler:
         if durable:
             step = max(known, self._persistable_step(job, client)) if job.token == token else 0
             if step > 0:
-                watch = partial(self._watch_request, job, client, message, deadline)
-                await self._waiters.request(job, client, message.id, token, step, watch=watch)
-                return
+                pending = await job.durable.begin_wait(Request(Reason.EXIT, token, step, client.rank))
+                if await self._wait_for_write(job, client, pending, deadline if message.exits_within > 0 else None):
+                    context.server.send(client.peer, job.durable.reply(pending.result(), message.id))
+                    return
         context.server.send(client.peer, Ack(id=message.id))
 
     async def _wait_for_commit(self, job: LocalJob, client: Client, token: FencingToken, step: int) -> None:
@@ -137,40 +138,31 @@ class TerminationHandler:
             return
         fallback = self._persistable_step(job, client)
         if fallback > 0 and context.tier is not None:  # the node may be reclaimed before the newer step is complete
-            await context.coordinator.submit(job.name, WantDurable(token, fallback))
+            await job.durable.request(token, fallback)
         left = began + context.settings.exit_wait / 2 - context.clock()
         await job.wait_until(lambda: not is_pending() or job.rank_lost_in == token, left)
         if is_pending():
             job.log.warning("last_step_not_committed", rank=client.rank, step=step, committed=committed_step(job))
 
-    async def _watch_request(self, job: LocalJob, client: Client, message: TerminationRequest, deadline: float) -> None:
-        """Wait until the request is answered, or until a restart lets the trainer exit before that."""
-        context, id = self._context, message.id
-
-        def may_exit() -> bool:
-            return message.exits_within > 0 and job.restart_expected_in == client.token
-
-        await self._watch_write(job, client, id, lambda: client.alive and not may_exit())
-        if may_exit() and self._waiters.is_waiting(job, client, id):
-            watch = self._watch_write(job, client, id, lambda: context.clock() < deadline)
-            task = context.tasks.start(watch, f"final write of {job.name}")
-            job.final_writes[task] = deadline
-            task.add_done_callback(job.final_writes.pop)
-            context.server.send(client.peer, Ack(id=id))
-
-    async def _watch_write(self, job: LocalJob, client: Client, id: int, should_wait: Callable[[], bool]) -> None:
-        """Wait for the write of a request while `should_wait` holds, and release the trainer if shards are lost."""
+    async def _wait_for_write(
+        self, job: LocalJob, client: Client, pending: asyncio.Future[Outcome], exits_at: float | None
+    ) -> bool:
+        """Wait for the outcome. Return False if the trainer dies first, or if a restart lets it exit early."""
         context = self._context
 
-        def is_pending() -> bool:
-            return self._waiters.is_waiting(job, client, id) and should_wait()
+        def may_exit() -> bool:
+            return exits_at is not None and job.restart_expected_in == client.token
 
-        while is_pending():
-            await job.wait_until(lambda: not is_pending(), RECHECK_INTERVAL)
-            if is_pending() and not await can_become_durable(context, job) and is_pending():
-                job.log.warning("not_durable", rank=client.rank, why="a part of the step was lost with its node")
-                self._waiters.remove(job, client, id)
-                context.server.send(client.peer, Ack(id=id))
+        await job.wait_until(lambda: pending.done() or not client.alive or may_exit(), inf)  # The trainer times out.
+        if pending.done():
+            return True
+        if exits_at is not None and may_exit():
+            job.final_writes[pending] = exits_at
+            pending.add_done_callback(job.final_writes.pop)
+            context.loop.call_later(exits_at - context.clock(), pending.cancel)
+        else:
+            pending.cancel()
+        return False
 
     def _persistable_step(self, job: LocalJob, client: Client) -> int:
         """Return the newest step in memory that the trainer's attempt can persist, or 0."""

@@ -9,7 +9,6 @@ from baftd.daemon.handlers.snapshot import SnapshotHandler
 from baftd.daemon.handlers.termination import TerminationHandler
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.job.snapshot_requests import SnapshotRequester
-from baftd.daemon.job.waiters import SaveWaiters
 from baftd.daemon.management.manager import CheckpointManager
 from baftd.daemon.recovery.rank_failures import RankFailureNotifier
 from baftd.daemon.runtime.clients import Client
@@ -44,7 +43,6 @@ class TrainerHandler:
     def __init__(
         self,
         context: DaemonContext,
-        waiters: SaveWaiters,
         rank_failures: RankFailureNotifier,
         requester: SnapshotRequester,
         manager: CheckpointManager,
@@ -52,9 +50,9 @@ class TrainerHandler:
         self._rank_failures = rank_failures
         self._requester = requester
         self._saver = manager.saver
-        self._snapshots = snapshots = SnapshotHandler(context, waiters)
+        self._snapshots = snapshots = SnapshotHandler(context)
         self.shards = ResumeShards(context, snapshots)
-        self.terminations = TerminationHandler(context, waiters, snapshots, rank_failures, requester)
+        self.terminations = TerminationHandler(context, snapshots, rank_failures, requester)
         self._rendezvous = RendezvousClient(context, snapshots, self.shards)
         self._hello = HelloHandler(context, snapshots, self._rendezvous)
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, cast
 
 from baftd.checkpoint.commit.events import CoordinatorEvent, NodeJoined, PublishView
@@ -22,7 +22,6 @@ from baftd.coordination.calls import Finish, Join, Submission, WantDurable, not_
 from baftd.coordination.interface import OUTAGE_TIMEOUT, Health, Listener
 from baftd.daemon.interim.membership import InterimMembership
 from baftd.daemon.job.local_job import LocalJob
-from baftd.daemon.job.waiters import SaveWaiters
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.errors import BaftError, Unreachable
 
@@ -48,12 +47,7 @@ class _Attempt:
     written_at: float
     """When the last durable write was selected."""
     writing: tuple[int, ...] = ()
-    wanted: int = 0
-    """The newest step that was requested to be durable, or that has been."""
-    finished: dict[int, int] = field(default_factory=dict)
-    """Local rank -> its last step."""
     moved_at: float = float("-inf")
-    has_unsent_requests: bool = False
     nodes_read_in: str = ""
     """The store ID under which the registry was last copied."""
     problem: str = ""
@@ -64,12 +58,11 @@ class _Attempt:
 class ClusterCoordinator:
     """A `Coordinator` that wraps the one for Redis. Use only on the event loop."""
 
-    def __init__(self, context: DaemonContext, jobs: Mapping[str, LocalJob], waiters: SaveWaiters) -> None:
+    def __init__(self, context: DaemonContext, jobs: Mapping[str, LocalJob]) -> None:
         """Wrap `context.coordinator`. `jobs` must be a live view of the daemon's jobs."""
         self._context = context
         self._redis = cast("RedisCoordinator", context.coordinator)
         self._jobs = jobs
-        self._waiters = waiters
         self._listener: Listener = lambda job, event: None
         self._attempts: dict[str, _Attempt] = {}
         self._wake = asyncio.Event()
@@ -173,17 +166,8 @@ class ClusterCoordinator:
 
     async def submit(self, job: str, call: Submission) -> None:
         """See `Coordinator.submit`."""
-        if isinstance(call, WantDurable):
-            attempt, view = self._attempt(job), self._jobs[job].view if job in self._jobs else None
-            if call.token == attempt.token:
-                attempt.wanted = max(attempt.wanted, call.step)
-            is_durable = view is not None and view.token == call.token and call.step <= _own_durable_step(view)
-            if not is_durable or self._redis.health().reachable:
-                await self._send_urgent(job, call)
-        elif isinstance(call, Finish):
+        if isinstance(call, WantDurable | Finish):
             await self._send_urgent(job, call)
-            if job in self._jobs and call.token == self._attempt(job).token:
-                self._attempt(job).finished[call.rank] = call.step
         else:
             await self._send(job, call)
 
@@ -234,10 +218,9 @@ class ClusterCoordinator:
 
     def _on_move(self, name: str, last: JobView | None) -> None:
         attempt = self._attempt(name)
-        attempt.moved_at, attempt.has_unsent_requests, attempt.problem = self._context.clock(), True, ""
-        if last is not None and last.token == attempt.token:
-            # Redis learns of the interim coordinator's writes by making a step durable that is at least as new.
-            attempt.wanted = max(attempt.wanted, _own_durable_step(last), *last.persist)
+        attempt.moved_at, attempt.problem = self._context.clock(), ""
+        if name in self._jobs:
+            self._jobs[name].durable.requests.on_move(last)
         self._wake.set()
 
     async def _move(self, name: str) -> None:
@@ -302,8 +285,8 @@ class ClusterCoordinator:
             await self._check_redis(name)
             if not self.health().serves(name):
                 await self._move_if_due(job)
-            elif attempt.has_unsent_requests:
-                await self._repeat_requests(job, attempt)
+            elif job.durable.requests.is_moving:
+                await self._complete_move(job, attempt)
             elif name not in self._sessions and attempt.nodes_read_in != (store := self._redis.store(name)):
                 await self.nodes()  # The next call may wait, and Redis may fail meanwhile.
                 await self.nodes(sure=True)
@@ -314,34 +297,23 @@ class ClusterCoordinator:
     async def _move_if_due(self, job: LocalJob) -> None:
         away = self._redis.health().away
         is_writing = job.view is not None and bool(job.view.persist)
-        is_active = job.machine.allocator.registered_ranks() or is_writing or self._waiters.has_waiters(job)
+        is_active = job.machine.allocator.registered_ranks() or is_writing or job.durable.requests.waiting
         if away < TAKEOVER_DELAY or not is_active:
             return
         try:
             await self._move(job.name)
         except Unreachable as error:
             if away >= OUTAGE_TIMEOUT:
-                self._waiters.fail_all(job, error)
+                job.durable.requests.on_outage(error)
+                job.durable.advance()
             await asyncio.sleep(RETRY_DELAY)
 
-    async def _repeat_requests(self, job: LocalJob, attempt: _Attempt) -> None:
-        """Join the new coordinator, and send it the requests that the previous one had accepted."""
-        name, token, moved_at = job.name, attempt.token, attempt.moved_at
-        assert token is not None
+    async def _complete_move(self, job: LocalJob, attempt: _Attempt) -> None:
+        """Join the new coordinator, so that the job can repeat its durable requests."""
+        name, moved_at = job.name, attempt.moved_at
         if name not in self._sessions:
             self._on_redis_event(name, PublishView(await self._redis.view(name)))
         await self._settle(name)
-        if not self._has_joined(job):
-            return
-        if attempt.wanted and self._context.tier is not None:
-            await self.submit(name, WantDurable(token, attempt.wanted))
-        for rank, step in list(attempt.finished.items()):
-            await job.flush()  # A coordinator that lacks a rank's reports would finish the job at an older step.
-            await self.submit(name, Finish(token, rank, step))
-        attempt.has_unsent_requests = attempt.moved_at != moved_at
-
-
-def _own_durable_step(view: JobView) -> int:
-    """Return the newest durable step of the view's attempt, or 0."""
-    is_own = view.durable is not None and view.token is not None and view.durable.epoch == view.token.epoch
-    return view.durable.step if is_own and view.durable is not None else 0
+        if self._has_joined(job) and attempt.moved_at == moved_at:
+            job.durable.requests.on_moved()
+            job.durable.advance()

@@ -20,7 +20,6 @@ from baftd.checkpoint.model.metadata import EpochMetadata, ShardMetadata
 from baftd.checkpoint.model.records import Effects
 from baftd.checkpoint.node.commands import NodeCommand
 from baftd.checkpoint.node.machine import NodeStateMachine
-from baftd.coordination.calls import WantDurable
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.slots.files import SlotFiles
 from baftd.daemon.slots.nonfinite import Findings, Region, StreamScanner, float_regions, sample_regions, scan
@@ -70,8 +69,10 @@ class DivergenceMonitor:
         apply: Callable[[Effects[NodeCommand]], None],
         annotate: Callable[[EpochMetadata], Awaitable[None]],
         wait_until: Callable[[Callable[[], bool], float], Awaitable[None]],
+        request_durable: Callable[[FencingToken, int], Awaitable[None]],
     ) -> None:
-        """Create the monitor. The callbacks are the methods of `LocalJob` with the same names."""
+        """Create the monitor. The callbacks are methods of `LocalJob`, and `DurableWriter.request`."""
+        self._request_durable = request_durable
         self._wait_until = wait_until
         self._context = context
         self._machine = machine
@@ -214,7 +215,7 @@ class DivergenceMonitor:
         await self._wait_until(settled, SETTLE_TIMEOUT)
         finite = self._last_finite()
         if finite is not None and self._context.tier is not None:
-            await self._context.coordinator.submit(machine.job, WantDurable(shard.token, finite.step))
+            await self._request_durable(shard.token, finite.step)
             await self._wait_until(persisting, SETTLE_TIMEOUT)
         return self._last_finite()
 

@@ -39,6 +39,8 @@ from baftd.checkpoint.node.commands import (
     VerifySlot,
 )
 from baftd.checkpoint.node.machine import NodeStateMachine
+from baftd.daemon.job._durable_requests import Outcome
+from baftd.daemon.job._durable_write import DurableWriter
 from baftd.daemon.job.divergence import DivergenceMonitor
 from baftd.daemon.job.journal import JobJournal
 from baftd.daemon.job.notifier import ClientCommand, ClientNotifier, grant_message
@@ -65,22 +67,10 @@ from baftd.telemetry.counters import JOB_COUNTERS, Counters
 from baftd.telemetry.spans import Spans
 from baftd.wire.messages import Grant
 
-__all__ = ["LocalJob", "Persister", "ReplicationBackend"]
+__all__ = ["LocalJob", "ReplicationBackend"]
 
 RECHECK_INTERVAL = 0.25
 """Seconds after which `wait_until` rechecks its condition although the state machine has not changed."""
-
-
-class Persister(Protocol):
-    """Writes shards to the durable tier."""
-
-    def start_persist(self, job: LocalJob, command: StartPersist) -> None:
-        """Start writing a shard of `job`."""
-        ...
-
-    def cancel_persist(self, job: LocalJob, command: CancelPersist) -> None:
-        """Cancel the write of a shard of `job`."""
-        ...
 
 
 class ReplicationBackend(Protocol):
@@ -140,7 +130,7 @@ class LocalJob:
         """The strongest evidence, from any node, that an attempt cannot continue."""
         self.restart_expected_in: FencingToken | None = None
         """The attempt, if any, after which `baftd run` stays on this node."""
-        self.final_writes: dict[asyncio.Task[None], float] = {}
+        self.final_writes: dict[asyncio.Future[Outcome], float] = {}
         """Waits for the durable write of an ended attempt, which a new epoch would fence -> their deadlines."""
         self.withdrawn_in: FencingToken | None = None
         """The attempt, if any, that has not committed since the loss of a node that its last committed step needs."""
@@ -160,7 +150,7 @@ class LocalJob:
         self.layouts: dict[int, Record] = {int(record["rank"]): dict(record) for record in layouts}
         """Rank -> registered layout. Journaled, so that it survives a daemon restart."""
         self.journal = JobJournal(context, machine, journal, manifest, self.layouts, self.log)
-        self._persister: Persister | None = None
+        self.durable = DurableWriter(self)
         self._replicator: ReplicationBackend | None = None
         self._aux_replicator: ReplicationBackend | None = None
         self._pending_replication: StartReplication | None = None
@@ -171,10 +161,13 @@ class LocalJob:
         self.evictions = 0
         """How often `evict_leftovers` has freed memory."""
         self.closed = False
-        self._changed = asyncio.Event()
+        self.changed = asyncio.Event()
+        """Set to make `wait_until` evaluate its condition."""
         self.planner = SnapshotPlanner(self)
         self.salvager = SnapshotSalvager(self)
-        self.divergence = DivergenceMonitor(context, machine, self.files, self.apply, self.annotate, self.wait_until)
+        self.divergence = DivergenceMonitor(
+            context, machine, self.files, self.apply, self.annotate, self.wait_until, self.durable.request
+        )
         self._recording_commit: asyncio.Task[None] | None = None
         self._trees: tuple[bytes, ...] = ()
         self._generation = 0
@@ -192,10 +185,6 @@ class LocalJob:
         self._outbox = CoordinatorOutbox(context, machine, self.apply)
 
     # ------------------------------------------------------------------ collaborators
-
-    def set_persister(self, persister: Persister) -> None:
-        """Set the writer for the durable tier. Without one, durable writes fail."""
-        self._persister = persister
 
     def set_replicator(self, replicator: ReplicationBackend) -> None:
         """Set the shard replicator and pass it the last command that was issued while the job was reopened."""
@@ -237,7 +226,7 @@ class LocalJob:
         """
         if self.closed:
             return
-        self._changed.set()
+        self.changed.set()
         if ready.records:
             self.journal.write(ready.records)
         for command in ready.actions:
@@ -246,20 +235,16 @@ class LocalJob:
             else:
                 self._execute(command)
         self._record_first_commit()
-
-    def expect_restart(self) -> None:
-        """Record that `baftd run` stays on this node after the current attempt."""
-        self.restart_expected_in = self.token
-        self._changed.set()
+        self.durable.advance()
 
     async def wait_until(self, condition: Callable[[], object], timeout: float) -> None:
         """Wait until `condition` holds, for at most `timeout` seconds. It is evaluated after every `apply`."""
         deadline = self.context.loop.time() + timeout
         while not condition() and (left := deadline - self.context.loop.time()) > 0:
-            self._changed.clear()
-            timer = self.context.loop.call_later(min(left, RECHECK_INTERVAL), self._changed.set)
+            self.changed.clear()
+            timer = self.context.loop.call_later(min(left, RECHECK_INTERVAL), self.changed.set)
             try:
-                await self._changed.wait()
+                await self.changed.wait()
             finally:
                 timer.cancel()
 
@@ -318,10 +303,9 @@ class LocalJob:
         elif isinstance(command, SalvageSlot):
             self.salvager.start(command)
         elif isinstance(command, StartPersist):
-            self._start_persist(command)
+            self.durable.start_persist(command)
         elif isinstance(command, CancelPersist):
-            if self._persister is not None:
-                self._persister.cancel_persist(self, command)
+            self.durable.cancel_persist(command)
         elif isinstance(command, StartReplication):
             self.replicas.prune()
             self.parity.prune()
@@ -359,15 +343,6 @@ class LocalJob:
         """Return the seconds between snapshots, within which a slot must become free, or None if unknown."""
         view = self.view
         return None if view is None else self.progress.interval_seconds(view.cadence.every) or None
-
-    def _start_persist(self, command: StartPersist) -> None:
-        if self._persister is not None:
-            self.recorder.on_persist(command.shard.checkpoint)
-            self._persister.start_persist(self, command)
-        else:
-            self.apply(
-                self.machine.persist_failed(command.rank, command.shard.checkpoint, "no durable tier is configured")
-            )
 
     def _start_replication(self, command: StartReplication) -> None:
         if command.aux_only:
@@ -524,6 +499,8 @@ class LocalJob:
     def close(self) -> None:
         """Stop the job's tasks and close its files. Slots and journal are kept."""
         self.closed = True
+        self.durable.requests.close()
+        self.durable.advance()
         self.planner.close()
         self.backer.close()
         for stop in self.orphans.values():

@@ -11,9 +11,8 @@ import msgpack
 from baftd.checkpoint.model.history import History
 from baftd.checkpoint.model.ids import CheckpointId
 from baftd.checkpoint.model.metadata import StoredShard
-from baftd.daemon.durable.drain import newest_persistable
-from baftd.daemon.durable.finalize import CheckpointFinalizer
-from baftd.daemon.durable.persist import persist_newest
+from baftd.daemon.durable.persist import newest_persistable, persist_newest
+from baftd.daemon.job.finalize import CheckpointFinalizer
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.runtime.clients import ClientTable
 from baftd.daemon.runtime.context import DaemonContext
@@ -51,12 +50,7 @@ _Operation: TypeAlias = (
 
 
 class LocalOperations:
-    """Operates on this node's memory and durable tier.
-
-    Args:
-        release: Closes a job and frees its memory.
-        forget: Discards what the rest of the daemon has cached about a job name.
-    """
+    """Operates on this node's memory and durable tier. `release` closes a job and frees its memory."""
 
     def __init__(
         self,
@@ -64,13 +58,11 @@ class LocalOperations:
         clients: ClientTable,
         jobs: Mapping[str, LocalJob],
         release: Callable[[LocalJob], None],
-        forget: Callable[[str], None],
     ) -> None:
         self._context = context
         self._clients = clients
         self._jobs = jobs
         self._release = release
-        self._forget = forget
 
     async def handle(self, request: _Operation) -> NodeReply:
         """Answer the daemon that coordinates the operation."""
@@ -227,7 +219,7 @@ class LocalOperations:
         if request.forget:
             for client in self._clients.of_job(name):
                 self._clients.remove(client)
-            self._forget(name)
+            self._context.activity.remove(name)
             await self._context.coordinator.forget(name)
 
     async def _wait_until_idle(self, job: LocalJob) -> None:

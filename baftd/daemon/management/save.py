@@ -9,7 +9,7 @@ from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.model.membership import FIRST_RELEASE, running_nodes
 from baftd.checkpoint.model.view import JobView
 from baftd.checkpoint.recovery.planner import format_ranks
-from baftd.daemon.durable.persist import required_view
+from baftd.daemon.job._durable_write import required_view
 from baftd.daemon.job.snapshot_requests import SnapshotRequester
 from baftd.daemon.management.catalog import METADATA_TIMEOUT, read_catalog
 from baftd.daemon.runtime._fanout import (

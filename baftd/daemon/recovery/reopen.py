@@ -23,7 +23,7 @@ from baftd.checkpoint.node.machine import NodeStateMachine
 from baftd.checkpoint.node.slots import SlotHeaderInfo, rebuild_table
 from baftd.daemon.durable.inventory import read_durable
 from baftd.daemon.job.journal import load_manifest
-from baftd.daemon.job.local_job import LocalJob, Persister
+from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.recovery.orphans import watch_orphan
 from baftd.daemon.runtime.clients import ClientTable
 from baftd.daemon.runtime.context import DaemonContext
@@ -36,13 +36,8 @@ from baftd.wire.messages import DeviceInfo
 __all__ = ["open_job"]
 
 
-async def open_job(
-    context: DaemonContext, clients: ClientTable, name: str, persister: Persister | None = None
-) -> LocalJob:
-    """Open a job on this node, recovering any state that it left. Raises `UsageError`, `OSError`.
-
-    `persister` is set before the job joins the coordinator, whose reply may request a durable write that was pending.
-    """
+async def open_job(context: DaemonContext, clients: ClientTable, name: str) -> LocalJob:
+    """Open a job on this node, recovering any state that it left. Raises `UsageError`, `OSError`."""
     shared_epochs = await _read_shared_epochs(context, name)
     has_manifest = await asyncio.to_thread(context.state.read, context.state.path / name / "manifest") is not None
     arena = context.root.job(name)
@@ -92,8 +87,6 @@ async def open_job(
             layouts=[record for record in records if record["k"] == "layout"],
         )
         undo.pop_all()
-    if persister is not None:
-        job.set_persister(persister)
     for (rank, slot), header in headers.items():
         if header is None:
             log.warning("slot_damaged", rank=rank, slot=slot, why="its header is unreadable; ignoring its contents")

@@ -13,8 +13,7 @@ from collections.abc import Callable
 
 from baftd.checkpoint.model.ids import PROVISIONAL_SUFFIX, CheckpointId, FencingToken
 from baftd.checkpoint.recovery.planner import RestorePlan
-from baftd.daemon.durable.drain import newest_persistable
-from baftd.daemon.durable.persist import persist_newest
+from baftd.daemon.durable.persist import newest_persistable, persist_newest
 from baftd.daemon.job._restore_spec import RestoreSpec
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.recovery._planning import Restorer

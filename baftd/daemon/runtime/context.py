@@ -144,6 +144,9 @@ class DaemonContext:
     replication_limit: Callable[[int], float] | None = None
     """Rate limit on bytes fetched to replicate other nodes' shards. See `Limiter`."""
 
+    is_draining: bool = False
+    """True once the stopping daemon only waits for durable writes."""
+
     def __post_init__(self) -> None:
         self.tasks = BackgroundTasks(self.counters, self.log)
         self.faults = FaultTable(self.clock)

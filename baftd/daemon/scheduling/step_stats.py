@@ -8,19 +8,9 @@ from collections import deque
 from dataclasses import dataclass, field
 
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
-from baftd.errors import BaftError, Fenced, NothingRestorable
+from baftd.errors import BaftError, NothingRestorable
 
-__all__ = ["DurableFailure", "StepStats"]
-
-
-@dataclass(frozen=True)
-class DurableFailure:
-    """A checkpoint that could not be written to the durable tier."""
-
-    checkpoint: CheckpointId
-    reason: str
-    fenced: bool
-    time: float
+__all__ = ["StepStats"]
 
 
 @dataclass
@@ -34,7 +24,6 @@ class StepStats:
     """Uncommitted step -> time of its first seal on this node, in CLOCK_MONOTONIC nanoseconds."""
     aborted: tuple[CheckpointId, str] | None = None
     """The newest checkpoint that can no longer be committed, and the reason."""
-    durable_failures: deque[DurableFailure] = field(default_factory=lambda: deque(maxlen=2))
     failed_attempt: tuple[FencingToken | None, BaftError] | None = None
     """The job's token when an attempt last failed to start, and the error. Cleared by the next commit."""
 
@@ -44,11 +33,6 @@ class StepStats:
             return ""
         error = self.failed_attempt[1]
         return error.message if isinstance(error, NothingRestorable) else ""
-
-    def record_durable_failure(self, checkpoint: CheckpointId, error: BaftError, now: float) -> None:
-        """Record a failed durable write, once per checkpoint however many of its shards fail."""
-        if all(failure.checkpoint != checkpoint for failure in self.durable_failures):
-            self.durable_failures.append(DurableFailure(checkpoint, str(error), isinstance(error, Fenced), now))
 
     def record_seal(self, step: int) -> None:
         """Record that a rank sealed its snapshot of `step`."""

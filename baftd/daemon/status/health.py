@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from baftd.checkpoint.recovery.planner import format_ranks
-from baftd.daemon.durable.writer import DurableWriter
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.runtime.clients import ClientState
 from baftd.daemon.runtime.faults import FaultTable
@@ -20,9 +19,9 @@ DURABLE_GRACE = 60.0
 """Seconds after which a single failed durable write is reported, unless a later write has succeeded."""
 
 
-def job_problems(job: LocalJob, durable: DurableWriter | None) -> list[Problem]:
+def job_problems(job: LocalJob) -> list[Problem]:
     """Return the current problems of `job`. This runs on every heartbeat, so it must not do I/O."""
-    problems = [*_commit_problems(job), *_durable_problems(job, durable), *_memory_problems(job)]
+    problems = [*_commit_problems(job), *_durable_problems(job), *_memory_problems(job)]
     if divergence := job.divergence.problem:
         problems.append(Problem("diverged", divergence, fatal=False))
     if reason := job.stats.unrestorable(job.token):
@@ -63,14 +62,14 @@ def _memory_problems(job: LocalJob) -> Iterator[Problem]:
         yield Problem("memory", f"{message}: {job.machine.allocator.denial(ranks[0])}", fatal=False)
 
 
-def _durable_problems(job: LocalJob, durable: DurableWriter | None) -> Iterator[Problem]:
+def _durable_problems(job: LocalJob) -> Iterator[Problem]:
     """Yield a problem if durable writes of the current attempt are fenced, keep failing or hang."""
     view = job.view
-    if durable is None or view is None or view.token is None:
+    if view is None or view.token is None:
         return
     failures = [
         failure
-        for failure in job.stats.durable_failures
+        for failure in job.durable.requests.failures
         if failure.checkpoint.epoch == view.token.epoch and (view.durable is None or failure.checkpoint > view.durable)
     ]
     if failures:
@@ -84,5 +83,5 @@ def _durable_problems(job: LocalJob, durable: DurableWriter | None) -> Iterator[
         elif finished or job.context.clock() - last.time >= DURABLE_GRACE:
             message = f"the durable write of step {last.checkpoint.step} failed: {last.reason}"
             yield Problem("durable", message, fatal=False)
-    elif (hang := durable.problem(job.name)) != durable.last_failure.get(job.name, ""):
+    elif hang := job.durable.stall:
         yield Problem("durable", f"a durable write is not making progress: {hang}", fatal=False)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from baftd.daemon.durable.writer import DurableWriter
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.recovery._planning import Restorer
 from baftd.daemon.replication.replicator import Replicator
@@ -44,7 +43,6 @@ class QueryHandler:
         clients: ClientTable,
         jobs: Mapping[str, LocalJob],
         replicators: Mapping[str, Replicator],
-        durable: DurableWriter | None,
         restorer: Restorer,
         started: float,
         http_url: str = "",
@@ -52,14 +50,13 @@ class QueryHandler:
         self._context = context
         self._clients = clients
         self._jobs = jobs
-        self._durable = durable
         self._started = started
         lister = CheckpointLister(context, jobs, restorer)
         self.known_jobs = lister.known_jobs
         self.list_checkpoints = lister.list_checkpoints
         self._verifier = CheckpointVerifier(context, jobs, lister)
-        self.activity = ActivityTracker(context, jobs, durable)
-        self.reporter = StatusReporter(context, jobs, replicators, durable, restorer, self.activity, started, http_url)
+        self.activity = ActivityTracker(context, jobs)
+        self.reporter = StatusReporter(context, jobs, replicators, restorer, self.activity, started, http_url)
         context.server.on_ping = self._heartbeat
 
     def _heartbeat(self, peer: Peer, ping: Ping) -> Pong:
@@ -75,7 +72,7 @@ class QueryHandler:
         if aborted is not None and aborted[0].epoch == client.token.epoch:
             pong.aborted = (aborted[0].step, aborted[1][:4000])
         try:
-            pong.problems += job_problems(job, self._durable)
+            pong.problems += job_problems(job)
         except Exception:  # an error here would end the daemon's receive loop
             self._context.counters.add("internal_errors")
             job.log.exception("health_check_failed")

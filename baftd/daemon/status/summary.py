@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from baftd import __version__
 from baftd.checkpoint.model.membership import NodeLease, describe_settings_mismatch
-from baftd.daemon.durable.writer import DurableWriter
+from baftd.daemon.durable.drain import format_pending
 from baftd.daemon.job.adaptation import recorded_adaptation
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.recovery._planning import Restorer
@@ -90,7 +90,6 @@ class StatusReporter:
         context: DaemonContext,
         jobs: Mapping[str, LocalJob],
         replicators: Mapping[str, Replicator],
-        durable: DurableWriter | None,
         restorer: Restorer,
         activity: ActivityTracker,
         started: float,
@@ -99,7 +98,6 @@ class StatusReporter:
         self._context = context
         self._jobs = jobs
         self._replicators = replicators
-        self._durable = durable
         self._restorer = restorer
         self._activity = activity
         self._started = started
@@ -214,7 +212,7 @@ class StatusReporter:
             coordinator_why=health.why[:4000],
             waiting=health.waiting,
             disagreement=describe_settings_mismatch(context.node, nodes)[:4000],
-            ending=self._durable.format_pending(self._jobs.values())[:4000] if self._durable is not None else "",
+            ending=format_pending(self._jobs.values())[:4000] if self._context.is_draining else "",
             ending_done=written,
             ending_total=to_write,
             incompatible=[text[:4000] for text in list_mismatches(context, nodes)],
@@ -308,7 +306,7 @@ class StatusReporter:
             clients=statuses,
             counters=job.counters.as_dict(),
             last_skip=job.stats.last_skip,
-            durable_failure=self._durable.problem(job.name)[:4000] if self._durable is not None else "",
+            durable_failure=(job.durable.stall or job.durable.requests.failure)[:4000],
             held_ms_median=statistics.median(stall_ms) if stall_ms else 0.0,
             slot_bytes=memory.slot_bytes,
             restored=restored.step if restored is not None else None,
@@ -321,6 +319,6 @@ class StatusReporter:
             copies_kept=sorted({copy.shard.rank for copy in job.replicas}),
             copies_bytes=job.replicas.nbytes,
             adaptation=recorded_adaptation(job),
-            problems=[problem.message for problem in job_problems(job, self._durable)],
+            problems=[problem.message for problem in job_problems(job)],
             outcome=job.recorder.outcome or "",
         )

@@ -14,7 +14,6 @@ import msgspec
 
 from baftd.checkpoint.model.membership import NodeLease
 from baftd.checkpoint.model.metadata import TierName
-from baftd.daemon.durable.writer import DurableWriter
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.runtime.activity import JobActivity, JobState, SavedCheckpoint
 from baftd.daemon.runtime.clients import ClientState
@@ -44,10 +43,9 @@ PROBLEM_KINDS = ("no_commit", "durable", "replication", "memory", "diverged", "u
 class ActivityTracker:
     """Keeps the records of `DaemonContext.activity` up to date and saves them. Use only on the event loop."""
 
-    def __init__(self, context: DaemonContext, jobs: Mapping[str, LocalJob], durable: DurableWriter | None) -> None:
+    def __init__(self, context: DaemonContext, jobs: Mapping[str, LocalJob]) -> None:
         self._context = context
         self._jobs = jobs
-        self._durable = durable
         self._path = context.state.path / FILE_NAME
         self._open: set[str] = set()
         """The jobs that were open at the last refresh."""
@@ -90,7 +88,7 @@ class ActivityTracker:
         job, now, death = self._jobs.get(record.name), time.time(), record.failure
         head = job.machine.history.head if job is not None else None
         is_running = job is not None and record.ended_at is None
-        problems = job_problems(job, self._durable) if job is not None and is_running else []
+        problems = job_problems(job) if job is not None and is_running else []
         longest_gap = record.longest_gap
         if not longest_gap and record.stepped_at is not None and record.resumes:  # only one step has been seen
             longest_gap = max(0.0, record.stepped_at - record.resumes[-1].at)
@@ -132,7 +130,7 @@ class ActivityTracker:
     def _update_open(self, job: LocalJob, now: float) -> None:
         record, view = job.recorder.record, job.view
         record.advance(_state_of(job, record, bool(self.unconnected_ranks(job))), now)
-        record.problems = sorted({problem.kind for problem in job_problems(job, self._durable)})
+        record.problems = sorted({problem.kind for problem in job_problems(job)})
         if (loss := node_loss_status(self._context, job, self.nodes)) is not None and loss.late:
             record.problems.append("replication")
         pacing = pacing_status(job)

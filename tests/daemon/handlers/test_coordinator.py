@@ -39,11 +39,8 @@ def test_what_a_start_began_from_is_soon_tried_again(before: bool) -> None:
         copy_watch=SimpleNamespace(observe=lambda view, now: None),
         planner=SimpleNamespace(sync_view=lambda: None),
         apply=lambda ready: None,
-        on_view=lambda job: None,
         view=None,
         name="job",
     )
-    CoordinatorHandler(anything, {"job": anything}, anything, None, lambda job: None, ticks.append)._dispatch(
-        anything, news
-    )
+    CoordinatorHandler(anything, {"job": anything}, lambda job: None, ticks.append)._dispatch(anything, news)
     assert ticks == [1.0]

@@ -13,7 +13,6 @@ from baftd.checkpoint.model.membership import NodeInfo
 from baftd.daemon.handlers.snapshot import SnapshotHandler
 from baftd.daemon.handlers.termination import TerminationHandler
 from baftd.daemon.job.snapshot_requests import SnapshotRequester
-from baftd.daemon.job.waiters import SaveWaiters
 from baftd.daemon.recovery.rank_failures import RankFailureNotifier
 from baftd.daemon.runtime.clients import Client
 from baftd.wire.messages.nodes import InventoryReply, NodeReply, NodeRequest
@@ -41,7 +40,6 @@ def test_all_ranks_of_a_node_have_the_others_asked_once(shm_path: Path, monkeypa
             monkeypatch.setattr(a.context.coordinator, "nodes", nodes)
             endings = TerminationHandler(
                 a.context,
-                cast("SaveWaiters", None),
                 cast("SnapshotHandler", None),
                 RankFailureNotifier(a.context),
                 SnapshotRequester(a.context, {}),

@@ -59,7 +59,7 @@ class Bench:
         self.job = SimpleNamespace(counters=self.counters, log=get_logger("test"))
         self.decided(cadence)
         self.client = SimpleNamespace(rank=1, peer="peer", stale_schedule=None)
-        self._trainer = SnapshotHandler(cast(Any, context), cast(Any, None))
+        self._trainer = SnapshotHandler(cast(Any, context))
 
     def decided(self, cadence: SnapshotCadence) -> None:
         self.job.view = SimpleNamespace(cadence=cadence, token=self.token)

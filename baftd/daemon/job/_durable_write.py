@@ -1,0 +1,538 @@
+"""A durable write on one node, in the order in which it happens.
+
+1. Request. Callers ask the coordinator for a step, and may wait. It also selects steps by its own schedule.
+2. Watch. Requests are repeated to a new coordinator, and waits end if shards are lost, as `DurableRequests` decides.
+3. Write. The coordinator's view names the step, and each node writes and reports the shards of its own ranks.
+4. Finalize. When all shards are reported, the coordinator has one node write the manifest.
+5. Conclude. The coordinator announces the result, which ends the waits. The finalizing node applies retention.
+
+All of this is best effort: a full or read-only directory costs a warning and a counter, never a training step.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import threading
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, replace
+from functools import partial
+from math import inf
+from typing import Protocol
+
+from baftd.checkpoint.commit.events import ApplyRetention, JobFinished, TierAborted, WriteManifest
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken
+from baftd.checkpoint.model.view import JobView
+from baftd.checkpoint.node.commands import CancelPersist, SendPersistFailed, StartPersist
+from baftd.coordination.calls import Finish, ManifestWritten, Submission
+from baftd.coordination.interface import OUTAGE_TIMEOUT
+from baftd.daemon.job._durable_requests import (
+    Answer,
+    Check,
+    DurableRequests,
+    Outcome,
+    Reason,
+    Repeat,
+    Request,
+)
+from baftd.daemon.job.finalize import CheckpointFinalizer, spans_directories
+from baftd.daemon.job.journal import JobJournal
+from baftd.daemon.job.recorder import ActivityRecorder
+from baftd.daemon.job.retention import expired_checkpoints
+from baftd.daemon.job.salvage import SalvagingJob
+from baftd.daemon.runtime._fanout import live_peers, memory_shards
+from baftd.daemon.runtime.context import DaemonContext
+from baftd.daemon.runtime.throttle import UNTHROTTLED_BYTES, ThrottledWork
+from baftd.daemon.scheduling.planner import SnapshotPlanner
+from baftd.daemon.scheduling.progress import StepProgress
+from baftd.errors import BaftError, Degraded, NoRoom, TryAgain, Unreachable, VerificationFailed
+from baftd.memory.arena import JobArena
+from baftd.memory.slot_file import IMAGE_OFFSET
+from baftd.storage.base.interface import HasherFactory, IncrementalOptions, ShardRecord, ShardWrite, Tier, plain_hasher
+from baftd.telemetry.spans import Spans
+from baftd.wire.codec import error_reply
+from baftd.wire.messages import Ack, ErrorReply, Saved
+from baftd.wire.messages.nodes import FinalizeRequest
+
+STALL_TIMEOUT = 20.0
+"""Seconds without progress after which a write is reported as stalled."""
+RETRY_DELAY = 1.0
+"""Seconds before a call that the coordinator has not accepted is sent again."""
+EXPEDITE_DURATION = 60.0
+"""Seconds for which writes are unthrottled after another node reports that its trainers are waiting."""
+
+
+class WritingJob(SalvagingJob, Protocol):
+    """The parts of `LocalJob` that durable writes use."""
+
+    journal: JobJournal
+    planner: SnapshotPlanner
+    progress: StepProgress
+    recorder: ActivityRecorder
+    spans: Spans
+    arena: JobArena
+    changed: asyncio.Event
+
+    async def flush(self) -> None:
+        """Wait until all sealed slots are reported."""
+        ...
+
+
+@dataclass(frozen=True)
+class _ActiveWrite:
+    """A shard write in progress."""
+
+    cancel: threading.Event
+    work: ThrottledWork
+    quarantined: frozenset[CheckpointId]
+    progress: Callable[[int], None] | None = None
+    hasher: HasherFactory = plain_hasher
+
+    def stop(self) -> None:
+        self.cancel.set()
+        self.work.expedite()  # wake it if it is sleeping in the throttle
+
+
+async def required_view(context: DaemonContext, job: str) -> JobView:
+    """Return a job's view for a caller that waits for a commit. See `Coordinator.require`."""
+    if context.coordinator.health().serves(job):
+        with contextlib.suppress(Unreachable):  # `require` raises it again if there is no other coordinator.
+            return await context.coordinator.view(job)
+    await context.coordinator.require(job)
+    return await context.coordinator.view(job)
+
+
+class DurableWriter:
+    """Makes one job's steps durable. Use only on the event loop."""
+
+    def __init__(self, job: WritingJob) -> None:
+        self._job = job
+        self._context = job.context
+        self.requests = DurableRequests(job.name)
+        self._outcomes: dict[Request, asyncio.Future[Outcome]] = {}
+        self._timer: asyncio.TimerHandle | None = None
+        self.writes: dict[tuple[CheckpointId, int], _ActiveWrite] = {}
+        """(checkpoint, rank) -> its running write."""
+        self._aborted: CheckpointId | None = None
+        """The last checkpoint whose write failed, on any node."""
+        self._finalized: CheckpointId | None = None
+        """The checkpoint that this node finalized, if it is the newest."""
+        self._partially_finalized: CheckpointId | None = None
+        """The checkpoint that is finalized in this node's directory, but possibly not yet in the others."""
+        self._retention_lock = asyncio.Lock()
+        self._expedited_until = -inf
+        self._active_finalizations = 0
+        self._full_write_reason = ""
+
+    @property
+    def _tier(self) -> Tier:
+        assert self._context.tier is not None
+        return self._context.tier
+
+    @property
+    def is_busy(self) -> bool:
+        """Return True while this node writes a shard or finalizes a checkpoint."""
+        return bool(self.writes or self._active_finalizations)
+
+    @property
+    def stall(self) -> str:
+        """Describe a write that makes no progress, or return ""."""
+        writes = [(write.work.stalled_seconds, checkpoint.step) for (checkpoint, _), write in self.writes.items()]
+        stalled, step = max(writes, default=(0.0, 0))
+        if stalled <= STALL_TIMEOUT:
+            return ""
+        reason = f"{self._context.settings.durable_place} has accepted no data for {stalled:.0f} s"
+        return f"step {step} is still being written, and {reason}. Run `baftd doctor` to test it."
+
+    # ------------------------------------------------------------------ 1. request
+
+    async def request(self, token: FencingToken, step: int) -> None:
+        """Request that `step` or a later one be made durable, without waiting. Raises as `Coordinator.submit`."""
+        await self._submit(self.requests.want(token, step))
+
+    async def begin_wait(self, request: Request) -> asyncio.Future[Outcome]:
+        """Send a request and return its future outcome. Cancel that to stop waiting. Raises as `Coordinator.submit`."""
+
+        def forget(_: object) -> None:
+            del self._outcomes[request]
+            self.requests.withdraw(request)
+
+        outcome = self._outcomes[request] = self._context.loop.create_future()
+        outcome.add_done_callback(forget)
+        self.expedite(0.0)
+        try:
+            await self._submit(self.requests.add(request))
+        except BaseException as error:
+            if outcome.cancel() or not isinstance(error, BaftError):  # An outcome that came first stands.
+                raise
+        else:
+            self.requests.on_accepted(request, self._context.clock())
+        self.advance()
+        return outcome
+
+    async def wait(self, request: Request) -> Outcome:
+        """Send a request and wait for its outcome."""
+        return await (await self.begin_wait(request))
+
+    async def _submit(self, call: Submission | None) -> None:
+        if call is not None:
+            await self._context.coordinator.submit(self._job.name, call)
+
+    def expedite(self, seconds: float = EXPEDITE_DURATION) -> None:
+        """Stop throttling the running writes, and those that start within `seconds`."""
+        self._expedited_until = max(self._expedited_until, self._context.clock() + seconds)
+        for write in self.writes.values():
+            write.work.expedite()
+
+    # ------------------------------------------------------------------ 2. watch
+
+    def advance(self) -> None:
+        """Pass the job's state to `requests` and execute its commands. Call this after each change of either."""
+        job, context, now = self._job, self._context, self._context.clock()
+        joined = job.machine.is_joined and not job.closed
+        for command in self.requests.advance(job.machine.token, job.machine.last_view, now, joined=joined):
+            if isinstance(command, Repeat):
+                context.tasks.start(self._repeat(command), f"durable requests of {job.name}")
+            elif isinstance(command, Check):
+                context.tasks.start(self._check(command), f"check of the durable write of {job.name}")
+            else:
+                self._answer(command)
+        if self._timer is not None:
+            self._timer.cancel()
+        due = self.requests.next_check
+        self._timer = context.loop.call_later(due - now, self.advance) if due < inf else None
+
+    async def _repeat(self, command: Repeat) -> None:
+        job, accepted = self._job, False
+        try:
+            for call in command.calls:
+                if isinstance(call, Finish):
+                    await job.flush()  # Without a rank's reports, the job would finish at an older step.
+                if not job.closed and (self._context.tier is not None or isinstance(call, Finish)):
+                    await self._submit(call)
+            await self.refresh_view()
+            accepted = True
+        except BaftError as error:
+            job.log.debug("coordinator_unclear", why=str(error))
+            await asyncio.sleep(RETRY_DELAY)
+        self.requests.on_repeated(accepted=accepted)
+        self.advance()
+
+    async def _check(self, command: Check) -> None:
+        coordinator = self._context.coordinator
+        try:
+            await coordinator.require(self._job.name)
+            await self.refresh_view()
+        except BaftError as error:
+            may_recover = isinstance(error, Unreachable) and coordinator.health().away < OUTAGE_TIMEOUT
+            self.requests.on_check_failed(command, error, may_recover=may_recover)
+        else:
+            view = self._job.machine.last_view
+            self.requests.on_checked(command, view, lost=await self._has_lost_shard(view))
+        self.advance()
+
+    async def refresh_view(self) -> None:
+        """Apply the coordinator's current view, in case its event is late."""
+        job = self._job
+        if not job.closed:
+            job.apply(job.machine.apply_view(await required_view(self._context, job.name)))
+
+    async def _has_lost_shard(self, view: JobView | None) -> bool:
+        """Return True if all live nodes answer, and a shard of the write is missing although its slot is retained."""
+        context = self._context
+        if view is None or not view.persisting:
+            return False
+        try:
+            peers = await live_peers(context, sure=context.coordinator.health().reachable)
+        except BaftError:  # unknown until the next check
+            return False
+        held, answers = await memory_shards(context, [context.node, *peers], self._job.name)
+        shards = [one.shard for one in held if one.source.tier == "memory" and one.shard.checkpoint in view.persisting]
+        return not answers.errors and len({shard.rank for shard in shards}) != view.lineage[0].world
+
+    # ------------------------------------------------------------------ 3. write
+
+    def start_persist(self, command: StartPersist) -> None:
+        """Start writing a shard, unless it is already being written."""
+        job, context, shard = self._job, self._context, command.shard
+        if context.tier is None:
+            job.apply(job.machine.persist_failed(command.rank, shard.checkpoint, "no durable tier is configured"))
+            return
+        job.recorder.on_persist(shard.checkpoint)
+        if (key := (shard.checkpoint, command.rank)) in self.writes:
+            return
+        if self._aborted == shard.checkpoint:  # a retry: a later attempt resumed from it
+            self._aborted = None
+        work = context.workers.create_work("durable", shard.image_length, within=self._durable_period())
+        is_awaited = self.requests.is_urgent or context.is_draining or context.clock() < self._expedited_until
+        if is_awaited or shard.image_length <= UNTHROTTLED_BYTES:
+            work.expedite()
+        write = self.writes[key] = _ActiveWrite(threading.Event(), work, frozenset(job.machine.history.quarantined))
+        context.tasks.start(self._write(command, write), f"durable write of {job.name} rank {command.rank}")
+
+    def _durable_period(self) -> float | None:
+        """Return the seconds between durable checkpoints, or None if unknown."""
+        every = self._context.settings.durable_every
+        by_steps = self._job.progress.interval_seconds(every.steps) if every.steps else 0.0
+        return min((seconds for seconds in (every.seconds, by_steps) if seconds), default=None)
+
+    def cancel_persist(self, command: CancelPersist) -> None:
+        """Cancel the write of a shard."""
+        if (write := self.writes.get((command.checkpoint, command.rank))) is not None:
+            write.stop()
+
+    async def _write(self, command: StartPersist, write: _ActiveWrite) -> None:
+        job, shard = self._job, command.shard
+        key = (shard.checkpoint, command.rank)
+        try:
+            with write.work, self._context.workers.write_progress.track(job.name, shard.image_length) as progress:
+                async with job.divergence.scanning(command.slot, shard) as hasher:
+                    observed = replace(write, progress=progress, hasher=hasher)
+                    record = await self._write_with_retry(command, observed)
+            job.counters.add("late_work", write.work.late)
+        except asyncio.CancelledError:
+            write.stop()
+            raise
+        except (BaftError, OSError) as error:
+            self.writes.pop(key, None)
+            if isinstance(error, VerificationFailed):
+                job.machine.mark_suspect(command.rank, shard.checkpoint)
+            failure = self._local_error(error)
+            if not write.cancel.is_set() or self._aborted != shard.checkpoint:
+                self._record_failure(command.rank, shard.checkpoint, failure)
+            job.apply(job.machine.persist_failed(command.rank, shard.checkpoint, str(failure)))
+            return
+        self.writes.pop(key, None)
+        if job.closed:
+            return
+        job.counters.add("durable_bytes", record.nbytes if record.written is None else record.written)
+        job.planner.governor.add_durable_write(record.nbytes)
+        job.journal.open_manifest().write_hints()
+        job.apply(job.machine.persisted(command.rank, shard.checkpoint, record.to_fields()))
+
+    async def _write_with_retry(self, command: StartPersist, write: _ActiveWrite) -> ShardRecord:
+        """Write the shard. If the disk is full, retry once after retention has run."""
+        durable = self._context.workers.durable
+        if command.rank == 0 and self.requests.failure:  # One node is enough, unless the disk is full.
+            await self._free_space(command, full=False)
+        try:
+            return await durable(self._write_shard, command, write, throttle=write.work)
+        except NoRoom:
+            await self._free_space(command, full=True)
+        return await durable(self._write_shard, command, write, throttle=write.work)
+
+    async def _free_space(self, command: StartPersist, *, full: bool) -> None:
+        """Apply retention ahead of a write. The last pass may not have run, and a failed write triggers none."""
+        view, writing = self._job.machine.last_view, command.shard.checkpoint
+        if view is None or view.token != command.token or writing not in view.persisting:
+            return
+        try:
+            pinned = [pin for pin in (view.restored, view.durable) if pin]
+            await self._retain(pinned, writing, full=full)
+            if full:  # Finish the deletions that other nodes have begun meanwhile.
+                await self._context.workers.durable_metadata(self._tier.sweep, self._job.name)
+        except (BaftError, OSError) as error:  # The write reports it too, if it matters.
+            self._job.log.info("not_removed", step=writing.step, epoch=writing.epoch, why=str(error))
+
+    def _write_shard(self, command: StartPersist, write: _ActiveWrite) -> ShardRecord:
+        job, shard = self._job, command.shard
+        file = job.files.get(command.rank, command.slot)
+        layout = job.files.layout_of(command.rank, command.slot, shard.tree_digest)
+        epoch = job.machine.history.find(shard.token.epoch)
+        incremental = None
+        if self._context.settings.durable_incremental:
+            warn = partial(self._context.call_in_loop, self._warn_full_write)
+            incremental = IncrementalOptions(avoid=write.quarantined, pace=write.work.pace, warn=warn)
+        request = ShardWrite(
+            job=job.name,
+            checkpoint=shard.checkpoint,
+            rank=command.rank,
+            world=shard.world,
+            fd=file.fd,
+            offset=IMAGE_OFFSET,
+            length=shard.image_length,
+            chunks=layout.chunks(shard.small_length),
+            digests=shard.digests,
+            token=shard.token,
+            tree_digest=shard.tree_digest,
+            updates=shard.updates,
+            plan=shard.plan,
+            parent=epoch.parent if epoch is not None else None,
+            incremental=incremental,
+            hasher=write.hasher,
+        )
+        with job.spans.span("durable", rank=command.rank, step=shard.step, bytes=shard.image_length):
+            return self._tier.write_shard(
+                request, by=command.token, limiter=write.work, cancel=write.cancel, progress=write.progress
+            )
+
+    def _warn_full_write(self, reason: str) -> None:
+        """Log why an incremental write stored a whole shard, unless the reason is the same as the last time."""
+        if reason != self._full_write_reason:
+            self._full_write_reason = reason
+            self._job.log.warning("durable_not_incremental", why=reason)
+
+    def _local_error(self, error: BaftError | OSError) -> BaftError:
+        """Convert a local failure to a `BaftError`, prefixed with this node's name in a cluster."""
+        failure = error if isinstance(error, BaftError) else Degraded(f"a durable write failed: {error}.")
+        if self._context.coordinator.is_multi_node:
+            failure.message = f"node {self._context.node}: {failure.message}"
+        return failure
+
+    # ------------------------------------------------------------------ 4. finalize
+
+    def write_manifest(self, command: WriteManifest) -> None:
+        """Finalize a checkpoint whose shards are all durable."""
+        self._context.tasks.start(self._finalize(command), f"manifest of {self._job.name} {command.checkpoint}")
+
+    async def _finalize(self, command: WriteManifest) -> None:
+        job, checkpoint = self._job, command.checkpoint
+        if spans_directories(command):
+            self._partially_finalized = checkpoint
+        self._active_finalizations += 1
+        try:
+            with job.spans.span("manifest", step=checkpoint.step):
+                await CheckpointFinalizer(self._context, self._tier).finalize(job.name, command, job.machine.history)
+        except (BaftError, OSError) as error:
+            failure = self._local_error(error)
+            self._record_failure(None, checkpoint, failure)
+            await self._report(checkpoint, SendPersistFailed(command.token, checkpoint.step, 0, str(failure)))
+        else:
+            self._finalized = checkpoint
+            await self._report(checkpoint, ManifestWritten(checkpoint))
+        finally:
+            self._active_finalizations -= 1
+            job.changed.set()
+
+    async def finalize_for_peer(self, message: FinalizeRequest) -> Ack:
+        """Write the manifest to this node's directory at another node's request. Raises `BaftError`."""
+        checkpoint = CheckpointId(message.origin.epoch, message.step)
+        with self._job.spans.span("manifest", step=message.step):
+            await CheckpointFinalizer(self._context, self._tier).write(message, self._job.machine.history)
+        self._finalized = self._partially_finalized = checkpoint
+        if self._aborted == checkpoint:  # it was aborted meanwhile
+            await self._delete_partial(checkpoint)
+        return Ack()
+
+    async def _report(self, checkpoint: CheckpointId, report: Submission) -> None:
+        """Submit `report` until the coordinator is reachable. Otherwise it would only ask again a minute later."""
+        logged = False
+        while not self._job.closed:
+            try:
+                await self._submit(report)
+                return
+            except Unreachable as error:
+                if not logged:
+                    logged = True
+                    self._job.log.warning("durable_not_told", step=checkpoint.step, why=str(error))
+            if self._context.is_draining and self._context.coordinator.health().away >= OUTAGE_TIMEOUT:
+                return  # A restore reads the manifests, not the coordinator's record of them.
+            await asyncio.sleep(RETRY_DELAY)
+
+    # ------------------------------------------------------------------ 5. conclude
+
+    def on_committed(self, checkpoint: CheckpointId) -> None:
+        """Handle a checkpoint that became durable."""
+        self._partially_finalized = None
+        if self._finalized != checkpoint:
+            self._finalized = None
+        self.requests.on_written(checkpoint)
+        self._job.counters.add("durable_written")
+        self._job.log.info("durable", step=checkpoint.step, epoch=checkpoint.epoch, path=self._path(checkpoint))
+
+    def retain(self, event: ApplyRetention) -> None:
+        """Delete expired checkpoints. If nodes share the directory, only the one that has finalized does."""
+        if self._finalized is not None or not self._context.coordinator.is_multi_node:
+            self._context.tasks.start(self._retain(event.pinned), f"retention of {self._job.name}")
+
+    async def _retain(
+        self, pinned: Iterable[CheckpointId], writing: CheckpointId | None = None, *, full: bool = False
+    ) -> None:
+        """Run a retention pass, after any that is in progress. See `to_delete` for the arguments."""
+        job, context, tier = self._job, self._context, self._tier
+        token, run = job.machine.token, context.workers.durable_metadata
+        if token is None:
+            return
+        async with self._retention_lock:
+            if context.coordinator.is_multi_node or writing:  # A dead writer's files block deletion.
+                await run(partial(tier.sweep, job.name, writing=writing))
+            found = await run(lambda: list(tier.list(job.name)))
+            in_use = [*pinned, *(checkpoint for checkpoint, _ in self.writes)]
+            for checkpoint in await expired_checkpoints(
+                context, tier, job.name, job.machine.history, found, in_use=in_use, writing=writing, full=full
+            ):
+                if job.machine.is_planning_restore or job.machine.token != token:
+                    return  # A restore may select it; the next pass decides again.
+                try:
+                    freed = await run(partial(tier.delete, job.name, checkpoint, token=token))
+                except (BaftError, OSError) as error:
+                    # `TryAgain` means that it is being read. The next pass retries.
+                    log = job.log.info if isinstance(error, TryAgain) else job.log.warning
+                    log("not_removed", step=checkpoint.step, epoch=checkpoint.epoch, why=str(error))
+                else:
+                    job.counters.add("durable_removed")
+                    job.log.info("removed", step=checkpoint.step, epoch=checkpoint.epoch, bytes=freed)
+
+    def on_aborted(self, event: TierAborted) -> None:
+        """Handle an aborted durable checkpoint. A failure on this node has already been recorded."""
+        if self._aborted != event.checkpoint:
+            error = Degraded(f"{event.checkpoint} could not be made durable: {event.reason}")
+            self._record_failure(event.rank, event.checkpoint, error)
+        if self._partially_finalized == event.checkpoint:
+            self._context.tasks.start(
+                self._delete_partial(event.checkpoint), f"removal of {self._job.name} {event.checkpoint}"
+            )
+
+    async def _delete_partial(self, checkpoint: CheckpointId) -> None:
+        """Delete a checkpoint that other directories did not finalize, so that retention does not count on it."""
+        self._partially_finalized = None
+        await self._context.workers.durable_metadata(self._tier.delete, self._job.name, checkpoint)
+
+    def _record_failure(self, rank: int | None, checkpoint: CheckpointId, error: BaftError) -> None:
+        self._aborted = checkpoint
+        self._job.counters.add("durable_failed")
+        is_new = self.requests.on_write_failed(checkpoint, error, self._context.clock())
+        log = self._job.log.warning if is_new else self._job.log.debug
+        log("durable_write_failed", rank=rank, step=checkpoint.step, why=str(error), note="training continues")
+        self.advance()
+
+    def on_finished(self, event: JobFinished) -> None:
+        """Handle the end of the job, and explain a last step that is only in memory."""
+        job, step = self._job, event.checkpoint.step if event.checkpoint is not None else 0
+        if event.tier == "durable":
+            job.log.info("finished", step=step, tier="durable", path=self._path(event.checkpoint))
+            self.requests.on_finished(Outcome("durable", event.checkpoint, note=job.divergence.problem))
+        else:
+            if event.checkpoint is None:
+                note = "no checkpoint was committed"
+            elif self._context.tier is None:
+                note = "no durable tier is configured (set durable_dir)"
+            elif self.requests.failure:
+                note = f"the step could not be made durable ({self.requests.failure})"
+            else:
+                note = f"nothing was trained since step {step} was restored, so nothing new was written"
+            note += f"; the slots stay in {job.arena.path} for memory_retention. {job.divergence.problem}".rstrip()
+            job.log.warning("finished", step=step, tier="memory", note=note)
+            self.requests.on_finished(Outcome("memory", event.checkpoint, note=note))
+        self.advance()
+
+    def _answer(self, command: Answer) -> None:
+        request, outcome = command
+        if request.reason is Reason.EXIT and outcome.status in ("idle", "lost"):
+            self._job.log.warning("not_durable", rank=request.rank, why="a part of the step was lost with its node")
+        if (future := self._outcomes.get(request)) is not None and not future.done():
+            future.set_result(outcome)
+            self._job.changed.set()
+
+    def reply(self, outcome: Outcome, id: int) -> Saved | Ack | ErrorReply:
+        """Return the reply to a trainer's request `id`."""
+        if outcome.error is not None:
+            return error_reply(outcome.error, id=id)
+        step = outcome.checkpoint.step if outcome.checkpoint is not None else 0
+        if outcome.status == "durable":
+            return Saved(id=id, step=step, tier="durable", path=self._path(outcome.checkpoint), note=outcome.note)
+        return Saved(id=id, step=step, tier="memory", note=outcome.note) if outcome.status == "memory" else Ack(id=id)
+
+    def _path(self, checkpoint: CheckpointId | None) -> str:
+        place = self._context.settings.durable_place
+        return f"{place}/{self._job.name}/{checkpoint}" if place and checkpoint else ""
