@@ -26,11 +26,11 @@ def test_who_removes_a_large_slot_does_not_stand_still_until_its_memory_is_free(
     arena = ArenaRoot(shm_path).job("gpt")
     arena.create()
     arena.create_slot(0, 0, SIZE).close()
-    os.close(ReplicaFiles(arena).begin(1, 0, SIZE, reuse=False))
+    os.close(ReplicaFiles(arena).buffer(1, 0).begin(SIZE))
     with open(arena.replica_path(1, 0), "wb") as file:
         file.write(bytes(SIZE))
     arena.remove_slot(0, 0)
-    ReplicaFiles(arena).remove(1, 0)
+    ReplicaFiles(arena).buffer(1, 0).remove()
     assert not arena.slots()
     assert not arena.replicas()
     assert busy.is_alive()  # nobody has waited for it

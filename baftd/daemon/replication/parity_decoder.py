@@ -124,11 +124,8 @@ class ParityDecoder:
                 return scratch
 
         try:
-            view = store.acquire_view(index, parity)
-            try:
+            with store.reading(index, parity) as view:
                 scratch = await allocate(context, job, lambda: run_until_stopped(context.workers.urgent, run, stop))
-            finally:
-                store.release_view(index)
         except OSError as error:
             raise Degraded(f"node {context.node} cannot rebuild rank {rank}: {error.strerror}.") from error
         try:

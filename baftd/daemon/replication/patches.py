@@ -31,7 +31,7 @@ from baftd.storage.io.incremental_reader import ChunkBuffers
 from baftd.storage.io.writer import run_niced
 from baftd.wire.messages.nodes import FetchOffer, FetchRequest, PatchRequest
 
-__all__ = ["PatchFetcher", "offer_patches"]
+__all__ = ["PatchFetcher", "held_slot", "offer_patches"]
 
 MIN_CANDIDATE_BYTES = 8 << 20
 """Less changed data than this is fetched in full, which is faster than the additional requests."""
@@ -53,8 +53,8 @@ async def offer_patches(context: DaemonContext, bulk: BulkServer, job: LocalJob,
     patches: dict[int, bytes] = {}
     examined = len(wanted.chunks)
     with (
-        _held_slot(job, rank, CheckpointId(*wanted.base)) as old,
-        _held_slot(job, rank, CheckpointId(request.epoch, request.step)) as new,
+        held_slot(job, rank, CheckpointId(*wanted.base), preemptible=True) as old,
+        held_slot(job, rank, CheckpointId(request.epoch, request.step), preemptible=True) as new,
     ):
         if old is not None and new is not None and old[1].tree_digest == new[1].tree_digest:
             try:
@@ -85,9 +85,11 @@ async def offer_patches(context: DaemonContext, bulk: BulkServer, job: LocalJob,
 
 
 @contextlib.contextmanager
-def _held_slot(job: LocalJob, rank: int, checkpoint: CheckpointId) -> Iterator[tuple[int, ShardMetadata] | None]:
-    """Yield the index and shard of the slot with a checkpoint, if any. A trainer that needs it may still take it."""
-    slot = job.machine.send(rank, checkpoint, preemptible=True)
+def held_slot(
+    job: LocalJob, rank: int, checkpoint: CheckpointId, *, preemptible: bool
+) -> Iterator[tuple[int, ShardMetadata] | None]:
+    """Yield the index and shard of the slot with a checkpoint, if any. See `NodeStateMachine.send`."""
+    slot = job.machine.send(rank, checkpoint, preemptible=preemptible)
     if slot is None:
         yield None
         return
@@ -95,7 +97,7 @@ def _held_slot(job: LocalJob, rank: int, checkpoint: CheckpointId) -> Iterator[t
     try:
         yield (slot.index, slot.shard) if slot.shard is not None else None
     finally:
-        job.apply(job.machine.sent(rank, slot.index, generation, preemptible=True))
+        job.apply(job.machine.sent(rank, slot.index, generation, preemptible=preemptible))
 
 
 def _compare_slots(
@@ -178,12 +180,9 @@ class PatchFetcher:
         assert self._base is not None
         checkpoint = self._base.shard.checkpoint
         done: set[int] = set()
-        try:
-            base_fd = files.open(self._base)
-        except FileNotFoundError:  # removed meanwhile
-            return done
         buffers, remaining = ChunkBuffers(), self.candidates
-        try:
+        # If the base was removed meanwhile, all chunks are fetched in full.
+        with contextlib.suppress(FileNotFoundError), files.open(self._base) as base_fd:
             while remaining:
                 batch = remaining[:REQUEST_CHUNKS]
                 patches = transfer.for_patches(PatchRequest((checkpoint.epoch, checkpoint.step), batch))
@@ -198,8 +197,6 @@ class PatchFetcher:
                 if not offer.patched and offer.examined < len(batch):  # comparing takes long and saves nothing
                     break
                 remaining = remaining[offer.examined :]
-        finally:
-            os.close(base_fd)
         return done
 
     def _apply(self, number: int, patch: bytes, base_fd: int, fd: int, buffers: ChunkBuffers) -> bool:

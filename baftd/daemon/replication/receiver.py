@@ -1,12 +1,10 @@
-"""The receiving side of peer replication: handles `ReplicaProbeRequest` and `ReplicateRequest`, and serves replicas for
-restores.
-"""
+"""The receiving side of peer replication: handles `ReplicaProbeRequest` and `ReplicateRequest`."""
 
 from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 
@@ -14,7 +12,6 @@ from baftd.checkpoint.model.ids import CheckpointId
 from baftd.checkpoint.model.metadata import ShardMetadata
 from baftd.checkpoint.model.records import replicated_from_record
 from baftd.checkpoint.redundancy.replica_buffers import AUX_BUFFERS
-from baftd.checkpoint.serialization.shard import DIGEST_BYTES
 from baftd.daemon.durable.allocation import allocate
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.replication.patches import PatchFetcher
@@ -23,15 +20,13 @@ from baftd.daemon.runtime.throttle import TransferThrottle
 from baftd.daemon.runtime.wire_convert import read_token
 from baftd.daemon.slots.fetch import ShardTransfer, run_until_stopped
 from baftd.daemon.slots.replica_reuse import ReusableChunks
-from baftd.daemon.slots.replica_store import MAX_AUX_BYTES, ChunkLocation, LocalShard
+from baftd.daemon.slots.replica_store import MAX_AUX_BYTES, LocalShard
 from baftd.errors import BaftError, Degraded, Fenced, ProtocolError, TryAgain
-from baftd.memory.copy_files import StoredReplica, consecutive_runs
+from baftd.memory.copy_files import StoredReplica, consecutive_runs, list_chunks
 from baftd.peers.file_range import FileRange
-from baftd.peers.server import BulkServer
 from baftd.wire.messages.nodes import (
     EncodeParityRequest,
     FetchOffer,
-    FetchRequest,
     ReplicaProbeReply,
     ReplicaProbeRequest,
     ReplicateReply,
@@ -39,7 +34,7 @@ from baftd.wire.messages.nodes import (
 )
 from baftd.wire.records import read_shards
 
-__all__ = ["ReplicaReceiver", "offer_replica", "validate_shards"]
+__all__ = ["ReplicaReceiver", "validate_shards"]
 
 LONG_POLL_TIMEOUT = 2.0
 """Seconds for which the reply to `ReplicateRequest` is delayed while data is being received."""
@@ -161,7 +156,8 @@ class ReplicaReceiver:
             with job.spans.span("keep", rank=rank, step=shard.step):
                 offer = transfer.request_offer()
                 try:
-                    shared = self._known_chunks(replicas.chunks(own), offer)
+                    known, offered = replicas.chunks(own), list_chunks(offer.lengths, offer.digests)
+                    shared = {number: known[chunk].rank for number, (chunk, _) in enumerate(offered) if chunk in known}
                     wanted = [number for number in range(len(offer.lengths)) if number not in shared]
                     stored = consecutive_runs(wanted)
                     if message.light and _nbytes(offer.lengths, stored) > MAX_AUX_BYTES:
@@ -172,7 +168,7 @@ class ReplicaReceiver:
                     reuse = old is not None and (old.stored_runs, old.lengths[:-1]) == layout
                     context.memory.reserve(job.name, path, [path], _nbytes(offer.lengths, stored), replica=True)
                     reusable = ReusableChunks(offer.lengths, offer.digests, wanted, old if reuse else None, others)
-                    fd = replicas.files.begin(rank, index, shard.image_length, reuse=reuse)
+                    fd = replicas.files.buffer(rank, index).begin(shard.image_length, reuse=reuse)
                 except (BaftError, OSError):
                     transfer.decline(offer)  # otherwise the sender holds its slot until the ticket expires
                     raise
@@ -207,15 +203,6 @@ class ReplicaReceiver:
             if not job.closed:
                 replicas.release_buffer(rank, index, replica)
                 job.counters.add("copy_bytes_kept", work.done.get(rank, 0))
-
-    @staticmethod
-    def _known_chunks(known: Mapping[tuple[bytes, int], ChunkLocation], offer: FetchOffer) -> dict[int, int]:
-        """Return chunk number -> rank for the offered chunks that local slots also hold."""
-        locations = (
-            known.get((offer.digests[DIGEST_BYTES * number : DIGEST_BYTES * (number + 1)], length))
-            for number, length in enumerate(offer.lengths)
-        )
-        return {number: location.rank for number, location in enumerate(locations) if location is not None}
 
 
 def _nbytes(lengths: Sequence[int], runs: Sequence[tuple[int, int]]) -> int:
@@ -252,55 +239,3 @@ async def validate_shards(
     if not is_aux and job.machine.is_late_replica(shards[0].checkpoint):
         raise TryAgain(f"step {shards[0].step} of job {job.name} is no longer being replicated.")
     return sorted(shards, key=lambda shard: shard.rank)
-
-
-async def offer_replica(
-    context: DaemonContext, bulk: BulkServer, job: LocalJob, request: FetchRequest, replica: StoredReplica
-) -> FetchOffer:
-    """Offer a replica to any node, including this one, as if it were a slot. Raises `Degraded` if it is incomplete."""
-    replicas, machine = job.replicas, job.machine
-    own = replicas.local_shards(replica.shard.checkpoint)
-    in_use = [(one.shard.rank, machine.send(one.shard.rank, one.shard.checkpoint)) for one in own]
-    generations = [(rank, slot.index, slot.generation) for rank, slot in in_use if slot is not None]
-    replicas.add_reader(replica)
-    is_held = True
-
-    def release(why: str) -> None:
-        nonlocal is_held
-        if not is_held:  # the request was canceled, and this is the expiry of a ticket that nobody received
-            return
-        is_held = False
-        if why:
-            job.log.warning("not_sent", rank=request.rank, step=request.step, to=request.node, why=why)
-        replicas.remove_reader(replica)
-        for rank, slot, generation in generations:
-            job.apply(machine.sent(rank, slot, generation))
-
-    def offer() -> bytes:
-        fd = replicas.files.open(replica)
-        try:
-            parts = replicas.parts(replica, fd, replicas.chunks(own))
-            return bulk.offer(
-                parts,
-                lambda why: context.call_in_loop(release, why and f"{request.node} {why}"),
-                to=request.node,
-                certificate=request.certificate,
-            )
-        finally:
-            os.close(fd)
-
-    try:
-        ticket = await asyncio.to_thread(offer)  # not `urgent`: see `baftd.daemon.replication.shard_server`
-    except BaseException as error:
-        release(f"no reply was sent: {str(error) or 'the request was canceled'}")
-        if isinstance(error, OSError):
-            what = f"the replica of rank {request.rank}"
-            raise Degraded(f"node {context.node} cannot send {what}: {error.strerror}.") from error
-        raise
-    return FetchOffer(
-        address=bulk.address,
-        ticket=ticket,
-        lengths=list(replica.lengths),
-        digests=replica.shard.digests,
-        certificate=bulk.public,
-    )

@@ -15,6 +15,7 @@ from baftd.checkpoint.model.records import replicated_record
 from baftd.checkpoint.node.commands import StartReplication
 from baftd.checkpoint.redundancy.placement import PlacementCandidate, rank_holders
 from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.runtime._fanout import ask_nodes
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.wire_convert import wire_token
 from baftd.daemon.slots.replica_store import MAX_AUX_BYTES
@@ -183,28 +184,20 @@ class Replicator:
             step=shards[0].step,
             chunks=await self._context.workers.urgent(replicas.sample, replicas.local_shards(shards[0].checkpoint)),
         )
-        others = [lease.info for lease in leases if lease.info.name != self._context.node]
-        timeouts = [
-            UNRESPONSIVE_NODE_TIMEOUT if peer.name in previously_unresponsive else REQUEST_TIMEOUT for peer in others
-        ]
+        domains = {lease.info.name: lease.info.domain for lease in leases if lease.info.name != self._context.node}
+        slow = [node for node in domains if node in previously_unresponsive]
+        rest = [node for node in domains if node not in slow]
         answers = await asyncio.gather(
-            *(self._context.ask(one.name, message, timeout=wait) for one, wait in zip(others, timeouts, strict=True)),
-            return_exceptions=True,
+            ask_nodes(self._context, rest, message, ReplicaProbeReply, REQUEST_TIMEOUT),
+            ask_nodes(self._context, slow, message, ReplicaProbeReply, UNRESPONSIVE_NODE_TIMEOUT),
         )
-        min_shared = self._min_shared_chunks(len(message.chunks))
-        participants = [
-            PlacementCandidate(peer.name, peer.domain, answer.alike)
-            for peer, answer in zip(others, answers, strict=True)
-            if isinstance(answer, ReplicaProbeReply) and answer.takes_part and answer.alike >= min_shared
-        ]
-        if (
-            min_shared
-            and not participants
-            and any(isinstance(one, ReplicaProbeReply) and one.takes_part for one in answers)
-        ):
+        replies = answers[0].replies | answers[1].replies
+        shared = {node: replies[node].alike for node in domains if node in replies and replies[node].takes_part}
+        needed = self._min_shared_chunks(len(message.chunks))
+        participants = [PlacementCandidate(node, domains[node], n) for node, n in shared.items() if n >= needed]
+        if shared and not participants:
             raise Degraded(f"node {self._context.node} has no replicas: no other node holds the same tensors.")
-        failed = (isinstance(answer, BaseException) for answer in answers)
-        unresponsive = [peer.name for peer, has_failed in zip(others, failed, strict=True) if has_failed]
+        unresponsive = [node for node in domains if node not in replies]
         self._membership = (token, clock(), participants, unresponsive) if participants or not unresponsive else None
         return participants, unresponsive
 

@@ -7,16 +7,18 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from functools import partial
 
 from baftd.checkpoint.model.ids import CheckpointId
+from baftd.checkpoint.model.metadata import ShardMetadata
 from baftd.daemon.job.local_job import LocalJob
-from baftd.daemon.replication.patches import offer_patches
-from baftd.daemon.replication.receiver import offer_replica
+from baftd.daemon.replication.patches import held_slot, offer_patches
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.peer_links import resolve_listen_address
 from baftd.daemon.runtime.throttle import TransferThrottle
 from baftd.errors import Degraded, UsageError
+from baftd.memory.copy_files import StoredReplica
 from baftd.memory.slot_file import IMAGE_OFFSET
 from baftd.peers.file_range import FileRange, GeneratedRange
 from baftd.peers.server import BulkServer
@@ -28,6 +30,9 @@ from baftd.wire.messages.nodes import FetchOffer, FetchRequest
 __all__ = ["BULK_PORT", "offer_shard", "open_bulk"]
 
 BULK_PORT = 7412
+
+_Send = Callable[..., FetchOffer]
+"""`_offer`, with the arguments before `parts` bound."""
 
 
 async def open_bulk(
@@ -61,52 +66,56 @@ async def offer_shard(context: DaemonContext, job: LocalJob, request: FetchReque
     The shard comes from a slot if possible, else from a replica, else from the durable directory. Tiers that are
     nearer than the requested one are skipped, so that a damaged slot is not blamed on an intact file.
     """
-    rank, checkpoint = request.rank, CheckpointId(request.epoch, request.step)
     bulk = context.bulk
     if bulk is None:
         raise Degraded(f"node {context.node} does not serve shards to other nodes.")
     if request.patches is not None:
         return await offer_patches(context, bulk, job, request)
-    slot = job.machine.send(rank, checkpoint, preemptible=request.yields) if request.tier == "memory" else None
-    if slot is None or slot.shard is None:
-        replica = job.replicas.find(rank, checkpoint, request.root)
-        if replica is not None and request.tier != "durable":
-            return await offer_replica(context, bulk, job, request, replica)
-        return await asyncio.to_thread(_offer_durable, context, bulk, job, request)
-    index, generation, shard = slot.index, slot.generation, slot.shard
-
-    def release(why: str) -> None:
-        if why:
-            job.log.warning("not_sent", rank=rank, step=request.step, to=request.node, why=f"{request.node} {why}")
-        job.apply(job.machine.sent(rank, index, generation, preemptible=request.yields))
-
+    rank, checkpoint, holds = request.rank, CheckpointId(request.epoch, request.step), contextlib.ExitStack()
+    send = partial(_offer, bulk, job, request, lambda: context.call_in_loop(holds.close))
     try:
-        if shard.root_digest != request.root:
-            raise Degraded(
-                f"node {context.node} holds a different shard of rank {rank}, step {request.step}, than node "
-                f"{request.node} requested."
-            )
-        layout = await asyncio.to_thread(job.files.layout_of, rank, index, shard.tree_digest)
-        part = FileRange(job.files.get(rank, index).fd, IMAGE_OFFSET, shard.image_length)
-        ticket = bulk.offer(
-            part,
-            lambda why: context.call_in_loop(release, why),
-            to=request.node,
-            certificate=request.certificate,
-            pace=TransferThrottle(context.workers.priorities, context.clock) if request.yields else lambda nbytes: None,
-        )
+        if request.tier == "memory" and (
+            slot := holds.enter_context(held_slot(job, rank, checkpoint, preemptible=request.yields))
+        ):
+            return await _offer_slot(job, request, *slot, send)
+        if request.tier != "durable" and (replica := job.replicas.find(rank, checkpoint, request.root)):
+            return await _offer_replica(job, replica, holds, send)
     except BaseException as error:
-        release(f"got no reply: {str(error) or 'the request was canceled'}")
+        holds.close()
+        _log_not_sent(job, request, f"got no reply: {str(error) or 'the request was canceled'}")
         if isinstance(error, OSError):
             raise Degraded(f"node {context.node} cannot send the shard of rank {rank}: {error.strerror}.") from error
         raise
-    return FetchOffer(
-        address=bulk.address,
-        ticket=ticket,
-        lengths=[chunk.length for chunk in layout.chunks(shard.small_length)],
-        digests=shard.digests,
-        certificate=bulk.public,
-    )
+    return await asyncio.to_thread(_offer_durable, context, bulk, job, request)
+
+
+async def _offer_slot(
+    job: LocalJob, request: FetchRequest, index: int, shard: ShardMetadata, send: _Send
+) -> FetchOffer:
+    context = job.context
+    if shard.root_digest != request.root:
+        raise Degraded(
+            f"node {context.node} holds a different shard of rank {shard.rank}, step {request.step}, than node "
+            f"{request.node} requested."
+        )
+    layout = await asyncio.to_thread(job.files.layout_of, shard.rank, index, shard.tree_digest)
+    part = FileRange(job.files.get(shard.rank, index).fd, IMAGE_OFFSET, shard.image_length)
+    pace = TransferThrottle(context.workers.priorities, context.clock) if request.yields else lambda nbytes: None
+    return send([part], [chunk.length for chunk in layout.chunks(shard.small_length)], shard.digests, pace)
+
+
+async def _offer_replica(job: LocalJob, replica: StoredReplica, holds: contextlib.ExitStack, send: _Send) -> FetchOffer:
+    """Offer a replica as if it were a slot, and add it and the slots that it depends on to `holds`."""
+    replicas, own = job.replicas, job.replicas.local_shards(replica.shard.checkpoint)
+    for one in own:
+        holds.enter_context(held_slot(job, one.shard.rank, one.shard.checkpoint, preemptible=False))
+    holds.enter_context(replicas.reading(replica))
+
+    def offer() -> FetchOffer:
+        with replicas.files.open(replica) as fd:
+            return send(replicas.parts(replica, fd, replicas.chunks(own)), replica.lengths, replica.shard.digests)
+
+    return await asyncio.to_thread(offer)
 
 
 def _offer_durable(context: DaemonContext, bulk: BulkServer, job: LocalJob, request: FetchRequest) -> FetchOffer:
@@ -119,28 +128,39 @@ def _offer_durable(context: DaemonContext, bulk: BulkServer, job: LocalJob, requ
         raise Degraded(f"node {context.node} cannot read step {request.step}: {found.reason}")
     if context.tier is None or known.get(request.rank) != request.root:
         raise Degraded(f"node {context.node} no longer holds {what}.")
-
-    opened = contextlib.ExitStack()
-
-    def on_done(why: str) -> None:
-        opened.close()
-        if why:
-            job.log.warning(
-                "not_sent", rank=request.rank, step=request.step, to=request.node, why=f"{request.node} {why}"
-            )
-
+    opened = contextlib.ExitStack()  # closing it may block too, so that is not left to the event loop
     shard = opened.enter_context(context.tier.open_shard(job.name, checkpoint, request.rank))
     source, length = shard.source, shard.record.nbytes
     part = FileRange(source, 0, length) if isinstance(source, int) else GeneratedRange(source, length)
     try:
-        ticket = bulk.offer([part], on_done, to=request.node, certificate=request.certificate)
+        return _offer(bulk, job, request, opened.close, [part], shard.lengths, shard.digests)
     except BaseException:
         opened.close()
         raise
+
+
+def _offer(
+    bulk: BulkServer,
+    job: LocalJob,
+    request: FetchRequest,
+    release: Callable[[], None],
+    parts: Sequence[FileRange | GeneratedRange],
+    lengths: Sequence[int],
+    digests: bytes,
+    pace: Callable[[int], object] = lambda nbytes: None,
+) -> FetchOffer:
+    """Offer `parts` to the requesting node. A server thread calls `release` when the transfer has ended."""
+
+    def on_end(why: str) -> None:
+        release()
+        if why:
+            _log_not_sent(job, request, why)
+
+    ticket = bulk.offer(parts, on_end, to=request.node, certificate=request.certificate, pace=pace)
     return FetchOffer(
-        address=bulk.address,
-        ticket=ticket,
-        lengths=list(shard.lengths),
-        digests=shard.digests,
-        certificate=bulk.public,
+        address=bulk.address, ticket=ticket, lengths=list(lengths), digests=digests, certificate=bulk.public
     )
+
+
+def _log_not_sent(job: LocalJob, request: FetchRequest, why: str) -> None:
+    job.log.warning("not_sent", rank=request.rank, step=request.step, to=request.node, why=f"{request.node} {why}")

@@ -18,7 +18,7 @@ from baftd.checkpoint.redundancy.replica_buffers import NUM_BUFFERS, choose_buff
 from baftd.errors import Degraded
 from baftd.memory.arena import JobArena
 from baftd.memory.budget import MemoryBudget
-from baftd.memory.parity_files import ParityFiles
+from baftd.memory.copy_files import BufferFile, open_sized
 from baftd.peers.xor import XorAccumulator
 
 __all__ = ["DECODE_BATCH_BYTES", "ParityStore", "ScratchBuffer"]
@@ -48,10 +48,11 @@ class ParityStore:
 
     def __init__(self, machine: NodeStateMachine, arena: JobArena, memory: MemoryBudget) -> None:
         self._arena = arena
-        self._files = ParityFiles(arena)
+        self._files = [BufferFile(arena.parity_path(index)) for index in range(NUM_BUFFERS)]
         self._machine = machine
         self._memory = memory
-        self._blocks = self._files.load()
+        loaded = (file.load(ParityBlock.from_record, lambda parity: parity.length) for file in self._files)
+        self._blocks = {index: parity for index, parity in enumerate(loaded) if parity is not None}
         self._filling: int | None = None
         self._readers: Counter[int] = Counter()
         self._accumulators: dict[int, XorAccumulator] = {}
@@ -120,12 +121,12 @@ class ParityStore:
 
         Blocks. Raises `NoRoom`, `OSError`.
         """
-        self._files.begin(index)
+        self._files[index].invalidate()
         capacity = -(-max(1, length) // BUFFER_ALIGNMENT) * BUFFER_ALIGNMENT
         accumulator = self._accumulators.pop(index, None)
         if accumulator is None or not length <= accumulator.capacity <= 2 * capacity:
             del accumulator
-            fd = self._files.create(index, capacity)
+            fd = self._files[index].begin(capacity)
             try:
                 with self._memory.allocating(self._arena.job, self._arena.parity_path(index), others=capacity):
                     accumulator = XorAccumulator(fd, capacity)
@@ -137,7 +138,7 @@ class ParityStore:
 
     def finish(self, index: int, parity: ParityBlock) -> None:
         """Mark the parity file as complete. Blocks. Raises `OSError`."""
-        self._files.finish(index, parity)
+        self._files[index].publish(parity.to_record())
 
     def release_buffer(self, index: int, parity: ParityBlock | None) -> None:
         """End the reservation. `parity` is None if encoding failed; the memory is then kept for the next block."""
@@ -178,27 +179,24 @@ class ParityStore:
         """Free a buffer."""
         self._blocks.pop(index, None)
         self._accumulators.pop(index, None)
-        self._files.remove(index)
+        self._files[index].remove()
 
     # ------------------------------------------------------------------ decoding
 
-    def acquire_view(self, index: int, parity: ParityBlock) -> memoryview:
-        """Return a buffer's contents, which stay unchanged until `release_view`. Raises `OSError`."""
+    @contextlib.contextmanager
+    def reading(self, index: int, parity: ParityBlock) -> Iterator[memoryview]:
+        """Yield a buffer's contents, which stay unchanged meanwhile. Raises `OSError`."""
         accumulator = self._accumulators.get(index)
         if accumulator is not None:
             view = accumulator.view(0, parity.length)
         else:  # encoded by a previous daemon process
-            fd = self._files.open(index)
-            try:
+            with self._files[index].open() as fd:
                 view = memoryview(mmap.mmap(fd, parity.length, prot=mmap.PROT_READ))
-            finally:
-                os.close(fd)
         self._readers[index] += 1
-        return view
-
-    def release_view(self, index: int) -> None:
-        """Release a view returned by `acquire_view`."""
-        self._readers[index] -= 1
+        try:
+            yield view
+        finally:
+            self._readers[index] -= 1
 
     def acquire_scratch(self) -> ScratchBuffer:
         """Return scratch memory for one batch. Blocks. Raises `NoRoom`, `OSError`."""
@@ -206,7 +204,7 @@ class ParityStore:
             return self._scratch.pop()
         except IndexError:
             self._memory.check_host(DECODE_BATCH_BYTES)  # a node at its `memory_limit` must still rebuild shards
-            fd = self._files.scratch(DECODE_BATCH_BYTES)
+            fd = open_sized(self._arena.path, os.O_TMPFILE, DECODE_BATCH_BYTES)
             try:
                 return ScratchBuffer(fd, DECODE_BATCH_BYTES)
             except BaseException:

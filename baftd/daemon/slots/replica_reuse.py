@@ -5,20 +5,15 @@ from __future__ import annotations
 import contextlib
 import os
 from collections.abc import Callable, Collection, Iterator, Sequence
-from itertools import accumulate
 
 import xxhash
 
-from baftd.checkpoint.serialization.shard import DIGEST_BYTES
-from baftd.memory.copy_files import ReplicaFiles, StoredReplica
+from baftd.memory.copy_files import ChunkKey, ReplicaFiles, StoredReplica, list_chunks
 
 __all__ = ["ReusableChunks"]
 
 _BUFFER_BYTES = 256 << 10
 """Bytes read, hashed and written at a time, few enough to stay in the CPU cache."""
-
-_Chunk = tuple[bytes, int]
-"""A chunk's digest and length."""
 
 
 class ReusableChunks:
@@ -39,7 +34,7 @@ class ReusableChunks:
         overwritten: StoredReplica | None,
         others: Sequence[StoredReplica],
     ) -> None:
-        self._chunks = _list_chunks(lengths, digests)
+        self._chunks = list_chunks(lengths, digests)
         self._in_place = set(_stored_chunks(overwritten)) if overwritten is not None else set()
         self._others = others
         self._sources = {
@@ -65,8 +60,7 @@ class ReusableChunks:
             fds = {}
             for replica in self._others:
                 with contextlib.suppress(FileNotFoundError):  # removed meanwhile, so its chunks are fetched
-                    fds[replica.buffer] = files.open(replica)
-                    stack.callback(os.close, fds[replica.buffer])
+                    fds[replica.buffer] = stack.enter_context(files.open(replica))
             for number in sorted(self.numbers):
                 chunk, offset = self._chunks[number]
                 index, source_offset = self._sources.get(chunk, (-1, 0))
@@ -79,22 +73,12 @@ class ReusableChunks:
         return failed
 
 
-def _list_chunks(lengths: Sequence[int], digests: bytes) -> list[tuple[_Chunk, int]]:
-    """Return each chunk with its offset."""
-    return [
-        ((digests[DIGEST_BYTES * number : DIGEST_BYTES * (number + 1)], length), offset)
-        for number, (length, offset) in enumerate(zip(lengths, accumulate(lengths, initial=0), strict=False))
-    ]
-
-
-def _stored_chunks(replica: StoredReplica) -> Iterator[tuple[_Chunk, int]]:
+def _stored_chunks(replica: StoredReplica) -> Iterator[tuple[ChunkKey, int]]:
     """Yield each chunk in the replica's own file with its offset."""
-    chunks = _list_chunks(replica.lengths, replica.shard.digests)
-    for first, end in replica.stored_runs:
-        yield from chunks[first:end]
+    return ((chunk, offset) for chunk, offset, is_stored in replica.chunks() if is_stored)
 
 
-def _verify(chunk: _Chunk, fd: int, offset: int, buffer: memoryview, copy_to: tuple[int, int] | None = None) -> bool:
+def _verify(chunk: ChunkKey, fd: int, offset: int, buffer: memoryview, copy_to: tuple[int, int] | None = None) -> bool:
     """Return whether `fd` holds `chunk` at `offset`. Also write what is read to the (fd, offset) of `copy_to`."""
     digest, length = chunk
     hasher = xxhash.xxh3_128()

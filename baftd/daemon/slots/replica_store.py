@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
-from itertools import accumulate
 
 from baftd.checkpoint.model.ids import CheckpointId
 from baftd.checkpoint.model.metadata import ShardAddress, ShardMetadata, StoredShard
@@ -20,7 +20,7 @@ from baftd.checkpoint.serialization.shard import DIGEST_BYTES
 from baftd.daemon.slots.files import SlotFiles
 from baftd.errors import Degraded
 from baftd.memory.arena import JobArena
-from baftd.memory.copy_files import ReplicaFiles, StoredReplica
+from baftd.memory.copy_files import ChunkKey, ReplicaFiles, StoredReplica
 from baftd.memory.slot_file import IMAGE_OFFSET
 from baftd.peers.file_range import FileRange
 
@@ -130,7 +130,7 @@ class ReplicaStore:
         if copy is not None:
             self._replicas[rank, index] = copy
         else:
-            self.files.remove(rank, index)
+            self.files.buffer(rank, index).remove()
 
     def prune(self) -> None:
         """Free obsolete replicas.
@@ -161,7 +161,7 @@ class ReplicaStore:
     def remove(self, rank: int, index: int) -> None:
         """Free a buffer."""
         self._replicas.pop((rank, index), None)
-        self.files.remove(rank, index)
+        self.files.buffer(rank, index).remove()
 
     def drop(self, copy: StoredReplica) -> bool:
         """Remove a corrupt replica. Return False if it has already been replaced."""
@@ -196,12 +196,12 @@ class ReplicaStore:
             self._digest_cache = roots, frozenset(digest for shard in shards for digest in digests_of(shard))
         return sum(digest in self._digest_cache[1] for digest in chunks)
 
-    def chunks(self, own: Sequence[LocalShard], *, tensors: bool = False) -> dict[tuple[bytes, int], ChunkLocation]:
+    def chunks(self, own: Sequence[LocalShard], *, tensors: bool = False) -> dict[ChunkKey, ChunkLocation]:
         """Map (digest, length) to the location of each chunk of these shards, or of their tensors only.
 
         Raises `FormatError`, `OSError`.
         """
-        found: dict[tuple[bytes, int], ChunkLocation] = {}
+        found: dict[ChunkKey, ChunkLocation] = {}
         for one in own:
             shard = one.shard
             layout = self._slots.layout_of(shard.rank, one.slot, shard.tree_digest)
@@ -224,33 +224,30 @@ class ReplicaStore:
 
     # ------------------------------------------------------------------ sending
 
-    def add_reader(self, copy: StoredReplica) -> None:
-        """Record that the replica's file is being read."""
+    @contextmanager
+    def reading(self, copy: StoredReplica) -> Iterator[None]:
+        """Keep the next replica from overwriting the file of this one."""
         self._readers[copy.shard.rank, copy.buffer] += 1
+        try:
+            yield
+        finally:
+            self._readers[copy.shard.rank, copy.buffer] -= 1
 
-    def remove_reader(self, copy: StoredReplica) -> None:
-        """Record that a read has ended."""
-        self._readers[copy.shard.rank, copy.buffer] -= 1
-
-    def parts(self, copy: StoredReplica, fd: int, known: Mapping[tuple[bytes, int], ChunkLocation]) -> list[FileRange]:
+    def parts(self, copy: StoredReplica, fd: int, known: Mapping[ChunkKey, ChunkLocation]) -> list[FileRange]:
         """Return the byte ranges, in the replica's file `fd` and in local slots, that make up its serialized shard.
 
         Raises `Degraded` if a chunk is no longer available.
         """
-        kept = {number for first, end in copy.stored_runs for number in range(first, end)}
         parts: list[FileRange] = []
-        for number, (offset, length) in enumerate(zip(accumulate(copy.lengths, initial=0), copy.lengths, strict=False)):
-            if number in kept:
+        for (digest, length), offset, is_stored in copy.chunks():
+            if is_stored:
                 part = FileRange(fd, offset, length)
+            elif (found := known.get((digest, length))) is not None:
+                part = FileRange(self._slots.get(found.rank, found.slot).fd, IMAGE_OFFSET + found.offset, length)
             else:
-                location = known.get((copy.shard.digests[DIGEST_BYTES * number : DIGEST_BYTES * (number + 1)], length))
-                if location is None:
-                    raise Degraded(
-                        f"the replica of rank {copy.shard.rank}, step {copy.shard.step}, depends on slots that no "
-                        "longer exist."
-                    )
-                part = FileRange(
-                    self._slots.get(location.rank, location.slot).fd, IMAGE_OFFSET + location.offset, length
+                raise Degraded(
+                    f"the replica of rank {copy.shard.rank}, step {copy.shard.step}, depends on slots that no "
+                    "longer exist."
                 )
             last = parts[-1] if parts else None
             if last is not None and last.fd == part.fd and last.offset + last.length == part.offset:

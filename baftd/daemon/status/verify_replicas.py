@@ -5,14 +5,12 @@ from __future__ import annotations
 import os
 import threading
 from collections.abc import Sequence
-from itertools import accumulate
 
 import xxhash
 
 from baftd.checkpoint.model.ids import CheckpointId
 from baftd.checkpoint.node.commands import StartReplication
 from baftd.checkpoint.redundancy.replica_buffers import AUX_BUFFERS
-from baftd.checkpoint.serialization.shard import DIGEST_BYTES
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.replication.replicator import replication_request
 from baftd.daemon.runtime.context import DaemonContext
@@ -37,10 +35,10 @@ async def verify_replicas(
             continue
         rank = replica.shard.rank
         where = f"{checkpoint} rank {rank} copy {job.arena.replica_path(rank, replica.buffer)}"
-        job.replicas.add_reader(replica)  # keep the next replica from overwriting it
+        own, workers = job.replicas.local_shards(checkpoint), context.workers
         try:
-            own = job.replicas.local_shards(checkpoint)
-            nbytes, problem = await context.workers.urgent(_verify_chunks, job, replica, own, context.workers.cancel)
+            with job.replicas.reading(replica):
+                nbytes, problem = await workers.urgent(_verify_chunks, job, replica, own, workers.cancel)
         except Degraded:
             raise
         except (BaftError, OSError) as error:
@@ -48,8 +46,6 @@ async def verify_replicas(
                 findings.append(Finding.of_error(where, error, rank, "peer"))
                 continue
             nbytes, problem = 0, str(error)
-        finally:
-            job.replicas.remove_reader(replica)
         if not problem:
             findings.append(Finding("ok", f"{where} {nbytes} bytes", rank, "peer"))
         elif job.replicas.drop(replica):  # otherwise it has already been replaced
@@ -67,25 +63,18 @@ def _verify_chunks(
     Blocks. Raises `OSError`, `FormatError`, or `Degraded` if `cancel` is set.
     """
     slots = job.replicas.chunks(own)
-    stored = {number for first, end in replica.stored_runs for number in range(first, end)}
     done = 0
-    fd = job.replicas.files.open(replica)
-    try:
-        for number, (offset, length) in enumerate(
-            zip(accumulate(replica.lengths, initial=0), replica.lengths, strict=False)
-        ):
-            digest = replica.shard.digests[DIGEST_BYTES * number : DIGEST_BYTES * (number + 1)]
+    with job.replicas.files.open(replica) as fd:
+        for number, ((digest, length), offset, is_stored) in enumerate(replica.chunks()):
             if cancel.is_set():
                 raise Degraded("the daemon is shutting down.")
-            if number not in stored:
+            if not is_stored:
                 if (digest, length) not in slots:
                     return done, "depends on slots that no longer exist"
                 continue
             if xxhash.xxh3_128_digest(os.pread(fd, length, offset)) != digest:
                 return done, f"chunk {number} does not match its digest"
             done += length
-    finally:
-        os.close(fd)
     return done, ""
 
 

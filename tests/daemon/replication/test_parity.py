@@ -14,6 +14,7 @@ from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.replication import parity_decoder
 from baftd.daemon.replication.parity_decoder import PartUnavailable
 from baftd.daemon.runtime.wire_convert import wire_token
+from baftd.daemon.slots import parity_store
 from baftd.daemon.slots.parity_store import ParityStore
 from baftd.errors import Degraded, TryAgain, Unreachable, VerificationFailed
 from baftd.wire.messages.nodes import NodeReply, NodeRequest, RebuildOffer, ReplicateReply
@@ -231,11 +232,11 @@ def test_memory_of_a_portion_that_cannot_be_offered_is_used_again(
         async with parity_group(shm_path, dict.fromkeys("ab", 1000)) as group:
             await _lose(group, "a")
             held, new, made = group.source("a"), await group.add("new", None), []
-            kept, bulk = group.nodes["b"].job.parity, group.nodes["b"].context.bulk
+            bulk = group.nodes["b"].context.bulk
             assert held is not None
             assert bulk is not None
-            make = kept._files.scratch
-            monkeypatch.setattr(kept._files, "scratch", lambda size: made.append(size) or make(size))
+            make = parity_store.ScratchBuffer
+            monkeypatch.setattr(parity_store, "ScratchBuffer", lambda fd, size: made.append(size) or make(fd, size))
 
             def refuse(*args: object, **more: object) -> bytes:
                 raise TryAgain("too many shards on offer.")
