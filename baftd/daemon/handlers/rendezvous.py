@@ -12,13 +12,14 @@ from typing import Literal
 
 from baftd.checkpoint.model.ids import FencingToken
 from baftd.checkpoint.recovery.planner import format_ranks
-from baftd.daemon.handlers.resume_shards import ResumeShards
+from baftd.daemon.handlers.resume_shards import ResumeShards, waiting_ranks
 from baftd.daemon.handlers.snapshot import SnapshotHandler
 from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.runtime._fanout import ask_node
 from baftd.daemon.runtime.clients import Client, ClientState
 from baftd.daemon.runtime.context import DaemonContext, start_optional_task
 from baftd.daemon.runtime.wire_convert import wire_token
-from baftd.errors import BaftError, Fenced, ProtocolError, TryAgain, Unreachable, UsageError
+from baftd.errors import BaftError, Fenced, TryAgain, Unreachable, UsageError
 from baftd.wire.codec import error_reply, reply_error
 from baftd.wire.messages import (
     Ack,
@@ -70,15 +71,9 @@ class RendezvousClient:
         """Handle a rank's request for the checkpoint to resume from."""
         job.clients.check_alive(client)  # it holds its lock by now, so even an immediate exit is then noticed
         client.resume.resume_id = message.id
-        loaded = self._shards.result(job)
         client.resume.accepts_partial_shards = message.partial_shards
-        if (
-            client.resume.has_plan
-            and loaded is not None
-            and loaded.token.incarnation == client.attempt_id
-            and self._shards.can_read(job, client, loaded)
-        ):
-            self._shards.send_plan(job, client, loaded)  # the request was repeated after a reconnect
+        if client.resume.has_plan and self._shards.can_read(job, client):
+            self._shards.send_plan(job, client)  # the request was repeated after a reconnect
             return
         if client.token is not None:
             raise UsageError(f"{client} of job {job.name} is already training and cannot resume.")
@@ -158,13 +153,11 @@ class RendezvousClient:
             known=attempt.last_phase,
             complete=attempt.all_arrived,
         )
-        request = start_optional_task(context.ask(leader, report, timeout=LEADER_TIMEOUT))
+        request = start_optional_task(ask_node(context, leader, report, RendezvousReply, LEADER_TIMEOUT))
         changed = asyncio.ensure_future(attempt.changed.wait())
         try:
             await asyncio.wait({request, changed}, return_when=asyncio.FIRST_COMPLETED)
-            if not request.done():
-                return None
-            reply = request.result()
+            return request.result() if request.done() else None
         except Unreachable:
             # The leader of an earlier attempt may be gone. Replace it at most once, and only before it has any state to
             # lose, so that two nodes that cannot reach each other do not take turns.
@@ -176,9 +169,6 @@ class RendezvousClient:
         finally:
             changed.cancel()
             request.cancel()
-        if not isinstance(reply, RendezvousReply):
-            raise ProtocolError(f"unexpected rendezvous reply from node {leader}: {type(reply).__name__}.")
-        return reply
 
     def _handle_phase(self, job: LocalJob, attempt: _LocalAttempt, phase: RendezvousReply) -> bool:
         """Act on the leader's reply. Return True if the rendezvous is over."""
@@ -195,20 +185,11 @@ class RendezvousClient:
         if phase.phase == "waiting":
             self._send_waiting(job, attempt, phase)
             return False
-        loaded = self._shards.result(job)
-        waiting = [
-            client
-            for client in job.clients.of_attempt(job.name, attempt.attempt_id)
-            if client.resume.resume_id is not None
-        ]
-        attempt.lost = bool(waiting) and (
-            loaded is None
-            or loaded.token.incarnation != attempt.attempt_id
-            or not all(self._shards.can_read(job, client, loaded) for client in waiting)
-        )
-        if loaded is not None and not attempt.lost:
+        waiting = waiting_ranks(job, attempt.attempt_id)
+        attempt.lost = not all(self._shards.can_read(job, client) for client in waiting)
+        if not attempt.lost:
             for client in waiting:
-                self._shards.send_plan(job, client, loaded)
+                self._shards.send_plan(job, client)
         return False
 
     def _send_waiting(self, job: LocalJob, attempt: _LocalAttempt, phase: RendezvousReply) -> None:

@@ -28,7 +28,12 @@ from baftd.wire.messages.nodes import (
 )
 from baftd.wire.records import read_inventory, read_plan
 
-__all__ = ["ResumeShards"]
+__all__ = ["ResumeShards", "waiting_ranks"]
+
+
+def waiting_ranks(job: LocalJob, attempt_id: str) -> list[Client]:
+    """Return the attempt's ranks on this node whose `Resume` has not been answered."""
+    return [client for client in job.clients.of_attempt(job.name, attempt_id) if client.resume.resume_id is not None]
 
 
 class ResumeShards:
@@ -70,8 +75,13 @@ class ResumeShards:
             if client.attempt_id != token.incarnation and not client.alive:
                 job.clients.remove(client)
 
-        def on_progress(what: str, done: int, total: int) -> None:
-            self._context.call_in_loop(self._send_load_progress, job, token.incarnation, what, done, total, started)
+        def send_progress(done: int, total: int) -> None:
+            phase = f"restoring step {plan.step}: {done / 1e6:.0f} of {total / 1e6:.0f} MB"
+            for client in job.clients.of_attempt(job.name, token.incarnation):
+                self._send_progress(client, client.resume.resume_id, phase, started)
+
+        def on_progress(done: int, total: int) -> None:
+            self._context.call_in_loop(send_progress, done, total)
 
         job.machine.leftovers.mark_redundant(message.redundant.get(self._context.node, ()))
         loaded = self._loaded.get(job.name)
@@ -105,11 +115,7 @@ class ResumeShards:
         self, job: LocalJob, token: FencingToken, plan: RestorePlan, record: bytes
     ) -> dict[int, list[StoredShard]]:
         """Return the chunk sources of each shard to open as a partial shard. Trainers of 0.1.0 need full shards."""
-        waiting = [
-            client
-            for client in job.clients.of_attempt(job.name, token.incarnation)
-            if client.resume.resume_id is not None
-        ]
+        waiting = waiting_ranks(job, token.incarnation)
         if not record or not all(client.resume.accepts_partial_shards for client in waiting):
             return {}
         sources: dict[int, list[StoredShard]] = {}
@@ -120,33 +126,33 @@ class ResumeShards:
                 sources.setdefault(rank, []).append(stored)
         return sources
 
-    def _send_load_progress(
-        self, job: LocalJob, attempt_id: str, what: str, done: int, total: int, started: float
-    ) -> None:
+    def _send_progress(self, client: Client, request_id: int | None, phase: str, started: float) -> None:
+        """Report the progress of a pending request, at most once per second."""
         now = self._context.clock()
-        for client in job.clients.of_attempt(job.name, attempt_id):
-            if client.resume.resume_id is not None and now - client.resume.progress_sent_at >= 1.0:
-                client.resume.progress_sent_at = now
-                phase = f"restoring {what}: {done / 1e6:.0f} of {total / 1e6:.0f} MB"
-                progress = ResumeProgress(id=client.resume.resume_id, phase=phase, waited=now - started)
-                self._context.server.send(client.peer, progress)
+        if request_id is not None and now - client.resume.progress_sent_at >= 1.0:
+            client.resume.progress_sent_at = now
+            self._context.server.send(client.peer, ResumeProgress(id=request_id, phase=phase, waited=now - started))
 
     def result(self, job: LocalJob) -> LoadResult | None:
         """Return the shards that the job's newest attempt resumes from on this node, once they are loaded."""
         return self._loaded.get(job.name)
 
-    def can_read(self, job: LocalJob, client: Client, loaded: LoadResult) -> bool:
-        """Return True if `loaded` has all shards that the rank needs, and the rank can fetch any missing chunks."""
+    def can_read(self, job: LocalJob, client: Client) -> bool:
+        """Return True if all shards that the rank needs are loaded, and it can fetch any missing chunks."""
+        loaded = self._loaded.get(job.name)
+        if loaded is None or loaded.token.incarnation != client.attempt_id:
+            return False
         if loaded.needs_all_shards and loaded.plan.checkpoint is not None and len(loaded.images) < loaded.plan.world:
             return False
         has_partial = any(image.partial for image in loaded.images.values())
         return not has_partial or (client.resume.accepts_partial_shards and job.name in self._partial)
 
-    def send_plan(self, job: LocalJob, client: Client, loaded: LoadResult) -> None:
-        """Answer the rank's pending `Resume` request."""
+    def send_plan(self, job: LocalJob, client: Client) -> None:
+        """Answer the rank's pending `Resume` request, once it `can_read`."""
         request_id, client.resume.resume_id = client.resume.resume_id, None
         if request_id is None:
             return
+        loaded = self._loaded[job.name]
         plan = loaded.plan
         client.state, client.resume.has_plan = ClientState.RESTORING, True
         if job.name in self._partial:
@@ -190,11 +196,8 @@ class ResumeShards:
             )
 
         def send_progress() -> None:
-            now = context.clock()
-            if now - max(started, client.resume.progress_sent_at) >= 1.0:
-                client.resume.progress_sent_at = now
-                progress = ResumeProgress(id=message.id, phase="fetching tensor ranges", waited=now - started)
-                context.server.send(client.peer, progress)
+            if context.clock() - started >= 1.0:
+                self._send_progress(client, message.id, "fetching tensor ranges", started)
 
         await partial.fetch(message.chunks, lambda: context.call_in_loop(send_progress))
 
@@ -203,8 +206,7 @@ class ResumeShards:
         partial = self._partial.get(job.name)
         if partial is not None and job.token is not None and job.token.incarnation == client.attempt_id:
             partial.readers.discard(client.rank)
-            members = job.clients.of_attempt(job.name, client.attempt_id)
-            if not partial.readers and not any(one.resume.resume_id is not None and one.alive for one in members):
+            if not partial.readers and not any(one.alive for one in waiting_ranks(job, client.attempt_id)):
                 self.close_partial_shards(job)
 
     def close_partial_shards(self, job: LocalJob) -> None:

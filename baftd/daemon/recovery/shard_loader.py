@@ -36,10 +36,7 @@ from baftd.peers.file_range import FileRange
 from baftd.wire.messages import RankShard, SlotShard
 from baftd.wire.messages.nodes import BadShard
 
-__all__ = ["LoadResult", "ProgressCallback", "ShardLoader", "describe_bad_shard", "fill_slot"]
-
-ProgressCallback = Callable[[str, int, int], None]
-"""Called with (description, bytes done, total bytes)."""
+__all__ = ["LoadResult", "ShardLoader", "describe_bad_shard", "fill_slot"]
 
 MAX_RECYCLED_SIZE = 1.25
 """Maximum size of another rank's slot that is reused for a shard, relative to a new slot."""
@@ -162,18 +159,19 @@ class ShardLoader:
         return [bad for bad in found if bad is not None]
 
     async def load(
-        self, job: LocalJob, plan: RestorePlan, on_progress: ProgressCallback = lambda *_: None
+        self, job: LocalJob, plan: RestorePlan, on_progress: Callable[[int, int], None]
     ) -> tuple[dict[int, SlotShard], list[BadShard]]:
         """Load every source of the plan into a slot and verify it. Raises `NoRoom`.
 
         Return the loaded shards by rank, and the shards that failed. One failure does not affect the other shards.
+        Worker threads call `on_progress` with the bytes done and the total.
         """
-        total = sum(held.shard.image_length for held in plan.sources.values())
+        total = plan.nbytes
         done: dict[int, int] = {}
 
         def progress(rank: int, count: int) -> None:
             done[rank] = count
-            on_progress(f"step {plan.step}", sum(done.values()), total)
+            on_progress(sum(done.values()), total)
 
         images: dict[int, SlotShard] = {}
         absent = {

@@ -89,10 +89,7 @@ class SlotFiles:
 
     def remove(self, rank: int, slot: int) -> None:
         """Unlink a slot. Its memory is freed once no process maps it."""
-        with self._lock:
-            file = self._files.pop((rank, slot), None)
-        if file is not None:
-            file.close()
+        self.forget(rank, slot)
         self.arena.remove_slot(rank, slot)
 
     def forget(self, rank: int, slot: int) -> None:
@@ -230,25 +227,24 @@ class SlotFiles:
         Blocks. Raises `FormatError` or `VerificationFailed` if the slot holds a different shard.
         """
         file = self.get(expected.rank, slot)
-        image, shard = check_fetched_shard(file, expected, digests)
-        file.write_header(
-            SlotHeader(
-                state=SlotState.VERIFIED,
-                generation=generation,
-                token=shard.token,
-                job=self.arena.job,
-                rank=shard.rank,
-                world=shard.world,
-                step=shard.step,
-                updates=shard.updates,
-                image_length=shard.image_length,
-                small_length=shard.small_length,
-                tree_digest=shard.tree_digest,
-                root_digest=shard.root_digest,
-            )
+        image = check_fetched_shard(file, expected, digests)
+        header = SlotHeader(
+            state=SlotState.VERIFIED,
+            generation=generation,
+            token=image.token,
+            job=self.arena.job,
+            rank=image.rank,
+            world=image.world,
+            step=image.step,
+            updates=image.updates,
+            image_length=image.length,
+            small_length=image.aux_length,
+            tree_digest=image.tree_digest,
+            root_digest=expected.root_digest,
         )
-        self.layouts.setdefault(shard.tree_digest, image)
-        return shard
+        file.write_header(header)
+        self.layouts.setdefault(image.tree_digest, image)
+        return shard_metadata(header, image, header.root_digest, digests)
 
     def layout_of(self, rank: int, slot: int, tree: bytes) -> ShardMap:
         """Return the layout of the shard in a slot. Raises `FormatError` if it does not match `tree`."""

@@ -214,8 +214,8 @@ def replica_digests(image: ShardMap, tree: bytes, digests: bytes) -> tuple[tuple
     )
 
 
-def check_fetched_shard(slot: SlotFile, expected: ShardMetadata, digests: bytes) -> tuple[ShardHeader, ShardMetadata]:
-    """Return the header and metadata of a newly fetched shard. `digests` were verified during the transfer.
+def check_fetched_shard(slot: SlotFile, expected: ShardMetadata, digests: bytes) -> ShardHeader:
+    """Return the header of a newly fetched shard. `digests` were verified during the transfer.
 
     Raises `FormatError` or `VerificationFailed` if it is not the `expected` shard.
     """
@@ -231,18 +231,4 @@ def check_fetched_shard(slot: SlotFile, expected: ShardMetadata, digests: bytes)
         raise VerificationFailed(
             f"digest mismatch in the fetched shard: expected {expected.root_digest.hex()}, got {root.hex()}."
         )
-    shard = ShardMetadata(
-        token=image.token,
-        rank=image.rank,
-        world=image.world,
-        step=image.step,
-        updates=image.updates,
-        tree_digest=image.tree_digest,
-        root_digest=root,
-        image_length=image.length,
-        small_length=image.aux_length,
-        digests=digests,
-        replicas=replica_digests(image, image.tree_digest, digests),
-        plan=image.plan,
-    )
-    return image, shard
+    return image
