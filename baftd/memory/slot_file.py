@@ -89,7 +89,6 @@ class SlotFile:
         path: str | os.PathLike[str],
         image_capacity: int,
         *,
-        mode: int = 0o600,
         numa_node: int = -1,
         sparse: bool = False,
     ) -> SlotFile:
@@ -106,7 +105,7 @@ class SlotFile:
         size = file_size(image_capacity)
         linked = False
         try:
-            fd, linked = _new_file(path, mode)
+            fd, linked = _new_file(path)
         except OSError as error:
             if error.errno in _NO_SPACE_ERRORS:
                 raise NoRoom(
@@ -172,10 +171,6 @@ class SlotFile:
     def capacity(self) -> int:
         """The maximum shard size, in bytes."""
         return self.size - IMAGE_OFFSET
-
-    def fileno(self) -> int:
-        """Return the descriptor, for sendfile and poll."""
-        return self.fd
 
     def is_linked(self) -> bool:
         """Return whether `path` still leads to this file."""
@@ -317,7 +312,6 @@ class SlotFile:
 
     def prefault(
         self,
-        progress: Callable[[int, int], None] | None = None,
         cancel: Callable[[], bool] | None = None,
         numa_node: int = -1,
         pace: Callable[[int], object] | None = None,
@@ -329,7 +323,6 @@ class SlotFile:
         mapped pages count toward the daemon's RSS. Releases the GIL. Raises `NoRoom` if memory runs out.
 
         Args:
-            progress: Called with (done, total) bytes after each 64 MiB.
             cancel: Called before each 64 MiB. Returns True to stop.
             pace: Called with the size of each step before it. May block.
         """
@@ -344,8 +337,6 @@ class SlotFile:
                         pace(step)
                     self._populate(address + done, done, step)
                     done += step
-                    if progress is not None:
-                        progress(done, self.size)
         finally:
             if not mapped_before:
                 self._unmap()
@@ -450,15 +441,15 @@ class SlotFile:
         return ctypes.addressof(first)
 
 
-def _new_file(path: str, mode: int) -> tuple[int, bool]:
+def _new_file(path: str) -> tuple[int, bool]:
     """Create a file, unnamed if O_TMPFILE is supported. Return (descriptor, whether it is already linked)."""
     if os.path.exists("/proc/self/fd"):
         try:
-            return os.open(os.path.dirname(path) or ".", os.O_TMPFILE | os.O_RDWR | os.O_CLOEXEC, mode), False
+            return os.open(os.path.dirname(path) or ".", os.O_TMPFILE | os.O_RDWR | os.O_CLOEXEC, 0o600), False
         except OSError as error:
             if error.errno not in (errno.EOPNOTSUPP, errno.EISDIR, errno.EINVAL):
                 raise
-    return os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC, mode), True
+    return os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600), True
 
 
 def _link_file(fd: int, path: str) -> None:

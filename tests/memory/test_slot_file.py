@@ -73,7 +73,7 @@ def test_a_new_slot_is_free_reserved_and_private(shm: Path) -> None:
         assert slot.capacity == 2 * MIB + 4096
         assert slot.read_header() is None
         assert slot.read_state() == (SlotState.FREE, 0)
-        assert not os.get_inheritable(slot.fileno())
+        assert not os.get_inheritable(slot.fd)
         assert slot.pread(0, slot.capacity) == bytes(slot.capacity)
 
 
@@ -347,9 +347,9 @@ def test_prefault_touches_everything_and_changes_nothing(
     monkeypatch.setattr(slot_file, "PREFAULT_STEP", MIB)
     content = random.Random(0).randbytes(slot.capacity)
     slot.pwrite(content, 0)
-    seen: list[tuple[int, int]] = []
-    assert slot.prefault(lambda done, total: seen.append((done, total))) == slot.size
-    assert seen == [(MIB, slot.size), (2 * MIB, slot.size), (slot.size, slot.size)]
+    seen: list[int] = []
+    assert slot.prefault(pace=seen.append) == slot.size
+    assert seen == [MIB, MIB, slot.size - 2 * MIB]
     assert slot.pread(0, slot.capacity) == content
     assert slot._map is None  # the daemon's resident set must not hold the slots
 

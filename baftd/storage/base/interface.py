@@ -451,8 +451,6 @@ class Tier(Protocol):
         job: str,
         checkpoint: CheckpointId,
         *,
-        ranks: Sequence[int] | None = None,
-        limiter: Limiter | None = None,
         cancel: Cancel | None = None,
         progress: Callable[[int], None] | None = None,
     ) -> Sequence[VerifyResult]:

@@ -20,11 +20,9 @@ def verify_checkpoint(
     found: DurableCheckpoint | None,
     path: str,
     verify_shard: Callable[[ShardRecord, _Progress | None], VerifyResult],
-    *,
-    ranks: Sequence[int] | None,
     progress: _Progress | None,
 ) -> list[VerifyResult]:
-    """Run `verify_shard` on the shards of the checkpoint at `path`, optionally only on those of `ranks`.
+    """Run `verify_shard` on the shards of the checkpoint at `path`.
 
     `progress` receives the number of bytes read across all shards.
     """
@@ -37,8 +35,6 @@ def verify_checkpoint(
         lines.append(VerifyResult(False, text, unavailable=found.state == "unavailable"))
     done = 0
     for record in found.parts:
-        if ranks is not None and record.rank not in ranks:
-            continue
         on_progress = (lambda read, base=done: progress(base + read)) if progress is not None else None
         lines.append(verify_shard(record, on_progress))
         done += record.nbytes

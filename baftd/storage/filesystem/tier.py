@@ -271,8 +271,6 @@ class DirectoryTier:
         job: str,
         checkpoint: CheckpointId,
         *,
-        ranks: Sequence[int] | None = None,
-        limiter: Limiter | None = None,
         cancel: Cancel | None = None,
         progress: Callable[[int], None] | None = None,
     ) -> Sequence[VerifyResult]:
@@ -282,10 +280,10 @@ class DirectoryTier:
             found = directory.inventory.describe()
 
         def verify_one(record: ShardRecord, on_progress: Callable[[int], None] | None) -> VerifyResult:
-            bounds = TransferControl(self._clock, limiter, cancel, None, on_progress)
+            bounds = TransferControl(self._clock, None, cancel, None, on_progress)
             return verify_shard(self._ops, directory.inventory, record, bounds, self._threads)
 
-        results = verify_checkpoint(found, directory.path, verify_one, ranks=ranks, progress=progress)
+        results = verify_checkpoint(found, directory.path, verify_one, progress)
         files = re.findall(DATA_FILE_PATTERN, found.reason) if found is not None and found.state == "damaged" else []
         if files:  # a data file with the wrong size, which other checkpoints may share
             others = [one for one in self.list(job) if one.checkpoint != checkpoint]

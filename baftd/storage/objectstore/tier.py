@@ -304,8 +304,6 @@ class ObjectTier:
         job: str,
         checkpoint: CheckpointId,
         *,
-        ranks: Sequence[int] | None = None,
-        limiter: Limiter | None = None,
         cancel: Cancel | None = None,
         progress: Callable[[int], None] | None = None,
     ) -> Sequence[VerifyResult]:
@@ -314,11 +312,11 @@ class ObjectTier:
 
         def verify_one(record: ShardRecord, on_progress: Callable[[int], None] | None) -> VerifyResult:
             return self._verify(
-                inventory, checkpoint, record, TransferControl(self._clock, limiter, cancel, None, on_progress)
+                inventory, checkpoint, record, TransferControl(self._clock, None, cancel, None, on_progress)
             )
 
         path = f"{self.url}/{inventory.prefix(checkpoint)}"
-        return verify_checkpoint(self.describe(job, checkpoint), path, verify_one, ranks=ranks, progress=progress)
+        return verify_checkpoint(self.describe(job, checkpoint), path, verify_one, progress)
 
     def _verify(
         self, inventory: ObjectInventory, checkpoint: CheckpointId, record: ShardRecord, bounds: TransferControl
