@@ -33,7 +33,7 @@ from baftd.daemon.runtime._fanout import (
 )
 from baftd.daemon.runtime.clients import Client, ClientState, ClientTable
 from baftd.daemon.runtime.context import DaemonContext
-from baftd.wire.messages import Ack, TerminationRequest
+from baftd.wire.messages import Ack, TerminationNotice, TerminationRequest
 
 __all__ = ["NOTICE_GRACE", "TerminationHandler"]
 
@@ -66,9 +66,11 @@ class TerminationHandler:
         self._pending_queries: dict[str, asyncio.Task[bool]] = {}
         """Job -> the running query to other nodes."""
 
-    def on_notice(self, client: Client) -> None:
+    def on_notice(self, client: Client, message: TerminationNotice | TerminationRequest) -> None:
         """Record that a trainer received a termination notice and is sealing its last snapshot."""
         client.terminating = True
+        time_left = message.exits_within if isinstance(message, TerminationRequest) else 0.0  # for older trainers
+        client.exit_wait = message.exit_wait or max(time_left, self._context.settings.exit_wait)
 
     def request_snapshot(self, job: LocalJob, client: Client, sealed: int = 0) -> int:
         """Ask all ranks for the trainer's newest finished step or a later one, and return the step to wait for."""
@@ -86,16 +88,14 @@ class TerminationHandler:
         clock, started = self._context.clock, self._context.clock()
         while True:
             training = [client for client in clients if client.is_training]
-            timeout = (
-                self._context.settings.exit_wait if any(client.terminating for client in training) else NOTICE_GRACE
-            )
+            timeout = max([NOTICE_GRACE, *(client.exit_wait for client in training if client.terminating)])
             if not training or clock() - started >= timeout:
                 return
             await asyncio.sleep(POLL_INTERVAL)
 
     async def on_ending(self, job: LocalJob, client: Client, message: TerminationRequest) -> None:
         """Handle a trainer that has sealed what it could, and reply once that state is safe."""
-        client.terminating = True  # even if it sent no notice before
+        self.on_notice(client, message)  # even if it sent no notice before
         try:
             await self._secure_last_step(job, client, message)
         finally:
@@ -139,7 +139,7 @@ class TerminationHandler:
         fallback = self._persistable_step(job, client)
         if fallback > 0 and context.tier is not None:  # the node may be reclaimed before the newer step is complete
             await job.durable.request(token, fallback)
-        left = began + context.settings.exit_wait / 2 - context.clock()
+        left = began + client.exit_wait / 2 - context.clock()
         await job.wait_until(lambda: not is_pending() or job.rank_lost_in == token, left)
         if is_pending():
             job.log.warning("last_step_not_committed", rank=client.rank, step=step, committed=committed_step(job))

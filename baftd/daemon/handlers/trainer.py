@@ -90,7 +90,7 @@ class TrainerHandler:
         elif isinstance(message, Finish):
             await self._snapshots.finish(job, client, message)
         elif isinstance(message, TerminationNotice):
-            self.terminations.on_notice(client)
+            self.terminations.on_notice(client, message)
             self.terminations.request_snapshot(job, client)
         elif isinstance(message, SaveSignalNotice):
             token = self._snapshots.authorize(job, client, message.token, message.rank)

@@ -220,7 +220,7 @@ class ActivityRecorder:
         termination, view = self._terminations.get(client), self._machine.last_view
         if termination is None or view is None:
             return False
-        if self._context.clock() - termination.requested_at > self._context.settings.exit_wait + TERMINATION_TIMEOUT:
+        if self._context.clock() - termination.requested_at > client.exit_wait + TERMINATION_TIMEOUT:
             return False
         saved = view.committed or view.restored
         return rank_lost or termination.step <= (saved.step if saved is not None else 0)

@@ -103,6 +103,8 @@ class Client:
     """Whether the trainer ever reported an implausible step."""
     terminating: bool = False
     """Whether the trainer received a termination notice and its state is not safe yet."""
+    exit_wait: float = 0.0
+    """Seconds for which it waits after that notice."""
     stale_schedule: tuple[SnapshotCadence, float] | None = None
     """If the trainer follows an outdated snapshot schedule: the current one, and when this was noticed or the trainer
     was last notified. None if it is up to date.

@@ -240,6 +240,8 @@ class TerminationNotice(Message, tag="told"):
 
     token: WireToken
     rank: Rank
+    exit_wait: Annotated[float, Meta(ge=0)] = 0.0
+    """The trainer's setting, or 0 from a release that does not send it."""
 
 
 class TerminationRequest(Message, tag="ending"):
@@ -254,6 +256,8 @@ class TerminationRequest(Message, tag="ending"):
     step: Count
     exits_within: float = 0.0
     """Seconds for which the trainer waits, if the signal then ends it without running any of its code. Otherwise 0."""
+    exit_wait: Annotated[float, Meta(ge=0)] = 0.0
+    """As in `TerminationNotice`, which may have been lost."""
 
 
 class Leave(Message, tag="leave"):

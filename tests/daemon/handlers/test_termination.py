@@ -3,18 +3,24 @@
 from __future__ import annotations
 
 import asyncio
+from itertools import count
 from pathlib import Path
 from types import SimpleNamespace
-from typing import cast
+from typing import Any, cast
+from unittest.mock import AsyncMock, MagicMock
 
 import pytest
 
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.model.membership import NodeInfo
+from baftd.daemon.handlers import termination
 from baftd.daemon.handlers.snapshot import SnapshotHandler
 from baftd.daemon.handlers.termination import TerminationHandler
+from baftd.daemon.job.recorder import TERMINATION_TIMEOUT, ActivityRecorder
 from baftd.daemon.job.snapshot_requests import SnapshotRequester
 from baftd.daemon.recovery.rank_failures import RankFailureNotifier
-from baftd.daemon.runtime.clients import Client
+from baftd.daemon.runtime.clients import Client, ClientState
+from baftd.wire.messages import TerminationNotice, TerminationRequest, WireToken
 from baftd.wire.messages.nodes import InventoryReply, NodeReply, NodeRequest
 from tests.support.bulk_nodes import two_nodes
 from tests.support.images import make_slot
@@ -51,3 +57,45 @@ def test_all_ranks_of_a_node_have_the_others_asked_once(shm_path: Path, monkeypa
             assert len(asked) == 2 * 511  # what was true then may have changed
 
     asyncio.run(body())
+
+
+TOKEN = WireToken(1, "ab" * 16)
+
+
+def signaled_trainer(monkeypatch: pytest.MonkeyPatch) -> tuple[TerminationHandler, Any, Client]:
+    """Return a daemon with an `exit_wait` of 20 s, and a job and trainer whose step 5 is never committed."""
+    monkeypatch.setattr(termination, "POLL_INTERVAL", 0)
+    monkeypatch.setattr(termination, "finished_step", lambda job, client: 5)
+    token = FencingToken(TOKEN.epoch, TOKEN.incarnation)
+    context = MagicMock(tier=None, clock=lambda: 0, coordinator=AsyncMock(is_multi_node=False))
+    context.settings.exit_wait = 20
+    job = MagicMock(context=context, token=token, view=None, closed=False, flush=AsyncMock(), wait_until=AsyncMock())
+    job.machine.last_view.committed = CheckpointId(1, 4)
+    job.recorder = ActivityRecorder(context, job.machine, job.clients, job.files)
+    client = Client("job", token.incarnation, 0, 2, 1, 1, MagicMock(), token=token, process=MagicMock())
+    client.state, client.accepts_snapshot_requests = ClientState.TRAINING, True
+    return TerminationHandler(context, MagicMock(authorize=lambda *_: token), MagicMock(), MagicMock()), job, client
+
+
+@pytest.mark.parametrize(
+    ("fields", "seconds"),
+    [({"exit_wait": 120}, 120), ({"exit_wait": 10, "exits_within": 9}, 10), ({"exits_within": 120}, 120), ({}, 20)],
+    ids=["longer", "shorter", "older trainer", "oldest trainer"],
+)
+def test_the_trainer_sets_the_deadline(monkeypatch: pytest.MonkeyPatch, fields: dict[str, Any], seconds: int) -> None:
+    handler, job, client = signaled_trainer(monkeypatch)
+    asyncio.run(handler.on_ending(job, client, TerminationRequest(TOKEN, 0, 5, **fields)))
+    assert job.wait_until.call_args.args[1] == seconds / 2  # the wait for a common step
+    job.context.clock = count(seconds + TERMINATION_TIMEOUT).__next__
+    assert [job.recorder.was_terminated(client, rank_lost=True) for _ in range(2)] == [True, False]
+
+
+@pytest.mark.parametrize(("exit_wait", "seconds"), [(120, 120), (0, 20)])
+def test_a_signaled_daemon_stays_for_as_long_as_its_trainer_waits(
+    monkeypatch: pytest.MonkeyPatch, exit_wait: int, seconds: int
+) -> None:
+    handler, job, client = signaled_trainer(monkeypatch)
+    handler.on_notice(client, TerminationNotice(TOKEN, 0, exit_wait))
+    job.context.clock = count().__next__
+    asyncio.run(handler.wait_for_trainers(cast("Any", [client])))
+    assert job.context.clock() == seconds + 1
