@@ -10,6 +10,7 @@ import sys
 import tempfile
 import zlib
 from collections.abc import Generator, Iterator
+from contextlib import nullcontext
 from pathlib import Path
 
 import hypothesis
@@ -24,6 +25,7 @@ from scripts.harness.zygote import Zygote
 from tests.support.cli import Cli
 from tests.support.leaks import Holdings, leaked
 from tests.support.object_server import SERVERS, ObjectServer
+from tests.support.pauses import pausing_daemons
 
 SHM_NAMES = pytest.StashKey[set[Path]]()
 
@@ -31,6 +33,7 @@ SHM_NAMES = pytest.StashKey[set[Path]]()
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--slow", action="store_true", help="run only the slow group (marker: slow)")
     parser.addoption("--full", action="store_true", help="run both groups, the larger matrices and random examples")
+    parser.addoption("--pause-daemons", metavar="SEED", help="pause each test's daemons at moments drawn from SEED")
     parser.addoption("--object-server", choices=SERVERS, default="moto", help="server for the object store tests")
 
 
@@ -64,6 +67,13 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
     np.random.seed(seed)
     if torch := sys.modules.get("torch"):
         torch.default_generator.manual_seed(seed)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_call(item: pytest.Item) -> Generator[None, None, None]:
+    seed = item.config.getoption("--pause-daemons")
+    with nullcontext() if seed is None else pausing_daemons(f"{seed} {item.nodeid}"):
+        return (yield)
 
 
 def _is_selected(config: pytest.Config, item: pytest.Item) -> bool:

@@ -10,11 +10,12 @@ import signal
 import subprocess
 import sys
 import tempfile
+import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from types import TracebackType
-from typing import IO, TYPE_CHECKING
+from typing import IO, TYPE_CHECKING, ClassVar
 
 if TYPE_CHECKING:
     from baftd.settings import Settings
@@ -26,11 +27,20 @@ if TYPE_CHECKING:
 ROOT = Path(__file__).resolve().parents[2]
 """The repository root."""
 
+NEVER = 3600.0
+"""A timeout that outlasts every test. A call that is given it and returns has not waited for it."""
+
 _serial = itertools.count(1)
+_pause_lock = threading.Lock()
+"""Held during `Daemon.paused`, whose SIGCONT would undo a concurrent `freeze`."""
 
 
 def wait_until(
-    ready: Callable[[], bool], what: str | Callable[[], str], *, timeout: float = 20.0, pause: float = 0.002
+    ready: Callable[[], object],
+    what: str | Callable[[], str] = "a condition",
+    *,
+    timeout: float = 20.0,
+    pause: float = 0.002,
 ) -> None:
     """Poll `ready` until it returns True, or fail with the description `what` after `timeout` seconds.
 
@@ -59,8 +69,9 @@ def freeze(pid: int) -> None:
         except (FileNotFoundError, ProcessLookupError):
             return False
 
-    os.kill(pid, signal.SIGSTOP)
-    wait_until(lambda: not any(map(runs, os.listdir(f"/proc/{pid}/task"))), f"process {pid} stops")
+    with _pause_lock:
+        os.kill(pid, signal.SIGSTOP)
+        wait_until(lambda: not any(map(runs, os.listdir(f"/proc/{pid}/task"))), f"process {pid} stops")
 
 
 def look_for(base: Path, pattern: str) -> list[Path]:
@@ -176,6 +187,9 @@ class RunDirs:
 class Daemon:
     """A `baftd start --foreground` process in `dirs`, which can be killed and restarted."""
 
+    started: ClassVar[list[Daemon]] = []
+    """The daemons that this process has started and not yet closed."""
+
     def __init__(self, dirs: RunDirs, *, zygote: Zygote | None = None, **settings: str) -> None:
         """Create the daemon without starting it.
 
@@ -243,6 +257,8 @@ class Daemon:
                     stdout=log,
                     stderr=log,
                 )
+        if self not in self.started:
+            self.started.append(self)
         return self
 
     def log_file(self) -> IO[bytes]:
@@ -318,6 +334,17 @@ class Daemon:
         assert self.process is not None
         self.process.send_signal(signal.SIGCONT)
 
+    @contextlib.contextmanager
+    def paused(self) -> Iterator[None]:
+        """Stop the daemon during the block, from any thread. A frozen daemon stays frozen."""
+        from baftd.wire.credentials import is_stopped
+
+        with _pause_lock, contextlib.ExitStack() as stack:
+            if (process := self.process) is not None and not is_stopped(process.pid):
+                process.send_signal(signal.SIGSTOP)
+                stack.callback(process.send_signal, signal.SIGCONT)
+            yield
+
     def restart(self, *, timeout: float = 30.0, env: Mapping[str, str] | None = None) -> Daemon:
         """Kill the daemon and start it again."""
         if self.running:
@@ -335,6 +362,8 @@ class Daemon:
 
     def close(self, grace: float = 10.0) -> None:
         """Stop the process if it is still running, even if it is frozen. Kill it after `grace` seconds."""
+        if self in self.started:
+            self.started.remove(self)
         if self.running:
             assert self.process is not None
             self.process.send_signal(signal.SIGCONT)

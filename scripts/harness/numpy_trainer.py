@@ -102,7 +102,9 @@ def main() -> None:
     try:
         with checkpointer as ck:
             resume_options = {name: bool(options.get(name)) for name in ("fresh", "takeover", "reshard")}
-            first = ck.resume(**resume_options)
+            # Without a timeout, a fresh start gives its daemon only half a second, and then trains without it.
+            waits = options.get("fresh") and ck.session.settings.socket.exists()
+            first = ck.resume(**resume_options, timeout=ck.session.settings.connect_timeout if waits else None)
             token, plan = ck.session._state.token, ck.session._handshake.plan
             emit(
                 "resumed", step=first, digest=digest(state), extra=ck.extra_restored.get("step"),

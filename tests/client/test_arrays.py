@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 import subprocess
 import sys
-import time
 from typing import Any
 
 import numpy as np
@@ -81,7 +80,9 @@ def test_an_exception_keeps_the_slots(where: Places, scripted: ScriptedDaemon) -
 
 
 @pytest.mark.parametrize(("patience", "timeout"), [("1 s", None), ("30 s", 1.0)])
-def test_without_a_daemon_save_and_finish_wait_once(where: Places, patience: str, timeout: float | None) -> None:
+def test_without_a_daemon_save_and_finish_wait_once(
+    where: Places, patience: str, timeout: float | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """For as long as they are told to, not for each of the things that they need a daemon for."""
     scripted = where.daemon().start()
     settings = where.settings(connect_timeout=patience)
@@ -90,13 +91,13 @@ def test_without_a_daemon_save_and_finish_wait_once(where: Places, patience: str
         scripted.close()
         wait_until(lambda: ckpt.session._state.outages == 1, "the client sees that the daemon is gone")
         ckpt.step()
-        began = time.monotonic()
+        waits: list[float] = []
+        monkeypatch.setattr(ckpt.session._link, "wait_connected", lambda seconds: waits.append(seconds) or False)
         with pytest.raises(Unreachable):
             ckpt.save(timeout=timeout)
-        saved = time.monotonic()
+        assert sum(waits) == 1
         assert ckpt.finish(timeout=timeout) is None
-        assert 1 <= saved - began < 2
-        assert 1 <= time.monotonic() - saved < 2
+        assert sum(waits) == 2
 
 
 def test_finish_takes_a_step_that_the_cadence_left_out(where: Places) -> None:

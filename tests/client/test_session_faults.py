@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable
-from statistics import median
 from typing import Any
 
 import numpy as np
@@ -25,6 +24,7 @@ from baftd.errors import (
     Unreachable,
 )
 from baftd.wire.messages import Begin, Committed, Declare, Fence, Grant, Hello, NoGrant, RankLost, Seal, Skip, WireToken
+from scripts.harness.daemon import NEVER, wait_until
 from tests.support.fakes.scripted_daemon import ScriptedDaemon
 from tests.support.trainer import INCARNATION, Places, Trainer
 
@@ -32,13 +32,6 @@ from tests.support.trainer import INCARNATION, Places, Trainer
 @pytest.fixture
 def daemon(scripted: ScriptedDaemon) -> ScriptedDaemon:
     return scripted
-
-
-def wait_for(ready: Callable[[], object], timeout: float = 5.0) -> None:
-    deadline = time.monotonic() + timeout
-    while not ready():
-        assert time.monotonic() < deadline
-        time.sleep(0.005)
 
 
 # ---------------------------------------------------------------- the witnesses
@@ -217,7 +210,7 @@ def test_no_grant_is_a_skip_with_the_daemons_words(
         daemon.wait_for(Seal, count=2)
         assert daemon.token is not None
         daemon.push(NoGrant(token=daemon.token, reason="slot 0 is pinned for step 1, 3 s old"))
-        wait_for(lambda: trainer.session._state.no_grant_reason)
+        wait_until(lambda: trainer.session._state.no_grant_reason)
         for _ in range(3):
             outcome = trainer.one_step()
             assert outcome.kind is OutcomeKind.SKIPPED
@@ -255,7 +248,7 @@ def test_a_grant_is_used_once(where: Places, daemon: ScriptedDaemon) -> None:
         assert daemon.token is not None
         daemon.push(Grant(token=daemon.token, slot=begin.slot, generation=begin.generation))
         daemon.push(Committed(token=daemon.token, step=1, tier="durable"))
-        wait_for(lambda: trainer.session._state.committed.get("durable") == 1)
+        wait_until(lambda: trainer.session._state.committed.get("durable") == 1)
         assert trainer.session._state.granted == before, "said twice, it would write into a sealed slot"
 
 
@@ -386,7 +379,7 @@ def test_strict_raises_at_the_next_call(
             trainer.small["schedule"] = print
         elif fault == "no_daemon":
             daemon.stop()
-            wait_for(lambda: trainer.session._state.outages)
+            wait_until(lambda: trainer.session._state.outages)
         elif fault == "bug":
             monkeypatch.setattr("baftd.checkpoint.serialization.state_tree.encode", lambda *_, **__: 1 // 0)
         outcome = trainer.boundary()
@@ -403,19 +396,15 @@ def test_strict_raises_at_the_next_call(
 
 def test_training_goes_on_without_the_daemon_and_says_so_once(where: Places, caplog: pytest.LogCaptureFixture) -> None:
     daemon = where.daemon().start()
-    with Trainer(where) as trainer:
+    with Trainer(where, options={"connect_timeout": f"{NEVER} s"}) as trainer:
         trainer.join()
         assert trainer.one_step().kind is OutcomeKind.SEALED
         assert trainer.session.settle(5)
         for outage in (1, 2):
             daemon.stop()
-            wait_for(lambda: trainer.session._state.outages == outage)  # noqa: B023
-            took = []
+            wait_until(lambda: trainer.session._state.outages == outage)  # noqa: B023
             for _ in range(20):
-                began = time.perf_counter()
                 assert trainer.one_step().kind is OutcomeKind.SKIPPED
-                took.append(time.perf_counter() - began)
-            assert median(took) < 0.5, "nothing waits"
             daemon.start()
             trainer.wait_for_grant()
             assert trainer.one_step().kind is OutcomeKind.SEALED
@@ -435,7 +424,7 @@ def test_a_copy_in_progress_is_sealed_with_the_new_daemon(where: Places) -> None
         trainer.boundary()
         daemon.wait_for(Begin)
         daemon.stop()
-        wait_for(lambda: trainer.session._state.outages)
+        wait_until(lambda: trainer.session._state.outages)
         expected = trainer.bytes()
         assert trainer.fence().kind is OutcomeKind.SEALED
         daemon.start()
@@ -480,7 +469,7 @@ def test_a_long_outage_keeps_seals_rather_than_skips(where: Places) -> None:
         trainer.one_step()
         daemon.wait_for(Seal)
         daemon.stop()
-        wait_for(lambda: trainer.session._state.outages)
+        wait_until(lambda: trainer.session._state.outages)
         for _ in range(200):
             trainer.one_step()
         trainer.fence()
@@ -507,7 +496,7 @@ def test_a_daemon_that_lost_the_layout_gets_it_again(where: Places) -> None:
             path.unlink()
         daemon.knows_layout = False
         daemon.start()
-        wait_for(lambda: trainer.session._state.must_register)
+        wait_until(lambda: trainer.session._state.must_register)
         assert trainer.one_step().kind is OutcomeKind.SEALED
         assert trainer.session.settle(5)
         assert len(daemon.wait_for(Declare, count=2)) == 2
@@ -536,9 +525,9 @@ def test_a_frozen_daemon_is_given_up_and_found_again(where: Places, monkeypatch:
         trainer.join()
         assert daemon._loop is not None
         daemon._loop.call_soon_threadsafe(time.sleep, 1.5)
-        wait_for(lambda: trainer.session._state.outages)
+        wait_until(lambda: trainer.session._state.outages)
         daemon.wait_for(Hello, count=2)
-        wait_for(lambda: trainer.session._link.state.value == "up")
+        wait_until(lambda: trainer.session._link.state.value == "up")
         assert trainer.one_step().kind is OutcomeKind.SEALED
 
 
@@ -554,7 +543,7 @@ def test_the_last_step_is_sealed_without_a_fence(where: Places, daemon: Scripted
         lost = RankLost(token=WireToken(1, INCARNATION), rank=1)
         if early:
             daemon.push(lost)
-            wait_for(lambda: trainer.session._on_demand.lost_at == 1)
+            wait_until(lambda: trainer.session._on_demand.lost_at == 1)
         trainer.wait_for_grant()
         trainer.boundary()
         if not early:
@@ -581,7 +570,7 @@ def test_a_fenced_session_writes_nothing_more_and_lives(where: Places, how: str)
             else:
                 daemon.refuse[Hello] = Fenced("start 2 of the job has taken over")
             daemon.start()
-        wait_for(lambda: trainer.session.fenced)
+        wait_until(lambda: trainer.session.fenced)
         before = open(daemon.ranks[0].files[begin.slot].path, "rb").read()  # noqa: SIM115
         control = trainer.session._layout._control
         assert control is not None
@@ -616,7 +605,7 @@ def test_fenced_is_raised_by_a_strict_session(where: Places, daemon: ScriptedDae
         trainer.join()
         trainer.one_step()
         daemon.push(Fence(token=WireToken(2, INCARNATION), reason="taken over"))
-        wait_for(lambda: trainer.session.fenced)
+        wait_until(lambda: trainer.session.fenced)
         trainer.boundary()
         with pytest.raises(Fenced, match="taken over"):
             trainer.boundary()

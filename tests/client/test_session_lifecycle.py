@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-import time
 from pathlib import Path
 
 import numpy as np
@@ -43,6 +42,7 @@ from baftd.wire.messages import (
     SlotShard,
     WireToken,
 )
+from scripts.harness.daemon import NEVER, wait_until
 from tests.support.fakes.scripted_daemon import ScriptedDaemon
 from tests.support.trainer import INCARNATION, Places, Trainer
 
@@ -178,18 +178,11 @@ def test_cadence_is_the_jobs_and_may_change_for_a_future_step(where: Places) -> 
         assert daemon.token is not None
         daemon.push(Cadence(token=daemon.token, from_step=10, every=2, earlier=[(0, 3, 0)]))
         daemon.push(Cadence(token=WireToken(9, INCARNATION), from_step=0, every=1))  # another start's
-        wait_for(lambda: trainer.session.due(10))
+        wait_until(lambda: trainer.session.due(10))
         assert [trainer.session.due(step) for step in range(8, 15)] == [False, True, True, False, True, False, True]
         assert trainer.boundary(force=False).kind is OutcomeKind.NOT_DUE
         assert trainer.session.boundary(8, 0, trainer.sources, {}, force=True).kind is OutcomeKind.BEGAN
     assert daemon.wait_for(Leave)
-
-
-def wait_for(ready: object, timeout: float = 5.0) -> None:
-    deadline = time.monotonic() + timeout
-    while not ready():  # type: ignore[operator]
-        assert time.monotonic() < deadline
-        time.sleep(0.005)
 
 
 def test_a_changed_tree_is_declared_anew(where: Places, daemon: ScriptedDaemon) -> None:
@@ -363,10 +356,11 @@ def test_what_the_daemon_refuses_resume_raises(where: Places, daemon: ScriptedDa
 
 def test_a_refused_hello_ends_resume_at_once(where: Places, daemon: ScriptedDaemon) -> None:
     daemon.refuse[Hello] = RankError("rank 0 is claimed by process 7 already")
-    began = time.monotonic()
-    with Trainer(where, options={"connect_timeout": "30 s"}) as trainer, pytest.raises(RankError, match="claimed"):
+    with (
+        Trainer(where, options={"connect_timeout": f"{NEVER} s"}) as trainer,
+        pytest.raises(RankError, match="claimed"),
+    ):
         trainer.session.resume()
-    assert time.monotonic() - began < 10
 
 
 def test_passed_over_steps_are_handed_on(where: Places, daemon: ScriptedDaemon) -> None:
@@ -386,11 +380,9 @@ def test_passed_over_steps_are_handed_on(where: Places, daemon: ScriptedDaemon) 
 
 
 def test_no_daemon_is_waited_for_and_then_named(where: Places) -> None:
-    with Trainer(where) as trainer:
-        began = time.monotonic()
-        with pytest.raises(Unreachable) as caught:
+    with Trainer(where, options={"connect_timeout": f"{NEVER} s"}) as trainer:
+        with pytest.raises(Unreachable, match=r"within 0\.3 s") as caught:
             trainer.session.resume(timeout=0.3)
-        assert 0.25 < time.monotonic() - began < 5
         assert str(where.socket) in str(caught.value)
         assert "baftd start" in str(caught.value)
         assert caught.value.exit_code == 6
@@ -419,10 +411,7 @@ def test_fresh_begins_without_a_daemon_and_joins_later(where: Places) -> None:
         assert trainer.session.counters.skipped == {"no_daemon": 3}
         with where.daemon() as daemon:
             daemon.wait_for(Restored)
-            deadline = time.monotonic() + 5
-            while trainer.one_step().kind is not OutcomeKind.SEALED:
-                assert time.monotonic() < deadline
-                time.sleep(0.01)
+            wait_until(lambda: trainer.one_step().kind is OutcomeKind.SEALED, "a sealed snapshot")
             assert daemon.wait_for(Resume)[0].fresh
             assert daemon.wait_for(Seal)[0].step == trainer.step
             trainer.session.close()

@@ -35,7 +35,9 @@ from baftd.coordination.redis_coordinator import RedisCoordinator
 from baftd.coordination.redis_link import Address
 from baftd.daemon.runtime.state_files import JournalFiles
 from baftd.errors import BaftError, TryAgain, Unreachable, UsageError
+from scripts.harness.daemon import NEVER
 from scripts.harness.redis_server import RedisServer, free_port
+from tests.support.fakes.linked_node import until
 
 T = TypeVar("T")
 START = "a" * 32
@@ -95,14 +97,6 @@ async def start_job(*nodes: Node) -> FencingToken:
     view = await first.open_epoch("gpt", START, plan, world=2, expected=(await first.history("gpt")).epoch)
     assert view.token is not None
     return view.token
-
-
-async def until(ready: Callable[[], bool], what: str) -> None:
-    for _ in range(1000):
-        if ready():
-            return
-        await asyncio.sleep(0.01)
-    raise AssertionError(f"not within 10 s: {what}")
 
 
 async def again(work: Callable[[], Awaitable[T]]) -> T:
@@ -369,11 +363,9 @@ def test_a_slow_server_is_not_waited_for(redis_server: RedisServer) -> None:
         async with node("n0", redis_server.url) as a:
             await start_job(a)
             redis_server.pause(3.0)
-            began = time.monotonic()
             asked = [a.coordinator.view("gpt") for _ in range(20)]
             answers = await asyncio.gather(*asked, return_exceptions=True)
-            assert all(isinstance(answer, Unreachable) for answer in answers)
-            assert time.monotonic() - began < 5.0, "twenty questions wait no longer than one or two"
+            assert all(isinstance(answer, Unreachable) for answer in answers), "a request outwaited the pause"
             health = a.coordinator.health()
             assert (health.reachable, bool(health.why)) == (False, True)
             assert (await again(lambda: a.coordinator.view("gpt"))).token is not None
@@ -425,13 +417,11 @@ def test_a_daemon_that_was_stopped_is_not_lost(redis_server: RedisServer) -> Non
                 (lease,) = [one for one in await a.coordinator.nodes() if one.info.name == "n1"]
                 return lease.info.incarnation, lease.alive, lease.stopped
 
-            async with node("n1", redis_server.url):
+            async with node("n1", redis_server.url, lease=NEVER):
                 assert await seen() == ("1" * 32, True, False)
             assert await seen() == ("1" * 32, True, True)
-            began = time.monotonic()
             async with node("n1", redis_server.url, life="2" * 32):
                 assert await seen() == ("2" * 32, True, False)
-            assert time.monotonic() - began < 5.0, "half of what its lease lasts"
 
     run(story)
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -12,7 +11,7 @@ import numpy as np
 
 from baft_client import ArrayCheckpointer, attach_arrays
 from baftd.wire.messages import RestoreReply, RestoreRequest
-from scripts.harness.daemon import Daemon, RunDirs, look_for
+from scripts.harness.daemon import NEVER, Daemon, RunDirs, look_for, wait_until
 from scripts.harness.numpy_trainer import TrainerProcess
 
 
@@ -23,7 +22,8 @@ def test_a_daemon_that_was_away_at_the_end_gets_the_last_step(run_dirs: RunDirs)
             trainer.wait_for("waiting")
             daemon.kill()
             trainer.proceed()
-            time.sleep(2.0)  # steps 5 to 8 without a daemon, then it waits
+            wait_until(lambda: any("the daemon is unreachable" in log for _, log in run_dirs.logs()), "`finish` waits")
+            trainer.listen()
             assert trainer.last("finished") is None
             daemon.start()
             assert trainer.wait() == 0, trainer.events
@@ -68,10 +68,8 @@ def test_ranks_of_which_one_has_changed_its_state_end_with_the_step_that_all_hav
     with seldom(run_dirs, 13) as (_, ranks, threads):
         with ranks[0].update():
             pass
-        finish: Callable[[ArrayCheckpointer], object] = lambda ckpt: ckpt.finish(timeout=60)  # noqa: E731
-        began = time.monotonic()
+        finish: Callable[[ArrayCheckpointer], object] = lambda ckpt: ckpt.finish(timeout=NEVER)  # noqa: E731
         saved = list(threads.map(finish, ranks, timeout=60))
-        assert time.monotonic() - began < 50, "nobody waited for a step that never comes"
     assert [getattr(one, "step", None) for one in saved] == [10, 10]
 
 

@@ -110,7 +110,8 @@ def test_nobody_waits_for_a_part_that_was_lost(node_zygote: Zygote) -> None:
         start = stuck(cluster)
         wait_until(lambda: start.committed >= LAST - 1, "the last step but one")
         cluster["node-a"].die()
-        told = time.monotonic()
         start.ranks[1].process.terminate()
         assert start.ranks[1].wait() == -signal.SIGTERM
-        assert time.monotonic() - told < 15, "it was held for the whole of `exit_wait`"
+        logs = "".join(text for _, text in cluster["node-b"].dirs.logs())
+        assert "event=told_to_end" in logs
+        assert "event=not_safe" not in logs, "the daemon did not release the trainer before `exit_wait` ran out"

@@ -187,13 +187,6 @@ def test_the_node_that_leads_a_start_dies(node_zygote: Zygote) -> None:
         assert third.finish() >= copied
 
 
-def pace(start: Attempt) -> float:
-    """Seconds that some steps take."""
-    first, since = start.reached, time.monotonic()
-    wait_until(lambda: start.reached >= first + FAULT_STEPS // 2, f"{FAULT_STEPS // 2} steps after step {first}")
-    return time.monotonic() - since
-
-
 def test_training_goes_on_whatever_keepers_do(
     node_zygote: Zygote, request: pytest.FixtureRequest, rows: list[Row]
 ) -> None:
@@ -204,10 +197,11 @@ def test_training_goes_on_whatever_keepers_do(
         start = cluster.launch(places, steps=FOREVER, pause=0.01, settle=False, tell=True)
         for fault in faults if request.config.getoption("--full") else faults[:2]:
             wait_copied(cluster, "node-a", start.reached + 1)
-            usual, keeper = pace(start), kept(cluster)[0]
+            keeper = kept(cluster)[0]
             begin, end, copies = KEEPERS[fault]
             begin(cluster, "node-a", keeper)
-            wait_until(lambda usual=usual: pace(start) < 2 * usual, f"{fault}: training at its own pace")
+            goal = start.reached + FAULT_STEPS
+            wait_until(lambda goal=goal: start.reached >= goal, f"{fault}: training continues")
             if copies:
                 wait_copied(cluster, "node-a", start.reached)
             end(cluster, "node-a", keeper)

@@ -10,7 +10,6 @@ import contextlib
 import os
 import shutil
 import signal
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -110,11 +109,10 @@ def test_a_deadline_is_kept(run_dirs: RunDirs, zygote: Zygote) -> None:
         with ranks(run_dirs, zygote, 1, {"stuck_at": 5}, {"stuck_at": 5}) as both:
             for rank in both:
                 rank.wait_for("stuck")
-            told = time.monotonic()
             for rank in both:
                 rank.process.terminate()
             assert [rank.wait() for rank in both] == [-signal.SIGTERM] * 2
-            assert time.monotonic() - told < 5
+            assert not look_for(run_dirs.durable, "MANIFEST"), "the ranks waited for the write"
         with ranks(run_dirs, zygote, 2, {"wait_at": "resumed"}, {"wait_at": "resumed"}) as again:
             for rank in again:
                 assert rank.wait_for("resumed")["step"] == 5

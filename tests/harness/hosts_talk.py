@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import socket
 import sys
 import time
@@ -20,16 +21,15 @@ def main() -> int:
             print("serves", flush=True)
             while True:
                 connection, _ = server.accept()
-                with connection:
+                with connection, contextlib.suppress(ConnectionError):  # a client that timed out has left
                     connection.sendall(b"x" * int(connection.recv(64)))
     try:
-        began = time.monotonic()
+        deadline = time.monotonic() + float(arguments[1])
         with socket.create_connection((arguments[0], PORT), timeout=float(arguments[1])) as connection:
             wanted = int(arguments[2])
             connection.sendall(str(wanted).encode())
-            while wanted:
+            while wanted and time.monotonic() < deadline:
                 wanted -= len(connection.recv(1 << 16))
-        print(time.monotonic() - began, flush=True)
     except TimeoutError:
         return 1
-    return 0
+    return 1 if wanted else 0

@@ -46,24 +46,27 @@ def test_links_are_cut_and_healed_and_slow(forks: Zygote) -> None:
 
         def reached(host: str, other: str, seconds: str = "0.1", amount: int = 1) -> bool:
             asking = talk(forks, places[host], "ask", network.address(other), seconds, str(amount))
-            took.extend(said(asking))
+            said(asking)
             return asking.returncode == 0
 
-        took: list[float] = []
+        def assert_linked(*links: str) -> None:
+            for host, other in pairs:
+                linked = host + other in links
+                assert reached(host, other, "20" if linked else "0.1") == linked, (host, other)
+
         pairs = [(host, other) for host in HOSTS for other in HOSTS if host != other]
         assert all(reached(*pair, "5") for pair in pairs)
         network.cut("a", "b")
-        assert [pair for pair in pairs if not reached(*pair)] == [("a", "b"), ("b", "a")]
+        assert_linked("ac", "ca", "bc", "cb")
         network.isolate("a")
-        assert [pair for pair in pairs if reached(*pair)] == [("b", "c"), ("c", "b")]
+        assert_linked("bc", "cb")
         network.heal()
         assert all(reached(*pair, "5") for pair in pairs)
-        network.throttle("a", 20)
-        assert reached("a", "b", "5", 1_000_000)
-        assert took[-1] > 0.3  # 1 MB at 20 Mbit/s: 0.4 s, less the burst
+        network.throttle("a", 1)
+        assert reached("a", "b", "20")
+        assert not reached("a", "c", "0.5", 10_000_000)  # 80 s at 1 Mbit/s
         network.throttle("a", None)
-        assert reached("a", "b", "10", 25_000_000)
-        assert took[-1] < 5  # 10 s if it were still throttled
+        assert reached("a", "b", "20", 10_000_000)
         for server in servers:
             server.kill()
             server.wait(10)

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import time
-
 import pytest
 import redis
 
+from scripts.harness.daemon import NEVER
 from scripts.harness.redis_server import RedisServer
 
 
@@ -35,11 +34,11 @@ def test_a_frozen_or_paused_server_answers_late() -> None:
         with server.client(timeout=0.1) as client, pytest.raises(redis.TimeoutError):
             client.ping()
         server.thaw()
-        server.pause(0.3)
-        began = time.monotonic()
         with server.client() as client:
+            assert client.ping()
+        server.pause(NEVER)
+        with server.client(timeout=0.1) as client, pytest.raises(redis.TimeoutError):
             client.ping()
-        assert time.monotonic() - began > 0.2
         server.freeze()  # and is ended all the same
 
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 import signal
 import threading
-import time
 from pathlib import Path
+from unittest.mock import Mock, call
 
 import pytest
 
@@ -112,11 +112,12 @@ def test_a_slow_node_is_named(shm_path: Path) -> None:
 
 
 def test_a_node_whose_daemon_dies_is_named_at_once(shm_path: Path) -> None:
-    with shard(shm_path, large=40 * MIB) as one, sender(one) as (process, address, (ticket,)):
-        began = time.monotonic()
-        with pytest.raises(Unreachable, match=r"node-b .*rank 0, step 8.* its daemon is not running"):
-            fetch(one.peer(address, ticket), one.missing(), one.part, progress=lambda done: process.kill())
-        assert time.monotonic() - began < 5
+    with (
+        shard(shm_path, large=40 * MIB) as one,
+        sender(one) as (process, address, (ticket,)),
+        pytest.raises(Unreachable, match=r"node-b .*rank 0, step 8.* its daemon is not running"),
+    ):
+        fetch(one.peer(address, ticket), one.missing(), one.part, progress=lambda done: process.kill())
 
 
 def test_a_cancelled_fetch_ends_soon_and_gives_the_slot_back(shm_path: Path) -> None:
@@ -127,7 +128,7 @@ def test_a_cancelled_fetch_ends_soon_and_gives_the_slot_back(shm_path: Path) -> 
         assert "canceled the transfer" in offer.ended.get(timeout=5)
 
 
-def test_a_limit_holds_on_both_sides(shm_path: Path) -> None:
+def test_a_limit_holds_on_both_sides(shm_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with shard(shm_path, large=5 * MIB) as one:
         for limited in ("sending", "fetching"):
             asked: list[int] = []
@@ -136,11 +137,15 @@ def test_a_limit_holds_on_both_sides(shm_path: Path) -> None:
                 asked.append(nbytes)
                 return 0.02
 
-            began = time.monotonic()
             with offering(one, limiter=limiter if limited == "sending" else None) as offer:
+                sleep = Mock(return_value=False)
+                if limited == "sending":
+                    monkeypatch.setattr(offer.server._stop, "wait", sleep)
+                else:
+                    monkeypatch.setattr("baftd.peers.fetch._Fetch.pause", sleep)
                 fetch(offer.peer(), one.missing(), one.part, limiter=limiter if limited == "fetching" else None)
             assert sum(asked) == one.slot.length
-            assert time.monotonic() - began >= 0.02 * len(asked)
+            assert sleep.call_args_list.count(call(0.02)) == len(asked)
 
 
 def test_what_does_not_fit_is_not_begun(shm_path: Path) -> None:

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.support.threads import thread_names
+from tests.support.threads import read_thread_files, thread_names
 
 _KEPT_FDS = ("/dev/urandom", "/dev/random", "/dev/null", "/proc/")
 """Targets that libraries open once a process and keep."""
@@ -83,9 +83,9 @@ def _threads() -> frozenset[str]:
 
 def _children() -> frozenset[str]:
     found = set()
-    for entry in os.listdir("/proc"):
-        if not entry.isdigit():
-            continue
+    # A kernel without CONFIG_PROC_CHILDREN has no such files, so every process is a candidate.
+    lists = read_thread_files("children")
+    for entry in " ".join(lists.values()).split() if lists else filter(str.isdigit, os.listdir("/proc")):
         try:
             state, parent = Path(f"/proc/{entry}/stat").read_text().rpartition(")")[2].split()[:2]
             command = Path(f"/proc/{entry}/cmdline").read_bytes().replace(b"\0", b" ").decode(errors="replace").strip()

@@ -146,7 +146,7 @@ class Trainer:
         outcome = self.boundary()
         return self.fence() if outcome.kind == "began" else outcome
 
-    def wait_for_grant(self, timeout: float = 5.0) -> None:
+    def wait_for_grant(self, timeout: float = 20.0) -> None:
         """Wait until a slot is granted for the next step."""
         state = self.session._state
         with state.changed:

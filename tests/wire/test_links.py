@@ -19,7 +19,7 @@ from baftd.errors import BaftError, NoRoom, ProtocolError, TryAgain
 from baftd.wire import codec, link, links
 from baftd.wire.messages import ErrorReply
 from baftd.wire.messages.nodes import InventoryReply, NodeReply, NodeRequest
-from scripts.harness.daemon import freeze
+from scripts.harness.daemon import NEVER, freeze
 from scripts.harness.zygote import Zygote
 from tests.support.fakes.linked_node import QUICK, Mesh, question, refusal, run, until
 
@@ -213,9 +213,7 @@ def test_a_frozen_peer(zygote: Zygote) -> None:
             peer = await mesh.fork("b", zygote)
             await asking.request("b", question("a"), timeout=10)
             freeze(peer.pid)
-            begin = time.monotonic()
-            error = await refusal(asking.request("b", question("a"), timeout=20))
-            assert time.monotonic() - begin < 5
+            error = await refusal(asking.request("b", question("a"), timeout=NEVER))
             assert mesh.facts["b"].control in error.message
             peer.send_signal(signal.SIGCONT)
             assert (await asking.request("b", question("a"), timeout=10)).inventories == [b"a"]
@@ -233,11 +231,9 @@ def test_nodes_that_cannot_be_reached() -> None:
             with socket.create_server(("127.0.0.1", 0)) as silent:  # the kernel takes connections, nobody speaks
                 address = f"tcp://127.0.0.1:{silent.getsockname()[1]}"
                 mesh.facts["b"] = NodeInfo("b", "0" * 32, control=address)
-                begin = time.monotonic()
-                error = await refusal(asking.request("b", question("a"), timeout=20))
-                assert time.monotonic() - begin < 5
+                error = await refusal(asking.request("b", question("a"), timeout=NEVER))
                 assert f"node b at {address}" in error.message
-            error = await refusal(asking.request("b", question("a"), timeout=20))
+            error = await refusal(asking.request("b", question("a"), timeout=NEVER))
             assert f"node b at {address}" in error.message
             assert "baftd keygen" in error.hint, "without keys it may be registered by another host"
             for nonsense in ("", "tcp://", "tcp://here", "tcp://127.0.0.1:99999", "ipc:///tmp/x"):

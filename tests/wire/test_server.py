@@ -37,6 +37,7 @@ from baftd.wire.messages import (
     Welcome,
 )
 from baftd.wire.server import Incoming, Server
+from scripts.harness.daemon import NEVER, wait_until
 
 HELLO = Hello(job="gpt", rank=0, world=1, incarnation="0" * 32, pid=1, pid_start=2)
 
@@ -403,10 +404,7 @@ def test_a_peer_that_reads_nothing_cannot_fill_the_memory(path: Path) -> None:
     with Echo(path, flood) as echo, Raw(path) as raw:
         raw.socket.rcvhwm = 1
         raw.socket.send(codec.encode(StatusRequest()))
-        deadline = time.monotonic() + 30
-        while not counted:
-            assert time.monotonic() < deadline
-            time.sleep(0.01)
+        wait_until(lambda: counted, "the end of the flood", timeout=30)
         assert 0 < counted[0] < 20_000
         assert echo.server.counters.dropped > 0
         with Connection(path) as connection, pytest.raises(Unreachable):
@@ -458,14 +456,12 @@ def test_a_daemon_that_hangs_up_is_known_at_once(path: Path) -> None:
         assert task is not None
         task.cancel()
 
-    began = time.monotonic()
     with (
         Echo(path, die),
         Connection(path) as connection,
         pytest.raises(Unreachable, match="disconnected before it replied"),
     ):
-        connection.request(StatusRequest(), timeout=30)
-    assert time.monotonic() - began < 10
+        connection.request(StatusRequest(), timeout=NEVER)
 
 
 def test_progress_is_reported_and_extends_the_wait(path: Path) -> None:
@@ -486,15 +482,18 @@ def test_progress_is_reported_and_extends_the_wait(path: Path) -> None:
 
 
 def test_answers_of_requests_given_up_are_not_taken_for_the_next(path: Path) -> None:
+    unanswered: list[Incoming] = []
+
     def late(server: Server, incoming: Incoming) -> None:
-        delay = 0.4 if isinstance(incoming.message, StatusRequest) else 0.0
-        reply = Ack(id=incoming.message.id) if delay else Pong(id=incoming.message.id)
-        asyncio.get_running_loop().call_later(delay, server.send, incoming.peer, reply)
+        if isinstance(incoming.message, StatusRequest):
+            unanswered.append(incoming)
+        else:
+            server.send(unanswered[0].peer, Ack(id=unanswered[0].message.id))
+            server.send(incoming.peer, Pong(id=incoming.message.id))
 
     with Echo(path, late), Connection(path) as connection:
         with pytest.raises(Unreachable):
             connection.request(StatusRequest(), timeout=0.1)
-        time.sleep(0.5)
         assert isinstance(connection.request(StopRequest()), Pong)
 
 

@@ -141,9 +141,9 @@ def test_rendering_is_fast() -> None:
     layout = plan_shard(entries, 1 << 20, job="gpt", rank=0, world=1)
     times = []
     for step in range(300):
-        begin = time.perf_counter()
+        begin = time.thread_time()
         layout.render_header(TOKEN, step=step, updates=step, aux_length=step)
-        times.append(time.perf_counter() - begin)
+        times.append(time.thread_time() - begin)
     assert median(times) < 100e-6  # 8 us on an idle machine
 
 

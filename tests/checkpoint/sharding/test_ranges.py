@@ -231,7 +231,7 @@ def test_an_arrangement_finds_overlaps_and_crossings(drawn: tuple[tuple[int, ...
 
 def test_thousands_of_boxes_take_no_time() -> None:
     """A grid, flat ranges, and a whole tensor beside its slices: none may be looked at pair by pair."""
-    began = time.perf_counter()
+    began = time.thread_time()
     grid = [((r, r + 1), (c, c + 4)) for r in range(64) for c in range(0, 256, 4)]
     assert tiling_problem(grid, (64, 256)) == ""
     ends = [0, *range(1007, 4_096_000, 1000), 4_096_000]
@@ -242,4 +242,4 @@ def test_thousands_of_boxes_take_no_time() -> None:
     cells = refine(held)
     assert len(cells) == 4096
     assert cells[17] == (((17, 18),), (17, 5000))
-    assert time.perf_counter() - began < 5, "seconds even on a busy machine; pair by pair it is minutes"
+    assert time.thread_time() - began < 5, "comparing all pairs takes minutes of CPU time"

@@ -21,10 +21,11 @@ from baftd.cli.doctor.child_process import run_in_child
 from baftd.daemon import service
 from baftd.daemon.runtime.workers import WorkerPools
 from baftd.daemon.service import Service, ServiceHooks
-from baftd.errors import Degraded
+from baftd.errors import Degraded, Unreachable
 from baftd.memory import preflight
 from baftd.storage.io.file_ops import OsFiles, with_heartbeat
-from scripts.harness.daemon import Daemon, RunDirs, wait_until
+from baftd.wire.messages import StatusRequest
+from scripts.harness.daemon import NEVER, Daemon, RunDirs, wait_until
 from tests.support.cli import Cli
 from tests.support.fakes.wire_rank import start_of, train
 from tests.support.own_daemon import own_daemon
@@ -37,15 +38,19 @@ from tests.support.own_daemon import own_daemon
 @pytest.mark.sample(2)
 def test_a_daemon_that_a_signal_holds_goes_on_by_the_command_that_is_named(daemon: Daemon, cli: Cli, verb: str) -> None:
     daemon.freeze()
-    begin = time.monotonic()
     code, out, err = cli(*verb.split())
-    assert time.monotonic() - begin < 4
     assert code == (5 if verb == "doctor" else 6)
     assert f"the daemon (pid {daemon.pid}) at {cli.dirs.socket} is stopped" in out + err
     command = re.search(r"`(kill -CONT \d+)`", out + err)
     assert command is not None
     subprocess.run(shlex.split(command[1]), check=True)
     assert cli("status")[0] == 0
+
+
+def test_request_to_a_stopped_daemon_fails_before_its_timeout(daemon: Daemon) -> None:
+    daemon.freeze()
+    with pytest.raises(Unreachable, match="is stopped by a signal"):
+        daemon.request(StatusRequest(), timeout=NEVER)
 
 
 def test_stopping_a_daemon_that_was_killed_is_no_error(daemon: Daemon, cli: Cli) -> None:
@@ -175,9 +180,7 @@ def test_a_directory_that_is_slow_is_none_that_hangs(disk: HangingDisk, tmp_path
 def test_work_aside_is_left_behind() -> None:
     assert run_in_child(lambda: "found", 20) == "found"
     assert run_in_child(lambda: str(1 // 0), 20) is None
-    began = time.monotonic()
-    assert run_in_child(lambda: str(time.sleep(60)), 0.1) is None
-    assert time.monotonic() - began < 10
+    assert run_in_child(lambda: str(time.sleep(NEVER)), 0.1) is None
 
 
 def test_the_doctor_waits_for_no_file_system(run_dirs: RunDirs, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -27,6 +27,7 @@ from baft_client.engine.base import (
 from baft_client.engine.factory import load_engine
 from baftd.errors import UsageError
 from baftd.memory.control import ControlPage, Gate
+from scripts.harness.daemon import NEVER
 from tests.support.engines import MIB, Rig, copy_verify, expected_digests, noise, set_pace, soon
 from tests.support.threads import thread_names
 
@@ -221,9 +222,7 @@ def test_pace_holds_and_flush_ends_it(rig: Rig) -> None:
     soon(lambda: rig.engine.progress() > 0, "the first block")
     time.sleep(0.15)
     assert rig.engine.progress() < (time.monotonic() - began) * MIB + MIB, "faster than its pace"
-    began = time.monotonic()
-    assert rig.engine.flush(20.0)
-    assert time.monotonic() - began < 10, "flush kept the pace: 24 s"
+    assert rig.engine.flush(20.0), "flush kept the pace, at which the copy takes 24 s"
     rig.check()
 
 
@@ -245,9 +244,7 @@ def test_flush_keeps_its_deadline(tmp_path: Path, name: Name) -> None:
     try:
         table = rig.table([noise(6 * MIB)])
         rig.start(table)
-        began = time.monotonic()
         assert not rig.engine.flush(0.15)
-        assert time.monotonic() - began < 1.0
         assert rig.control.gate == Gate.CLOSED
         soon(lambda: rig.engine.state == EngineState.WAITING, "the engine to stop")
         copied = rig.engine.progress()
@@ -313,9 +310,7 @@ def test_cancel_from_another_thread_ends_a_flush(tmp_path: Path, name: Name) -> 
         rig.start(rig.table([noise(20 * MIB)]))
         other = threading.Timer(0.1, rig.engine.cancel)
         other.start()
-        began = time.monotonic()
-        assert not rig.engine.flush(15.0)
-        assert time.monotonic() - began < 5
+        assert not rig.engine.flush(NEVER)
         other.join()
     finally:
         rig.close()
@@ -323,13 +318,13 @@ def test_cancel_from_another_thread_ends_a_flush(tmp_path: Path, name: Name) -> 
 
 def test_stop_in_the_middle_joins(tmp_path: Path, name: Name) -> None:
     rig = Rig(tmp_path, name, hooks=EngineHooks(throttle=MIB))
-    rig.start(rig.table([noise(20 * MIB)]))
+    table = rig.table([noise(20 * MIB)])
+    rig.start(table)
     rig.engine.open()
     soon(lambda: rig.engine.progress() > 0, "some progress")
-    began = time.monotonic()
     rig.engine.stop()
-    assert time.monotonic() - began < 5
     assert rig.engine.state == EngineState.ABSENT
+    assert np.count_nonzero(rig.image == 0xAA) > MIB + len(rig.image) - table.total, "stop waited for the copy"
     rig.engine.stop()
     rig.engine.open()
     rig.engine.close_window()
@@ -566,8 +561,7 @@ def test_random_life(rig: Rig) -> None:
     other.start()
     done = 0
     try:
-        until = time.monotonic() + 1.5
-        while time.monotonic() < until:
+        for _ in range(200):
             rig.start(table)
             time.sleep(rng.random() * 0.003)
             if rng.random() < 0.3:

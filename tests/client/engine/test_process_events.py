@@ -188,7 +188,7 @@ def run_script(tmp_path: Path, body: str, name: Name) -> subprocess.CompletedPro
         ("sys.exit(7)", 7),
         ("raise SystemExit", 0),
         ("raise RuntimeError('over')", 1),
-        ("threading.Thread(target=lambda: engine.flush(30.0), daemon=True).start(); time.sleep(0.05)", 0),
+        ("threading.Thread(target=lambda: engine.flush(3600.0), daemon=True).start(); time.sleep(0.05)", 0),
         ("threading.Thread(target=lambda: sys.exit(0)).start()", 0),
         ("del rig.arrays[:]; globals().clear()", 0),
         ("os._exit(5)", 5),
@@ -197,11 +197,9 @@ def run_script(tmp_path: Path, body: str, name: Name) -> subprocess.CompletedPro
 )
 @pytest.mark.sample(5)
 def test_the_interpreter_exits_in_the_middle_of_a_copy(tmp_path: Path, name: Name, body: str, code: int) -> None:
-    began = time.monotonic()
     done = run_script(tmp_path, body, name)
     assert done.returncode == code, done.stderr
     assert "Fatal" not in done.stderr
-    assert time.monotonic() - began < 30
 
 
 def test_a_forked_child_that_exits_as_usual(tmp_path: Path, name: Name) -> None:

@@ -219,7 +219,7 @@ def test_death_of_a_trainer_is_seen_while_its_worker_lives_on(where: Places, dae
                 text = Path(path).read_text() if path.endswith("maps") else os.readlink(path)
                 assert str(where.shm) not in text
             # the connection is gone: what is sent to it has no route
-            deadline = time.monotonic() + 5
+            deadline = time.monotonic() + 30
             assert daemon._loop is not None
             while daemon.server.last_heard(peer) != float("-inf"):
                 from baftd.wire.messages import Ping

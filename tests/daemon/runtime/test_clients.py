@@ -16,6 +16,7 @@ from baftd.daemon.runtime.clients import Client, ClientState, ClientTable
 from baftd.errors import RankError
 from baftd.system.procfs import start_time
 from baftd.wire.server import Peer
+from tests.support.fakes.linked_node import until
 
 HOLD = """
 import fcntl, sys
@@ -92,11 +93,7 @@ def test_one_that_has_finished_may_end() -> None:
         known.state = ClientState.FINISHED
         process.kill()
         process.communicate()
-        for _ in range(100):
-            if not known.alive:
-                break
-            await asyncio.sleep(0.01)
-        assert not known.alive
+        await until(lambda: not known.alive, "the exit is noticed")
         assert known.state is ClientState.FINISHED
         assert deaths.seen == []
         clients.close()

@@ -362,8 +362,8 @@ def busy(core: int) -> Iterator[None]:
             process.communicate(timeout=10)
 
 
-def starved(pool: str, *, within: float | None, hurried: bool) -> float:
-    """Seconds that half a second of CPU time takes on a core that others keep busy."""
+def assert_starved_work_finishes(pool: str, *, within: float | None, hurried: bool) -> None:
+    """Use half a second of CPU time on a busy core. A thread that stayed lowered would need many minutes."""
     workers = WorkerPools()
     begun = threading.Event()
 
@@ -373,8 +373,7 @@ def starved(pool: str, *, within: float | None, hurried: bool) -> float:
         while time.thread_time() - began < 0.5:  # and never asks whether it is late
             hashlib.sha256(bytes(1 << 20)).digest()  # the GIL is free meanwhile
 
-    async def story() -> float:
-        began = time.monotonic()
+    async def story() -> None:
         with workers.create_work("durable", 10 * THROTTLE_QUANTUM, within=within) as paced:
             running = asyncio.ensure_future(getattr(workers, pool)(work, throttle=paced))
             assert await asyncio.to_thread(begun.wait, 30)
@@ -383,10 +382,9 @@ def starved(pool: str, *, within: float | None, hurried: bool) -> float:
             await asyncio.wait_for(running, 60)
         assert paced.is_expedited
         assert paced.late == (not hurried)
-        return time.monotonic() - began
 
     try:
-        return asyncio.run(story())
+        asyncio.run(story())
     finally:
         workers.close()
 
@@ -401,4 +399,4 @@ def test_a_thread_that_finds_no_core_is_raised_by_others(one_core: int, pool: st
     if "raise" in ThreadPriorities().denied:
         pytest.skip("a lowered thread cannot be raised here")
     with busy(one_core):
-        assert starved(pool, within=None if hurried else 0.1, hurried=hurried) < 30
+        assert_starved_work_finishes(pool, within=None if hurried else 0.1, hurried=hurried)

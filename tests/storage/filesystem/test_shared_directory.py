@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import errno
 import os
-import time
 from collections.abc import Callable
 from pathlib import Path
 
@@ -16,6 +15,7 @@ from baftd.storage.base.paths import trash_target
 from baftd.storage.filesystem.leases import LEASE_TIMEOUT, RENEW_INTERVAL
 from baftd.storage.filesystem.tier import DirectoryTier
 from baftd.storage.io.file_ops import FileOps, OsFiles
+from scripts.harness.daemon import NEVER
 from tests.support.fakes.faulty_files import FaultyFiles
 from tests.support.fakes.memory_files import Killed, Op
 from tests.support.images import PLAN, Slot, make_slot, save, token
@@ -239,10 +239,8 @@ def test_a_commit_waits_for_what_another_node_has_written(shm: Path, disk: Path)
 
     with pytest.raises(VerificationFailed, match=r"rank 1: .* is missing.*share"):
         commit(tier_of("n0", disk, Late(lambda: False), visibility_timeout=0.1), slots, records)
-    begin = time.monotonic()
     with pytest.raises(VerificationFailed, match="rank 1"):  # its own are there at once, or not at all
-        commit(tier_of("n1", disk, Late(lambda: False)), slots, records)
-    assert time.monotonic() - begin < 5
+        commit(tier_of("n1", disk, Late(lambda: False), visibility_timeout=NEVER), slots, records)
     assert tier_of("n2", disk).list("gpt")[0].state == "incomplete"
     commit(tier_of("n0", disk, Late(appear)), slots, records)
     assert looks == 4

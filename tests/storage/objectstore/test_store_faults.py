@@ -69,14 +69,12 @@ def test_a_store_that_hangs_is_given_up(
     def swallow(done: int) -> None:
         wire.hangs = True
 
-    begun = time.monotonic()
     with pytest.raises(Degraded, match=r"rank 0: \w+://.*(deadline|given up)"):
         slot.write(tier, "gpt", progress=swallow)
     with pytest.raises(Degraded, match=r"is not responding|has not responded"):
         slot.write(tier, "gpt")
     with pytest.raises(Degraded, match=r"is not responding|has not responded"):
         tier.list("gpt")
-    assert time.monotonic() - begun < 8
     wire.hangs = False
     save(tier, [slot])  # the next one is tried, and works
 

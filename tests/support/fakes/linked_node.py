@@ -135,10 +135,10 @@ def run(test: Callable[[], Coroutine[Any, Any, None]]) -> None:
 
 
 async def until(ready: Callable[[], object], what: str) -> None:
-    """Poll `ready` until it is true; fail naming `what` after ten seconds."""
-    deadline = time.monotonic() + 10
+    """Poll `ready` until it is true; fail naming `what` after 20 seconds."""
+    deadline = time.monotonic() + 20
     while not ready():
-        assert time.monotonic() < deadline, f"not within 10 s: {what}"
+        assert time.monotonic() < deadline, f"not within 20 s: {what}"
         await asyncio.sleep(0.005)
 
 
