@@ -5,19 +5,9 @@ from __future__ import annotations
 import asyncio
 
 from baftd.checkpoint.model.ids import CheckpointId
-from baftd.daemon.job._durable_requests import (
-    RECHECK_INTERVAL,
-    Reason,
-    Request,
-)
+from baftd.daemon.job._durable_requests import RECHECK_INTERVAL, Reason, Request
 from baftd.daemon.job.local_job import LocalJob
-from baftd.daemon.runtime._fanout import (
-    REQUEST_TIMEOUT,
-    ask_node,
-    expedite_writes,
-    live_peers,
-    memory_shards,
-)
+from baftd.daemon.runtime._fanout import REQUEST_TIMEOUT, ask_node, expedite_writes, live_peers, memory_shards
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.wire_convert import wire_token
 from baftd.errors import Degraded, UsageError

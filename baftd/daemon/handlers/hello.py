@@ -62,7 +62,7 @@ class HelloHandler:
         client = job.clients.add(client)
         client.duplicates.on_hello(message)
         self._context.server.filter_duplicates(peer, client.duplicates)
-        job.on_orphan_reconnect(job.writer_of(client))
+        job.on_orphan_reconnect(client.writer)
         if token is not None:
             self._context.counters.add("reconnects")
             client.token = token

@@ -105,7 +105,7 @@ class SlotProvisioner:
 
     async def _provision_once(self, *, shrink: bool) -> RankSlots:
         """Provide the preferred slots, or with `shrink` as many as fit in place of the old ones. Raises `NoRoom`."""
-        job, rank, writer = self._job, self._rank, self._job.writer_of(self._client)
+        job, rank, writer = self._job, self._rank, self._client.writer
         async with self._context.allocation_lock:
             self._check_active()
             job.release_reservations()
@@ -129,7 +129,7 @@ class SlotProvisioner:
 
     async def _shrink(self, keep: list[int]) -> None:
         """Retire the rank's slots except `keep`, and those of ranks that have not registered."""
-        job, rank, writer = self._job, self._rank, self._job.writer_of(self._client)
+        job, rank, writer = self._job, self._rank, self._client.writer
         with contextlib.ExitStack() as stack:
             # Unlinking a slot does not free its memory while the trainer, which waits for the reply, still maps it.
             mapped = job.files.find(rank) if job.is_registered(rank) and not job.may_pin_slots(rank) else {}

@@ -20,10 +20,7 @@ from baftd.daemon.durable.persist import persist_parent
 from baftd.daemon.handlers.dedup import DedupHandler
 from baftd.daemon.handlers.provision import RankSlots, SlotProvisioner
 from baftd.daemon.handlers.step_validation import check_step, is_plausible_step
-from baftd.daemon.job._durable_requests import (
-    Reason,
-    Request,
-)
+from baftd.daemon.job._durable_requests import Reason, Request
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.runtime.clients import Client, ClientState
 from baftd.daemon.runtime.context import DaemonContext
@@ -202,7 +199,7 @@ class SnapshotHandler:
         job.record_layout(client.rank, record)
         self._dedup.announce_plan(job, token, plan)
         grants: list[Grant] = []
-        writer = job.writer_of(client)
+        writer = client.writer
         job.apply(
             job.machine.register(
                 client.rank,
@@ -275,7 +272,7 @@ class SnapshotHandler:
             return False
         if self._dedup.is_outdated(job, client):
             return False
-        writer = job.writer_of(client)
+        writer = client.writer
         job.apply(
             job.machine.register(
                 client.rank,
@@ -324,7 +321,7 @@ class SnapshotHandler:
         token = self.authorize(job, client, message.token, message.rank)
         check_step(job, client, message, "begin")
         self._record_step(job, client, message.step)
-        writer = job.writer_of(client)
+        writer = client.writer
         job.apply(job.machine.begin(client.rank, writer, token, message.step, message.slot, message.generation))
 
     def seal(self, job: LocalJob, client: Client, message: Seal) -> None:
@@ -334,7 +331,7 @@ class SnapshotHandler:
         if plausible:
             self._record_step(job, client, message.step)
         rank, slot, generation = client.rank, message.slot, message.generation
-        writer = job.writer_of(client)
+        writer = client.writer
         if not job.is_granted(writer, rank, slot, generation):
             # Either a duplicate after a reconnect or never granted. The slot may hold another step by now.
             self.authorize(job, client, message.token, message.rank)
@@ -368,7 +365,7 @@ class SnapshotHandler:
     def skip(self, job: LocalJob, client: Client, message: Skip) -> None:
         """Record that the rank has no snapshot of a step."""
         token = read_token(message.token)
-        writer = job.writer_of(client)
+        writer = client.writer
         try:
             check_step(job, client, message, "skip")
         except FormatError:
@@ -458,7 +455,7 @@ class SnapshotHandler:
         await job.flush()
         token = self.authorize(job, client, message.token, message.rank)
         client.state = ClientState.FINISHED
-        job.apply(job.machine.finish(client.rank, job.writer_of(client)))
+        job.apply(job.machine.finish(client.rank, client.writer))
         outcome = await job.durable.wait(Request(Reason.FINISH, token, message.step, client.rank))
         self._context.server.send(client.peer, job.durable.reply(outcome, message.id))
 

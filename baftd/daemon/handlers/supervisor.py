@@ -10,9 +10,7 @@ from baftd.checkpoint.model.ids import FencingToken, check_job_name
 from baftd.coordination.redis_nodes import HEARTBEATS_PER_LEASE
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.recovery.rank_failures import RankFailureNotifier
-from baftd.daemon.runtime._fanout import (
-    ask_nodes,
-)
+from baftd.daemon.runtime._fanout import ask_nodes
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.wire_convert import wire_token
 from baftd.daemon.status.peers import REPORT_TIMEOUT, PeerReports

@@ -19,18 +19,11 @@ from math import inf
 from baftd.checkpoint.model.ids import FencingToken
 from baftd.daemon.durable.persist import newest_persistable
 from baftd.daemon.handlers.snapshot import SnapshotHandler
-from baftd.daemon.job._durable_requests import (
-    Outcome,
-    Reason,
-    Request,
-)
+from baftd.daemon.job._durable_requests import Outcome, Reason, Request
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.job.snapshot_requests import SnapshotRequester, committed_step, finished_step
 from baftd.daemon.recovery.rank_failures import RankFailureNotifier
-from baftd.daemon.runtime._fanout import (
-    expedite_writes,
-    live_peers,
-)
+from baftd.daemon.runtime._fanout import expedite_writes, live_peers
 from baftd.daemon.runtime.clients import Client, ClientState, ClientTable
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.wire.messages import Ack, TerminationNotice, TerminationRequest

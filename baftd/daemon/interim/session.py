@@ -10,9 +10,10 @@ from baftd.checkpoint.model.reports import CoordinatorReply
 from baftd.checkpoint.model.view import JobView
 from baftd.coordination.calls import Call
 from baftd.daemon.interim.codec import decode, encode
+from baftd.daemon.runtime._fanout import ask_node
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.wire_convert import read_token
-from baftd.errors import BaftError, ProtocolError, Unreachable
+from baftd.errors import BaftError, Unreachable
 from baftd.wire.messages.nodes import InterimCall, InterimInvitation, InterimReply
 
 __all__ = ["InterimSession"]
@@ -62,9 +63,7 @@ class InterimSession:
             wait=wait,
             calls=[encode(call) for call in calls],
         )
-        reply = await context.ask(self.host, request, timeout=CALL_TIMEOUT)
-        if not isinstance(reply, InterimReply):
-            raise ProtocolError(f"unexpected reply from interim coordinator {self.host}: {type(reply).__name__}.")
+        reply = await ask_node(context, self.host, request, InterimReply, CALL_TIMEOUT)
         self._receive(reply)
         if self.closed:
             raise Unreachable(f"job {self.job}: node {self.host} no longer coordinates it; try again.")

@@ -26,15 +26,7 @@ from baftd.checkpoint.model.view import JobView
 from baftd.checkpoint.node.commands import CancelPersist, SendPersistFailed, StartPersist
 from baftd.coordination.calls import Finish, ManifestWritten, Submission
 from baftd.coordination.interface import OUTAGE_TIMEOUT
-from baftd.daemon.job._durable_requests import (
-    Answer,
-    Check,
-    DurableRequests,
-    Outcome,
-    Reason,
-    Repeat,
-    Request,
-)
+from baftd.daemon.job._durable_requests import Answer, Check, DurableRequests, Outcome, Reason, Repeat, Request
 from baftd.daemon.job.finalize import CheckpointFinalizer, spans_directories
 from baftd.daemon.job.journal import JobJournal
 from baftd.daemon.job.recorder import ActivityRecorder

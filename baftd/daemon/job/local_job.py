@@ -213,10 +213,6 @@ class LocalJob:
         """Return the node's manifest of the job, or None if none was written yet."""
         return self.journal.manifest
 
-    def writer_of(self, client: Client) -> WriterId:
-        """Return the state machine's identity for a trainer."""
-        return client.writer
-
     # ------------------------------------------------------------------ commands
 
     def apply(self, ready: Effects[NodeCommand], *, keep_grants: list[Grant] | None = None) -> None:
@@ -388,7 +384,7 @@ class LocalJob:
 
         Such a process had left or finished, or it exited while the daemon was down.
         """
-        watched = self.machine.writers() | {self.writer_of(c) for c in self.clients.of_job(self.name) if c.alive}
+        watched = self.machine.writers() | {c.writer for c in self.clients.of_job(self.name) if c.alive}
         for writer in self.machine.reservations() - watched:
             if not self.arena.is_running(writer.pid, writer.start):
                 self.apply(self.machine.writer_dead(writer, {}))
@@ -468,7 +464,7 @@ class LocalJob:
 
     def on_client_death(self, client: Client) -> None:
         """Handle a trainer's death: accept a slot that it sealed, and salvage or drop one that it was filling."""
-        writer = self.writer_of(client)
+        writer = client.writer
         # The control page describes the latest copy from host memory. It says nothing about device copies, or about
         # the other slots that a device rank has begun.
         trust_progress = client.mutation_check_passed and not self.has_device(client.rank)

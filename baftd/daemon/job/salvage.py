@@ -24,11 +24,7 @@ from baftd.checkpoint.node.slots import DAEMON, Slot
 from baftd.checkpoint.recovery.salvage import SalvagePlan, plan_salvage
 from baftd.daemon.job.divergence import DivergenceMonitor
 from baftd.daemon.job.verifier import SlotVerifier
-from baftd.daemon.runtime._fanout import (
-    Answers,
-    live_peers,
-    memory_shards,
-)
+from baftd.daemon.runtime._fanout import Answers, live_peers, memory_shards
 from baftd.daemon.runtime.clients import ClientTable
 from baftd.daemon.runtime.context import DaemonContext, start_optional_task
 from baftd.daemon.slots.fetch import fetch_from_node

@@ -13,9 +13,7 @@ from dataclasses import dataclass
 from baftd.checkpoint.model.ids import FencingToken
 from baftd.checkpoint.model.slot_state import SlotState
 from baftd.daemon.job.local_job import LocalJob
-from baftd.daemon.runtime._fanout import (
-    ask_nodes,
-)
+from baftd.daemon.runtime._fanout import ask_nodes
 from baftd.daemon.runtime.clients import Client
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.wire_convert import read_token, wire_token
@@ -131,7 +129,7 @@ class SnapshotRequester:
         request = self._active_request(job)
         if request is None or client.token != request.token:
             return
-        writer = job.writer_of(client)
+        writer = client.writer
         begun = [
             slot.step
             for slot in job.machine.tables.get(client.rank) or ()

@@ -2,38 +2,22 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Awaitable, Collection, Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass
-from typing import TypeVar
 
 from baftd.checkpoint.model.ids import CheckpointId
-from baftd.daemon.runtime._fanout import (
-    ask_node,
-    ask_nodes,
-)
+from baftd.daemon.runtime._fanout import ask_node, ask_nodes, gather_all
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.errors import BaftError, Unreachable, UsageError
 from baftd.storage.base.tags import PIN
 from baftd.wire.messages import Ack
 from baftd.wire.messages.nodes import CatalogEntry, CatalogRequest, NodeCatalog, NodeRequest, WireTag
 
-__all__ = ["Catalog", "broadcast", "gather_all", "read_catalog", "select_checkpoint"]
+__all__ = ["Catalog", "broadcast", "read_catalog", "select_checkpoint"]
 
-T = TypeVar("T")
 
 METADATA_TIMEOUT = 60.0
 """Seconds for a node to answer a request that moves no shard data."""
-
-
-async def gather_all(calls: Iterable[Awaitable[T]]) -> list[T]:
-    """Run calls concurrently. Raise the first error only after all have ended, so that cleanup cannot overtake one."""
-    results = []
-    for result in await asyncio.gather(*calls, return_exceptions=True):
-        if isinstance(result, BaseException):
-            raise result
-        results.append(result)
-    return results
 
 
 async def broadcast(

@@ -10,11 +10,9 @@ import msgpack
 from baftd.checkpoint.commit.events import plan_digest
 from baftd.checkpoint.model.divergence import DIVERGED
 from baftd.checkpoint.model.ids import CheckpointId
-from baftd.daemon.management.catalog import Catalog, broadcast, gather_all, read_catalog
+from baftd.daemon.management.catalog import Catalog, broadcast, read_catalog
 from baftd.daemon.management.pins import hold_durable
-from baftd.daemon.runtime._fanout import (
-    ask_node,
-)
+from baftd.daemon.runtime._fanout import ask_node, gather_all
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.errors import BaftError, UsageError, VerificationFailed
 from baftd.storage.base.interface import ShardRecord

@@ -19,9 +19,7 @@ from baftd.daemon.management.pins import pin, unpin
 from baftd.daemon.management.remove import Remover
 from baftd.daemon.management.save import JobSaver
 from baftd.daemon.recovery._planning import Restorer
-from baftd.daemon.runtime._fanout import (
-    ask_node,
-)
+from baftd.daemon.runtime._fanout import ask_node
 from baftd.daemon.runtime.clients import Client
 from baftd.daemon.runtime.context import DaemonContext, start_optional_task
 from baftd.errors import Fenced, Unreachable, UsageError

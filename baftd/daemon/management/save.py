@@ -12,9 +12,7 @@ from baftd.checkpoint.recovery.planner import format_ranks
 from baftd.daemon.job._durable_write import required_view
 from baftd.daemon.job.snapshot_requests import SnapshotRequester
 from baftd.daemon.management.catalog import METADATA_TIMEOUT, read_catalog
-from baftd.daemon.runtime._fanout import (
-    ask_node,
-)
+from baftd.daemon.runtime._fanout import ask_node
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.errors import BaftError, Degraded, NothingRestorable, TryAgain
 from baftd.wire.messages import Ack, SaveReply, SaveRequest

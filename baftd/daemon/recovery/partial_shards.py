@@ -24,6 +24,7 @@ from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.recovery.retry import RetryWindow
 from baftd.daemon.recovery.shard_loader import describe_bad_shard
 from baftd.daemon.recovery.sources import fetch_into
+from baftd.daemon.runtime._fanout import gather_all
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.slots.fetch import run_until_stopped
 from baftd.damage import is_damage
@@ -125,9 +126,7 @@ class PartialShards:
                 raise UsageError(f"job {self._job.name}: no partial shard of rank {rank} has the requested chunks.")
             requests.append((shard, numbers))
         fetches = (self._fetch_with_retry(shard, numbers, on_progress) for shard, numbers in requests)
-        for result in await asyncio.gather(*fetches, return_exceptions=True):
-            if result is not None:
-                raise result
+        await gather_all(fetches)
 
     def close(self) -> None:
         """Stop all transfers and remove the files."""

@@ -20,7 +20,7 @@ from baftd.checkpoint.recovery.planner import RestorePlan
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.recovery.sources import fetch_into, slot_capacity
 from baftd.daemon.recovery.survey import JobSurvey, Surveyor
-from baftd.daemon.runtime._fanout import live_peers, memory_shards
+from baftd.daemon.runtime._fanout import gather_all, live_peers, memory_shards
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.slots.verify import digest_chunks, read_image_header
 from baftd.errors import BaftError, NothingRestorable
@@ -152,9 +152,7 @@ class Prefetcher:
                 }
                 # Unlike `gather`'s default, this also waits for all threads after a cancellation.
                 fetches = [self._fetch(job, prefetch, shard) for shard in prefetch.shards.values()]
-                for result in await asyncio.gather(*fetches, return_exceptions=True):
-                    if result is not None:
-                        raise result
+                await gather_all(fetches)
                 await asyncio.sleep(RETENTION)
         except (BaftError, OSError) as error:  # the restore reports it, if it lasts
             self._context.log.info("not_prefetched", job=name, why=str(error))

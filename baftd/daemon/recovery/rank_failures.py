@@ -9,9 +9,7 @@ import asyncio
 
 from baftd.checkpoint.model.ids import FencingToken
 from baftd.daemon.job.local_job import LocalJob, RankFailure
-from baftd.daemon.runtime._fanout import (
-    live_peers,
-)
+from baftd.daemon.runtime._fanout import live_peers
 from baftd.daemon.runtime.clients import Client, ClientState
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.wire_convert import read_token, wire_token

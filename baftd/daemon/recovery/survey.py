@@ -11,10 +11,7 @@ from msgspec import structs
 from baftd.checkpoint.model.membership import NodeLease
 from baftd.checkpoint.model.metadata import ShardInventory, StoredShard
 from baftd.checkpoint.recovery.parity_sources import resolve_parity
-from baftd.daemon.runtime._fanout import (
-    ask_node,
-    gather_from_live_nodes,
-)
+from baftd.daemon.runtime._fanout import ask_node, gather_from_live_nodes
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.errors import BaftError, Unreachable
 from baftd.storage.base.recovery import NO_INSTANCE_ID

@@ -25,6 +25,7 @@ from baftd.daemon.durable.allocation import allocate
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.replication.receiver import LONG_POLL_TIMEOUT
 from baftd.daemon.replication.replicator import poll_until_done
+from baftd.daemon.runtime._fanout import gather_all
 from baftd.daemon.runtime.context import DaemonContext, start_optional_task
 from baftd.daemon.slots.fetch import FetchedChunks, ShardTransfer, client_tls_context, run_until_stopped
 from baftd.daemon.slots.parity_store import DECODE_BATCH_BYTES, ScratchBuffer
@@ -245,9 +246,7 @@ async def fetch_from_parity(
         async with job.parity.fetch_limit:
             await fetch_part(node)
 
-    for result in await asyncio.gather(*map(fetch_part_limited, decode_plan.holders), return_exceptions=True):
-        if result is not None:
-            raise result
+    await gather_all(map(fetch_part_limited, decode_plan.holders))
     try:
         chunks = _join_chunks([portion for _, portion in sorted(portions.items())])
         if root_digest(chunks.digests, shard.image_length) != shard.root_digest:

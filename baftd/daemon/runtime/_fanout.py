@@ -107,6 +107,13 @@ async def expedite_writes(
     return await ask_nodes(context, nodes, request, InventoryReply)
 
 
+async def gather_all(calls: Iterable[Awaitable[object]]) -> None:
+    """Run calls concurrently. Raise the first error only after all have ended, so that cleanup cannot overtake one."""
+    for result in await asyncio.gather(*calls, return_exceptions=True):
+        if isinstance(result, BaseException):
+            raise result
+
+
 async def gather_from_live_nodes(
     context: DaemonContext,
     requests: Mapping[str, Coroutine[None, None, T]],
