@@ -16,6 +16,7 @@ from baftd.wire.messages import (
     Hello,
     Message,
     RankLost,
+    Save,
     Saved,
     SaveReply,
     SaveRequest,
@@ -116,6 +117,24 @@ def test_termination_waits_for_a_common_step(run_dirs: RunDirs, node_zygote: Zyg
         else:
             signaled.expect(Ack, 1000)
             assert signaled.committed[-1] == 58
+
+
+def test_a_save_outlasts_the_loss_of_the_coordinators_state(
+    run_dirs: RunDirs, node_zygote: Zygote, redis_server: RedisServer
+) -> None:
+    run_dirs.more["redis"] = redis_server.url
+    with training(run_dirs, node_zygote) as (saving, other), redis_server.client() as client:
+        assert saving.token is not None
+        saving.snapshot(57)
+        with client.monitor() as monitor:
+            saving.say(Save(id=1000, token=saving.token, rank=0, step=57))
+            deadline = time.monotonic() + 20
+            while b"want_durable" not in monitor.connection.read_response():
+                if time.monotonic() > deadline:
+                    pytest.fail("the request did not reach Redis")
+        redis_server.empty()
+        other.snapshot(57)
+        assert saving.wait_for(Saved).step == 57
 
 
 def test_timeout_names_the_missing_ranks(run_dirs: RunDirs, node_zygote: Zygote, cli: Cli) -> None:
