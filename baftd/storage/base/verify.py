@@ -7,11 +7,11 @@ from collections.abc import Callable, Sequence
 from baftd.checkpoint.serialization.header import parse_shard_header
 from baftd.damage import is_damage
 from baftd.errors import BaftError, FormatError
-from baftd.storage.base.interface import DurableCheckpoint, ShardRecord, VerifyResult
+from baftd.storage.base.interface import ChunkTable, DurableCheckpoint, ShardRecord, VerifyResult
 from baftd.storage.base.manifests import ShardManifest
 from baftd.storage.base.relocated import check_verifiable
 
-__all__ = ["failed_result", "format_affected_tensors", "shard_result", "verify_checkpoint"]
+__all__ = ["describe_damage", "failed_result", "shard_result", "verify_checkpoint"]
 
 _Progress = Callable[[int], None]
 
@@ -47,28 +47,29 @@ def failed_result(what: str, record: ShardRecord, error: BaftError | OSError) ->
     return VerifyResult(False, f"{what}: {reason}", record.rank, nbytes=record.nbytes, unavailable=not is_damage(error))
 
 
-def shard_result(
-    what: str, rank: int, nbytes: int, bad: Sequence[int], describe: Callable[[int], str], tensors: str
-) -> VerifyResult:
-    """Build the verification result for one shard.
+def describe_damage(what: str, table: ChunkTable, number: int) -> str:
+    """Format a message about a damaged chunk of the shard `what`."""
+    offset, size = table[number]
+    return f"{what}: chunk {number} of {len(table)} (bytes {offset} to {offset + size}) does not match its digest"
 
-    `bad` lists the damaged chunks, `describe` formats one of them, and `tensors` names the affected tensors.
-    """
+
+def shard_result(what: str, manifest: ShardManifest, bad: Sequence[int], header: Callable[[], bytes]) -> VerifyResult:
+    """Build the verification result for a shard with the damaged chunks `bad`. `header` reads the shard's header."""
+    rank, nbytes = manifest.rank, manifest.nbytes
     if not bad:
         return VerifyResult(True, f"{what}: {nbytes} bytes verified", rank, nbytes=nbytes)
+    chunks = manifest.chunks()
     more = f" and {len(bad) - 1} more chunks" if len(bad) > 1 else ""
-    return VerifyResult(False, f"{describe(bad[0])}{more}; {tensors}", rank, chunk=bad[0], nbytes=nbytes)
+    text = f"{describe_damage(what, chunks, bad[0])}{more}; {_format_affected_tensors(header, chunks, bad)}"
+    return VerifyResult(False, text, rank, chunk=bad[0], nbytes=nbytes)
 
 
-def format_affected_tensors(header: Callable[[], bytes], manifest: ShardManifest, bad: Sequence[int]) -> str:
-    """List the tensors that overlap the damaged chunks. `header` reads the shard's header."""
-    if not bad:
-        return ""
+def _format_affected_tensors(header: Callable[[], bytes], chunks: ChunkTable, bad: Sequence[int]) -> str:
+    """List the tensors that overlap the damaged chunks."""
     try:
         image = parse_shard_header(header())
     except FormatError as error:
         return f"its header cannot be read either ({error.message})"
-    chunks = manifest.chunks()
     spans = [(place.offset, place.offset + place.nbytes, place.stored_name) for place in image.placements]
     spans += [(0, image.data_offset, "the header"), (image.aux_offset, image.length, "the auxiliary state")]
     affected = [

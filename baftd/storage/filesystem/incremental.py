@@ -30,6 +30,7 @@ from baftd.storage.filesystem.checkpoint_dir import CheckpointDir, WriteTransact
 from baftd.storage.filesystem.shard_data import ShardData
 from baftd.storage.io.file_ops import FileOps
 from baftd.storage.io.incremental_writer import BaseUnusable, DataFile, IncrementalWriter
+from baftd.storage.io.reader import ShardRead
 from baftd.storage.io.writer import TransferControl
 
 __all__ = ["IncrementalWrite", "LinksUnsupported", "probe_links"]
@@ -151,8 +152,9 @@ class IncrementalWrite:
             ops.fsync_directory(directory.path)
         manifest = msgspec.structs.replace(self.manifest, incremental=chunk_map)
         if self.readback:
+            data = ShardData(ops, directory.path, manifest)
             try:
-                ShardData(ops, directory.path, manifest).read(TransferControl(self.bounds.clock))
+                data.read(ShardRead(manifest, TransferControl(self.bounds.clock), data.label))
             except VerificationFailed as error:
                 if base is None:
                     raise

@@ -4,21 +4,19 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Collection, Container, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 
 from baftd.checkpoint.serialization.header import header_length
-from baftd.errors import FormatError
-from baftd.storage.base.interface import OpenShard, ShardRecord, Sink
+from baftd.storage.base.interface import OpenShard, ShardRecord
 from baftd.storage.base.inventory import MANIFEST_LIMIT
 from baftd.storage.base.manifests import ShardManifest
 from baftd.storage.base.paths import damage_marker_name, rank_of_manifest
 from baftd.storage.io.atomic_file import read_small
 from baftd.storage.io.file_ops import FileOps
 from baftd.storage.io.incremental_reader import ChunkBuffers, IncrementalReader
-from baftd.storage.io.reader import THREADS, BulkReader
-from baftd.storage.io.writer import TransferControl
+from baftd.storage.io.reader import THREADS, ShardRead, read_file
 
 __all__ = ["ShardData", "stored_shards"]
 
@@ -41,23 +39,17 @@ class ShardData:
         """The shard's name in errors."""
         return f"rank {self.manifest.rank}: {self.path}"
 
-    def read(
-        self,
-        bounds: TransferControl,
-        sink: Sink | None = None,
-        *,
-        only: Container[int] | None = None,
-        stop_at_first: bool = True,
-        threads: int = THREADS,
-    ) -> list[int]:
-        """Read and verify all chunks, or those in `only`, and return the damaged ones. See `BulkReader.read`."""
-        manifest = self.manifest
-        if manifest.incremental is None:
-            return BulkReader(
-                self.ops, manifest.chunks(), manifest.digests, bounds, self.label, sink, stop_at_first, threads, only
-            ).read(self.path)
-        with self.open_incremental() as reader:
-            return reader.read(bounds, self.label, sink, only=only, stop_at_first=stop_at_first, threads=threads)
+    def read(self, read: ShardRead, threads: int = THREADS) -> None:
+        """Carry out a verified read of the shard."""
+        if self.manifest.incremental is not None:
+            with self.open_incremental() as reader:
+                reader.read(read, threads)
+            return
+        fd = self.ops.open(self.path, os.O_RDONLY)
+        try:
+            read_file(self.ops, fd, read, threads)
+        finally:
+            self.ops.close(fd)
 
     @contextmanager
     def open(self, record: ShardRecord) -> Iterator[OpenShard]:
@@ -76,10 +68,7 @@ class ShardData:
     def read_header(self) -> bytes:
         """Return the shard's safetensors header, unverified. Raise `FormatError` if its length is invalid."""
         with self.open(self.manifest.record(self.path, b"")) as shard:
-            first = self._read_start(shard, 8)
-            if len(first) != 8:
-                raise FormatError(f"{self.path} is truncated inside its header")
-            return self._read_start(shard, header_length(first))
+            return self._read_start(shard, header_length(self._read_start(shard, 8)))
 
     def _read_start(self, shard: OpenShard, length: int) -> bytes:
         length = min(length, self.manifest.nbytes)

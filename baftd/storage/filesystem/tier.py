@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Literal
 
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken, check_job_name
-from baftd.errors import JobNameError, NoRoom, UsageError
+from baftd.errors import JobNameError, UsageError
 from baftd.storage.base.interface import (
     Cancel,
     ChunkSelector,
@@ -56,7 +56,7 @@ from baftd.storage.filesystem.tag_files import TagFiles
 from baftd.storage.filesystem.verify import verify_shard
 from baftd.storage.io.file_ops import FileOps, OsFiles
 from baftd.storage.io.mkdir import make_job_directory
-from baftd.storage.io.reader import BulkReader
+from baftd.storage.io.reader import ShardRead, read_file
 from baftd.storage.io.writer import BLOCK, PAGE, THREADS, BulkWriter, TransferControl
 
 __all__ = ["DirectoryTier"]
@@ -159,7 +159,7 @@ class DirectoryTier:
                 return replace(existing, store=store)
             stored = self._write_incremental(writing, shard, manifest, bounds)
             if stored is None:
-                self._write_file(writing, shard, bounds)
+                self._write_file(writing, shard, manifest, bounds)
             else:
                 manifest = stored[0]
             writing.remove_unused(manifest)
@@ -185,31 +185,18 @@ class DirectoryTier:
         shard.incremental.warn(self._links_problem)
         return None
 
-    def _write_file(self, writing: WriteTransaction, shard: ShardWrite, bounds: TransferControl) -> None:
+    def _write_file(
+        self, writing: WriteTransaction, shard: ShardWrite, manifest: ShardManifest, bounds: TransferControl
+    ) -> None:
         """Write a shard as one safetensors file."""
         path = f"{writing.directory.path}/{shard_name(shard.rank)}"
         label = f"rank {shard.rank}: {path}"
         with writing.temporary(shard_name(shard.rank)) as temporary:
-            writer = BulkWriter(
-                self._ops,
-                shard.fd,
-                shard.offset,
-                shard.length,
-                shard.chunks,
-                shard.digests,
-                bounds,
-                label,
-                self._block,
-                self._threads,
-                shard.hasher,
-            )
-            fd = writer.write(temporary)
+            fd = BulkWriter(self._ops, shard, bounds, label, self._block, self._threads).write(temporary)
             try:
                 self._ops.fsync(fd)
                 if self._readback:
-                    BulkReader(
-                        self._ops, shard.chunks, shard.digests, TransferControl(self._clock), f"{label} read back"
-                    ).read_open(fd)
+                    read_file(self._ops, fd, ShardRead(manifest, TransferControl(self._clock), f"{label} read back"))
             finally:
                 self._ops.close(fd)
             writing.finalize(temporary, path)
@@ -312,12 +299,7 @@ class DirectoryTier:
             directory.reading(self._clock) as (committed, lease),
         ):
             manifest, record = directory.inventory.committed_shard(committed, rank)
-            if manifest.nbytes > sink.capacity:
-                raise NoRoom(
-                    f"rank {rank}: {record.path} has {manifest.nbytes} bytes, but the destination holds only "
-                    f"{sink.capacity}."
-                )
-            table = manifest.chunks()
+            data = ShardData(self._ops, directory.path, manifest)
 
             def on_progress(done: int) -> None:
                 lease.renew()
@@ -325,9 +307,9 @@ class DirectoryTier:
                     progress(done)
 
             bounds = TransferControl(self._clock, None, cancel, None, on_progress)
-            only = select(table) if select is not None else None
-            ShardData(self._ops, directory.path, manifest).read(bounds, sink, only=only, threads=self._threads)
-        return FetchedShard(record, manifest.updates, manifest.world, tuple(table), manifest.digests)
+            read = ShardRead(manifest, bounds, data.label, sink, select)
+            data.read(read, self._threads)
+        return FetchedShard(record, manifest.updates, manifest.world, tuple(read.table), manifest.digests)
 
     @contextmanager
     def open_shard(self, job: str, checkpoint: CheckpointId, rank: int) -> Iterator[OpenShard]:

@@ -5,16 +5,15 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from functools import partial
 
 from baftd.errors import BaftError, Degraded, FormatError
 from baftd.storage.base.interface import ShardRecord, VerifyResult
 from baftd.storage.base.paths import checkpoint_of
-from baftd.storage.base.verify import failed_result, format_affected_tensors, shard_result
+from baftd.storage.base.verify import failed_result, shard_result
 from baftd.storage.filesystem.inventory import Inventory
 from baftd.storage.filesystem.shard_data import ShardData
 from baftd.storage.io.file_ops import FileOps
-from baftd.storage.io.reader import describe_damage
+from baftd.storage.io.reader import ShardRead
 from baftd.storage.io.writer import TransferControl
 
 __all__ = ["verify_shard"]
@@ -28,16 +27,17 @@ def verify_shard(
     try:
         manifest, _ = inventory.shard(record.rank, record.manifest_digest)
         data = ShardData(ops, inventory.path, manifest)
-        bad = data.read(bounds, stop_at_first=False, threads=threads)
-        affected = format_affected_tensors(data.read_header, manifest, bad)
+        read = ShardRead(manifest, bounds, what, stop_at_first=False)
+        data.read(read, threads)
+        bad = read.damaged
+        result = shard_result(what, manifest, bad, data.read_header)
         if bad and manifest.incremental is not None and (others := list(_also_damaged(inventory, data, bad))):
-            affected += f"; the damaged data is shared with {', '.join(others)}"
+            return replace(result, text=f"{result.text}; the damaged data is shared with {', '.join(others)}")
     except Degraded:
         raise
     except (BaftError, OSError) as error:
         return failed_result(what, record, error)
-    describe = partial(describe_damage, what, manifest.chunks())
-    return shard_result(what, record.rank, manifest.nbytes, bad, describe, affected)
+    return result
 
 
 def _also_damaged(inventory: Inventory, data: ShardData, bad: Sequence[int]) -> Iterator[str]:

@@ -16,7 +16,7 @@ from typing import NoReturn, Protocol, cast
 
 from baftd.errors import Degraded
 
-__all__ = ["DIRECT", "FileOps", "OsFiles", "ReadOnlyFiles", "intercept", "with_heartbeat"]
+__all__ = ["DIRECT", "FileOps", "OsFiles", "ReadOnlyFiles", "enable_direct_io", "intercept", "with_heartbeat"]
 
 DIRECT = getattr(os, "O_DIRECT", 0)
 
@@ -111,6 +111,19 @@ class FileOps(Protocol):
     def free_bytes(self, path: str) -> int:
         """Return the space available to this user on the file system of `path`."""
         ...
+
+
+def enable_direct_io(ops: FileOps, fd: int) -> bool:
+    """Turn O_DIRECT on. Return False if the platform or the file system does not support it."""
+    if not DIRECT:
+        return False
+    try:
+        ops.set_direct(fd, True)
+    except OSError as error:
+        if error.errno != errno.EINVAL:
+            raise
+        return False
+    return True
 
 
 def with_heartbeat(ops: FileOps, on_response: Callable[[], None]) -> FileOps:

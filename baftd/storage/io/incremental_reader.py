@@ -6,21 +6,18 @@ import bisect
 import contextlib
 import mmap
 import os
-import threading
-from collections.abc import Callable, Collection, Container, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 
 import xxhash
 
 from baftd.checkpoint.serialization.shard import CHUNK, DIGEST_BYTES
-from baftd.errors import VerificationFailed
 from baftd.storage.base.chunk_map import BLOCK_BYTES, BLOCK_DIGEST_BYTES, PATCH_ENTRY_BYTES, Extent, block_count
-from baftd.storage.base.interface import Sink
 from baftd.storage.base.manifests import ShardManifest
 from baftd.storage.base.paths import PATCH_SUFFIX
 from baftd.storage.io.file_ops import FileOps
-from baftd.storage.io.reader import UncachedFile, describe_damage
-from baftd.storage.io.writer import PAGE, TransferControl, run_niced
+from baftd.storage.io.reader import ShardRead, UncachedFile
+from baftd.storage.io.writer import PAGE, share_work
 
 __all__ = ["ChunkBuffers", "IncrementalReader"]
 
@@ -104,47 +101,17 @@ class IncrementalReader:
         data, _ = self.read_chunk(number, ChunkBuffers())
         return data[offset - self.table[number][0] :][:length]
 
-    def read(
-        self,
-        bounds: TransferControl,
-        label: str,
-        sink: Sink | None,
-        *,
-        only: Container[int] | None,
-        stop_at_first: bool,
-        threads: int,
-    ) -> list[int]:
-        """Read and verify chunks like `BulkReader.read`, and return the sorted indices of the damaged ones."""
-        numbers = (number for number in range(len(self.table)) if only is None or number in only)
-        lock = threading.Lock()
-        bad: list[int] = []
-        done = 0
+    def read(self, read: ShardRead, threads: int) -> None:
+        """Carry out `read`, one chunk at a time."""
 
-        def work(stop: threading.Event) -> None:
-            nonlocal done
+        def work(numbers: Iterator[int]) -> None:
             buffers = ChunkBuffers()
-            while not stop.is_set():
-                with lock:
-                    number = next(numbers, None)
-                if number is None:
-                    return
-                offset, length = self.table[number]
-                bounds.admit(length, f"reading {label}")
+            for number in numbers:
+                read.admit(number, number)
                 data, is_intact = self.read_chunk(number, buffers)
-                if not is_intact:
-                    if stop_at_first:
-                        raise VerificationFailed(f"{describe_damage(label, self.table, number)}.")
-                    bad.append(number)
-                elif sink is not None:
-                    sink.write(offset, data)
-                with lock:
-                    done += length
-                    read = done
-                if bounds.progress is not None:
-                    bounds.progress(read)
+                read.deliver(number, number, data, damaged=() if is_intact else (number,))
 
-        run_niced(threads, work)
-        return sorted(bad)
+        share_work([number for first, last in read.runs for number in range(first, last + 1)], threads, work)
 
     def _read(self, extent: Extent, start: int, length: int, buffer: memoryview) -> memoryview:
         """Read `length` bytes at `start` of an extent. Bytes past the end of the file are zeros."""

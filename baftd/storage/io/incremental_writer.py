@@ -17,7 +17,6 @@ from collections.abc import Callable, Collection
 import xxhash
 
 from baftd.checkpoint.serialization.shard import DIGEST_BYTES
-from baftd.errors import VerificationFailed
 from baftd.storage.base.chunk_map import (
     BLOCK_BYTES,
     MIN_PATCHED_BYTES,
@@ -31,7 +30,7 @@ from baftd.storage.base.chunk_map import (
 from baftd.storage.base.interface import ShardWrite
 from baftd.storage.io.file_ops import FileOps
 from baftd.storage.io.incremental_reader import ChunkBuffers, IncrementalReader
-from baftd.storage.io.writer import TransferControl, describe_changed_slot, run_niced
+from baftd.storage.io.writer import TransferControl, check_slot_chunk, read_slot, run_niced
 
 __all__ = ["BaseUnusable", "DataFile", "IncrementalWriter"]
 
@@ -169,7 +168,7 @@ class IncrementalWriter:
             same = number if number in self._reusable and base.digest(number) == digest else self._by_digest[digest]
             self._scrub(base, same)
             return base.chunk_map.chunk(same)
-        data = self._read_slot(number, digest)
+        data = self._read_slot(number)
         digests = b""
         if length >= MIN_PATCHED_BYTES:
             from baftd.storage.io.blocks import block_digests
@@ -213,21 +212,15 @@ class IncrementalWriter:
         if not is_intact:
             raise BaseUnusable(f"is damaged: chunk {number} does not match its digest")
 
-    def _read_slot(self, number: int, digest: bytes) -> memoryview:
+    def _read_slot(self, number: int) -> memoryview:
         """Read and verify a chunk, and return it padded with zeros to whole blocks."""
         shard = self._shard
         offset, length = shard.chunks[number]
         data = self._buffers.chunk[: block_count(length) * BLOCK_BYTES]
-        done = 0
-        while done < length:
-            got = os.preadv(shard.fd, [data[done:length]], shard.offset + offset + done)
-            if got == 0:
-                raise VerificationFailed(f"{self._label}: the slot was truncated while it was being read.")
-            done += got
+        read_slot(shard, self._label, data[:length], offset)
         hasher = shard.hasher(offset, length)
         hasher.update(data[:length])
-        if hasher.digest() != digest:
-            raise VerificationFailed(describe_changed_slot(self._label, shard.chunks, number))
+        check_slot_chunk(shard, self._label, number, hasher.digest())
         data[length:] = bytes(len(data) - length)
         return data
 

@@ -1,4 +1,4 @@
-"""Read a shard file and verify each chunk against its digest.
+"""Read a shard and verify each chunk against its digest.
 
 Two low-priority threads read runs of whole chunks, up to 8 MiB each, into page-aligned buffers. They use O_DIRECT, so
 that the data comes from the device and not from the page cache. If O_DIRECT is unsupported, they use buffered reads and
@@ -7,53 +7,91 @@ drop the pages afterwards.
 
 from __future__ import annotations
 
+import bisect
 import errno
 import mmap
-import os
 import threading
-from collections.abc import Container, Iterator
+from collections.abc import Container, Iterable, Iterator
 from dataclasses import dataclass, field
 
 import xxhash
 
-from baftd.errors import VerificationFailed
-from baftd.storage.base.interface import ChunkTable, Sink
-from baftd.storage.io.file_ops import DIRECT, FileOps
-from baftd.storage.io.writer import PAGE, TransferControl, run_niced
+from baftd.errors import NoRoom, VerificationFailed
+from baftd.storage.base.interface import ChunkSelector, ChunkTable, Sink
+from baftd.storage.base.manifests import ShardManifest
+from baftd.storage.base.verify import describe_damage
+from baftd.storage.io.file_ops import FileOps, enable_direct_io
+from baftd.storage.io.writer import PAGE, TransferControl, share_work
 
-__all__ = [
-    "MAX_RUN_BYTES",
-    "THREADS",
-    "BulkReader",
-    "UncachedFile",
-    "chunk_runs",
-    "describe_damage",
-    "find_damaged_chunks",
-]
+__all__ = ["MAX_RUN_BYTES", "THREADS", "ShardRead", "UncachedFile", "chunk_runs", "read_file"]
 
 MAX_RUN_BYTES = 8 << 20
 """Maximum size of one read. No chunk is larger."""
 THREADS = 2
 
 
-def find_damaged_chunks(
-    table: ChunkTable, digests: bytes, first: int, last: int, start: int, data: memoryview
-) -> Iterator[int]:
-    """Yield the indices from `first` to `last` whose chunks do not match their digests.
+@dataclass
+class ShardRead:
+    """One verified read of a shard from any backend, which calls `admit` and then `deliver` for each run of chunks.
 
-    `data` starts at byte `start` of the shard.
+    Thread-safe. `label` identifies the shard in errors. Raises `NoRoom` if the shard does not fit in `sink`.
     """
-    for number in range(first, last + 1):
-        offset, size = table[number]
-        chunk = data[offset - start : offset - start + size]
-        if len(chunk) != size or xxhash.xxh3_128_digest(chunk) != digests[16 * number : 16 * number + 16]:
-            yield number
 
+    manifest: ShardManifest
+    bounds: TransferControl
+    label: str
+    sink: Sink | None = None
+    select: ChunkSelector | None = None
+    stop_at_first: bool = True
+    """Raise at the first damaged chunk instead of collecting them all. If False, the sink may receive bad data."""
+    damaged: list[int] = field(default_factory=list)
+    """The sorted indices of the damaged chunks."""
+    _lock: threading.Lock = field(default_factory=threading.Lock)
+    _done: int = 0
 
-def describe_damage(what: str, table: ChunkTable, number: int) -> str:
-    """Format a message about a damaged chunk of the shard `what`."""
-    offset, size = table[number]
-    return f"{what}: chunk {number} of {len(table)} (bytes {offset} to {offset + size}) does not match its digest"
+    def __post_init__(self) -> None:
+        nbytes, sink = self.manifest.nbytes, self.sink
+        if sink is not None and nbytes > sink.capacity:
+            raise NoRoom(f"{self.label} has {nbytes} bytes, but the destination holds only {sink.capacity}.")
+        self.table = self.manifest.chunks()
+        self.runs = chunk_runs(self.table, self.select(self.table) if self.select is not None else None)
+
+    def extent(self, first: int, last: int) -> tuple[int, int]:
+        """Return the offset and length of a run."""
+        start = self.table[first][0]
+        return start, sum(self.table[last]) - start
+
+    def admit(self, first: int, last: int) -> tuple[int, int]:
+        """Return the extent of a run once it may be read. Raises like `TransferControl.admit`."""
+        start, size = self.extent(first, last)
+        self.bounds.admit(size, f"reading {self.label}")
+        return start, size
+
+    def deliver(self, first: int, last: int, data: memoryview, damaged: Iterable[int] | None = None) -> None:
+        """Verify a run, unless the caller knows its `damaged` chunks, and write it to the sink.
+
+        Raises `VerificationFailed` for damage if `stop_at_first` is set.
+        """
+        start, size = self.extent(first, last)
+        for number in self._find_damaged(first, last, data) if damaged is None else damaged:
+            if self.stop_at_first:
+                raise VerificationFailed(f"{describe_damage(self.label, self.table, number)}.")
+            with self._lock:
+                bisect.insort(self.damaged, number)
+        if self.sink is not None:
+            self.sink.write(start, data)
+        with self._lock:
+            done = self._done = self._done + size
+        if self.bounds.progress is not None:
+            self.bounds.progress(done)
+
+    def _find_damaged(self, first: int, last: int, data: memoryview) -> Iterator[int]:
+        start, digests = self.table[first][0], self.manifest.digests
+        for number in range(first, last + 1):
+            offset, size = self.table[number]
+            chunk = data[offset - start : offset - start + size]
+            if len(chunk) != size or xxhash.xxh3_128_digest(chunk) != digests[16 * number : 16 * number + 16]:
+                yield number
 
 
 class UncachedFile:
@@ -62,14 +100,7 @@ class UncachedFile:
     def __init__(self, ops: FileOps, fd: int, *, direct: bool = True) -> None:
         self._ops = ops
         self._fd = fd
-        self._direct = False
-        try:
-            if direct and DIRECT:
-                ops.set_direct(fd, True)
-                self._direct = True
-        except OSError as error:
-            if error.errno != errno.EINVAL:
-                raise
+        self._direct = direct and enable_direct_io(ops, fd)
         self._size = ops.size(fd)
         if not self._direct:
             ops.finish_writeback(fd, 0, self._size)  # drop cached pages, so that reads hit the device
@@ -101,79 +132,20 @@ class UncachedFile:
         return done
 
 
-@dataclass
-class BulkReader:
-    """Reads and verifies one shard file. `label` identifies it in errors."""
+def read_file(ops: FileOps, fd: int, read: ShardRead, threads: int = THREADS) -> None:
+    """Carry out `read` on an open shard file. `OSError` and errors from `read` propagate."""
+    file = UncachedFile(ops, fd)
 
-    ops: FileOps
-    table: ChunkTable
-    digests: bytes
-    bounds: TransferControl
-    label: str
-    sink: Sink | None = None
-    stop_at_first: bool = True
-    """Raise at the first damaged chunk instead of collecting them all. If False, the sink may receive bad data."""
-    threads: int = THREADS
-    only: Container[int] | None = None
-    """The indices of the chunks to read, or None for all."""
-    _lock: threading.Lock = field(default_factory=threading.Lock)
-    _next: int = 0
-    _read: int = 0
-    _bad: list[int] = field(default_factory=list)
-
-    def read(self, path: str) -> list[int]:
-        """Read the file and return the sorted indices of its damaged chunks.
-
-        Raises `VerificationFailed` at the first damaged chunk if `stop_at_first` is set. `OSError` and errors from
-        `TransferControl.admit` propagate.
-        """
-        fd = self.ops.open(path, os.O_RDONLY)
-        try:
-            return self.read_open(fd)
-        finally:
-            self.ops.close(fd)
-
-    def read_open(self, fd: int) -> list[int]:
-        """Read an open file like `read`."""
-        file = UncachedFile(self.ops, fd)
-        runs = chunk_runs(self.table, self.only)
-        run_niced(max(1, min(self.threads, len(runs))), lambda stop: self._work(file, runs, stop))
-        return sorted(self._bad)
-
-    def _work(self, file: UncachedFile, runs: list[tuple[int, int]], stop: threading.Event) -> None:
-        buffer_size = max((self._extent(first, last)[1] for first, last in runs), default=0)
-        buffer = memoryview(mmap.mmap(-1, buffer_size + PAGE)) if buffer_size else memoryview(b"")
-        while not stop.is_set():
-            with self._lock:
-                number = self._next
-                self._next += 1
-            if number >= len(runs):
-                break
-            first, last = runs[number]
-            start, size = self._extent(first, last)
-            self.bounds.admit(size, f"reading {self.label}")
+    def work(runs: Iterator[tuple[int, int]]) -> None:
+        buffer = memoryview(mmap.mmap(-1, max(read.extent(*run)[1] for run in read.runs) + PAGE))
+        for first, last in runs:
+            start, size = read.admit(first, last)
             misalignment = start % PAGE
-            got = file.fill(buffer[: _round_up_to_page(misalignment + size)], start - misalignment)
-            view = buffer[misalignment : misalignment + max(0, min(got - misalignment, size))]
-            self._verify_and_deliver(first, last, start, view)
-            with self._lock:
-                self._read += size
-                read = self._read
-            if self.bounds.progress is not None:
-                self.bounds.progress(read)
+            end = misalignment + size
+            got = file.fill(buffer[: end + -end % PAGE], start - misalignment)
+            read.deliver(first, last, buffer[misalignment : min(got, end)])
 
-    def _extent(self, first: int, last: int) -> tuple[int, int]:
-        start = self.table[first][0]
-        return start, sum(self.table[last]) - start
-
-    def _verify_and_deliver(self, first: int, last: int, start: int, view: memoryview) -> None:
-        for number in find_damaged_chunks(self.table, self.digests, first, last, start, view):
-            if self.stop_at_first:
-                raise VerificationFailed(f"{describe_damage(self.label, self.table, number)}.")
-            with self._lock:
-                self._bad.append(number)
-        if self.sink is not None:
-            self.sink.write(start, view)
+    share_work(read.runs, threads, work)
 
 
 def chunk_runs(table: ChunkTable, only: Container[int] | None = None) -> list[tuple[int, int]]:
@@ -190,7 +162,3 @@ def chunk_runs(table: ChunkTable, only: Container[int] | None = None) -> list[tu
         else:
             runs.append((number, number))
     return runs
-
-
-def _round_up_to_page(length: int) -> int:
-    return -(-length // PAGE) * PAGE

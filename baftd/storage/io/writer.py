@@ -20,14 +20,17 @@ import errno
 import mmap
 import os
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
+from typing import TypeVar
 
 from baftd.errors import BaftError, Degraded, VerificationFailed
-from baftd.storage.base.interface import Cancel, ChunkTable, HasherFactory, Limiter, plain_hasher
-from baftd.storage.io.file_ops import DIRECT, FileOps
+from baftd.storage.base.interface import Cancel, Limiter, ShardWrite
+from baftd.storage.io.file_ops import FileOps, enable_direct_io
 
-__all__ = ["BLOCK", "PAGE", "BulkWriter", "TransferControl", "describe_changed_slot", "run_niced"]
+__all__ = ["BLOCK", "PAGE", "BulkWriter", "TransferControl", "check_slot_chunk", "read_slot", "run_niced", "share_work"]
+
+T = TypeVar("T")
 
 PAGE = 4096
 """Alignment of buffers, offsets and lengths for direct I/O. Independent of the host's page size."""
@@ -72,25 +75,18 @@ class TransferControl:
 
 @dataclass
 class BulkWriter:
-    """Writes one shard, which `source_fd` contains at `source_offset`, a multiple of `PAGE`.
+    """Writes one shard to a file.
 
-    `table` and `digests` describe its chunks, as in `ShardWrite`. `label` identifies it in errors, for example "rank 3:
-    /ckpt/gpt/step-8.e1/rank-00003.safetensors".
+    `label` identifies it in errors, for example "rank 3: /ckpt/gpt/step-8.e1/rank-00003.safetensors".
     """
 
     ops: FileOps
-    source_fd: int
-    source_offset: int
-    length: int
-    table: ChunkTable
-    digests: bytes
+    shard: ShardWrite
     bounds: TransferControl
     label: str
     block: int = BLOCK
     threads: int = THREADS
-    hasher: HasherFactory = plain_hasher
     _lock: threading.Lock = field(default_factory=threading.Lock)
-    _next: int = 0
     _written: int = 0
     _pending_blocks: dict[int, int] = field(default_factory=dict)
     _direct: bool = False
@@ -101,42 +97,27 @@ class BulkWriter:
         Raises `VerificationFailed` if a chunk does not match its digest. `OSError` and errors from
         `TransferControl.admit` propagate. The caller removes the file after an error.
         """
-        offsets = [offset for offset, _ in self.table]
-        for number, (offset, size) in enumerate(self.table):
+        offsets = [offset for offset, _ in self.shard.chunks]
+        for number, (offset, size) in enumerate(self.shard.chunks):
             self._pending_blocks[number] = (offset + size - 1) // self.block - offset // self.block + 1
         fd = self.ops.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL)
         try:
-            self._direct = self._enable_direct_io(fd)
-            self.ops.preallocate(fd, _round_up_to_page(self.length))
-            blocks = -(-self.length // self.block)
-            run_niced(min(self.threads, blocks), lambda stop: self._work(fd, offsets, stop))
-            self.ops.truncate(fd, self.length)
+            self._direct = enable_direct_io(self.ops, fd)
+            self.ops.preallocate(fd, self.shard.length + -self.shard.length % PAGE)
+            share_work(
+                range(0, self.shard.length, self.block), self.threads, lambda starts: self._work(fd, offsets, starts)
+            )
+            self.ops.truncate(fd, self.shard.length)
         except BaseException:
             self.ops.close(fd)
             raise
         return fd
 
-    def _enable_direct_io(self, fd: int) -> bool:
-        if not DIRECT:
-            return False
-        try:
-            self.ops.set_direct(fd, True)
-        except OSError as error:
-            if error.errno != errno.EINVAL:
-                raise
-            return False
-        return True
-
-    def _work(self, fd: int, offsets: list[int], stop: threading.Event) -> None:
+    def _work(self, fd: int, offsets: list[int], starts: Iterator[int]) -> None:
         previous_block: tuple[int, int] | None = None
-        hash_buffer = memoryview(bytearray(min(HASH_BUFFER_BYTES, self.length)))
-        while not stop.is_set():
-            with self._lock:
-                start = self._next
-                self._next += self.block
-            if start >= self.length:
-                break
-            size = min(self.block, self.length - start)
+        hash_buffer = memoryview(bytearray(min(HASH_BUFFER_BYTES, self.shard.length)))
+        for start in starts:
+            size = min(self.block, self.shard.length - start)
             self.bounds.admit(size, f"writing {self.label}")
             self._write_block(fd, start, size)
             if not self._direct:
@@ -157,10 +138,10 @@ class BulkWriter:
         Only the kernel may dereference the result. It is unmapped when its last reference is dropped.
         """
         self._check_not_truncated()
-        offset = self.source_offset + start
+        offset = self.shard.offset + start
         padding = offset % mmap.ALLOCATIONGRANULARITY  # the host's pages may be larger than PAGE
         window = mmap.mmap(
-            self.source_fd,
+            self.shard.fd,
             padding + size,
             flags=mmap.MAP_SHARED | getattr(mmap, "MAP_POPULATE", 0),
             prot=mmap.PROT_READ,
@@ -169,19 +150,10 @@ class BulkWriter:
         return memoryview(window)[padding:]
 
     def _check_not_truncated(self) -> None:
-        if os.fstat(self.source_fd).st_size < self.source_offset + self.length:
+        if os.fstat(self.shard.fd).st_size < self.shard.offset + self.shard.length:
             raise VerificationFailed(
-                f"{self.label}: the slot was truncated to less than the shard's {self.length} bytes."
+                f"{self.label}: the slot was truncated to less than the shard's {self.shard.length} bytes."
             )
-
-    def _read(self, buffer: memoryview, start: int) -> None:
-        """Fill `buffer` from the shard."""
-        done = 0
-        while done < len(buffer):
-            got = os.preadv(self.source_fd, [buffer[done:]], self.source_offset + start + done)
-            if got == 0:
-                raise VerificationFailed(f"{self.label}: the slot was truncated while it was being read.")
-            done += got
 
     def _write_block(self, fd: int, start: int, size: int) -> None:
         aligned = size - size % PAGE
@@ -190,7 +162,7 @@ class BulkWriter:
                 self._write_all(fd, self._map(start, aligned), start)
             if aligned < size:  # last block only: copy the shard's tail to a separate page
                 page = memoryview(mmap.mmap(-1, PAGE))
-                self._read(page[: size - aligned], start + aligned)
+                read_slot(self.shard, self.label, page[: size - aligned], start + aligned)
                 self._write_all(fd, page, start + aligned)
         except OSError:
             self._check_not_truncated()  # a truncated mapping causes EFAULT or an empty write
@@ -219,8 +191,8 @@ class BulkWriter:
         """Verify the chunks that this block completed. Chunks that span blocks wait until all are written."""
         end = start + size
         number = bisect.bisect_right(offsets, start) - 1
-        while number < len(self.table) and offsets[number] < end:
-            offset, length = self.table[number]
+        while number < len(self.shard.chunks) and offsets[number] < end:
+            offset, length = self.shard.chunks[number]
             last = offset >= start and offset + length <= end
             if not last:
                 with self._lock:
@@ -231,23 +203,48 @@ class BulkWriter:
             number += 1
 
     def _verify_chunk(self, number: int, piece: memoryview) -> None:
-        offset, size = self.table[number]
-        found = self.hasher(offset, size)
+        offset, size = self.shard.chunks[number]
+        found = self.shard.hasher(offset, size)
         for at in range(0, size, len(piece)):
             part = piece[: min(len(piece), size - at)]
-            self._read(part, offset + at)
+            read_slot(self.shard, self.label, part, offset + at)
             found.update(part)
-        if found.digest() != self.digests[16 * number : 16 * number + 16]:
-            raise VerificationFailed(describe_changed_slot(self.label, self.table, number))
+        check_slot_chunk(self.shard, self.label, number, found.digest())
 
 
-def describe_changed_slot(label: str, table: ChunkTable, number: int) -> str:
-    """Format the error for a chunk in a slot that does not match its digest."""
-    offset, size = table[number]
-    return (
-        f"{label}: chunk {number} of {len(table)} (bytes {offset} to {offset + size} of the shard) "
-        "does not match its digest; the slot has changed since it was sealed. The shard was not written."
-    )
+def read_slot(shard: ShardWrite, label: str, buffer: memoryview, start: int) -> None:
+    """Fill `buffer` from byte `start` of a shard. Raise `VerificationFailed` if its slot was truncated."""
+    done = 0
+    while done < len(buffer):
+        got = os.preadv(shard.fd, [buffer[done:]], shard.offset + start + done)
+        if got == 0:
+            raise VerificationFailed(f"{label}: the slot was truncated to less than the shard's {shard.length} bytes.")
+        done += got
+
+
+def check_slot_chunk(shard: ShardWrite, label: str, number: int, digest: bytes) -> None:
+    """Raise `VerificationFailed` unless `digest`, computed from the slot, is the one that the chunk was sealed with."""
+    if digest != shard.digests[16 * number : 16 * number + 16]:
+        offset, size = shard.chunks[number]
+        raise VerificationFailed(
+            f"{label}: chunk {number} of {len(shard.chunks)} (bytes {offset} to {offset + size} of the shard) "
+            "does not match its digest; the slot has changed since it was sealed. The shard was not written."
+        )
+
+
+def share_work(items: Sequence[T], threads: int, work: Callable[[Iterator[T]], None]) -> None:
+    """Run `work` like `run_niced`. Each thread's iterator yields the next free item, and ends if any thread fails."""
+    remaining, lock = iter(items), threading.Lock()
+
+    def take(stop: threading.Event) -> Iterator[T]:
+        while not stop.is_set():
+            with lock:
+                item = next(remaining, None)
+            if item is None:
+                return
+            yield item
+
+    run_niced(min(threads, len(items)), lambda stop: work(take(stop)))
 
 
 def run_niced(threads: int, work: Callable[[threading.Event], None]) -> None:
@@ -276,7 +273,3 @@ def run_niced(threads: int, work: Callable[[threading.Event], None]) -> None:
     if errors:
         # A baftd error is more informative than an OS error that it caused.
         raise next((error for error in errors if isinstance(error, BaftError)), errors[0])
-
-
-def _round_up_to_page(length: int) -> int:
-    return -(-length // PAGE) * PAGE

@@ -9,6 +9,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
+from msgspec.structs import asdict
+
 from baftd.checkpoint.model.ids import CheckpointId, step_directory
 from baftd.errors import Degraded, FormatError, UsageError, VerificationFailed
 from baftd.storage.base.interface import DurableCheckpoint, ShardRecord
@@ -20,7 +22,7 @@ from baftd.storage.base.inventory import (
     describe_committed,
     describe_uncommitted,
 )
-from baftd.storage.base.manifests import CheckpointManifest, ShardEntry, ShardManifest, manifest_digest
+from baftd.storage.base.manifests import CheckpointManifest, ShardManifest, manifest_digest
 from baftd.storage.base.paths import (
     CHECKPOINT_MANIFEST,
     DELETING,
@@ -140,25 +142,26 @@ class ObjectInventory:
                 found[rank] = error
         return found
 
+    def shard(self, checkpoint: CheckpointId, rank: int, expected_digest: bytes) -> tuple[ShardManifest, ShardRecord]:
+        """Return the manifest and record of one shard. Raise `FormatError` or `FileNotFoundError`."""
+        prefix = self.prefix(checkpoint)
+        objects = {shard_name(rank): self.store.head(f"{prefix}/{shard_name(rank)}")}
+        name = f"{prefix}/{shard_manifest_name(rank)}"
+        manifest, record = self._shard(checkpoint, rank, self.store.read(name, MANIFEST_LIMIT), objects)
+        if record.manifest_digest != expected_digest:
+            path = f"{self.store.url}/{name}"
+            raise FormatError(f"{path} differs from the manifest that the checkpoint was committed with.")
+        return manifest, record
+
     def committed_shard(self, committed: CheckpointManifest, rank: int) -> tuple[ShardManifest, ShardRecord]:
         """Return the manifest and record of a committed shard. Raise `VerificationFailed` or `UsageError`."""
-        prefix = self.prefix(committed.checkpoint)
         if rank >= committed.world:
-            where = f"{self.store.url}/{prefix}"
+            where = f"{self.store.url}/{self.prefix(committed.checkpoint)}"
             raise UsageError(f"{where} has shards of {committed.world} ranks, so rank {rank} is out of range")
-        name = f"{prefix}/{shard_name(rank)}"
         try:
-            found = self.shards(committed.checkpoint, [rank], {shard_name(rank): self.store.head(name)})[rank]
+            return self.shard(committed.checkpoint, rank, committed.parts[rank].manifest_digest)
         except FileNotFoundError as error:
-            found = error
-        if isinstance(found, FileNotFoundError):
-            raise VerificationFailed(f"rank {rank}: {found.filename} is missing.") from found
-        if isinstance(found, FormatError):
-            raise found
-        if found[1].manifest_digest != committed.parts[rank].manifest_digest:
-            name = f"{self.store.url}/{prefix}/{shard_manifest_name(rank)}"
-            raise FormatError(f"{name} differs from the manifest that the checkpoint was committed with.")
-        return found
+            raise VerificationFailed(f"rank {rank}: {error.filename} is missing.") from error
 
     def _decode(self, checkpoint: CheckpointId, data: bytes | Exception) -> CheckpointManifest:
         if isinstance(data, Exception):
@@ -188,7 +191,7 @@ class ObjectInventory:
             except FileNotFoundError as error:
                 problems.append(f"rank {part.rank}: {error.filename} is missing.")
             else:
-                records.append(_record(part, shard))
+                records.append(ShardRecord(path=shard, **asdict(part)))
         return describe_committed(row, manifest, records, problems)
 
     def _incomplete(self, row: DurableCheckpoint, objects: Objects) -> DurableCheckpoint:
@@ -209,17 +212,3 @@ def _check_size(path: str, found: ObjectInfo | None, nbytes: int) -> None:
         raise FileNotFoundError(2, "is missing", path)
     if found.nbytes != nbytes:
         raise FormatError(f"{path} has {found.nbytes} bytes instead of {nbytes}.")
-
-
-def _record(part: ShardEntry, path: str) -> ShardRecord:
-    return ShardRecord(
-        rank=part.rank,
-        node=part.node,
-        path=path,
-        nbytes=part.nbytes,
-        root_digest=part.root_digest,
-        tree_digest=part.tree_digest,
-        manifest_digest=part.manifest_digest,
-        plan=part.plan,
-        store=part.store,
-    )

@@ -68,10 +68,11 @@ from baftd.storage.base.tags import (
     tag_file_name,
     tags_of,
 )
-from baftd.storage.base.verify import failed_result, format_affected_tensors, shard_result, verify_checkpoint
+from baftd.storage.base.verify import failed_result, shard_result, verify_checkpoint
+from baftd.storage.io.reader import ShardRead
 from baftd.storage.io.writer import TransferControl
 from baftd.storage.objectstore.client import REQUEST_TIMEOUT, ObjectStoreClient
-from baftd.storage.objectstore.download import Download
+from baftd.storage.objectstore.download import download
 from baftd.storage.objectstore.fence import ObjectFence
 from baftd.storage.objectstore.inventory import ObjectInventory, Objects
 from baftd.storage.objectstore.multipart_gc import S3Uploads
@@ -166,20 +167,7 @@ class ObjectTier:
             return replace(existing, store=self.identity())
         name = f"{prefix}/{shard_name(rank)}"
         label = f"rank {rank}: {self.url}/{name}"
-        upload = Upload(
-            store,
-            shard.fd,
-            shard.offset,
-            length,
-            shard.chunks,
-            shard.digests,
-            bounds,
-            label,
-            lambda: fence.check(writer),
-            self._stall_timeout,
-            shard.hasher,
-        )
-        e_tag = upload.run(name)
+        e_tag = Upload(store, shard, bounds, label, lambda: fence.check(writer), self._stall_timeout).run(name)
         encoded = manifest.encode()
         with _deleted_on_error(store, name, lambda: fence.check(writer)):
             found = store.head(name)
@@ -189,15 +177,8 @@ class ObjectTier:
                     f"{found.nbytes} bytes (ETag {found.e_tag})."
                 )
             if self._readback:
-                readback_control = replace(bounds, limiter=None, progress=None)
-                Download(
-                    store,
-                    shard.chunks,
-                    shard.digests,
-                    readback_control,
-                    f"{label} read back",
-                    stall_timeout=self._stall_timeout,
-                ).run(name)
+                read = ShardRead(manifest, replace(bounds, limiter=None, progress=None), f"{label} read back")
+                download(store, name, read, self._stall_timeout)
             fence.check(writer)
             # A newer epoch may have stored and committed this shard since the fence check, so keep its manifest.
             manifest_name = f"{prefix}/{shard_manifest_name(rank)}"
@@ -325,35 +306,17 @@ class ObjectTier:
         name = f"{inventory.prefix(checkpoint)}/{shard_name(record.rank)}"
         label = f"rank {record.rank}: {self.url}/{name}"
         try:
-            objects = {shard_name(record.rank): inventory.store.head(name)}
-            found = inventory.shards(checkpoint, [record.rank], objects)[record.rank]
-            if isinstance(found, Exception):
-                raise found
-            manifest, stored = found
-            if stored.manifest_digest != record.manifest_digest:
-                raise FormatError("its manifest differs from the one that the checkpoint was committed with.")
-            download = Download(
-                inventory.store,
-                manifest.chunks(),
-                manifest.digests,
-                bounds,
-                label,
-                stop_at_first=False,
-                stall_timeout=self._stall_timeout,
-            )
-            bad = download.run(name)
-            tensors = format_affected_tensors(lambda: self._header(name), manifest, bad)
+            manifest, _ = inventory.shard(checkpoint, record.rank, record.manifest_digest)
+            read = ShardRead(manifest, bounds, label, stop_at_first=False)
+            download(inventory.store, name, read, self._stall_timeout)
+            return shard_result(label, manifest, read.damaged, lambda: self._header(name))
         except Degraded:
             raise
         except (BaftError, FileNotFoundError) as error:
             return failed_result(label, record, error)
-        return shard_result(label, record.rank, manifest.nbytes, bad, download.describe, tensors)
 
     def _header(self, name: str) -> bytes:
-        first = self._store.read_range(name, 0, 8)
-        if len(first) != 8:
-            raise FormatError(f"{self.url}/{name} is truncated inside its header")
-        return self._store.read_range(name, 0, header_length(first))
+        return self._store.read_range(name, 0, header_length(self._store.read_range(name, 0, 8)))
 
     def fetch(
         self,
@@ -375,17 +338,10 @@ class ObjectTier:
         except FileNotFoundError as error:
             raise missing_manifest_error(f"{self.url}/{prefix}") from error
         manifest, record = inventory.committed_shard(committed, rank)
-        name = f"{prefix}/{shard_name(rank)}"
-        label = f"rank {rank}: {self.url}/{name}"
-        if manifest.nbytes > sink.capacity:
-            raise NoRoom(f"{label} has {manifest.nbytes} bytes, but the destination holds only {sink.capacity}.")
-        table = manifest.chunks()
         bounds = TransferControl(self._clock, None, cancel, None, progress)
-        only = select(table) if select is not None else None
-        Download(
-            inventory.store, table, manifest.digests, bounds, label, sink, stall_timeout=self._stall_timeout, only=only
-        ).run(name)
-        return FetchedShard(record, manifest.updates, manifest.world, tuple(table), manifest.digests)
+        read = ShardRead(manifest, bounds, f"rank {rank}: {record.path}", sink, select)
+        download(inventory.store, f"{prefix}/{shard_name(rank)}", read, self._stall_timeout)
+        return FetchedShard(record, manifest.updates, manifest.world, tuple(read.table), manifest.digests)
 
     @contextmanager
     def open_shard(self, job: str, checkpoint: CheckpointId, rank: int) -> Iterator[OpenShard]:

@@ -11,13 +11,12 @@ cancellation between parts) the uploaded parts are deleted. If the store is unre
 from __future__ import annotations
 
 import asyncio
-import os
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from baftd.errors import BaftError, Degraded, VerificationFailed
-from baftd.storage.base.interface import ChunkTable, HasherFactory, plain_hasher
-from baftd.storage.io.writer import TransferControl
+from baftd.errors import BaftError, Degraded
+from baftd.storage.base.interface import ShardWrite
+from baftd.storage.io.writer import TransferControl, check_slot_chunk, read_slot
 from baftd.storage.objectstore.client import ObjectStoreClient, run_abortable
 from baftd.storage.objectstore.errors import translate_store_error
 
@@ -99,24 +98,19 @@ class _BufferPool:
 
 @dataclass
 class Upload:
-    """Uploads one shard, which `source_fd` contains at `source_offset`.
+    """Uploads one shard.
 
-    `table` and `digests` describe its chunks, as in `ShardWrite`. `label` identifies it in errors, for example "rank 3:
-    s3://ckpt/gpt/step-8.e1/rank-00003.safetensors". `before_complete` runs in a separate thread once all parts are
-    submitted. If it raises, the upload is aborted and no object is created.
+    `label` identifies it in errors, for example "rank 3: s3://ckpt/gpt/step-8.e1/rank-00003.safetensors".
+    `before_complete` runs in a separate thread once all parts are submitted. If it raises, the upload is aborted and no
+    object is created.
     """
 
     store: ObjectStoreClient
-    source_fd: int
-    source_offset: int
-    length: int
-    table: ChunkTable
-    digests: bytes
+    shard: ShardWrite
     bounds: TransferControl
     label: str
     before_complete: Callable[[], object]
     stall_timeout: float = STALL_TIMEOUT
-    hasher: HasherFactory = plain_hasher
     _offset: int = 0
     _chunk: int = 0
 
@@ -128,8 +122,8 @@ class Upload:
         """
         import obstore
 
-        self._part = part_size(self.length)
-        self._buffers = _BufferPool(min(self._part, self.length))
+        self._part = part_size(self.shard.length)
+        self._buffers = _BufferPool(min(self._part, self.shard.length))
         self._begin_chunk()
         self._watchdog = TransferWatchdog(f"writing {self.label}", self.bounds, self.stall_timeout)
 
@@ -138,7 +132,7 @@ class Upload:
                 self.store.bulk,
                 name,
                 self,
-                use_multipart=self.length > self._part,  # otherwise a single request
+                use_multipart=self.shard.length > self._part,  # otherwise a single request
                 chunk_size=self._part,
                 max_concurrency=MAX_CONCURRENT_PARTS,
             )
@@ -150,7 +144,7 @@ class Upload:
             raise
         except Exception as error:  # obstore's exceptions have no common base class
             raise translate_store_error(error, self.store.operation, f"{self.store.url}/{name}") from error
-        self._report_progress(self.length)
+        self._report_progress(self.shard.length)
         return tag
 
     def __aiter__(self) -> Upload:
@@ -162,14 +156,14 @@ class Upload:
         Blocking the event loop is harmless here, because obstore sends from its own threads.
         """
         self._watchdog.record_progress()
-        if self._offset >= self.length:
+        if self._offset >= self.shard.length:
             await asyncio.to_thread(self.before_complete)
             self._watchdog.record_progress()
             raise StopAsyncIteration
-        size = min(self._part, self.length - self._offset)
+        size = min(self._part, self.shard.length - self._offset)
         self.bounds.admit(size, f"writing {self.label}")
         part = self._buffers.take(size)
-        self._read(part)
+        read_slot(self.shard, self.label, part, self._offset)
         self._check(part)
         self._offset += size
         self._report_progress(self._offset - MAX_CONCURRENT_PARTS * self._part)
@@ -179,16 +173,6 @@ class Upload:
     def _report_progress(self, done: int) -> None:
         if self.bounds.progress is not None and done > 0:
             self.bounds.progress(done)
-
-    def _read(self, part: memoryview) -> None:
-        done = 0
-        while done < len(part):
-            got = os.preadv(self.source_fd, [part[done:]], self.source_offset + self._offset + done)
-            if got == 0:
-                raise VerificationFailed(
-                    f"{self.label}: the slot was truncated to less than the shard's {self.length} bytes."
-                )
-            done += got
 
     def _check(self, part: memoryview) -> None:
         """Hash the part and verify each chunk that ends in it."""
@@ -202,16 +186,11 @@ class Upload:
                 self._verify_chunk()
 
     def _verify_chunk(self) -> None:
-        number, (offset, size) = self._chunk, self.table[self._chunk]
-        if self._digest.digest() != self.digests[16 * number : 16 * number + 16]:
-            raise VerificationFailed(
-                f"{self.label}: chunk {number} of {len(self.table)} (bytes {offset} to {offset + size} of the shard) "
-                "does not match its digest; the slot has changed since it was sealed. The shard was not written."
-            )
+        check_slot_chunk(self.shard, self.label, self._chunk, self._digest.digest())
         self._chunk += 1
-        if self._chunk < len(self.table):
+        if self._chunk < len(self.shard.chunks):
             self._begin_chunk()
 
     def _begin_chunk(self) -> None:
-        offset, self._chunk_remaining = self.table[self._chunk]
-        self._digest = self.hasher(offset, self._chunk_remaining)
+        offset, self._chunk_remaining = self.shard.chunks[self._chunk]
+        self._digest = self.shard.hasher(offset, self._chunk_remaining)

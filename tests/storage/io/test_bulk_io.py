@@ -14,13 +14,15 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.serialization.shard import digest, root_digest
 from baftd.errors import BaftError, Degraded, UsageError, VerificationFailed
-from baftd.storage.base.interface import BufferSink
+from baftd.storage.base.interface import BufferSink, ShardWrite
 from baftd.storage.base.limiter import TokenBucket
+from baftd.storage.base.manifests import ShardManifest
 from baftd.storage.filesystem.tier import DirectoryTier
 from baftd.storage.io.file_ops import OsFiles
-from baftd.storage.io.reader import BulkReader
+from baftd.storage.io.reader import ShardRead, read_file
 from baftd.storage.io.writer import PAGE, BulkWriter, TransferControl
 from tests.support.images import Slot, default_entries, make_slot, save
 
@@ -270,13 +272,26 @@ def test_any_chunk_table(lengths: list[int], block: int, threads: int) -> None:
         source.write(bytes(PAGE) + image)
         source.flush()
         bounds = TransferControl(lambda: 0.0)
-        writer = BulkWriter(ops, source.fileno(), PAGE, len(image), table, digests, bounds, "it", block, threads)
-        os.close(writer.write(f"{base}/target"))
+        shard = ShardWrite(
+            job="gpt",
+            checkpoint=CheckpointId(1, 1),
+            rank=0,
+            world=1,
+            fd=source.fileno(),
+            offset=PAGE,
+            length=len(image),
+            chunks=table,
+            digests=digests,
+            token=FencingToken(1, "a" * 32),
+            tree_digest=bytes(16),
+            updates=1,
+        )
+        os.close(BulkWriter(ops, shard, bounds, "it", block, threads).write(f"{base}/target"))
+        memory = bytearray(len(image))
+        read = ShardRead(ShardManifest.from_write(shard, "n0"), bounds, "it", BufferSink(memoryview(memory)))
         with open(f"{base}/target", "rb") as file:
             assert file.read() == image
-        memory = bytearray(len(image))
-        reader = BulkReader(ops, table, digests, bounds, "it", BufferSink(memoryview(memory)), threads=threads)
-        assert reader.read(f"{base}/target") == []
+            read_file(ops, file.fileno(), read, threads)
         assert memory == image
 
 
