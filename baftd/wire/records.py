@@ -1,4 +1,4 @@
-"""Typed decoding of the packed records inside messages from other daemons.
+"""The packed records inside messages between daemons, and their typed decoding.
 
 An untyped decoder would turn a 20 MB message into 20 million empty lists, which takes longer than a node's lease. These
 decoders stop at the first unexpected value. All raise `ProtocolError` with the name of the field.
@@ -11,13 +11,21 @@ from typing import Annotated, Any, Literal, TypedDict, TypeVar
 import msgspec
 from msgspec import Meta
 
-from baftd.checkpoint.model.metadata import ShardInventory, ShardMetadata
-from baftd.checkpoint.recovery.codec import inventory_from_record, plan_from_record
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken
+from baftd.checkpoint.model.metadata import EpochMetadata, ShardAddress, ShardInventory, ShardMetadata, StoredShard
+from baftd.checkpoint.model.records import (
+    Record,
+    checkpoint_from_record,
+    checkpoint_record,
+    replicated_from_record,
+    replicated_record,
+    token_record,
+)
 from baftd.checkpoint.recovery.planner import RestorePlan
 from baftd.errors import ProtocolError
 from baftd.wire.messages.common import Count, Epoch, Incarnation, Rank, Text, World
 
-__all__ = ["read_inventory", "read_parts", "read_plan", "read_shards"]
+__all__ = ["inventory_record", "plan_record", "read_inventory", "read_parts", "read_plan", "read_shards"]
 
 T = TypeVar("T")
 
@@ -90,7 +98,7 @@ class _Epoch(_EpochFields, total=False):
 
 
 class _Plan(TypedDict):
-    """The record of a restore plan. See `baftd.checkpoint.recovery.codec`."""
+    """The record of a restore plan."""
 
     checkpoint: _Checkpoint | None
     token: _Token | None
@@ -113,7 +121,7 @@ class _InventoryFields(TypedDict):
 
 
 class _Inventory(_InventoryFields, total=False):
-    """The record of a node's inventory. See `baftd.checkpoint.recovery.codec`."""
+    """The record of a node's inventory."""
 
     unavailable: list[tuple[_Checkpoint, str]]
 
@@ -148,16 +156,76 @@ def _read(decoder: msgspec.msgpack.Decoder[T], data: bytes, field: str) -> T:
         raise ProtocolError(f"{field}: {str(error)[:512]}.", field=field) from error
 
 
+def plan_record(plan: RestorePlan) -> Record:
+    """Encode a restore plan as a dict of MessagePack types, without chunk digests."""
+    return {
+        "checkpoint": checkpoint_record(plan.checkpoint),
+        "token": token_record(plan.token) if plan.token is not None else None,
+        "updates": plan.updates,
+        "world": plan.world,
+        "sources": [_stored_shard_record(stored) for _, stored in sorted(plan.sources.items())],
+        "passed_over": list(plan.passed_over),
+        "highest": plan.highest_step,
+    }
+
+
 def read_plan(data: bytes) -> RestorePlan:
     """Decode `LoadShardsRequest.plan`."""
-    record: Any = _read(_plans, data, "plan")
-    return plan_from_record(record)
+    record = _read(_plans, data, "plan")
+    return RestorePlan(
+        checkpoint=checkpoint_from_record(record["checkpoint"]),
+        token=FencingToken(*record["token"]) if record["token"] is not None else None,
+        updates=record["updates"],
+        world=record["world"],
+        sources={stored.shard.rank: stored for stored in map(_stored_shard, record["sources"])},
+        passed_over=tuple(record["passed_over"]),
+        highest_step=record["highest"],
+    )
+
+
+def inventory_record(inventory: ShardInventory) -> Record:
+    """Encode an inventory as a dict of MessagePack types. Chunk digests are omitted: a fetch requests them later."""
+    return {
+        "node": inventory.node,
+        "incarnation": inventory.incarnation,
+        "shards": [_stored_shard_record(stored) for stored in inventory.shards],
+        "epochs": [epoch.to_record() for epoch in inventory.epochs],
+        "highest": inventory.highest_step,
+        "bad": [[checkpoint_record(checkpoint), rank, reason] for checkpoint, rank, reason in inventory.bad],
+        "quarantined": [[checkpoint_record(checkpoint), reason] for checkpoint, reason in inventory.quarantined],
+        "copied": replicated_record(inventory.copied),
+        "unavailable": [[checkpoint_record(checkpoint), reason] for checkpoint, reason in inventory.unavailable],
+    }
 
 
 def read_inventory(data: bytes) -> ShardInventory:
     """Decode one element of `InventoryReply.inventories`."""
-    record: Any = _read(_inventories, data, "inventories")
-    return inventory_from_record(record)
+    record = _read(_inventories, data, "inventories")
+    return ShardInventory(
+        node=record["node"],
+        incarnation=record["incarnation"],
+        shards=tuple(map(_stored_shard, record["shards"])),
+        epochs=tuple(EpochMetadata.from_record(dict(epoch)) for epoch in record["epochs"]),
+        highest_step=record["highest"],
+        bad=tuple((CheckpointId(*checkpoint), rank, reason) for checkpoint, rank, reason in record["bad"]),
+        quarantined=tuple((CheckpointId(*checkpoint), reason) for checkpoint, reason in record["quarantined"]),
+        copied=replicated_from_record(record["copied"]),
+        unavailable=tuple((CheckpointId(*checkpoint), reason) for checkpoint, reason in record.get("unavailable", ())),
+    )
+
+
+def _stored_shard_record(stored: StoredShard) -> Record:
+    return {
+        "shard": {**stored.shard.to_record(), "digests": b""},
+        "tier": stored.source.tier,
+        "node": stored.source.node,
+        "place": stored.source.place,
+    }
+
+
+def _stored_shard(record: _StoredShard) -> StoredShard:
+    address = ShardAddress(record["tier"], record["node"], dict(record["place"]))
+    return StoredShard(ShardMetadata.from_record(dict(record["shard"])), address)
 
 
 def read_shards(data: bytes) -> list[ShardMetadata]:

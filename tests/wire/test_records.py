@@ -10,11 +10,10 @@ import pytest
 
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.model.metadata import EpochMetadata, ShardAddress, ShardInventory, ShardMetadata, StoredShard
-from baftd.checkpoint.recovery.codec import inventory_record, plan_record
 from baftd.checkpoint.recovery.planner import RestorePlan
 from baftd.errors import FormatError, ProtocolError
 from baftd.storage.base.interface import ShardRecord
-from baftd.wire.records import read_inventory, read_parts, read_plan, read_shards
+from baftd.wire.records import inventory_record, plan_record, read_inventory, read_parts, read_plan, read_shards
 
 TOKEN = FencingToken(3, f"{7:032x}")
 DIGEST = bytes(range(16))

@@ -21,9 +21,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from functools import cache
-from typing import Any, Final, TypeVar, cast
+from typing import Annotated, Any, Final, TypeVar, cast
 
 import msgpack
+import msgspec
 
 from baftd.checkpoint.model.ids import MAX_WORLD
 from baftd.checkpoint.serialization.shard import BytesLike, TensorKind
@@ -40,6 +41,19 @@ MAX_NUMBERS: Final = 1 << 26
 """The limit on the total decoded length of all lists in a layout, since a few bytes can encode a very long list."""
 
 _T = TypeVar("_T")
+
+_Size = Annotated[int, msgspec.Meta(ge=0)]
+_Sizes = tuple[_Size, ...]
+_Names = tuple[str, ...]
+_Numbers = list[int]
+_Positions = tuple[_Numbers, _Names, list[_Numbers], list[_Sizes], _Numbers, _Names, _Numbers]
+_Type = tuple[str, _Size, TensorKind]
+_Pattern = tuple[_Sizes, bool, _Numbers, list[tuple[_Numbers, _Numbers] | None]]
+_Spec = tuple[int, _Numbers, _Numbers]
+_Tensors = tuple[_Names, _Numbers, _Numbers, dict[int, _Names]]
+_Local = tuple[str, int, _Sizes, _Numbers, _Names]
+_Layout = tuple[int, _Positions, list[_Type], list[_Pattern], list[_Numbers], list[_Spec], _Tensors, list[_Local]]
+_MALFORMED = (ValueError, TypeError, LookupError, ArithmeticError, msgpack.UnpackException, msgspec.ValidationError)
 
 
 # -------------------------------------------------------------------------------------------------- encoding
@@ -152,54 +166,45 @@ def unpack(data: BytesLike) -> tuple[int, list[RankPosition], list[TensorLayout]
         raise FormatError(f"invalid layout magic: expected {MAGIC!r}, got {bytes(view[:4])!r}.")
     try:
         value = msgpack.unpackb(view[4:], raw=False, strict_map_key=False)
-        return _LayoutDecoder().layout(value)
-    except (ValueError, TypeError, LookupError, ArithmeticError, RecursionError, msgpack.UnpackException) as error:
+        return _LayoutDecoder().layout(msgspec.convert(value, _Layout))
+    except _MALFORMED as error:
         raise FormatError(f"malformed layout: {error or type(error).__name__}") from error
 
 
 class _LayoutDecoder:
-    """Decodes an unpacked MessagePack value. Methods raise ValueError, TypeError or LookupError if it is malformed."""
+    """Expands the tables of a layout. Methods raise ValueError or LookupError if they are inconsistent."""
 
     def __init__(self) -> None:
         self._budget = MAX_NUMBERS
         self._rank_sets: dict[tuple[int, int], tuple[int, ...]] = {}
 
-    def layout(self, value: Any) -> tuple[int, list[RankPosition], list[TensorLayout]]:
-        world, places, types, patterns, forms, holdings, tensors, local = _expect_list(value, 8)
-        if not 1 <= _expect_int(world) <= MAX_WORLD:
+    def layout(self, value: _Layout) -> tuple[int, list[RankPosition], list[TensorLayout]]:
+        world, places, types, patterns, forms, holdings, tensors, local = value
+        if not 1 <= world <= MAX_WORLD:
             raise ValueError(f"world size {world} is out of range")
-        known_types = [self._type(item) for item in _expect_list(types)]
-        known_patterns = [self._pattern(item) for item in _expect_list(patterns)]
-        known_forms = [self._numbers(item) for item in _expect_list(forms)]
-        known_holdings = [self._holding(item, known_patterns, known_forms) for item in _expect_list(holdings)]
-        names, type_of, holding_of, aliases = _expect_list(tensors, 4)
+        known_patterns = [self._pattern(item) for item in patterns]
+        known_forms = [self._numbers(item) for item in forms]
+        known_holdings = [self._holding(item, known_patterns, known_forms) for item in holdings]
+        names, type_of, holding_of, aliases = tensors
         decoded: list[TensorLayout] = []
-        rows = zip(_expect_list(names), self._numbers(type_of), self._numbers(holding_of), strict=True)
-        if not isinstance(aliases, dict):
-            raise TypeError("aliases must be a map")
+        rows = zip(names, self._numbers(type_of), self._numbers(holding_of), strict=True)
         for index, (name, kind, held) in enumerate(rows):
-            others = _expect_strs(aliases.pop(index, []))
-            decoded.append(
-                TensorLayout(
-                    _expect_str(name), *_lookup(known_types, kind), _lookup(known_holdings, held), None, others
-                )
-            )
+            others = aliases.pop(index, ())
+            decoded.append(TensorLayout(name, *_lookup(types, kind), _lookup(known_holdings, held), None, others))
         if aliases:
             raise ValueError("aliases refer to unknown tensors")
         local_specs: dict[tuple[tuple[int, ...], int], ShardingSpec] = {}
-        local = [_expect_list(item, 5) for item in _expect_list(local)]
         if len(decoded) + sum(_decoded_length(item[3]) for item in local) > MAX_TENSORS:
             raise ValueError(f"it expands to more than {MAX_TENSORS:,} tensors")
         for name, kind, shape, owners, others in local:
-            size, name, others = tuple(map(_expect_size, _expect_list(shape))), _expect_str(name), _expect_strs(others)
             for owner in self._numbers(owners):
-                if (size, owner) not in local_specs:
-                    local_specs[size, owner] = ShardingSpec.own(size, owner)
-                decoded.append(TensorLayout(name, *_lookup(known_types, kind), local_specs[size, owner], owner, others))
+                if (shape, owner) not in local_specs:
+                    local_specs[shape, owner] = ShardingSpec.own(shape, owner)
+                decoded.append(TensorLayout(name, *_lookup(types, kind), local_specs[shape, owner], owner, others))
         return world, self._places(places), decoded
 
-    def _numbers(self, value: Any) -> list[int]:
-        encoding, *rest = map(_expect_int, _expect_list(value))
+    def _numbers(self, value: _Numbers) -> list[int]:
+        encoding, *rest = value
         if encoding == 0:
             self._spend(len(rest))
             return rest
@@ -209,8 +214,6 @@ class _LayoutDecoder:
             raise ValueError(f"a list expands to more than {MAX_RANGES:,} numbers")
         numbers: list[int] = []
         for first, count, step in zip(rest[::3], rest[1::3], rest[2::3], strict=True):
-            if count < 1:
-                raise ValueError(f"invalid run length {count}")
             self._spend(count)
             numbers += range(first, first + count * step, step) if step else [first] * count
         return numbers
@@ -220,26 +223,19 @@ class _LayoutDecoder:
         if self._budget < 0:
             raise ValueError(f"it expands to more than {MAX_NUMBERS} numbers")
 
-    def _type(self, value: Any) -> tuple[str, int, TensorKind]:
-        dtype, itemsize, kind = _expect_list(value, 3)
-        return _expect_str(dtype), _expect_size(itemsize), cast("TensorKind", _expect_str(kind))
-
-    def _pattern(self, value: Any) -> ShardingPattern:
-        size, crossing, counts, columns = _expect_list(value, 4)
-        shape = tuple(map(_expect_size, _expect_list(size)))
-        if not isinstance(crossing, bool):
-            raise TypeError("the crossing flag must be a boolean")
+    def _pattern(self, value: _Pattern) -> ShardingPattern:
+        shape, crossing, counts, columns = value
         lengths = self._numbers(counts)
         if min(lengths, default=0) < 0:
             raise ValueError("a part has a negative number of boxes")
         total = sum(lengths)
         self._spend(total * max(1, len(shape)))
         intervals: list[list[tuple[int, int]]] = []
-        for length, column in zip(shape, _expect_list(columns), strict=True):
+        for length, column in zip(shape, columns, strict=True):
             if column is None:
                 intervals.append([(0, length)] * total)
                 continue
-            starts, stops = map(self._numbers, _expect_list(column, 2))
+            starts, stops = map(self._numbers, column)
             intervals.append(list(zip(starts, stops, strict=True)))
         boxes: list[Box] = list(zip(*intervals, strict=True)) if shape else [()] * total
         if len(boxes) != total:
@@ -254,8 +250,8 @@ class _LayoutDecoder:
             at += length
         return ShardingPattern(shape, tuple(parts), crossing)
 
-    def _holding(self, value: Any, patterns: Sequence[ShardingPattern], forms: Sequence[list[int]]) -> ShardingSpec:
-        number, form_of, first_of = _expect_list(value, 3)
+    def _holding(self, value: _Spec, patterns: Sequence[ShardingPattern], forms: Sequence[list[int]]) -> ShardingSpec:
+        number, form_of, first_of = value
         pattern = _lookup(patterns, number)
         groups: list[tuple[Sequence[Box], Iterable[int]]] = []
         rows = zip(pattern.parts, self._numbers(form_of), self._numbers(first_of), strict=True)
@@ -267,55 +263,31 @@ class _LayoutDecoder:
             groups.append((boxes, self._rank_sets[form, first]))
         return ShardingSpec.of_groups(pattern.shape, groups, crossing=pattern.crossing)
 
-    def _places(self, value: Any) -> list[RankPosition]:
-        ranks, axes, coordinates, stages, stage_of, nodes, node_of = _expect_list(value, 7)
-        names = _expect_strs(axes)
-        columns = [self._numbers(item) for item in _expect_list(coordinates)]
-        known_stages = [tuple(map(_expect_size, _expect_list(item))) for item in _expect_list(stages)]
-        known_nodes = _expect_strs(nodes)
+    def _places(self, value: _Positions) -> list[RankPosition]:
+        ranks, axes, coordinates, stages, stage_of, nodes, node_of = value
+        columns = [self._numbers(item) for item in coordinates]
         if _decoded_length(ranks) > MAX_WORLD:
             raise ValueError(f"it expands to more than {MAX_WORLD:,} ranks")
         positions = []
         rows = zip(self._numbers(ranks), self._numbers(stage_of), self._numbers(node_of), strict=True)
         for row, (rank, stage, node) in enumerate(rows):
-            position = {axis: column[row] - 1 for axis, column in zip(names, columns, strict=True) if column[row]}
-            positions.append(RankPosition(rank, _lookup(known_stages, stage), position, _lookup(known_nodes, node)))
+            position = {axis: column[row] - 1 for axis, column in zip(axes, columns, strict=True) if column[row]}
+            positions.append(RankPosition(rank, _lookup(stages, stage), position, _lookup(nodes, node)))
         return positions
 
 
-def _decoded_length(value: Any) -> int:
+def _decoded_length(value: _Numbers) -> int:
     """Return the length of an encoded list of numbers."""
-    return sum(map(_expect_size, value[2::3])) if _expect_list(value)[0] else len(value) - 1
+    if value[0] == 0:
+        return len(value) - 1
+    counts = value[2::3]
+    if min(counts, default=1) < 1:
+        raise ValueError(f"invalid run length {min(counts)}")
+    return sum(counts)
 
 
-def _expect_list(value: Any, length: int | None = None) -> list[Any]:
-    if type(value) is not list or (length is not None and len(value) != length):
-        raise TypeError("expected a list, or the list has the wrong length")
-    return value
-
-
-def _expect_int(value: Any) -> int:
-    if type(value) is not int:
-        raise TypeError("expected an integer")
-    return value
-
-
-def _expect_size(value: Any) -> int:
-    if _expect_int(value) < 0:
-        raise ValueError(f"the size {value} is negative")
-    return int(value)
-
-
-def _expect_str(value: Any) -> str:
-    if type(value) is not str:
-        raise TypeError("expected a string")
-    return value
-
-
-def _expect_strs(value: Any) -> tuple[str, ...]:
-    return tuple(map(_expect_str, _expect_list(value)))
-
-
-def _lookup(table: Sequence[_T], index: Any) -> _T:
+def _lookup(table: Sequence[_T], index: int) -> _T:
     """Return a table entry, rejecting negative indices."""
-    return table[_expect_size(index)]
+    if index < 0:
+        raise ValueError(f"the index {index} is negative")
+    return table[index]

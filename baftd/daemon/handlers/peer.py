@@ -8,7 +8,6 @@ from collections.abc import Awaitable, Callable
 import msgpack
 
 from baftd.checkpoint.model.ids import check_job_name
-from baftd.checkpoint.recovery.codec import inventory_record
 from baftd.daemon.durable.inventory import read_durable
 from baftd.daemon.handlers.resume_shards import ResumeShards
 from baftd.daemon.interim.coordinator import ClusterCoordinator
@@ -50,6 +49,7 @@ from baftd.wire.messages.nodes import (
     ReplicaProbeRequest,
     ReplicateRequest,
 )
+from baftd.wire.records import inventory_record
 
 __all__ = ["PeerHandler"]
 

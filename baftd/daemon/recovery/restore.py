@@ -31,7 +31,6 @@ from baftd.checkpoint.model.history import BadSource
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.model.metadata import EpochMetadata, ShardInventory, StoredShard
 from baftd.checkpoint.recovery.availability import RestoreRefused, restore_command
-from baftd.checkpoint.recovery.codec import inventory_record, plan_record
 from baftd.checkpoint.recovery.distribution import (
     assign_shards,
     chunk_sources,
@@ -69,6 +68,7 @@ from baftd.wire.messages.nodes import (
     UpdateTags,
     WireTag,
 )
+from baftd.wire.records import inventory_record, plan_record
 
 __all__ = ["Restore"]
 

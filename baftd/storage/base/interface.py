@@ -15,7 +15,10 @@ import threading
 from collections.abc import Callable, Collection, Container, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import KW_ONLY, dataclass, field
-from typing import Any, Literal, Protocol
+from typing import Annotated, Any, Literal, Protocol
+
+import msgspec
+from msgspec import Meta
 
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.errors import Degraded, FormatError, NoRoom, UsageError
@@ -28,6 +31,8 @@ __all__ = [
     "ChunkSelector",
     "ChunkTable",
     "CommitRequest",
+    "Count",
+    "Digest",
     "DurableCheckpoint",
     "FetchedShard",
     "FileSink",
@@ -43,6 +48,9 @@ __all__ = [
     "VerifyResult",
     "plain_hasher",
 ]
+
+Count = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
+Digest = Annotated[bytes, Meta(min_length=16, max_length=16)]
 
 ChunkTable = Sequence[tuple[int, int]]
 """The (offset, length) of every chunk of a shard, in order, covering [0, length) without gaps."""
@@ -121,16 +129,16 @@ class ShardWrite:
 class ShardRecord:
     """A shard that was verified and durably stored. Nodes report these records, and a commit consists of them."""
 
-    rank: int
+    rank: Count
     node: str
     path: str
     """Path of the shard file, or of an incremental shard's manifest. A commit derives the location from its tier."""
-    nbytes: int
-    root_digest: bytes
+    nbytes: Count
+    root_digest: Digest
     """16 bytes: `baftd.checkpoint.serialization.shard.root_digest` of the chunk digests and the length."""
-    tree_digest: bytes
+    tree_digest: Digest
     """16 bytes that identify the shard's tensor layout."""
-    manifest_digest: bytes
+    manifest_digest: Digest
     """16 bytes: xxh3-128 of the shard manifest, which the checkpoint manifest refers to."""
     plan: bytes = b""
     """16-byte digest of the deduplication plan, or empty if the shard is not deduplicated."""
@@ -141,43 +149,19 @@ class ShardRecord:
 
     def to_fields(self) -> dict[str, Any]:
         """Convert to plain values for a journal record or a message."""
-        fields: dict[str, Any] = {
-            "rank": self.rank,
-            "node": self.node,
-            "path": self.path,
-            "nbytes": self.nbytes,
-            "root_digest": self.root_digest,
-            "tree_digest": self.tree_digest,
-            "manifest_digest": self.manifest_digest,
-            "plan": self.plan,
-        }
-        return {**fields, "store": self.store} if self.store else fields
+        omitted = ("written",) if self.store else ("written", "store")
+        return {name: value for name, value in vars(self).items() if name not in omitted}
 
     @classmethod
     def from_fields(cls, fields: Mapping[str, Any]) -> ShardRecord:
         """Parse the output of `to_fields`. Raise `FormatError` if a field is missing or invalid."""
-        kinds: dict[str, type] = {
-            "rank": int,
-            "node": str,
-            "path": str,
-            "nbytes": int,
-            "root_digest": bytes,
-            "tree_digest": bytes,
-            "manifest_digest": bytes,
-        }
-        for name, kind in kinds.items():
-            value = fields.get(name)
-            if not isinstance(value, kind) or isinstance(value, bool) or (isinstance(value, int) and value < 0):
-                raise FormatError(f"shard record: field {name!r} is {value!r}, not a {kind.__name__}")
-            if name.endswith("_digest") and len(fields[name]) != 16:
-                raise FormatError(f"shard record: field {name!r} has {len(fields[name])} bytes, not 16")
-        plan = fields.get("plan", b"")
-        if not isinstance(plan, bytes) or len(plan) not in (0, 16):
-            raise FormatError(f"shard record: field 'plan' is {plan!r}, not 16 bytes")
-        store = fields.get("store", "")
-        if not isinstance(store, str):
-            raise FormatError(f"shard record: field 'store' is {store!r}, not a str")
-        return cls(**{name: fields[name] for name in kinds}, plan=plan, store=store)
+        try:
+            record = msgspec.convert(fields, cls, builtin_types=(bytes,))
+        except msgspec.ValidationError as error:
+            raise FormatError(f"shard record: {error}") from error
+        if len(record.plan) not in (0, 16):
+            raise FormatError(f"shard record: field 'plan' is {record.plan!r}, not 16 bytes")
+        return record
 
 
 @dataclass(frozen=True)

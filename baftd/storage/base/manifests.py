@@ -20,7 +20,7 @@ from baftd.checkpoint.serialization.shard import CHUNK, root_digest
 from baftd.errors import FormatError, UsageError, VerificationFailed
 from baftd.limits import LARGEST
 from baftd.storage.base.chunk_map import ChunkMap
-from baftd.storage.base.interface import ChunkTable, CommitRequest, ShardRecord, ShardWrite
+from baftd.storage.base.interface import ChunkTable, CommitRequest, Count, Digest, ShardRecord, ShardWrite
 from baftd.storage.base.paths import shard_manifest_name, shard_name
 from baftd.storage.base.tags import Tag
 
@@ -42,11 +42,9 @@ INCREMENTAL_VERSION = 2
 _BATCH = 4096
 """Number of shard entries per record of a checkpoint manifest."""
 
-Count = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
 Epoch = Annotated[int, Meta(ge=1, le=LARGEST)]
 Rank = Annotated[int, Meta(ge=0, lt=1 << 20)]
 World = Annotated[int, Meta(ge=1, le=1 << 20)]
-Digest = Annotated[bytes, Meta(min_length=16, max_length=16)]
 Plan = Annotated[bytes, Meta(max_length=16)]
 Incarnation = Annotated[str, Meta(pattern="^[0-9a-f]{32}$")]
 Text = Annotated[str, Meta(max_length=4096)]

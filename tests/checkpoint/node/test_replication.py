@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from itertools import permutations
 
+import msgpack
 import pytest
 
 from baftd.checkpoint.commit.events import CommitPolicy, CommitWithdrawn
@@ -22,9 +23,9 @@ from baftd.checkpoint.node.commands import (
 )
 from baftd.checkpoint.node.machine import NodeStateMachine
 from baftd.checkpoint.node.slots import SlotHeaderInfo, table_records
-from baftd.checkpoint.recovery.codec import inventory_from_record, inventory_record
 from baftd.checkpoint.recovery.planner import RestorePlan
 from baftd.checkpoint.redundancy.replica_buffers import are_obsolete, choose_buffer
+from baftd.wire.records import inventory_record, read_inventory
 from tests.checkpoint.replication_harness import NODE, STORE, WRITER, Job, reports
 
 
@@ -177,7 +178,7 @@ def test_everybody_learns_which_start_had_the_copies_made() -> None:
             == view.replicated
         )
         wiped = JobCoordinator("job", store=STORE, policy=CommitPolicy(copies=True))
-        wiped.join("n0", NODE, inventory_from_record(inventory_record(inventory)), 0.0)
+        wiped.join("n0", NODE, read_inventory(msgpack.packb(inventory_record(inventory))), 0.0)
         assert wiped.view.replicated == view.replicated
         journal = [job.node.replicated_record()]
         again, _ = NodeStateMachine.rebuild("job", "n0", NODE, history=job.node.history, records=journal, headers={})

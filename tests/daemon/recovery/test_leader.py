@@ -10,7 +10,6 @@ from typing import Any, Literal
 import msgpack
 import pytest
 
-from baftd.checkpoint.recovery.codec import plan_record
 from baftd.daemon.job._restore_spec import RestoreSpec
 from baftd.daemon.recovery.leader import LONG_POLL_TIMEOUT
 from baftd.daemon.recovery.restore import Restore
@@ -18,6 +17,7 @@ from baftd.daemon.runtime.wire_convert import wire_token
 from baftd.daemon.service import Service
 from baftd.errors import TryAgain, Unreachable
 from baftd.wire.messages.nodes import LoadShardsRequest, NodeReply, NodeRequest, RankPresence, RendezvousRequest
+from baftd.wire.records import plan_record
 from scripts.harness.daemon import RunDirs, look_for, wait_until
 from tests.support.fakes.wire_rank import WireRank, start_of, train
 

@@ -13,7 +13,6 @@ import msgpack
 
 from baftd.checkpoint.model.membership import NodeInfo, NodeLease
 from baftd.checkpoint.model.metadata import ShardAddress
-from baftd.checkpoint.recovery.codec import inventory_record, plan_from_record
 from baftd.checkpoint.recovery.planner import RestorePlan
 from baftd.daemon.job._restore_spec import RestoreSpec
 from baftd.daemon.recovery._planning import Restorer
@@ -31,6 +30,7 @@ from baftd.wire.messages.nodes import (
     NodeReply,
     NodeRequest,
 )
+from baftd.wire.records import inventory_record, read_plan
 from tests.support.bulk_nodes import JOB, two_nodes
 from tests.support.images import default_entries, make_slot
 
@@ -62,7 +62,7 @@ def test_a_node_dies_while_another_one_fetches_from_it(shm_path: Path) -> None:
                         inventories=[msgpack.packb(inventory_record(replace(inventory, shards=(older,))))]
                     )
                 assert isinstance(message, LoadShardsRequest)
-                asked.append(plan_from_record(msgpack.unpackb(message.plan)))
+                asked.append(read_plan(message.plan))
                 if len(asked) == 1:
                     bad.extend((await ShardLoader(b.context).load(b.job, asked[0], die))[1])
                 return LoadShardsReply(bad=bad if len(asked) == 1 else [])

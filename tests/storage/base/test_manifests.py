@@ -205,10 +205,10 @@ def test_chunks_must_cover_the_image(table: list[tuple[int, int]], length: int, 
 def test_a_record_from_a_message_is_checked() -> None:
     fields = ShardRecord(0, "n", "/p", 5, bytes(16), bytes(16), bytes(16)).to_fields()
     for change in ({"rank": "0"}, {"nbytes": -1}, {"rank": True}, {"root_digest": b"x"}, {"node": b"n"}):
-        with pytest.raises(FormatError, match="shard record: field"):
+        with pytest.raises(FormatError, match=f"shard record: .*{next(iter(change))}"):
             ShardRecord.from_fields({**fields, **change})
     del fields["path"]
-    with pytest.raises(FormatError, match="'path'"):
+    with pytest.raises(FormatError, match="`path`"):
         ShardRecord.from_fields(fields)
 
 
