@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, cast
 from baftd.checkpoint.commit.events import CommitPolicy, CoordinatorEvent, NodeJoined, WriteManifest
 from baftd.checkpoint.commit.machine import JobCoordinator
 from baftd.checkpoint.model.history import BadSource, History
-from baftd.checkpoint.model.ids import CheckpointId, FencingToken, check_job_name, next_incarnation
+from baftd.checkpoint.model.ids import FencingToken, check_job_name, next_incarnation
 from baftd.checkpoint.model.membership import NodeInfo, NodeLease
 from baftd.checkpoint.model.metadata import ShardInventory
 from baftd.checkpoint.model.records import Effects, Record, needs_fsync
@@ -198,10 +198,6 @@ class InProcessCoordinator:
         """See `Coordinator.reparent`."""
         await self._apply(job, lambda machine: machine.reparent(token, plan))
         return await self.view(job)
-
-    async def quarantine(self, job: str, checkpoint: CheckpointId, reason: str) -> None:
-        """See `Coordinator.quarantine`."""
-        await self._apply(job, lambda machine: machine.quarantine(checkpoint, reason))
 
     async def lease(self, job: str, holder: str, seconds: float) -> None:
         """See `Coordinator.lease`."""

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Literal, Protocol, TypeAlias
 
 from baftd.checkpoint.commit.events import CoordinatorEvent, NodeJoined
 from baftd.checkpoint.model.history import BadSource, History
-from baftd.checkpoint.model.ids import CheckpointId, FencingToken
+from baftd.checkpoint.model.ids import FencingToken
 from baftd.checkpoint.model.membership import NodeInfo, NodeLease
 from baftd.checkpoint.model.metadata import ShardInventory
 from baftd.checkpoint.model.reports import CoordinatorReply, RankMessage
@@ -183,10 +183,6 @@ class Coordinator(Protocol):
 
     async def reparent(self, job: str, token: FencingToken, plan: RestorePlan) -> JobView:
         """Make the current epoch resume from an older checkpoint. Raise `Fenced`, or `UsageError` if it has trained."""
-        ...
-
-    async def quarantine(self, job: str, checkpoint: CheckpointId, reason: str) -> None:
-        """Exclude a checkpoint that failed verification from all future plans."""
         ...
 
     async def lease(self, job: str, holder: str, seconds: float) -> None:

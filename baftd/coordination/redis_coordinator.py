@@ -24,7 +24,7 @@ from baftd.checkpoint.commit.events import (
     plan_digest,
 )
 from baftd.checkpoint.model.history import BadSource, EpochConflict, History
-from baftd.checkpoint.model.ids import CheckpointId, FencingToken, ReplicatedCheckpoint, is_job_name
+from baftd.checkpoint.model.ids import FencingToken, ReplicatedCheckpoint, is_job_name
 from baftd.checkpoint.model.membership import NodeInfo, NodeLease, describe_settings_mismatch
 from baftd.checkpoint.model.metadata import ShardInventory
 from baftd.checkpoint.model.records import Record, checkpoint_from_record
@@ -357,11 +357,6 @@ class RedisCoordinator:
                 f"cannot change the restore plan: epoch {token.epoch} of job {job} has already started training."
             )
         return self._jobs.view(job)
-
-    async def quarantine(self, job: str, checkpoint: CheckpointId, reason: str) -> None:
-        """See `Coordinator.quarantine`."""
-        event = ["quarantined", wire.format_checkpoint(checkpoint), reason, []]
-        await self._update_history(job, lambda history: history.quarantine(checkpoint, reason), events=[event])
 
     async def lease(self, job: str, holder: str, seconds: float) -> None:
         """See `Coordinator.lease`."""

@@ -23,7 +23,7 @@ from baftd.checkpoint.commit.events import (
 from baftd.checkpoint.model.cadence import CadenceProposal
 from baftd.checkpoint.model.history import BadSource, EpochConflict
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
-from baftd.checkpoint.model.metadata import EpochMetadata, ShardMetadata
+from baftd.checkpoint.model.metadata import EpochMetadata, ShardInventory, ShardMetadata
 from baftd.checkpoint.model.reports import CoordinatorReply, RestoreReport, ShardReport, SkipReport, Verdict
 from baftd.checkpoint.model.view import JobView
 from baftd.checkpoint.node.commands import SendPersistFailed
@@ -240,8 +240,8 @@ def test_quarantine_survives_a_restart(stage: Stage) -> None:
     async def story() -> None:
         coordinator = await stage.open()
         await begin(coordinator, "a" * 32, 1)
-        await coordinator.quarantine("gpt", CheckpointId(1, 3), "its digest is wrong")
-        assert stage.news(CheckpointQuarantined)
+        known = ShardInventory(NODE, LIFE, (), quarantined=((CheckpointId(1, 3), "its digest is wrong"),))
+        await coordinator.join("gpt", known)
         restarted = await stage.open()
         assert (await restarted.history("gpt")).quarantined == {CheckpointId(1, 3): "its digest is wrong"}
         await restarted.close()

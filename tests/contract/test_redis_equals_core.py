@@ -350,9 +350,11 @@ class Both:
                     lambda: self.core.source_verified(bad), lambda: self.speaker.source_verified(self.job, bad)
                 )
         else:
+            known = ShardInventory("n0", self.lives["n0"], (), quarantined=((checkpoint, "its digest is wrong"),))
+            self.speaker.speak_for(known.node, known.incarnation)
             await self.same(
-                lambda: self.core.quarantine(checkpoint, "its digest is wrong"),
-                lambda: self.speaker.quarantine(self.job, checkpoint, "its digest is wrong"),
+                lambda: self.core.join(known.node, known.incarnation, known, self.now),
+                lambda: self.speaker.join(self.job, known),
             )
 
     async def _propose(self, a: int, b: int, c: int) -> None:

@@ -455,7 +455,7 @@ def test_a_job_of_one_node_is_adopted(redis_server: RedisServer, tmp_path: Path)
         )
         await alone.start(NodeInfo("n0", "1" * 32), lambda job, news: None)
         await begin(alone, START)
-        await alone.quarantine("gpt", CheckpointId(1, 3), "a bit flipped")
+        await alone.join("gpt", ShardInventory("n0", "", (), quarantined=((CheckpointId(1, 3), "a bit flipped"),)))
         durable = {"k": "durable", "checkpoint": checkpoint_record(CheckpointId(1, 2))}
         records = (*await alone.records("gpt"), durable)
         await begin(alone, "c" * 32)

@@ -10,6 +10,7 @@ from typing import Any, Literal
 import msgpack
 import pytest
 
+from baftd.checkpoint.model.metadata import ShardInventory
 from baftd.daemon.job._restore_spec import RestoreSpec
 from baftd.daemon.recovery.leader import LONG_POLL_TIMEOUT
 from baftd.daemon.recovery.restore import Restore
@@ -170,7 +171,8 @@ def test_a_new_leader_finds_less_than_the_one_before(run_dirs: RunDirs, first: L
             token, chosen = await restore.run(), restore.plan
             assert token is not None
             assert chosen.checkpoint is not None
-            await coordinator.quarantine(job.name, chosen.checkpoint, "the test says so")
+            known = ShardInventory("", "", (), quarantined=((chosen.checkpoint, "the test says so"),))
+            await coordinator.join(job.name, known)
             members = [RankPresence(rank=0, pid=1, state=first), RankPresence(rank=1, pid=2, state="resumes")]
             node = service.settings.node
             news = RendezvousRequest(node=node, job=job.name, incarnation=token.incarnation, world=2, ranks=members)
