@@ -297,7 +297,8 @@ class Script:
 
     def do_persist(self, fail: str = "") -> None:
         """Durable writes complete, or fail on a node."""
-        for name, order in self.persists:
+        running, self.persists = self.persists, []
+        for name, order in running:
             core, shard = self.cores[name], order.shard
             held = self.machines[name].slots[(order.rank, order.slot)]
             if fail == name:
@@ -308,7 +309,6 @@ class Script:
                 self._node(name, core.persisted(order.rank, shard.checkpoint, {}))
             else:
                 self._node(name, core.persist_failed(order.rank, shard.checkpoint, "fenced"))
-        self.persists.clear()
 
     def do_copy(self, fail: str = "") -> None:
         """Copies complete, on the node that `keepers` names first; or a node says that nobody takes them."""

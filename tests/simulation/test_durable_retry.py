@@ -20,3 +20,9 @@ def test_a_node_that_missed_the_abort_reports_its_shard_again():
         "save 1; persist"
     )
     assert "step-1.e1 is committed (durable)" in output
+
+
+def test_a_canceled_write_starts_again_if_a_new_coordinator_selects_its_step_before_it_has_stopped():
+    output = play("cluster ranks=0/1 durable=9; start; step 1; save 1; wipe; back; save 1; persist fail=n1; persist")
+    assert output.count("n1: writes rank 1 step 1") == 2
+    assert "step-1.e1 is committed (durable)" in output

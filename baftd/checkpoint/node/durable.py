@@ -30,6 +30,8 @@ class NodeDurableWrites:
         self._reports: dict[tuple[int, int], ShardReport] = {}
         self._acked: set[tuple[int, int]] = set()
         self._failures: dict[tuple[int, int], str] = {}
+        self._canceled: set[tuple[int, CheckpointId]] = set()
+        """Writes that were told to stop, and are still running."""
 
     def clear(self) -> None:
         """Discard all results because a new attempt has started."""
@@ -52,6 +54,7 @@ class NodeDurableWrites:
                     rank, shard.checkpoint
                 )
                 if slot.persisting and not requested:
+                    self._canceled.add((rank, shard.checkpoint))
                     out.actions.append(CancelPersist(rank, shard.checkpoint))
                 elif requested and not slot.persisting and not self._has_result(rank, shard.step):
                     assert view.token is not None
@@ -74,12 +77,18 @@ class NodeDurableWrites:
             self._reporter.send([report], out)
 
     def on_failed(self, rank: int, checkpoint: CheckpointId, reason: str, out: EffectsBuilder) -> None:
-        """Report a write that failed, unless it was cancelled."""
-        if self._end_write(rank, checkpoint) is not None and self._is_requested(checkpoint):
+        """Report a write that failed. Restart a canceled one if a new coordinator or attempt has requested it since."""
+        was_canceled = (rank, checkpoint) in self._canceled
+        if self._end_write(rank, checkpoint) is None or not self._is_requested(checkpoint):
+            return
+        if was_canceled and self._state.view is not None:
+            self.apply_view(self._state.view, out)
+        else:
             self._fail(rank, checkpoint.step, reason, out)
 
     def _end_write(self, rank: int, checkpoint: CheckpointId) -> ShardMetadata | None:
         """Release the slot that a write was reading and return its shard, or None if there is no such write."""
+        self._canceled.discard((rank, checkpoint))
         for slot in self._state.tables.get(rank) or ():
             if slot.persisting and slot.shard is not None and slot.shard.checkpoint == checkpoint:
                 slot.persisting = False
