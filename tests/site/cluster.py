@@ -1,0 +1,176 @@
+"""The site as a scenario sees it: nodes with real daemons, the faults that can strike them, and ways to wait."""
+
+import shutil
+import signal
+from functools import partial
+
+from baftd.daemon.service import Service
+from baftd.errors import BaftError, TryAgain
+from baftd.settings import load_settings
+from baftd.wire.client import Connection
+from baftd.wire.messages import SaveRequest
+from tests.site import launcher
+from tests.site.hardware import Hardware
+from tests.site.kernel import Process, kernel
+from tests.site.log import Log
+from tests.site.loop import EventLoop
+from tests.site.oracle import Oracle
+from tests.site.spec import JOB
+
+RECOVERY_SECONDS = 900.0
+"""The bound of the liveness invariant. It allows for one timeout of a collective."""
+
+
+class Node:
+    """One boot of one machine."""
+
+    def __init__(self, site, name):
+        self.site, self.name, self.powered = site, name, True
+        self.hardware = Hardware(site.spec)
+        self.daemon = self.supervisor = None
+        flags = {f"{kind}_dir": str(site.root / name / kind) for kind in ("run", "state", "shm", "keys")}
+        flags |= {"node": name, "durable_dir": str(site.root / "durable"), **site.spec.settings}
+        if site.spec.nodes > 1:
+            flags |= {"redis": f"unix://{site.root}/redis", "listen": f"127.0.1.{name[1:]}:7411"}
+        self.settings = load_settings(flags, {}, files=[])
+        self.trainer_settings = load_settings(flags | site.spec.trainer_settings, {}, files=[])
+        self.settings.shm_dir.mkdir(parents=True)
+        self.settings.run_dir.mkdir(mode=0o700)
+
+    def start_daemon(self):
+        self.daemon = Process("daemon", self, self._serve)
+
+    def _serve(self):
+        kernel.sleep(kernel.random.uniform(0.3, 0.6))
+        try:
+            EventLoop().run_until_complete(Service(self.settings).serve())
+        except TryAgain as error:  # systemd would start it again
+            self.site.log.add("daemon_refused", why=str(error))
+            kernel.sleep(2)
+            self.start_daemon()
+
+    def start_job(self):
+        self.supervisor = Process("run", self, partial(launcher.supervise, self.site))
+
+    @property
+    def processes(self):
+        return [process for process in kernel.processes.values() if process.node is self and process.alive]
+
+    def request(self, message):
+        """Send a request as a command on this node. Return the reply, the error, or None if it was killed."""
+        results = [None]
+
+        def ask():
+            try:
+                with Connection(self.settings.socket) as connection:
+                    results.append(connection.request(message))
+            except BaftError as error:
+                self.site.log.add("command_failed", why=str(error))
+                results.append(error)
+
+        command = Process("command", self, ask)
+        self.site.wait_until(lambda: not command.alive, f"an answer to {type(message).__name__}")
+        return results[-1]
+
+    def save(self):
+        return self.request(SaveRequest(JOB))
+
+
+class Site:
+    def __init__(self, spec, root, redis):
+        self.spec, self.root, self.redis = spec, root, redis
+        self.oracle = Oracle(spec)
+        self.log = Log(self.oracle.on_event)
+        self.groups = [launcher.Group(1, spec.world)]
+        self.nodes = []
+        self._booted = []
+
+    def start(self):
+        (self.root / "durable").mkdir()
+        for _ in range(self.spec.nodes):
+            self.boot()
+
+    def boot(self, name=None):
+        """Start a new node, or reboot the lost one with that name, which still has its state directory."""
+        node = Node(self, name or f"n{len(self._booted)}")
+        self._booted.append(node)
+        self.nodes.append(node)
+        node.start_daemon()
+        node.start_job()
+        return node
+
+    def lose(self, node):
+        """Cut a node's power."""
+        self.log.add("FAULT", lost=node.name)
+        self.oracle.on_memory_lost()
+        self.nodes.remove(node)
+        node.powered = False
+        for process in node.processes:
+            process.exit(-signal.SIGKILL)
+        shutil.rmtree(node.settings.shm_dir)
+        shutil.rmtree(node.settings.run_dir)
+
+    def send(self, number, *processes):
+        for process in processes:
+            if process.alive:
+                self.log.add("FAULT", signal=signal.Signals(number).name, to=f"{process.node.name}/{process.name}")
+                process.send_signal(number)
+
+    def pause(self, seconds, *processes):
+        self.send(signal.SIGSTOP, *processes)
+        self.sleep(seconds)
+        self.send(signal.SIGCONT, *processes)
+
+    @property
+    def ranks(self):
+        """The processes of the newest attempt, by rank."""
+        return self.groups[-2].ranks if len(self.groups) > 1 else {}
+
+    @property
+    def step(self):
+        return len(self.oracle.lineage) - 1
+
+    @property
+    def committed(self):
+        return self.oracle.committed
+
+    def sleep(self, seconds):
+        kernel.sleep(seconds)
+
+    def wait_until(self, condition, what, within=RECOVERY_SECONDS):
+        deadline = kernel.now + within
+        while not (value := condition()):
+            assert kernel.now < deadline, f"{within:g} s passed without {what}; step {self.step}, {self.committed}"
+            kernel.sleep(0.1)
+        return value
+
+    def wait_for_commit(self, *tiers, within=RECOVERY_SECONDS):
+        """Wait until each of the tiers has a step that is not computed yet."""
+        before, lineage = list(self.oracle.lineage), self.oracle.lineage
+
+        def is_new(step):
+            return step >= len(before) or before[step] != lineage[step]
+
+        self.wait_until(lambda: all(is_new(self.committed[tier]) for tier in tiers), f"a commit in {tiers}", within)
+
+    def wait_for_resume(self, within=RECOVERY_SECONDS):
+        """Wait until the next attempt has loaded its checkpoint, and return its `Resumed`."""
+        resumes, count = self.oracle.resumes, len(self.oracle.resumes)
+        self.wait_until(lambda: len(resumes) > count, "a restart", within)
+        return resumes[max(resumes)]
+
+    def check(self):
+        """Check that an unfinished job commits again in every tier. Then stop the site, and read the durable tier."""
+        settings = self._booted[0].settings
+        if self.step < self.spec.steps:
+            replicated = self.spec.nodes > 1 and settings.redundancy != "none"
+            self.wait_for_commit("memory", *["peer"] * replicated)
+            if settings.durable_every.seconds > 60 or settings.durable_every.steps > 20:  # too long to wait for
+                step = self.step
+                self.nodes[0].save()
+                assert self.committed["durable"] >= step, f"step {step} was not saved"
+            else:
+                self.wait_for_commit("durable")
+        for node in list(self.nodes):
+            self.lose(node)
+        self.oracle.check_durable_tier(settings)

@@ -1,0 +1,126 @@
+"""Makes small shards take the time of large ones.
+
+A shard has a few tensors of `PIECE` real bytes. Moving at least one piece takes the time of its nominal size;
+headers and auxiliary state are smaller, and take none. The rates are assumptions, not measurements of any machine.
+"""
+
+import importlib
+import os
+import re
+from dataclasses import dataclass
+
+from tests.site.kernel import kernel
+from tests.site.system import replace
+
+PIECE = 16 << 10
+
+
+@dataclass(frozen=True)
+class Rates:
+    """Nominal GB/s, for one thread unless the name starts with `node_`."""
+
+    allocate: float = 1.5
+    pin: float = 2.0
+    digest: float = 4.0
+    copy: float = 10.0
+    device_link: float = 25.0
+    network: float = 1.5
+    disk: float = 0.75
+    node_memory: float = 200.0
+    node_network: float = 12.0
+    node_disk: float = 5.0
+
+
+class Hardware:
+    """The memory bus, network interface and storage link of one node. Each serves its requests in order."""
+
+    def __init__(self, spec):
+        self.rates = spec.rates
+        self.gb_per_byte = spec.shard_gb / spec.shard_bytes
+        self._busy_until = dict.fromkeys(["memory", "sending", "receiving", "disk"], 0.0)
+
+    def _reserve(self, resource, nbytes, node_rate, thread_rate):
+        gigabytes = nbytes * self.gb_per_byte
+        end = self._busy_until[resource] = max(kernel.now, self._busy_until[resource]) + gigabytes / node_rate
+        return max(end - kernel.now, gigabytes / thread_rate * (0.9 + 0.2 * kernel.random.random()))
+
+    def reserve_memory(self, nbytes, operation):
+        """Return the seconds that `operation`, a field of `Rates`, takes from now."""
+        return self._reserve("memory", nbytes, self.rates.node_memory, getattr(self.rates, operation))
+
+    def send(self, nbytes, receiver):
+        limits = (nbytes, self.rates.node_network, self.rates.network)
+        kernel.sleep(max(self._reserve("sending", *limits), receiver._reserve("receiving", *limits)))
+
+    def use_disk(self, nbytes):
+        kernel.sleep(self._reserve("disk", nbytes, self.rates.node_disk, self.rates.disk))
+
+
+def use_memory(nbytes, operation):
+    if nbytes >= PIECE:
+        kernel.sleep(kernel.process.node.hardware.reserve_memory(nbytes, operation))
+
+
+def _use_file(fd, nbytes, operation):
+    node = kernel.process.node
+    if nbytes < PIECE or node is None:
+        return
+    path = os.readlink(f"/proc/self/fd/{fd}")
+    if path.startswith(os.fspath(node.settings.shm_dir)) and "journal" not in path:
+        use_memory(nbytes, operation)
+    elif "rank" in os.path.basename(path):
+        node.hardware.use_disk(nbytes)
+
+
+def _scaled_constants(scale):
+    """Return the sizes and rates in baftd that must shrink with the shards, in the order of import."""
+    return {
+        "baftd.checkpoint.serialization.shard": {"aux_capacity_for": lambda nbytes: 1024},
+        "baftd.pipeline.profile": {"ASSUMED_RATE": scale},
+        "baftd.peers.missing": {"RUN_BYTES": 2 * PIECE},
+        "baftd.peers.fetch": {"BUFFER_BYTES": PIECE, "SINGLE_CONNECTION_BYTES": PIECE},
+        "baftd.peers.server": {"SEND_BYTES": PIECE},
+        "baftd.storage.io.writer": {"BLOCK": PIECE},
+        "baftd.storage.io.reader": {"MAX_RUN_BYTES": PIECE},
+        "baftd.memory.slot_file": {"PREFAULT_STEP": PIECE},
+        "baftd.checkpoint.redundancy.memory_policy": {"SMALL_POOL_BYTES": 0},
+        "baftd.pipeline.pacing": {"ASSUMED_LINK_RATE": scale},
+        "baftd.daemon.runtime.throttle": {"UNTHROTTLED_BYTES": PIECE, "THROTTLE_QUANTUM": PIECE},
+        "baftd.daemon.slots.backing": {"MIN_BACKING_RATE": scale},
+        "baftd.daemon.slots.verify": {"BATCH_CHUNKS": 2, "CHUNK": PIECE},
+        "baftd.daemon.slots.nonfinite": {"SAMPLE_BYTES": 256},
+        "baftd.daemon.slots.parity_store": {"BUFFER_ALIGNMENT": 4096, "DECODE_BATCH_BYTES": 2 * PIECE},
+        "baftd.daemon.handlers.provision": {"SMALL_POOL_BYTES": 0},
+    }
+
+
+def install(spec):
+    def scale(value):
+        return value * spec.shard_bytes / (spec.shard_gb * 1e9)
+
+    for name, constants in _scaled_constants(scale).items():
+        module = importlib.import_module(name)
+        replace(module, **{key: scale(vars(module)[key]) if new is scale else new for key, new in constants.items()})
+
+    from baft_client.engine import fallback
+    from baftd.memory import arena, preflight, slot_file
+    from baftd.peers.timeouts import TransferTimeouts
+
+    *timeouts, minimum_rate = TransferTimeouts.__init__.__defaults__
+    TransferTimeouts.__init__.__defaults__ = (*timeouts, scale(minimum_rate))
+
+    def charged(function, charge):
+        return lambda *args: (charge(*args), function(*args))[1]
+
+    replace(os, preadv=charged(os.preadv, lambda fd, buffers, offset: _use_file(fd, len(buffers[0]), "digest")))
+    replace(os, pwrite=charged(os.pwrite, lambda fd, data, offset: _use_file(fd, len(data), "copy")))
+    replace(os, posix_fallocate=charged(os.posix_fallocate, lambda fd, offset, nbytes: use_memory(nbytes, "allocate")))
+    replace(os, fsync=lambda fd: kernel.sleep(kernel.delay(0.002)))
+    replace(fallback, digest_chunks=charged(fallback.digest_chunks, lambda address, nbytes: use_memory(nbytes, "copy")))
+    replace(slot_file.SlotFile, _populate=lambda *_: None)
+    # What else runs on this machine must not matter. Only `memory_limit` makes memory scarce, and only shards count.
+    allocated = arena._allocated_bytes
+    replace(arena, _allocated_bytes=lambda entry: 0 if re.search("journal|control", entry.name) else allocated(entry))
+    plenty = os.statvfs_result((4096, 4096, *[1 << 28] * 6, 0, 255))
+    replace(os, statvfs=lambda path: os.stat(path) and plenty, fstatvfs=lambda fd: plenty)
+    replace(preflight, read=lambda path: preflight.MemoryLimits(str(path), 1 << 40, 1 << 40, "tmpfs", 1 << 40, 1 << 40))

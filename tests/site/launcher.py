@@ -1,0 +1,127 @@
+"""The real supervisor of `baftd run`, around a launcher and collectives that behave like torchrun and NCCL."""
+
+import os
+import signal
+from functools import partial
+from types import SimpleNamespace
+
+from baftd.launch import monitor, supervisor
+from baftd.launch.private_directory import PrivateDirectory
+from baftd.launch.signals import SignalInbox
+from baftd.system.processes import find_process
+from tests.site import trainer
+from tests.site.kernel import Process, WaitQueue, kernel, wait_for
+from tests.site.spec import JOB
+from tests.site.system import replace
+
+COLLECTIVE_TIMEOUT = 600.0
+CRASH_LOOP_LIMIT = 10
+"""Random faults can end more attempts in a row than the default allows."""
+
+
+class Group:
+    """The launchers and ranks of one attempt."""
+
+    def __init__(self, attempt, world):
+        self.attempt, self.launchers, self.ranks = attempt, [], {}
+        self.changed = WaitQueue()
+        self._entered = [0] * world
+        self._broken = self.fresh = False
+
+    def on_exit(self, process):
+        """Close the rank's connections. Those of a node without power stay open, and the collective hangs."""
+        self._broken |= process.node.powered
+        self.changed.notify()
+
+    def all_reduce(self, rank):
+        count = self._entered[rank] = self._entered[rank] + 1
+        if min(self._entered) == count:
+            self.changed.notify()
+        wait_for(lambda: self._broken or min(self._entered) >= count, [self.changed], COLLECTIVE_TIMEOUT)
+        if min(self._entered) < count:
+            raise trainer.CollectiveFailed("a peer has exited" if self._broken else "timed out")
+
+
+def _launch(site):
+    """Wait for enough nodes, number them by name, and run this node's ranks until one fails."""
+    me, spec, group = kernel.process, site.spec, site.groups[-1]
+    group.launchers = sorted((one for one in [*group.launchers, me] if one.alive), key=lambda one: one.node.name)
+    if len(group.launchers) == spec.nodes:
+        site.groups.append(Group(group.attempt + 1, spec.world))
+        group.changed.notify()
+    if not wait_for(lambda: group is not site.groups[-1], [group.changed], COLLECTIVE_TIMEOUT):
+        return 1
+
+    first, ranks, signals, signaled = group.launchers.index(me) * spec.ranks_per_node, [], [], WaitQueue()
+    signal.signal(signal.SIGTERM, lambda number, _: (signals.append(number), signaled.notify()))
+    for rank in range(first, first + spec.ranks_per_node):
+        process = group.ranks[rank] = Process(
+            f"rank{rank}", me.node, partial(trainer.main, site, group, rank), os.environ
+        )
+        process.resources[group] = partial(group.on_exit, process)
+        ranks.append(process)
+
+    def have_exited():
+        return not any(one.alive for one in ranks)
+
+    queues = [signaled, *(one.exited for one in ranks)]
+    wait_for(lambda: signals or have_exited() or any(one.status for one in ranks), queues)
+    kernel.sleep(0.1)
+    for number in (signal.SIGTERM, signal.SIGKILL):
+        for process in ranks:
+            process.send_signal(number)
+        wait_for(have_exited, queues, me.node.trainer_settings.exit_wait + 10)
+    return int(any(one.status for one in ranks))
+
+
+class _Attempt:
+    """Replaces `baftd.launch.attempt.Attempt`, which starts real processes."""
+
+    shim_died = False
+
+    def __init__(self, site, command, environment, **options):
+        self._launcher = Process("launcher", kernel.process.node, partial(_launch, site), environment)
+        self.pid, self.changed, self.exits = self._launcher.pid, self._launcher.exited, {}
+
+    def is_readable(self):
+        return not (self._launcher.alive or self.exits)
+
+    def poll(self):
+        if not self._launcher.alive:
+            self.exits[self.pid] = self._launcher.status
+
+    def is_command(self, pid):
+        return pid == self.pid
+
+    def processes(self):
+        family = (one for one in kernel.processes.values() if self._launcher in (one, one.parent))
+        return [find_process(one.pid) for one in family if one.alive]
+
+    @property
+    def is_over(self):
+        return not self.processes()
+
+    def take_recipients(self, number, processes):
+        return []
+
+    def close(self):
+        assert self.is_over
+
+
+def supervise(site):
+    """Run `baftd run --no-start-daemon`."""
+    replace(supervisor, Attempt=partial(_Attempt, site))
+    replace(monitor, POLL_INTERVAL=monitor.OBSERVE_INTERVAL)  # the polls in between would only slow the run
+    settings = kernel.process.node.trainer_settings
+    options = supervisor.RunOptions(["torchrun"], JOB, None, CRASH_LOOP_LIMIT, None, site.spec.hang_timeout, False)
+    daemon = SimpleNamespace(expedite=lambda: None)
+    with SignalInbox(settings.save_signal) as signals:
+        return supervisor.Supervisor(
+            options,
+            settings,
+            {},
+            PrivateDirectory(settings),
+            signals,
+            daemon,
+            lambda text: site.log.add("run", text=text),
+        ).run()

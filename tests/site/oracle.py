@@ -1,0 +1,86 @@
+"""The safety invariants, checked against what the ranks computed and what the daemons announced.
+
+- A rank loads exactly the bytes of the step that it resumes from (see `trainer.py`), and all ranks load the same.
+- No abandoned step is restored, and no epoch is given to two attempts.
+- A restart finds the newest committed step. If one node has lost its memory, it finds the newest replicated step, and
+  in any case the newest durable one.
+- Nothing is quarantined, since nothing is ever damaged.
+- Every complete durable checkpoint holds the right bytes, and the newest one is never deleted.
+"""
+
+import numpy as np
+
+from baftd.storage.base.interface import BufferSink
+from baftd.storage.factory import open_tier
+from tests.site.kernel import kernel
+from tests.site.spec import JOB
+from tests.site.trainer import weights
+
+
+class Oracle:
+    def __init__(self, spec):
+        self._spec = spec
+        self.lineage = [0]
+        """For each step, the attempt that computed it."""
+        self.committed = {"memory": 0, "peer": 0, "durable": 0}
+        self.resumes = {}
+        """The `Resumed` of each attempt."""
+        self._attempts = {}
+        """By epoch."""
+        self._floors = {}
+        self._losses = 0
+        self._losses_before = {}
+        """For each attempt, the number of nodes that had lost their memory when it began to resume."""
+
+    def on_memory_lost(self):
+        self._losses += 1
+
+    def on_event(self, event):
+        if event.name == "quarantined":
+            kernel.errors.append(f"an intact checkpoint was quarantined: {event}")
+        elif event.name in ("committed", "durable"):
+            tier, step = event.fields.get("tier", "durable"), event.fields["step"]
+            if self.lineage[step : step + 1] == [self._attempts[event.fields["epoch"]]]:
+                self.committed[tier] = max(self.committed[tier], step)
+
+    def on_resume(self, attempt):
+        self._floors.setdefault(attempt, dict(self.committed))
+        self._losses_before.setdefault(attempt, self._losses)
+
+    def on_restored(self, attempt, resumed, origin):
+        step, first = resumed.step, self.resumes.setdefault(attempt, resumed)
+        assert step == first.step, f"the ranks of attempt {attempt} resumed from steps {first.step} and {step}"
+        assert self._attempts.setdefault(resumed.epoch, attempt) == attempt, f"epoch {resumed.epoch} was opened twice"
+        assert self.lineage[step : step + 1] == [origin], f"step {step} of attempt {origin} had been abandoned"
+        if first is not resumed:
+            return
+        for tier, tolerated in (("memory", 0), ("peer", 1), ("durable", self._losses)):
+            floor = self._floors[attempt][tier]
+            if step < floor:
+                losses = self._losses - self._losses_before[self.lineage[floor]]
+                assert losses > tolerated, f"resumed from step {step}, although the {tier} tier had step {floor}"
+            if step < self.committed[tier]:
+                self.committed[tier] = 0
+        del self.lineage[step + 1 :]
+
+    def on_step(self, attempt, step):
+        if attempt == max(self.resumes) and step == len(self.lineage):
+            self.lineage.append(attempt)
+
+    def check_durable_tier(self, settings):
+        """Read every checkpoint back, and return their steps. No daemon may be running."""
+        tier, image = open_tier(settings, cluster=bool(settings.redis)), bytearray(2 * self._spec.shard_bytes)
+        complete = [stored for stored in tier.list(JOB) if stored.state == "complete"]
+        for stored in complete:
+            checkpoint, words = stored.checkpoint, []
+            for rank in range(stored.world):
+                tier.fetch(JOB, checkpoint, rank, BufferSink(memoryview(image)))
+                words.append(np.frombuffer(image, np.int64).copy())
+            for rank in range(stored.world):  # deduplication spreads a rank's tensors over the shards
+                expected = weights(self._spec, self._attempts[checkpoint.epoch], checkpoint.step, rank)
+                assert np.isin(expected, words if self._spec.data_parallel else words[rank]).all(), (
+                    f"rank {rank} of {checkpoint} has wrong bytes"
+                )
+        steps = [stored.checkpoint.step for stored in complete]
+        assert max(steps, default=0) >= self.committed["durable"], f"the durable tier has only steps {steps}"
+        return steps

@@ -1,0 +1,114 @@
+"""Random sites, and random faults that overlap each other and the recovery from earlier ones."""
+
+import signal
+
+from tests.site.kernel import Thread, kernel
+from tests.site.spec import Spec
+
+CRITICAL_MOMENTS = ("hello", "restore_plan", "restored", "declared", "taken_up", "interim_coordinator", "durable")
+"""Log events right after which a fault is more likely to strike."""
+
+
+def random_spec(random):
+    nodes, step_seconds = random.choice([1, 2, 2, 3, 3, 4]), random.choice([1.0, 3.0, 3.0, 6.0])
+    settings = {
+        "durable_every": random.choice(["15 s", "30 s", "5 steps", "10 min"]),
+        "interval": random.choice(["auto", "auto", "1 steps", "3 steps"]),
+        "redundancy": random.choice(["auto", "auto", "peer", "none", *["parity"] * 2 * (nodes > 2)]),
+    }
+    spec = Spec(
+        nodes=nodes,
+        ranks_per_node=random.choice([1, 2]),
+        shard_gb=step_seconds * random.choice([0.3, 1, 2]),  # see `slow_digests` for a digest that outlasts the step
+        device=random.random() < 0.6,
+        data_parallel=random.random() < 0.3,
+        step_seconds=step_seconds,
+        skew=step_seconds * random.choice([0.01, 0.2]),
+        start_seconds=random.choice([0.3, 5.0]),
+        hang_timeout=random.choice([None, 60.0]),
+        settings=settings,
+    )
+    if random.random() < 0.3:  # three slots and two replicas per rank are required
+        settings["memory_limit"] = f"{6 * spec.ranks_per_node * (spec.shard_bytes // 1024 + 12)} KiB"
+    return spec
+
+
+def _duration(random):
+    return random.choice([0.5, 4, 12, 40]) * random.uniform(0.5, 1.5)
+
+
+def _some_rank(site, random):
+    return random.sample(list(site.ranks.values()), min(1, len(site.ranks)))
+
+
+def kill_rank(site, node, random):
+    site.send(random.choice([signal.SIGKILL, signal.SIGKILL, signal.SIGTERM]), *_some_rank(site, random))
+
+
+def pause_rank(site, node, random):
+    site.pause(_duration(random), *_some_rank(site, random))
+
+
+def restart_daemon(site, node, random):
+    daemon = node.daemon
+    site.send(random.choice([signal.SIGKILL, signal.SIGKILL, signal.SIGTERM]), daemon)
+    site.wait_until(lambda: not daemon.alive, "the daemon's exit")
+    site.sleep(_duration(random))
+    if node.powered and not node.daemon.alive:
+        node.start_daemon()
+
+
+def pause_daemon(site, node, random):
+    site.pause(_duration(random), node.daemon)
+
+
+def pause_node(site, node, random):
+    site.pause(_duration(random), *node.processes)
+
+
+def lose_node(site, node, random):
+    if random.random() < 0.3:  # a preemption
+        site.send(signal.SIGTERM, *node.processes)
+        site.sleep(_duration(random))
+    if node.powered:
+        site.lose(node)
+        site.sleep(_duration(random))
+        site.boot(random.choice([node.name, None]))
+
+
+def restart_redis(site, node, random):
+    empty = random.random() < 0.5
+    if site.redis.running:
+        site.log.add("FAULT", redis="killed")
+        site.redis.kill()
+        site.sleep(_duration(random))
+        site.log.add("FAULT", redis="started", empty=empty)
+        site.redis.start(empty=empty)
+
+
+def silence_redis(site, node, random):
+    names = [one.name for one in random.choice([[node], site.nodes])]
+    site.log.add("FAULT", redis="silent", nodes=names)
+    site.redis.silent_for.update(names)
+    site.sleep(_duration(random))
+    site.log.add("FAULT", redis="reachable")
+    site.redis.reconnect()
+
+
+def save(site, node, random):
+    site.log.add("FAULT", save=node.name)
+    node.save()
+
+
+def inject(site):
+    random, threads = kernel.random, []
+    faults = [kill_rank, kill_rank, pause_rank, restart_daemon, pause_daemon, pause_node, lose_node, save]
+    faults += [restart_redis, silence_redis] * (site.spec.nodes > 1)
+    site.sleep(random.uniform(0, 15 * site.spec.step_seconds))
+    for _ in range(random.randint(2, 5)):
+        if site.nodes:
+            threads.append(Thread(random.choice(faults), args=(site, random.choice(site.nodes), random)))
+            threads[-1].start()
+        site.log.wait_for_next(random.choice(CRITICAL_MOMENTS), _duration(random))
+        site.sleep(random.choice([0.002, 0.02, 1]) * random.random())
+    site.wait_until(lambda: not any(thread.is_alive() for thread in threads), "the end of the faults")

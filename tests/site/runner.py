@@ -1,0 +1,22 @@
+"""Runs a scenario in a new interpreter, because the site replaces parts of the standard library for good."""
+
+import os
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+ROOT = Path(__file__).parents[2]
+TIMEOUT = 115
+
+
+def run(scenario, seed, redis_server):
+    """Return the completed process. Its output is the log, then any violation, then the log's fingerprint."""
+    redis_server.empty()
+    path = os.pathsep.join(str(ROOT / part) for part in ("", "clients", "adapters"))
+    with tempfile.TemporaryDirectory(prefix=f"baftd-test-{os.getpid()}-", dir="/dev/shm") as directory:
+        return subprocess.run(
+            [sys.executable, "-m", "tests.site.worker", scenario, str(seed), directory, redis_server.socket],
+            env={**os.environ, "PYTHONHASHSEED": str(seed), "PYTHONPATH": path, "OMP_NUM_THREADS": "1"},
+            stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=TIMEOUT, check=False,
+        )  # fmt: skip

@@ -1,0 +1,44 @@
+"""The description of a site and its job."""
+
+import math
+from dataclasses import astuple, dataclass, field
+
+from tests.site.hardware import PIECE, Rates
+
+JOB = "job"
+
+
+@dataclass(frozen=True)
+class Spec:
+    nodes: int = 2
+    """With one node, there is no Redis."""
+    ranks_per_node: int = 2
+    shard_gb: float = 4.0
+    device: bool = True
+    """Whether the state is on accelerators. The daemon digests such shards; host ranks digest their own."""
+    data_parallel: bool = False
+    """Whether all ranks hold the same tensors, which allows deduplication and salvage."""
+    step_seconds: float = 3.0
+    skew: float = 0.1
+    """Seconds by which the last rank ends a step after the first."""
+    start_seconds: float = 5.0
+    """The time that a rank takes to import its framework."""
+    compile_seconds: float = 0.0
+    """The time between a resume from a checkpoint and the first step."""
+    steps: int = 1_000_000
+    save_at: int = 0
+    """The step after which the script calls `save()`."""
+    hang_timeout: float | None = None
+    rates: Rates = field(default_factory=Rates)
+    settings: dict[str, str] = field(default_factory=dict)
+    trainer_settings: dict[str, str] = field(default_factory=dict)
+    """Settings that `baftd run` and the ranks have, and the daemons do not."""
+
+    @property
+    def shard_bytes(self):
+        """The real size. Moving a piece takes at most 4 s, so that it never looks like a stall."""
+        return PIECE * max(4, math.ceil(self.shard_gb / min(astuple(self.rates)) / 4))
+
+    @property
+    def world(self):
+        return self.nodes * self.ranks_per_node

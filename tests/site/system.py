@@ -1,0 +1,161 @@
+"""Puts the standard library on the simulated kernel: clocks, threads, randomness, processes, signals and file locks.
+
+Files are real, so their modification times do not follow the virtual clock.
+"""
+
+import _thread
+import fcntl
+import os
+import pathlib
+import queue
+import random
+import select
+import signal
+import struct
+import sys
+import threading
+import time
+import weakref
+from concurrent import futures
+
+from tests.site.kernel import Local, Lock, Thread, kernel, wait_for
+from tests.site.loop import serial_hash
+
+UNIX_EPOCH = 1_700_000_000
+CORES = 128
+
+
+def replace(owner, **values):
+    """Set attributes that must exist, so that a renamed one does not silently stay real."""
+    for name, value in values.items():
+        getattr(owner, name)
+        setattr(owner, name, value)
+
+
+def install():
+    """Replace the interfaces for good. Call this before baftd is imported, since it binds some of them."""
+    assert "baftd" not in sys.modules
+    sys.modules["baft_client._engine"] = None  # the native engine has real threads and reads the real clock
+    _install_time()
+    _install_threads()
+    _install_randomness()
+    _install_file_locks()
+    _install_processes()
+
+
+def _install_time():
+    def now():
+        return kernel.now
+
+    def cpu_time():
+        return kernel.now * 1e-6
+
+    replace(time, monotonic=now, perf_counter=now, monotonic_ns=lambda: int(kernel.now * 1e9), sleep=kernel.sleep)
+    replace(time, time=lambda: UNIX_EPOCH + kernel.now, thread_time=cpu_time, process_time=cpu_time)
+    replace(time, thread_time_ns=lambda: int(cpu_time() * 1e9), process_time_ns=lambda: int(cpu_time() * 1e9))
+    replace(threading, _time=now)
+    replace(queue, time=now)
+
+
+def _install_threads():
+    replace(threading, Thread=Thread, Lock=Lock, _allocate_lock=Lock, RLock=threading._PyRLock, local=Local)
+    replace(threading, current_thread=lambda: kernel.thread, main_thread=lambda: kernel.process.main_thread)
+    replace(threading, get_ident=lambda: kernel.thread.ident if kernel.thread else 0)
+    Thread.__hash__ = threading.Event.__hash__ = futures.Future.__hash__ = serial_hash
+    replace(_thread, start_new_thread=lambda target, args: Thread(target, args=args).start())
+    replace(queue, SimpleQueue=queue._PySimpleQueue)
+    replace(os, sched_getaffinity=lambda pid: set(range(CORES)), sched_setscheduler=_ignore, setpriority=_ignore)
+
+
+def _ignore(*args, **kwargs):
+    """Stand in for a call whose effect is not simulated."""
+
+
+def _install_randomness():
+    entropy, seed = random.Random(kernel.random.random()), random.Random.seed
+    replace(random, _urandom=entropy.randbytes)
+    replace(random.Random, seed=lambda self, value=None: seed(self, entropy.random() if value is None else value))
+    random.seed(entropy.random())
+
+
+def _install_file_locks():
+    """Make locks belong to simulated processes, whose exit releases them."""
+    real_flock, real_close = fcntl.flock, os.close
+
+    def flock(fd, operation):
+        real_flock(fd, operation)
+        kernel.process.resources[fd] = lambda: real_close(fd)
+
+    def lockf(fd, operation):
+        fcntl.fcntl(fd, fcntl.F_OFD_SETLK, struct.pack("@hhqqi4x", fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0))
+        kernel.process.resources[fd] = lambda: real_close(fd)
+
+    def close(fd):
+        if kernel.thread:
+            kernel.process.resources.pop(fd, None)
+        real_close(fd)
+
+    replace(fcntl, flock=flock, lockf=lockf)
+    replace(os, close=close)
+
+
+def _kill(pid, number):
+    if pid == os.getpid():  # a trainer has restored the default action through libc
+        kernel.process.exit(-number)
+    kernel.processes[pid].send_signal(number)
+
+
+def _set_handler(number, handler):
+    previous, kernel.process.handlers[number] = signal.getsignal(number), handler
+    return previous
+
+
+def _stat_fields(pid):
+    process = kernel.processes.get(pid)
+    if process is None or not process.alive:
+        return None
+    parent = process.parent.pid if process.parent and process.parent.alive else 1
+    return [b"T" if process.stopped else b"S", b"%d" % parent, *[b"1"] * 50]
+
+
+def _select(readable, writable, exceptional, timeout):
+    ready = wait_for(lambda: [one for one in readable if one.is_readable()], [one.changed for one in readable], timeout)
+    return ready, [], []
+
+
+def _install_processes():
+    replace(os, getpid=lambda: kernel.process.pid if kernel.thread else 0, kill=_kill)
+    replace(signal, signal=_set_handler, getsignal=lambda number: kernel.process.handlers.get(number, signal.SIG_DFL))
+    replace(signal, pthread_sigmask=_ignore, valid_signals=set, set_wakeup_fd=lambda fd, **_: 0)  # 0: it is taken
+    replace(select, select=_select)
+
+    from baftd.system import procfs, syscalls
+
+    replace(procfs, stat_fields=_stat_fields)
+    replace(syscalls, pidfd_open=lambda pid: pid)
+
+
+def separate_processes():
+    """Give each process its own copy of the state that baftd keeps per process."""
+    from baft_client.process import fork_hooks, sigterm
+    from baftd.daemon.runtime import priority
+    from baftd.memory.processes import ProcessHandle
+
+    replace(ProcessHandle, alive=lambda self: kernel.processes[self.pid].alive, close=_ignore)
+    replace(priority, _can_raise_priority=lambda base: True)
+    replace(priority.ThreadPriorities, _change=_ignore)
+    kernel.private_globals += [
+        (vars(os), "environ", dict),
+        (vars(sigterm), "_process", lambda: None),
+        (vars(fork_hooks), "_sessions", weakref.WeakSet),
+    ]
+
+
+def stabilize_hashes():
+    """Give `serial_hash` to the imported classes of baftd that hash by address."""
+    pathlib.PurePath.__hash__ = lambda path: hash(path.name)  # the site's directory differs between runs
+    for name, module in list(sys.modules.items()):
+        for value in vars(module).values() if name.startswith("baft") and module else ():
+            is_own_class = isinstance(value, type) and value.__module__ == name
+            if is_own_class and value.__hash__ is object.__hash__ and value.__dictoffset__:
+                value.__hash__ = serial_hash

@@ -1,0 +1,53 @@
+"""Runs the scenarios and the random seeds. Replay one with `python -m tests.site SCENARIO --seed N --trace`."""
+
+import pytest
+
+from tests.site.runner import run
+from tests.site.scenarios import EXPECTED_FAILURES, SCENARIOS
+
+CI_SEEDS = set(range(12))
+FULL_SEEDS = 500
+QUICK = {"killed_rank", "restart_during_a_write_on_one_node"}
+LARGE = {"ten_minutes", "slow_digests_with_a_long_interval"}
+
+
+class KnownDefect(Exception):
+    pass
+
+
+def check(scenario, seed, server):
+    result = run(scenario, seed, server)
+    if scenario in EXPECTED_FAILURES and EXPECTED_FAILURES[scenario] in result.stdout:
+        raise KnownDefect
+    tail = "\n".join(result.stdout.splitlines()[-60:])
+    assert not result.returncode, f"{tail}\nReplay: python -m tests.site {scenario} --seed {seed} --trace"
+    return result.stdout.splitlines()[-1]
+
+
+def marks(name):
+    if name in EXPECTED_FAILURES:
+        yield pytest.mark.xfail(raises=KnownDefect, strict=True, reason=SCENARIOS[name].run.__doc__)
+    if name not in QUICK:
+        yield pytest.mark.full if name in LARGE else pytest.mark.slow
+
+
+@pytest.mark.parametrize("name", [pytest.param(name, marks=[*marks(name)]) for name in SCENARIOS if name != "random"])
+def test_scenario(name, redis_server):
+    check(name, 0, redis_server)
+
+
+@pytest.mark.parametrize(
+    "seed",
+    [
+        pytest.param(seed, marks=pytest.mark.slow if seed in CI_SEEDS else pytest.mark.full)
+        for seed in range(FULL_SEEDS)
+    ],
+)
+def test_random_faults(seed, redis_server):
+    check("random", seed, redis_server)
+
+
+@pytest.mark.slow
+def test_a_seed_reproduces_its_run(redis_server):
+    first, other, again = (check("random", seed, redis_server) for seed in (20, 33, 20))
+    assert first == again != other
