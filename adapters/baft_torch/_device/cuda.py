@@ -53,13 +53,11 @@ def raises_degraded(method: Callable[P, R]) -> Callable[P, R]:
 def _isolated(method: Callable[P, R]) -> Callable[P, R]:
     """Like `raises_degraded`, and hide the tensor operations from autograd, a default device and the script's modes."""
 
+    @raises_degraded
     @wraps(method)
     def wrapper(*args: P.args, **kwargs: P.kwargs) -> R:
-        try:
-            with torch._C.DisableTorchFunction(), torch._C._DisableTorchDispatch(), torch._C._InferenceMode(True):
-                return method(*args, **kwargs)
-        except RuntimeError as error:
-            raise _to_degraded(method.__name__, error) from error
+        with torch._C.DisableTorchFunction(), torch._C._DisableTorchDispatch(), torch._C._InferenceMode(True):
+            return method(*args, **kwargs)
 
     return wrapper
 

@@ -18,9 +18,10 @@ import platform
 import re
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from ctypes import byref, c_float, c_int, c_int32, c_size_t, c_uint32, c_uint64, c_void_p, create_string_buffer
+from ctypes import byref, c_int, c_int32, c_size_t, c_uint32, c_uint64, c_void_p, create_string_buffer
 
-from baft_client.device.library import SIZE, SOURCE, TARGET, Library, pci_numa_node
+from baft_client.device.library import pci_numa_node
+from baft_client.device.runtime import SIZE, SOURCE, TARGET, DeviceRuntime
 from baftd.errors import Degraded
 
 __all__ = ["AscendRuntime"]
@@ -66,13 +67,31 @@ FUNCTIONS: dict[str, Sequence[type]] = {
 OPTIONAL = frozenset(
     {"aclrtHostRegisterV2", "aclrtHostUnregister", "aclmdlRICaptureThreadExchangeMode", "aclrtDeviceGetPCIBusId"}
 )
+CALLS = {
+    "create_stream": "aclrtCreateStream",
+    "destroy_stream": "aclrtDestroyStream",
+    "create_event": "aclrtCreateEventExWithFlag",
+    "destroy_event": "aclrtDestroyEvent",
+    "record": "aclrtRecordEvent",
+    "wait": "aclrtStreamWaitEvent",
+    "elapsed_ms": "aclrtEventElapsedTime",
+    "register_host": "aclrtHostRegisterV2",
+    "unregister_host": "aclrtHostUnregister",
+    "allocate_host": "aclrtMallocHost",
+    "free_host": "aclrtFreeHost",
+    "allocate_device": "aclrtMalloc",
+    "free_device": "aclrtFree",
+}
+FLAGS = {"create_event": (SYNC | TIME_LINE,), "register_host": (PINNED,), "allocate_device": (HUGE_FIRST,)}
 
 
-class AscendRuntime(Library):
+class AscendRuntime(DeviceRuntime):
     """Implements `DeviceRuntime` for the Ascend device that the calling thread uses."""
 
     device = "The Ascend device"
     hint = "Run `source <CANN toolkit>/set_env.sh` before training, using the CANN release that the framework requires."
+    calls = CALLS
+    flags = FLAGS
     memcpy = "aclrtMemcpyAsync", (TARGET, SIZE, SOURCE, SIZE)
     memcpy_2d = "aclrtMemcpy2dAsync"
 
@@ -144,45 +163,11 @@ class AscendRuntime(Library):
             return 0
         return context.value or 0
 
-    # ------------------------------------------------------------ streams and events
-
-    def create_stream(self) -> int:
-        """See `DeviceRuntime`."""
-        return self.call_for_handle("aclrtCreateStream")
-
-    def destroy_stream(self, stream: int) -> None:
-        """See `DeviceRuntime`."""
-        self.call("aclrtDestroyStream", stream)
-
-    def create_event(self) -> int:
-        """See `DeviceRuntime`."""
-        return self.call_for_handle("aclrtCreateEventExWithFlag", SYNC | TIME_LINE)
-
-    def destroy_event(self, event: int) -> None:
-        """See `DeviceRuntime`."""
-        self.call("aclrtDestroyEvent", event)
-
-    def record(self, event: int, stream: int) -> None:
-        """See `DeviceRuntime`."""
-        self.call("aclrtRecordEvent", event, stream)
-
-    def wait(self, stream: int, event: int) -> None:
-        """See `DeviceRuntime`."""
-        self.call("aclrtStreamWaitEvent", stream, event)
-
     def query(self, event: int) -> bool:
         """See `DeviceRuntime`."""
         status = c_int()
         self.call("aclrtQueryEventStatus", event, byref(status))
         return status.value == COMPLETE
-
-    def elapsed_ms(self, start: int, end: int) -> float:
-        """See `DeviceRuntime`."""
-        length = c_float()
-        self.call("aclrtEventElapsedTime", byref(length), start, end)
-        return length.value
-
-    # ------------------------------------------------------------ memory
 
     def register_host(self, address: int, nbytes: int) -> None:
         """See `DeviceRuntime`. Also raises Degraded if the kernel is too old."""
@@ -192,25 +177,4 @@ class AscendRuntime(Library):
                 f"Linux {self._kernel} cannot page-lock slot memory for an Ascend device.",
                 hint="Use a kernel newer than 5.10.",
             )
-        self.call("aclrtHostRegisterV2", address, nbytes, PINNED)
-
-    def unregister_host(self, address: int) -> None:
-        """See `DeviceRuntime`."""
-        self.call("aclrtHostUnregister", address)
-
-    def allocate_host(self, nbytes: int) -> int:
-        """See `DeviceRuntime`."""
-        return self.call_for_handle("aclrtMallocHost", nbytes)
-
-    def free_host(self, address: int) -> None:
-        """See `DeviceRuntime`."""
-        self.call("aclrtFreeHost", address)
-
-    def allocate_device(self, nbytes: int) -> range:
-        """See `DeviceRuntime`."""
-        address = self.call_for_handle("aclrtMalloc", nbytes, HUGE_FIRST)
-        return range(address, address + nbytes)
-
-    def free_device(self, view: range) -> None:
-        """See `DeviceRuntime`."""
-        self.call("aclrtFree", view.start)
+        super().register_host(address, nbytes)

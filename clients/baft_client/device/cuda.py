@@ -9,10 +9,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
-from ctypes import CDLL, byref, c_float, c_int, c_size_t, c_uint, c_void_p, create_string_buffer
+from ctypes import CDLL, byref, c_int, c_size_t, c_uint, c_void_p, create_string_buffer
 from functools import cached_property
 
-from baft_client.device.library import SIZE, SOURCE, TARGET, Library, pci_numa_node
+from baft_client.device.library import pci_numa_node
+from baft_client.device.runtime import SIZE, SOURCE, TARGET, DeviceRuntime
 
 __all__ = ["CudaRuntime"]
 
@@ -50,13 +51,37 @@ FUNCTIONS: dict[str, Sequence[type]] = {
     "cudaMalloc": [c_void_p, c_size_t],
     "cudaFree": [c_void_p],
 }
+CALLS = {
+    "create_stream": "cudaStreamCreateWithFlags",
+    "destroy_stream": "cudaStreamDestroy",
+    "create_event": "cudaEventCreateWithFlags",
+    "destroy_event": "cudaEventDestroy",
+    "record": "cudaEventRecord",
+    "wait": "cudaStreamWaitEvent",
+    "elapsed_ms": "cudaEventElapsedTime",
+    "register_host": "cudaHostRegister",
+    "unregister_host": "cudaHostUnregister",
+    "allocate_host": "cudaHostAlloc",
+    "free_host": "cudaFreeHost",
+    "allocate_device": "cudaMalloc",
+    "free_device": "cudaFree",
+}
+FLAGS = {
+    "create_stream": (NON_BLOCKING,),
+    "create_event": (0,),
+    "wait": (0,),
+    "register_host": (PORTABLE,),
+    "allocate_host": (PORTABLE,),
+}
 
 
-class CudaRuntime(Library):
+class CudaRuntime(DeviceRuntime):
     """Implements `DeviceRuntime` for one GPU."""
 
     device = "The GPU"
     hint = "Add the directory of the CUDA runtime that the framework uses to LD_LIBRARY_PATH."
+    calls = CALLS
+    flags = FLAGS
     memcpy = "cudaMemcpyAsync", (TARGET, SOURCE, SIZE)
     memcpy_2d = "cudaMemcpy2DAsync"
 
@@ -132,32 +157,6 @@ class CudaRuntime(Library):
         self.call("cudaDeviceGetPCIBusId", bus_id, len(bus_id), self._device)
         return pci_numa_node(bus_id.value.decode())
 
-    # ------------------------------------------------------------ streams and events
-
-    def create_stream(self) -> int:
-        """See `DeviceRuntime`."""
-        return self.call_for_handle("cudaStreamCreateWithFlags", NON_BLOCKING)
-
-    def destroy_stream(self, stream: int) -> None:
-        """See `DeviceRuntime`."""
-        self.call("cudaStreamDestroy", stream)
-
-    def create_event(self) -> int:
-        """See `DeviceRuntime`."""
-        return self.call_for_handle("cudaEventCreateWithFlags", 0)
-
-    def destroy_event(self, event: int) -> None:
-        """See `DeviceRuntime`."""
-        self.call("cudaEventDestroy", event)
-
-    def record(self, event: int, stream: int) -> None:
-        """See `DeviceRuntime`."""
-        self.call("cudaEventRecord", event, stream)
-
-    def wait(self, stream: int, event: int) -> None:
-        """See `DeviceRuntime`."""
-        self.call("cudaStreamWaitEvent", stream, event, 0)
-
     def query(self, event: int) -> bool:
         """See `DeviceRuntime`."""
         code = self.call_unchecked("cudaEventQuery", event)
@@ -166,36 +165,3 @@ class CudaRuntime(Library):
         elif code:
             raise self.make_error("cudaEventQuery", code)
         return code == 0
-
-    def elapsed_ms(self, start: int, end: int) -> float:
-        """See `DeviceRuntime`."""
-        length = c_float()
-        self.call("cudaEventElapsedTime", byref(length), start, end)
-        return length.value
-
-    # ------------------------------------------------------------ memory
-
-    def register_host(self, address: int, nbytes: int) -> None:
-        """See `DeviceRuntime`."""
-        self.call("cudaHostRegister", address, nbytes, PORTABLE)
-
-    def unregister_host(self, address: int) -> None:
-        """See `DeviceRuntime`."""
-        self.call("cudaHostUnregister", address)
-
-    def allocate_host(self, nbytes: int) -> int:
-        """See `DeviceRuntime`."""
-        return self.call_for_handle("cudaHostAlloc", nbytes, PORTABLE)
-
-    def free_host(self, address: int) -> None:
-        """See `DeviceRuntime`."""
-        self.call("cudaFreeHost", address)
-
-    def allocate_device(self, nbytes: int) -> range:
-        """See `DeviceRuntime`."""
-        address = self.call_for_handle("cudaMalloc", nbytes)
-        return range(address, address + nbytes)
-
-    def free_device(self, view: range) -> None:
-        """See `DeviceRuntime`."""
-        self.call("cudaFree", view.start)

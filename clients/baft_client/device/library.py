@@ -1,4 +1,4 @@
-"""The common part of the runtimes that call a vendor's C library through ctypes. Failures become `Degraded`."""
+"""Load a vendor's C library and call it through ctypes. Failures become `Degraded`."""
 
 from __future__ import annotations
 
@@ -6,12 +6,9 @@ import ctypes
 from abc import ABC, abstractmethod
 from array import array
 from collections.abc import Callable, Mapping, Sequence
-from functools import cache
-from itertools import accumulate
 from pathlib import Path
 from typing import TypeAlias
 
-from baft_client.device.runtime import SAMPLE_WIDTH, Copies, Direction, Sample, pack
 from baftd.errors import Degraded
 
 try:
@@ -21,13 +18,9 @@ except ImportError:  # `engine.native` records the reason
 else:
     NATIVE = True
 
-__all__ = ["COPY_KINDS", "SIZE", "SOURCE", "TARGET", "Argument", "Library", "pci_numa_node"]
+__all__ = ["Argument", "Library", "pci_numa_node"]
 
 PCI_DEVICES = Path("/sys/bus/pci/devices")
-COPY_KINDS = {Direction.TO_DEVICE: 1, Direction.TO_HOST: 2, Direction.ON_DEVICE: 3}
-"""cudaMemcpyKind and aclrtMemcpyKind."""
-TARGET, SOURCE, SIZE, PITCH, ROWS = ~0, ~1, ~2, ~2, ~3
-"""Arguments of `Library.call_each` that stand for a column of `Copies`, or of a sample."""
 
 Argument: TypeAlias = object
 """A ctypes argument: a number, or `ctypes.byref` of an output variable."""
@@ -43,19 +36,12 @@ def pci_numa_node(bus_id: str) -> int:
 
 
 class Library(ABC):
-    """A C library whose functions return an error code, with 0 for success.
-
-    Streams and events are the library's handles as integers.
-    """
+    """A C library whose functions return an error code, with 0 for success."""
 
     device: str
     """Name of the device, capitalized for the start of a message."""
     hint: str
     """What to do if the library or a function is missing."""
-    memcpy: tuple[str, tuple[int, ...]]
-    """The function that enqueues a copy, and its arguments before the kind and the stream."""
-    memcpy_2d: str
-    """The function that enqueues a strided copy."""
 
     def __init__(
         self,
@@ -163,25 +149,3 @@ class Library(ABC):
                     break
         if code:
             raise self.make_error(name, code)
-
-    def enqueue(self, copies: Copies, direction: Direction, stream: int) -> None:
-        """See `DeviceRuntime`."""
-        name, arguments = self.memcpy
-        self.call_each(name, copies, 3, (*arguments, COPY_KINDS[direction], stream))
-
-    def sampler(self, samples: Sequence[Sample]) -> Callable[[int, int], None]:
-        """See `DeviceRuntime`."""
-        arguments = (TARGET, SAMPLE_WIDTH, SOURCE, PITCH, SAMPLE_WIDTH, ROWS, COPY_KINDS[Direction.TO_HOST])
-
-        @cache
-        def table(host: int) -> array[int]:
-            targets = accumulate((SAMPLE_WIDTH * each.rows for each in samples), initial=host)
-            pairs = zip(targets, samples, strict=False)
-            return pack((at, each.view.start, max(each.pitch, SAMPLE_WIDTH), each.rows) for at, each in pairs)
-
-        return lambda host, stream: self.call_each(self.memcpy_2d, table(host), 4, (*arguments, stream))
-
-    def resample(self, sample: Sample, host: int, stream: int) -> None:
-        """See `DeviceRuntime`."""
-        source, kind = sample.view.start, COPY_KINDS[Direction.TO_HOST]
-        self.call(self.memcpy_2d, host, SAMPLE_WIDTH, source, sample.pitch, SAMPLE_WIDTH, sample.rows, kind, stream)

@@ -16,7 +16,7 @@ import pytest
 from baft_client.device import cuda, library
 from baft_client.device.ascend import AscendRuntime
 from baft_client.device.cuda import CudaRuntime
-from baft_client.device.runtime import Direction, Sample, pack
+from baft_client.device.runtime import COPY_KINDS, Direction, Sample, pack
 from baftd.errors import Degraded
 from scripts.harness.device.simulator import VENDORS, Simulator
 
@@ -168,9 +168,9 @@ def test_error_messages(sim: Simulator, case: str) -> None:
 @pytest.mark.skipif(shutil.which("nvcc") is None, reason="the CUDA toolkit is not installed")
 def test_cuda_signatures_and_constants_match_the_toolkit(tmp_path: Path) -> None:
     checks = [
-        f"cudaMemcpyHostToDevice == {library.COPY_KINDS[Direction.TO_DEVICE]}",
-        f"cudaMemcpyDeviceToHost == {library.COPY_KINDS[Direction.TO_HOST]}",
-        f"cudaMemcpyDeviceToDevice == {library.COPY_KINDS[Direction.ON_DEVICE]}",
+        f"cudaMemcpyHostToDevice == {COPY_KINDS[Direction.TO_DEVICE]}",
+        f"cudaMemcpyDeviceToHost == {COPY_KINDS[Direction.TO_HOST]}",
+        f"cudaMemcpyDeviceToDevice == {COPY_KINDS[Direction.ON_DEVICE]}",
         f"cudaStreamNonBlocking == {cuda.NON_BLOCKING}",
         f"cudaErrorNotReady == {cuda.NOT_READY}",
         f"cudaHostRegisterPortable == {cuda.PORTABLE} && cudaHostAllocPortable == {cuda.PORTABLE}",
