@@ -14,15 +14,13 @@ until it is sealed, so neither SIGTERM nor the death of the process can commit a
 
 from __future__ import annotations
 
-import contextlib
-import os
 from collections.abc import Sequence
-from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import numpy as np
 import numpy.typing as npt
 
+from baft_client._parallel import map_parallel, split_range
 from baft_client.restore.checkpoint_reader import SavedShards
 from baft_client.restore.shard_reader import ShardReader
 from baft_client.session import SAVE_TIMEOUT, Session
@@ -37,9 +35,6 @@ __all__ = ["ExplicitSession"]
 
 _POLL_INTERVAL = 0.1
 """Seconds between checks of the connection while waiting for a slot."""
-_PIECE_BYTES = 16 << 20
-"""Most bytes that a thread copies at a time, and the least for which another thread is started."""
-_MAX_COPY_THREADS = 8
 
 
 class ExplicitSession(Session):
@@ -164,26 +159,8 @@ class ExplicitSession(Session):
     def copy(self, copies: Sequence[tuple[int, npt.NDArray[np.uint8]]]) -> None:
         """Fill views from `reserve` with host memory, given as (source address, view), using several threads."""
         writer = self._writer
-        pieces = [
-            (source + start, view[start : start + _PIECE_BYTES])
-            for source, view in copies
-            for start in range(0, view.size, _PIECE_BYTES)
-        ]
-        total = sum(view.size for _, view in copies)
-        helpers = min(_MAX_COPY_THREADS, len(os.sched_getaffinity(0)), total // _PIECE_BYTES) - 1
-        remaining = iter(pieces)
-
-        def work() -> None:
-            for source, view in remaining:
-                writer.copy(source, view)
-
-        with ThreadPoolExecutor(max(1, helpers), "baft-copy") as pool:
-            futures = []
-            with contextlib.suppress(RuntimeError):  # no new threads while the interpreter waits for a last save
-                futures = [pool.submit(work) for _ in range(helpers)]
-            work()
-        for future in futures:
-            future.result()
+        pieces = [(source + at, view[at : at + size]) for source, view in copies for at, size in split_range(view.size)]
+        map_parallel(lambda piece: writer.copy(*piece), pieces, sum(view.size for _, view in copies))
 
     def seal(self, aux_state: bytes, *, stall_seconds: float = 0.0) -> None:
         """Complete the reserved slot and hand it to the daemon, which commits the step once all ranks have sealed it.
