@@ -30,7 +30,7 @@ def as_rank(rank: int, world: int) -> Iterator[None]:
 
 
 class MemoryShards:
-    """An in-memory implementation of the `Shards` protocol of `baft_torch._restore.reshard`."""
+    """An in-memory substitute for the part of `SavedShards` that resharding uses."""
 
     def __init__(self, images: Mapping[int, MemoryImage], step: int = 3) -> None:
         self.images = images

@@ -16,7 +16,13 @@ from typing import Any
 import torch
 
 from baft_torch._device.device_reads import DeviceReads, state_dict_of
-from baft_torch._device.tensors import USE_DEEPSPEED_ATTACH, is_dtensor, is_sparse, is_wrapper_subclass, plain_tensors
+from baft_torch._device.tensors import (
+    USE_DEEPSPEED_ATTACH,
+    is_sparse,
+    is_wrapper_subclass,
+    plain_tensors,
+    unwrap_dtensor,
+)
 from baft_torch._restore.model_entries import ModelEntries, differing_keys
 from baft_torch._restore.restore import preserve_containers, undo_casts
 from baft_torch._state.attributes import TensorTrace
@@ -400,7 +406,7 @@ def _tensors(value: object) -> list[torch.Tensor]:
 
 def _storage(tensor: torch.Tensor) -> int:
     """Return a key that is equal for views of the same memory."""
-    local = tensor._local_tensor if is_dtensor(tensor) else tensor
+    local = unwrap_dtensor(tensor)
     try:
         return int(local.untyped_storage().data_ptr())
     except RuntimeError:  # sparse tensors and wrapper subclasses have no storage
@@ -426,7 +432,7 @@ def _is_state(value: object, registered: Container[int]) -> bool:
 def _copy_into(live: Any, saved: Any) -> Any:
     """Return `saved`, reusing the tensors and dicts of `live` so that views, DTensors and defaultdicts survive."""
     if isinstance(live, torch.Tensor) and isinstance(saved, torch.Tensor) and not is_sparse(saved):
-        local = live._local_tensor if is_dtensor(live) else live
+        local = unwrap_dtensor(live)
         if (local.shape, local.dtype, local.layout) == (saved.shape, saved.dtype, saved.layout):
             local.detach().copy_(saved)
             return live

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 import torch
@@ -36,60 +38,40 @@ FORMAT = 1
 """Version of the auxiliary state, unless it describes tensor subclasses."""
 
 
+@dataclass(eq=False, repr=False)
 class CheckpointLoader:
     """Restores tensors, custom state, `extra`, the data position and the RNGs, in that order."""
 
-    def __init__(
-        self,
-        state: TrainingState,
-        given_optimizers: Sequence[Any],
-        *,
-        extra: ExtraState,
-        optional_modules: dict[str, torch.nn.Module],
-        custom: CustomState,
-        data: DataState,
-        generators: dict[str, torch.Generator],
-        rank: int,
-        world: int,
-        reducer: FlagReducer,
-        view_shard: Callable[[Any], Any],
-        log: Logger,
-        warn: Callable[[str, str], None],
-    ) -> None:
-        """Record what to load into.
-
-        Args:
-            state: The attached models and optimizers.
-            given_optimizers: The objects that were passed to `attach()` as optimizers, before unwrapping.
-            extra: The values of `attach(extra=)`.
-            optional_modules: Modules that are attached and loaded only if the checkpoint has them.
-            custom: The state outside the registered tensors.
-            data: The data position.
-            generators: The generators that are saved with the global RNGs, by name.
-            rank: This process's rank.
-            world: The world size of this run.
-            reducer: Lets the ranks agree on whether and how to reshard.
-            view_shard: Adapts this rank's own shard before it is loaded.
-            log: The rank's logger.
-            warn: Called with an event name and a message.
-        """
-        self._state = state
-        self._given = given_optimizers
-        self._extra = extra
-        self._optional_modules = optional_modules
-        self._custom = custom
-        self._data = data
-        self._generators = generators
-        self._rank = rank
-        self._world = world
-        self._reducer = reducer
-        self._view_shard = view_shard
-        self._log = log
-        self._warn = warn
-        self.hyperparameters: bytes | None = None
-        """The script's hyperparameters in the saved run, if they apply to this rank's optimizers."""
-        self.not_carried: tuple[str, ...] = ()
-        """What resharding could not restore."""
+    state: TrainingState
+    """The attached models and optimizers."""
+    given_optimizers: Sequence[Any]
+    """The objects that were passed to `attach()` as optimizers, before unwrapping."""
+    extra: ExtraState
+    """The values of `attach(extra=)`."""
+    optional_modules: dict[str, torch.nn.Module]
+    """Modules that are attached and loaded only if the checkpoint has them."""
+    custom: CustomState
+    """The state outside the registered tensors."""
+    data: DataState
+    """The data position."""
+    generators: dict[str, torch.Generator]
+    """The generators that are saved with the global RNGs, by name."""
+    rank: int
+    """This process's rank."""
+    world: int
+    """The world size of this run."""
+    reducer: FlagReducer
+    """Lets the ranks agree on whether and how to reshard."""
+    view_shard: Callable[[Any], Any]
+    """Adapts this rank's own shard before it is loaded."""
+    log: Logger
+    """The rank's logger."""
+    warn: Callable[[str, str], None]
+    """Called with an event name and a message."""
+    hyperparameters: bytes | None = field(default=None, init=False)
+    """The script's hyperparameters in the saved run, if they apply to this rank's optimizers."""
+    not_carried: tuple[str, ...] = field(default=(), init=False)
+    """What resharding could not restore."""
 
     def load(self, resumed: Resumed) -> None:
         """Load the checkpoint. If it has all ranks' shards, call this on every rank.
@@ -109,20 +91,20 @@ class CheckpointLoader:
     @contextmanager
     def _modules_as_saved(self, aux_states: Sequence[Any]) -> Iterator[None]:
         """Attach exactly those of the further modules that the checkpoint has, while it is loaded."""
-        state, attached = self._state, self._state.models.extra_modules
+        state, attached = self.state, self.state.models.extra_modules
         saved = {name for each in aux_states for name in _check_format(each).get("extra_modules", ())}
-        loaded = {name: module for name, module in (self._optional_modules | attached).items() if name in saved}
+        loaded = {name: module for name, module in (self.optional_modules | attached).items() if name in saved}
         state.set_extra_modules(loaded)
         state.track_changes()
         try:
-            with inner_tensors_as_saved(state, aux_states, self._rank):
+            with inner_tensors_as_saved(state, aux_states, self.rank):
                 yield
         finally:
             state.set_extra_modules(attached | loaded)
             state.track_changes()
         for name in attached:
             if name not in saved and not any(name in each.get("extra", {}) for each in aux_states):
-                self._warn(
+                self.warn(
                     "state_not_loaded",
                     f"the checkpoint has no module {name!r}, so it keeps its current values. It is saved from now on",
                 )
@@ -130,115 +112,115 @@ class CheckpointLoader:
     @contextmanager
     def _optimizers_as_saved(self, aux_state: Any) -> Iterator[None]:
         """Load through the outer objects if release 0.1.0 saved a container's merged state as one optimizer."""
-        state = self._state
-        if "hyperparameters" in _check_format(aux_state) or not any(map(merges_states, self._given)):
+        state = self.state
+        if "hyperparameters" in _check_format(aux_state) or not any(map(merges_states, self.given_optimizers)):
             yield
             return
-        self._state = TrainingState(state.models, self._given)
+        self.state = TrainingState(state.models, self.given_optimizers)
         try:
             yield
         finally:
-            self._state = state
+            self.state = state
         for tree in state.optimizers:
             tree.walk()
         state.rebuild()
 
     def _load_own_shard(self, image: Any) -> None:
         """Load the shard that this rank saved, without resharding."""
-        image = self._view_shard(image)
+        image = self.view_shard(image)
         aux_state = _check_format(image.small)
-        if not self._data.matches(aux_state):
+        if not self.data.matches(aux_state):
             had = "a" if "loader" in aux_state else "no"
             raise ModelMismatch(
                 f"data loader mismatch: the checkpoint was saved with {had} data loader attached, but this run differs."
             )
         self._prepare(aux_state.get("custom", {}), list(image.entries.values()))
-        load(image, self._state, aux_state)
-        for tree in self._state.optimizers[len(aux_state["optimizers"]) :]:
+        load(image, self.state, aux_state)
+        for tree in self.state.optimizers[len(aux_state["optimizers"]) :]:
             if not tree.state:
-                self._warn("state_not_loaded", f"the checkpoint has no state for the wrapped {tree.kind}")
+                self.warn("state_not_loaded", f"the checkpoint has no state for the wrapped {tree.kind}")
         self._load_attributes([aux_state])
-        self._custom.load(aux_state.get("custom", {}))
+        self.custom.load(aux_state.get("custom", {}))
         self.hyperparameters = aux_state.get("hyperparameters")
-        self._extra.load(aux_state.get("extra", {}))
-        self._data.load(aux_state, self._rng_restorer(aux_state["rng"]))
+        self.extra.load(aux_state.get("extra", {}))
+        self.data.load(aux_state, partial(self._restore_rng, aux_state["rng"]))
         image.verify_rest()
 
     def _load_resharded(self, shards: SavedShards) -> None:
         """Load from the shards of all saved ranks, resharding them unless every rank's layout is unchanged."""
         aux_states = {rank: _check_format(shards.small(rank)) for rank in range(shards.world)}
-        own_state = aux_states.get(self._rank)
-        ranks = sorted(aux_states, key=lambda rank: rank == self._rank)  # this rank's own values take precedence
+        own_state = aux_states.get(self.rank)
+        ranks = sorted(aux_states, key=lambda rank: rank == self.rank)  # this rank's own values take precedence
         self._prepare(
             {name: parts for rank in ranks for name, parts in aux_states[rank].get("custom", {}).items()},
             [entry for rank in ranks for entry in shards.entries(rank).values()],
         )
         same = (
-            shards.world == self._world
+            shards.world == self.world
             and own_state is not None
-            and self._matches_layout(shards.image(self._rank), own_state)
+            and self._matches_layout(shards.image(self.rank), own_state)
         )
-        if self._reducer.all(same):
-            self._load_own_shard(shards.image(self._rank))
+        if self.reducer.all(same):
+            self._load_own_shard(shards.image(self.rank))
             return
         plan = plan_reshard(
             shards,
             aux_states,
-            self._state,
-            rank=self._rank,
-            extra=self._extra.names | {name for name in self._extra.modules if name in aux_states[0].get("extra", {})},
-            extra_loaders=[name for name, value in self._extra.objects.items() if is_data_source(value)],
-            loader=self._data.attached is not None,
-            reducer=self._reducer,
+            self.state,
+            rank=self.rank,
+            extra=self.extra.names | {name for name in self.extra.modules if name in aux_states[0].get("extra", {})},
+            extra_loaders=[name for name, value in self.extra.objects.items() if is_data_source(value)],
+            loader=self.data.attached is not None,
+            reducer=self.reducer,
         )
-        plan.apply(self._state)
+        plan.apply(self.state)
         self._load_attributes(list(aux_states.values()))
-        self._custom.load(plan.common.custom)
-        nearest = aux_states[self._rank % shards.world]
-        if [each["params"] for each in nearest["optimizers"]] == [t.group_param_names for t in self._state.optimizers]:
+        self.custom.load(plan.common.custom)
+        nearest = aux_states[self.rank % shards.world]
+        if [each["params"] for each in nearest["optimizers"]] == [t.group_param_names for t in self.state.optimizers]:
             self.hyperparameters = nearest.get("hyperparameters")
         if "batches" in nearest:
-            self._data.load_resharded_batches(
+            self.data.load_resharded_batches(
                 nearest, keep_state=plan.common.keeps_batches_state, layout_change=plan.common.data_mismatch
             )
         for message in plan.notes:
-            self._warn("reshard", message)
+            self.warn("reshard", message)
         self._load_common(plan.common)
         self._log_not_carried(shards, plan.common)
 
     def _prepare(self, custom: Mapping[str, Any], entries: Sequence[TensorEntry]) -> None:
         """Give the models the saved tensors that training creates or resizes."""
-        self._custom.prepare_load(custom, entries)
-        resize_buffers(self._state, entries)
+        self.custom.prepare_load(custom, entries)
+        resize_buffers(self.state, entries)
 
     def _load_attributes(self, aux_states: Sequence[Mapping[str, Any]]) -> None:
-        for tree in self._state.optimizers:
+        for tree in self.state.optimizers:
             saved = [each for aux in aux_states for each in aux["optimizers"][tree.index : tree.index + 1]]
             for message in load_attributes(tree, saved):
-                self._warn("state_not_loaded", message)
+                self.warn("state_not_loaded", message)
 
     def _matches_layout(self, image: Any, aux_state: Mapping[str, Any]) -> bool:
         """Return True if this rank has the same layout as the rank that saved the given shard."""
-        self._state.rebuild()
+        self.state.rebuild()
         return (
-            self._data.matches(aux_state)
-            and set(aux_state.get("extra", {})) - set(self._extra.modules) == self._extra.names
-            and not find_mismatches(image, self._state, aux_state)
+            self.data.matches(aux_state)
+            and set(aux_state.get("extra", {})) - set(self.extra.modules) == self.extra.names
+            and not find_mismatches(image, self.state, aux_state)
         )
 
     def _load_common(self, common: SharedState) -> None:
         """Load the auxiliary state that was identical on all saved ranks."""
-        self._extra.load(common.extra, allow_missing=True)
+        self.extra.load(common.extra, allow_missing=True)
 
         def restore_rng() -> None:
             # Generators that are not restored keep their current state.
-            now = _rng.capture(self._generators)
+            now = _rng.capture(self.generators)
             carried = {**common.rng}
             if "generators" in carried:
                 carried["generators"] = {**now.get("generators", {}), **carried["generators"]}
-            self._rng_restorer({**now, **carried})()
+            self._restore_rng({**now, **carried})
 
-        self._data.load({} if common.loader is None else {"loader": common.loader, "extra": common.extra}, restore_rng)
+        self.data.load({} if common.loader is None else {"loader": common.loader, "extra": common.extra}, restore_rng)
 
     def _log_not_carried(self, shards: SavedShards, common: SharedState) -> None:
         self.not_carried = common.not_carried
@@ -247,20 +229,17 @@ class CheckpointLoader:
             reasons[common.reasons[name]].append(name)
         for why, names in reasons.items():
             # Every rank finds the same items, so only rank 0 warns. Module states are the exception: they vary by rank.
-            shared = self._rank != 0 and not any(name.startswith("modules.") for name in names)
-            (self._log.info if shared else self._log.warning)(
+            shared = self.rank != 0 and not any(name.startswith("modules.") for name in names)
+            (self.log.info if shared else self.log.warning)(
                 "not_carried",
                 step=shards.step,
                 names=",".join(names),
-                note=f"not restored when resharding from {shards.world} to {self._world} ranks: {why}",
+                note=f"not restored when resharding from {shards.world} to {self.world} ranks: {why}",
             )
 
-    def _rng_restorer(self, saved: Mapping[str, Any]) -> Callable[[], None]:
-        def restore_rng() -> None:
-            for message in _rng.restore(dict(saved), self._generators):
-                self._warn("random_numbers", message)
-
-        return restore_rng
+    def _restore_rng(self, saved: Mapping[str, Any]) -> None:
+        for message in _rng.restore(saved, self.generators):
+            self.warn("random_numbers", message)
 
 
 def _check_format(aux_state: Any) -> dict[str, Any]:

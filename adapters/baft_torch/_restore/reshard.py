@@ -14,13 +14,14 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from baft_client.restore.checkpoint_reader import SavedShards
 from baft_torch._device.tensors import is_dtensor
 from baft_torch._dist.flag_reducer import FlagReducer
 from baft_torch._layout.layout import base_name
 from baft_torch._layout.layout import unsharded as unsharded_spec
 from baft_torch._restore.reshard_optimizers import OptimizerPlan, plan_optimizer
 from baft_torch._restore.restore import model_items, model_subclasses
-from baft_torch._restore.saved_state import SavedState, Shards, format_ranks
+from baft_torch._restore.saved_state import SavedState, format_ranks
 from baft_torch._restore.shared_state import SharedState, select_shared_state
 from baft_torch._restore.subclasses import load_context, wrapper_differences
 from baft_torch._restore.targets import Target
@@ -32,7 +33,7 @@ from baftd.checkpoint.sharding.ranges import full_box
 from baftd.errors import ModelMismatch
 from baftd.formats.tensor_subclasses import Description
 
-__all__ = ["ReshardPlan", "Shards", "plan_reshard"]
+__all__ = ["ReshardPlan", "plan_reshard"]
 
 MAX_LISTED = 20
 """Maximum number of mismatches listed in one error. The rest are only counted."""
@@ -42,7 +43,7 @@ MAX_LISTED = 20
 class ReshardPlan:
     """Everything that one rank of the new layout loads, determined before any tensor is modified."""
 
-    shards: Shards
+    shards: SavedShards
     saved: SavedState
     tensors: list[Target] = field(default_factory=list)
     """The parameters and buffers of the models."""
@@ -71,7 +72,7 @@ class ReshardPlan:
 
 
 def plan_reshard(
-    shards: Shards,
+    shards: SavedShards,
     aux_states: Mapping[int, Mapping[str, Any]],
     state: TrainingState,
     *,
@@ -118,7 +119,7 @@ def plan_reshard(
     return plan
 
 
-def _mismatch(problems: Sequence[str], shards: Shards, rank: int, hint: str) -> ModelMismatch:
+def _mismatch(problems: Sequence[str], shards: SavedShards, rank: int, hint: str) -> ModelMismatch:
     problems = list(dict.fromkeys(problems))
     more = f"; and {len(problems) - MAX_LISTED} more" if len(problems) > MAX_LISTED else ""
     ranks = "1 rank" if shards.world == 1 else f"{shards.world} ranks"

@@ -15,16 +15,17 @@ from typing import Any
 
 import torch
 
+from baft_client.restore.checkpoint_reader import SavedShards
 from baft_torch._device.paged import allocate_paged
 from baft_torch._device.tensors import is_dtensor, is_wrapper_subclass, unwrap_dtensor, wrap_as_dtensor
 from baft_torch._layout.layout import tensor_name, unsharded
 from baft_torch._layout.placements import Chunk
-from baft_torch._restore.restore import decode_placement, install, state_device, with_tensors
+from baft_torch._restore.restore import decode_placement, install, state_device
 from baft_torch._restore.saved_state import SavedGroup, SavedParam, SavedState, format_ranks, param_base
 from baft_torch._restore.subclasses import rebuild, rebuild_problems
-from baft_torch._restore.targets import Reader, Target
+from baft_torch._restore.targets import Target
 from baft_torch._state.aux_state import from_tree
-from baft_torch._state.optimizers import OptimizerTree
+from baft_torch._state.optimizers import OptimizerTree, map_references, referenced_names
 from baft_torch._state.state import TrainingState
 from baft_torch._state.subclasses import flatten_if_wrapper
 from baft_torch._util.dtypes import dtype_of
@@ -56,7 +57,7 @@ class OptimizerPlan:
         """Return all tensors to fill."""
         return (target for keys in self.tensors.values() for target in keys.values())
 
-    def apply(self, reader: Reader) -> None:
+    def apply(self, reader: SavedShards) -> None:
         """Read the state and load it into the optimizer."""
         values: dict[str, dict[Any, Any]] = {}
         for name in {**self.tensors, **self.non_tensors}:
@@ -64,9 +65,9 @@ class OptimizerPlan:
             for key, wrap in self.subclasses.get(name, {}).items():
                 tensors[key] = wrap(tensors)
             others = self.non_tensors.get(name, {})
-            nested = {key for value in others.values() for key in _keys_in(value)}
+            nested = referenced_names(others)
             values[name] = {key: tensor for key, tensor in tensors.items() if key not in nested}
-            values[name].update({key: with_tensors(value, tensors.__getitem__) for key, value in others.items()})
+            values[name].update(from_tree(map_references(others, tensors.__getitem__)))
         install(self.tree, values, self.options, self.global_state)
         self.tree.walk()
 
@@ -162,10 +163,12 @@ def _plan_param(
             problems.append(f"state {key!r} of {name} differs between {format_ranks(values)}")
             continue
         plan.non_tensors.setdefault(name, {})[key] = value = next(iter(values.values()))
+        referenced: set[str] = set()
+        from_tree(map_references(value, referenced.add))  # a malformed value must raise before anything is loaded
         known = {known for each in params for known in (*each.keys, *each.subclasses)}
         problems += [
             f"the auxiliary state refers to tensor {inner!r} in the state of {name}, which no rank saved"
-            for inner in sorted(_keys_in(value) - known)
+            for inner in sorted(referenced - known)
         ]
     return problems
 
@@ -348,15 +351,3 @@ def _plan_global_state(
         return [f"{what}: state that belongs to no parameter differs between the optimizers that saved its parameters"]
     plan.global_state = values[0]
     return []
-
-
-def _keys_in(value: object) -> set[str]:
-    """Return the keys of the tensors that an auxiliary-state value refers to."""
-    found: set[str] = set()
-
-    def note(key: str) -> torch.Tensor:
-        found.add(key)
-        return torch.empty(0)
-
-    with_tensors(value, note)
-    return found

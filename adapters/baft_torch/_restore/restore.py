@@ -7,14 +7,12 @@ saved bytes. This needs no dummy update and leaves no reference to the shard's m
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Protocol
 
-import numpy as np
-import numpy.typing as npt
 import torch
 from torch.autograd.graph import increment_version
 
@@ -29,9 +27,9 @@ from baft_torch._device.tensors import (
 )
 from baft_torch._layout.layout import tensor_name, unregistered_chunks
 from baft_torch._restore.subclasses import load_context, rebuild, rebuild_problems, wrapper_differences
-from baft_torch._state.aux_state import KIND, from_tree
+from baft_torch._state.aux_state import from_tree
 from baft_torch._state.optimizer_attributes import split_attributes
-from baft_torch._state.optimizers import OptimizerTree
+from baft_torch._state.optimizers import OptimizerTree, map_references, referenced_names
 from baft_torch._state.state import TensorItem, TrainingState
 from baft_torch._state.subclasses import FlatTensor, flatten_if_wrapper
 from baft_torch._util.dtypes import dtype_of
@@ -52,7 +50,6 @@ __all__ = [
     "preserve_containers",
     "state_device",
     "undo_casts",
-    "with_tensors",
 ]  # fmt: skip
 
 
@@ -63,15 +60,8 @@ class ShardSource(Protocol):
     def entries(self) -> Mapping[str, TensorEntry]:
         """Return the saved tensor entries by name."""
 
-    @property
-    def small(self) -> Any:
-        """Return the decoded auxiliary state."""
-
     def copy_all(self, copies: Iterable[tuple[str, int, int]]) -> None:
         """Copy the bytes of each (name, address, nbytes), verifying them during the copy."""
-
-    def array(self, name: str) -> npt.NDArray[np.uint8]:
-        """Return a new, verified copy of a tensor's bytes."""
 
 
 @dataclass(frozen=True)
@@ -460,7 +450,7 @@ def _load_optimizer(
     if "whole" in saved_optimizer:
         tree.is_opaque = True
         values = {name: from_tree(value) for name, value in saved_optimizer["whole"].items()}
-    nested = _referenced(saved_optimizer.get("other", {}))
+    nested = referenced_names(saved_optimizer.get("other", {}))
     for name in saved.outer_names():
         owner = owner_of(name, tree.prefix, params)
         if owner is not None and name not in nested:
@@ -469,7 +459,7 @@ def _load_optimizer(
             values.setdefault(owner, {})[key] = tensor(owner, name, existing)
     for owner, others in saved_optimizer.get("other", {}).items():
         for key, value in others.items():
-            values.setdefault(owner, {})[key] = with_tensors(value, partial(tensor, owner))
+            values.setdefault(owner, {})[key] = from_tree(map_references(value, partial(tensor, owner)))
     saved.flush()
     install(
         tree, values, [from_tree(options) for options in saved_optimizer["groups"]], saved_optimizer.get("free", {})
@@ -551,30 +541,6 @@ def owner_of(name: str, prefix: str, params: Container[str]) -> str | None:
             return rest[:end]
         end = rest.rfind(".", 0, end)
     return None
-
-
-def _referenced(value: object) -> set[str]:
-    """Return the names of tensors nested in containers. They are loaded through their references."""
-    if isinstance(value, dict):
-        if value.get(KIND) == "reference":
-            return {value["value"]}
-        return {name for item in value.values() for name in _referenced(item)}
-    if isinstance(value, list | tuple):
-        return {name for item in value for name in _referenced(item)}
-    return set()
-
-
-def with_tensors(value: object, tensor: Callable[[str], torch.Tensor]) -> object:
-    """Return an auxiliary-state value with each tensor reference replaced by `tensor(name)`."""
-    if isinstance(value, dict) and value.get(KIND) == "reference":
-        return tensor(value["value"])
-    if isinstance(value, dict) and KIND not in value:
-        return {key: with_tensors(item, tensor) for key, item in value.items()}
-    if isinstance(value, list):
-        return [with_tensors(item, tensor) for item in value]
-    if isinstance(value, tuple):
-        return tuple(with_tensors(item, tensor) for item in value)
-    return from_tree(value)
 
 
 def _tensor(

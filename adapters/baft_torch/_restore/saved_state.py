@@ -10,46 +10,23 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
-from typing import Any, Protocol
+from typing import Any
 
+from baft_client.restore.checkpoint_reader import SavedShards
 from baft_torch._layout.layout import base_name, tensor_name, unregistered_chunks
 from baft_torch._restore.restore import owner_of
-from baft_torch._restore.targets import Reader
 from baft_torch._state.aux_state import KIND
-from baftd.checkpoint.planning.reshard import Problem, ReadPlan, SavedSet, SavedTensor
+from baft_torch._state.optimizers import map_references
+from baftd.checkpoint.planning.reshard import Problem, SavedSet, SavedTensor
 from baftd.checkpoint.serialization.shard import TensorEntry
-from baftd.checkpoint.sharding.ranges import Box, intersection
+from baftd.checkpoint.sharding.ranges import intersection
 from baftd.errors import FormatError
 from baftd.formats.tensor_subclasses import Description, decode_subclasses
 
-__all__ = ["SavedGroup", "SavedParam", "SavedState", "Shards", "format_ranks"]
+__all__ = ["SavedGroup", "SavedParam", "SavedState", "format_ranks"]
 
 _UNNAMED = re.compile(r"group\d+\.\d+")
 """Matches a parameter that no attached module owns, which is named by its position in the optimizer."""
-
-
-class Shards(Reader, Protocol):
-    """The part of `baft_client.restore.checkpoint_reader.SavedShards` that resharding uses."""
-
-    @property
-    def world(self) -> int:
-        """Return the world size of the checkpoint."""
-
-    @property
-    def step(self) -> int:
-        """Return the step of the checkpoint."""
-
-    def entries(self, rank: int) -> Mapping[str, TensorEntry]:
-        """Return a rank's tensor entries by stored name."""
-
-    def small(self, rank: int) -> Any:
-        """Return a rank's decoded auxiliary state."""
-
-    def same_bytes(self, a: SavedTensor, b: SavedTensor, box: Box) -> bool:
-        """Return True if two saved tensors have equal bytes in `box`, a region of the global tensor that both cover."""
-
-    def prefetch(self, fills: Iterable[ReadPlan]) -> None:
-        """Fetch the remote data of all `fills` in one request."""
 
 
 @dataclass(frozen=True)
@@ -93,7 +70,9 @@ class SavedParam:
 class SavedState:
     """The tensors, optimizers and auxiliary state of all saved ranks."""
 
-    def __init__(self, shards: Shards, aux_states: Mapping[int, Mapping[str, Any]], *, exact: bool = False) -> None:
+    def __init__(
+        self, shards: SavedShards, aux_states: Mapping[int, Mapping[str, Any]], *, exact: bool = False
+    ) -> None:
         """Index the saved state.
 
         Args:
@@ -356,12 +335,4 @@ def _optimizer_of(name: str) -> int | None:
 
 def _relative_references(value: object, prefix: str) -> object:
     """Return `value` with the full name in each tensor reference replaced by the tensor's key."""
-    if isinstance(value, dict):
-        if value.get(KIND) == "reference":
-            return {KIND: "reference", "value": str(value["value"]).removeprefix(prefix)}
-        return {key: _relative_references(item, prefix) for key, item in value.items()}
-    if isinstance(value, list):
-        return [_relative_references(item, prefix) for item in value]
-    if isinstance(value, tuple):
-        return tuple(_relative_references(item, prefix) for item in value)
-    return value
+    return map_references(value, lambda name: {KIND: "reference", "value": str(name).removeprefix(prefix)})

@@ -5,24 +5,17 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from math import prod
-from typing import Protocol
 
 import torch
 from torch.autograd.graph import increment_version
 
+from baft_client.restore.checkpoint_reader import SavedShards
 from baft_torch._device.tensors import collapse_expanded, local_tensor
 from baft_torch._layout.placements import Chunk
 from baftd.checkpoint.planning.reshard import ReadPlan, ReadRequest
 from baftd.checkpoint.sharding.ranges import volume
 
-__all__ = ["Reader", "Target"]
-
-
-class Reader(Protocol):
-    """The part of `baft_client.restore.checkpoint_reader.SavedShards` that reads tensor data."""
-
-    def read(self, fill: ReadPlan, address: int) -> None:
-        """Copy the regions in `fill` into the row-major buffer for its box at `address`."""
+__all__ = ["Target"]
 
 
 @dataclass(eq=False)
@@ -60,7 +53,7 @@ class Target:
                 target.chunks.append(chunk)
         return target
 
-    def fill(self, reader: Reader) -> torch.Tensor:
+    def fill(self, reader: SavedShards) -> torch.Tensor:
         """Copy the saved bytes into the tensor and return it."""
         tensor = self.make()
         local = collapse_expanded(local_tensor(tensor, self.name), self.name)
@@ -72,7 +65,7 @@ class Target:
         return tensor
 
 
-def _fill(reader: Reader, fill: ReadPlan, view: torch.Tensor) -> None:
+def _fill(reader: SavedShards, fill: ReadPlan, view: torch.Tensor) -> None:
     if view.device.type == "cpu" and view.is_contiguous() and not view.is_conj() and not view.is_neg():
         reader.read(fill, view.data_ptr())
         return

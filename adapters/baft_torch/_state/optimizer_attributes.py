@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 import torch
 
 from baft_client.adapter.watch import SlotWatch
-from baft_torch._device.tensors import is_dtensor, is_freed, is_sparse, local_tensor
+from baft_torch._device.tensors import is_freed, is_sparse, local_tensor, unwrap_dtensor
 from baft_torch._state.aux_state import walk_values
 from baftd.errors import UnsupportedTensor
 
@@ -456,22 +456,18 @@ def _is_plain(tensor: torch.Tensor) -> bool:
 
 def _has_data(tensor: torch.Tensor) -> bool:
     """Return False for a tensor that is not plain only because it has no memory."""
-    local = _local(tensor)
+    local = unwrap_dtensor(tensor)
     return not (local.is_meta or (type(local) is torch.Tensor and not is_sparse(local) and is_freed(local)))
 
 
-def _local(tensor: torch.Tensor) -> torch.Tensor:
-    return tensor._local_tensor if is_dtensor(tensor) else tensor
-
-
 def _nbytes(tensor: torch.Tensor) -> int:
-    return _local(tensor).numel() * tensor.element_size()
+    return unwrap_dtensor(tensor).numel() * tensor.element_size()
 
 
 def _storage(tensor: torch.Tensor) -> int:
     """Return a key that is equal for views of the same memory."""
     try:
-        return _local(tensor).untyped_storage().data_ptr() or id(tensor)
+        return unwrap_dtensor(tensor).untyped_storage().data_ptr() or id(tensor)
     except RuntimeError:  # sparse tensors and wrapper subclasses have no storage
         return id(tensor)
 

@@ -24,7 +24,14 @@ from baft_torch._state.optimizer_attributes import OptimizerAttributes, attribut
 from baft_torch._state.unwrap import inner_optimizers, is_zero
 from baftd.errors import UsageError
 
-__all__ = ["MAX_STRUCTURE_CHANGES", "OptimizerTree", "StateTensor", "placement_of"]
+__all__ = [
+    "MAX_STRUCTURE_CHANGES",
+    "OptimizerTree",
+    "StateTensor",
+    "map_references",
+    "placement_of",
+    "referenced_names",
+]
 
 MAX_STRUCTURE_CHANGES = 5
 """Number of consecutive step boundaries with a changed set of state tensors after which an optimizer is saved
@@ -313,3 +320,21 @@ def _with_references(value: object, path: str) -> object:
         items = [_with_references(item, f"{path}.{i}") for i, item in enumerate(value)]  # type: ignore[arg-type,var-annotated]
         return items if type(value) is list else tuple(items)
     return value
+
+
+def map_references(value: object, convert: Callable[[str], object]) -> object:
+    """Return saved non-tensor state with each reference to a tensor replaced by `convert(name)`."""
+    if isinstance(value, dict):
+        if value.get(KIND) == "reference":
+            return convert(value["value"])
+        return {key: map_references(item, convert) for key, item in value.items()}
+    if type(value) is list or type(value) is tuple:
+        return type(value)(map_references(item, convert) for item in value)
+    return value
+
+
+def referenced_names(value: object) -> set[str]:
+    """Return the names of the tensors that saved non-tensor state refers to."""
+    names: set[str] = set()
+    map_references(value, names.add)
+    return names

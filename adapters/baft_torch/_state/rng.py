@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import ctypes
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
@@ -93,7 +93,7 @@ def capture_generators(generators: dict[str, torch.Generator]) -> dict[str, byte
     return {name: each.get_state().numpy().tobytes() for name, each in generators.items()}
 
 
-def restore(state: dict[str, Any], generators: dict[str, torch.Generator]) -> list[str]:
+def restore(state: Mapping[str, Any], generators: dict[str, torch.Generator]) -> list[str]:
     """Restore the result of `capture`. Return a message for each generator that could not be restored."""
     missed: list[str] = []
     try:
