@@ -19,7 +19,7 @@ from baftd.checkpoint.sharding.ranges import Box, full_box
 from baftd.errors import UsageError
 from baftd.formats.mindspore_cuts import Cut
 from baftd.formats.mindspore_layout import devices_of_stage
-from baftd.formats.mindspore_rank import File, check_redundancy, cuts_of_rank
+from baftd.formats.mindspore_rank import File, cuts_of_rank
 
 __all__ = ["RankLayout", "is_local", "rank_layout"]
 
@@ -47,13 +47,10 @@ def rank_layout(
     updated: Collection[str],
     layouts: Mapping[str, Sequence[object]] | None = None,
     strategy: Path | Sequence[Path] | None = None,
-    groups: Path | None = None,
-    redundancy: Mapping[str, Sequence[Sequence[int]]] | None = None,
 ) -> RankLayout:
     """Return this rank's shards of the job's parameters.
 
-    `layouts`, `strategy`, `groups` and `redundancy` apply only to (semi-)auto parallel jobs, and are checked against
-    each other.
+    `layouts` and `strategy` apply only to (semi-)auto parallel jobs, and are checked against each other.
 
     Args:
         parameters: The local shape of each parameter of the compiled network, including unsaved ones.
@@ -65,8 +62,6 @@ def rank_layout(
         layouts: The network's `parameter_layout_dict`. It is empty if the network came from the compile cache.
         strategy: This rank's strategy file, the merged file, or one file per stage or rank in order. Files may be
             binary or JSON.
-        groups: This rank's group file.
-        redundancy: The result of `get_parameter_redundancy`.
 
     Raises:
         FormatError: A file is malformed.
@@ -81,17 +76,8 @@ def rank_layout(
         return RankLayout()
     devices = devices_of_stage(world, parallel.stages)
     stage, device = divmod(rank, devices)
-    cuts = cuts_of_rank(
-        parameters,
-        rank,
-        world,
-        parallel.stages,
-        layouts=layouts,
-        strategy=_read(_select_strategy_file(strategy, rank, stage, world, parallel.stages)),
-        groups=_read(groups),
-    )
-    if redundancy:
-        check_redundancy(cuts, redundancy, rank, world, parallel.stages)
+    file = _read(_select_strategy_file(strategy, rank, stage, world, parallel.stages))
+    cuts = cuts_of_rank(parameters, rank, world, parallel.stages, layouts=layouts, strategy=file)
     return RankLayout(
         shards={name: (cut.shape or (), cut.box(device, tensor=name, rank=rank)) for name, cut in cuts.items()},
         cuts=cuts,

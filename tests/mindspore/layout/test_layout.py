@@ -35,8 +35,7 @@ def test_every_rank_declares_what_the_files_of_all_ranks_say(job: Sample) -> Non
     files = [folder / job.sources[rank] for rank in range(job.world)]
     layout = layout_from_strategy_files(job.files, job.groups, job.world, job.stages, job.shapes)
     for rank in range(job.world):
-        group = folder / f"group_{rank}.pb"
-        found = declared(job, layout, rank, strategy=files, groups=group if group.exists() else None)
+        found = declared(job, layout, rank, strategy=files)
         assert found.shards == {
             tensor.name: (tensor.shape, *tensor.held[rank]) for tensor in layout.tensors if rank in tensor.held
         }
@@ -51,10 +50,7 @@ def test_every_rank_declares_what_the_files_of_all_ranks_say(job: Sample) -> Non
 def test_a_tied_embedding_is_on_both_stages_by_the_compiled_network() -> None:
     job = sample("dp2mp2pp2_tied")
     layout = layout_from_parameter_layouts(job.layouts, None, job.world, job.stages)
-    found = [
-        declared(job, layout, rank, layouts=job.layouts[rank], redundancy=job.redundancy[rank]).shards["net.embedding"]
-        for rank in range(8)
-    ]
+    found = [declared(job, layout, rank, layouts=job.layouts[rank]).shards["net.embedding"] for rank in range(8)]
     assert found[:4] == found[4:]
 
 
