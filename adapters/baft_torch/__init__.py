@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from baft_torch._checkpointer import Checkpointer, describe_rank
+from baft_torch._checkpointer import Checkpointer
 from baft_torch._dist.group import new_session, resolve_parallel
 from baft_torch._layout.layout import Declared, JobLayout, LayoutSource
 from baft_torch._state.extra import ExtraState
@@ -123,5 +123,4 @@ def attach(
         job_layout = JobLayout(session.rank, session.world, resolve_parallel(parallel, session), names, layout)
         models = ModelTree(model, schedule, world=session.world, layout=job_layout, extra=extras.modules)
         state = TrainingState(models, optimizers.optimizers, stable)
-        describe_rank(session, state)
         return Checkpointer(session, state, optimizers, dataloader, extras, group, schedule=schedule)

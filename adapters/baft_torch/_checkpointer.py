@@ -51,7 +51,7 @@ from baftd.errors import Degraded, UsageError
 from baftd.pipeline.events import EventKind
 from baftd.telemetry import get_logger
 
-__all__ = ["Checkpointer", "describe_rank"]
+__all__ = ["Checkpointer"]
 
 MAX_OFFLOADED = 3
 """Number of consecutive step boundaries with offloaded state after which the user is told that nothing is saved."""
@@ -98,6 +98,7 @@ class Checkpointer(LoopCheckpointer):
         *,
         schedule: Any = None,
     ) -> None:
+        _describe_rank(session, state)
         for tree in state.optimizers:
             tree.is_wrapper = tree.optimizer in optimizers.wrappers
             given = optimizers.given[tree.index : tree.index + 1]
@@ -606,7 +607,7 @@ class Checkpointer(LoopCheckpointer):
         return shard
 
 
-def describe_rank(session: Session, state: TrainingState) -> None:
+def _describe_rank(session: Session, state: TrainingState) -> None:
     """Give the session this rank's position and device copier, and warn about shards that are saved as rank-local."""
     session.stages, session.coordinates = state.models.stages, state.models.coordinates()
     for name, remark, count in state.rank_local_warnings():

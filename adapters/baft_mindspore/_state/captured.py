@@ -12,6 +12,8 @@ from typing import Any
 
 from mindspore import Parameter, amp, nn
 
+from baft_client.adapter._unsaved.graph import closure_variables
+
 __all__ = ["find_captured"]
 
 _STATE = (nn.Cell, Parameter, amp.LossScaler)
@@ -67,11 +69,7 @@ def _references(name: str, value: Any, attributes: frozenset[str]) -> Iterator[t
 
 
 def _variables(function: FunctionType, names: frozenset[str]) -> Iterator[tuple[str, Any]]:
-    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
-        try:
-            yield name, cell.cell_contents
-        except ValueError:  # not assigned yet
-            continue
+    yield from closure_variables(function)
     yield from (("default", value) for value in (function.__defaults__, function.__kwdefaults__))
     if not _is_library(function.__globals__.get("__name__", "")):
         yield from ((name, function.__globals__[name]) for name in sorted(names & function.__globals__.keys()))

@@ -43,7 +43,7 @@ class LoaderState:
         self._undo_iter_hook: Callable[[], None] | None = None
         self._base = base_loader(loader)
         self._yielded = 0
-        self._replay = LoaderReplay(loader, warn, lambda state: _rng.restore(dict(state), {}))
+        self._replay = LoaderReplay(loader, warn, lambda state: _rng.restore(state, {}))
         self._probes: Probes = {}
         self._probed_iterator: Callable[[], Any] = lambda: None
         self._batches_per_step = 1

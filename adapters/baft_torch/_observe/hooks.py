@@ -15,6 +15,8 @@ from typing import Any
 import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
+from baft_torch._util.patching import override_method
+
 __all__ = ["UpdateHooks"]
 
 
@@ -37,15 +39,13 @@ class UpdateHooks:
             register_optimizer_step_post_hook(self._after),
         ]
         # torch adds its hooks to step() in Optimizer.__init__(), which a subclass may not have called.
-        self._patched = [
-            (each, vars(each).get("step"))
+        self._undo = [
+            override_method(each, "step", self._hooked_step(each))
             for each in optimizers
             if id(each) not in self._wrappers and not hasattr(each, "_optimizer_step_pre_hooks")
         ]
-        for optimizer, _ in self._patched:
-            self._patch_step(optimizer)
 
-    def _patch_step(self, optimizer: Any) -> None:
+    def _hooked_step(self, optimizer: Any) -> MethodType:
         original = optimizer.step
 
         @wraps(original)
@@ -55,7 +55,7 @@ class UpdateHooks:
             self._after(optimizer, args, kwargs)
             return result
 
-        optimizer.step = MethodType(step, optimizer)
+        return MethodType(step, optimizer)
 
     @property
     def inside(self) -> bool:
@@ -87,11 +87,8 @@ class UpdateHooks:
         """Remove the hooks."""
         for handle in self._handles:
             handle.remove()
-        while self._patched:
-            optimizer, step = self._patched.pop()
-            del optimizer.step
-            if step is not None:
-                optimizer.step = step
+        while self._undo:
+            self._undo.pop()()
 
     def _before(self, optimizer: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         if id(optimizer) not in self._ids:

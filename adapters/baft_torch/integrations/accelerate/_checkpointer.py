@@ -10,7 +10,7 @@ from accelerate.data_loader import SkipBatchSampler
 from baft_client.adapter.overrides import NOT_SAVED
 from baft_client.session import Session
 from baft_client.source import Resumed
-from baft_torch._checkpointer import Checkpointer, describe_rank
+from baft_torch._checkpointer import Checkpointer
 from baft_torch._data.loader import USE_BATCHES, components, prepared_loader
 from baft_torch._dist.group import resolve_parallel
 from baft_torch._layout.layout import JobLayout
@@ -86,7 +86,6 @@ class AccelerateCheckpointer(_PreparedCheckpointer):
         extras = ExtraState(prepared.extra)
         models = ModelTree(given, world=session.world, layout=layout, extra=extras.modules)
         state = TrainingState(models, optimizers.optimizers, stable)
-        describe_rank(session, state)
         super().__init__(session, state, optimizers, None, extras)
         self._load_hook = prepared.accelerator.register_load_state_pre_hook(self._before_load_state)
         self._report_additions()

@@ -12,7 +12,7 @@ import torch
 from baft_client.adapter.overrides import NOT_SAVED, describe_overrides
 from baft_client.session import Session
 from baft_client.source import Resumed
-from baft_torch._checkpointer import Checkpointer, describe_rank
+from baft_torch._checkpointer import Checkpointer
 from baft_torch._data.loader import USE_BATCHES
 from baft_torch._device.device_reads import DeviceReads
 from baft_torch._state import rng as _rng
@@ -104,7 +104,6 @@ class DeepSpeedCheckpointer(Checkpointer):
             optimizers = unwrap_optimizers(partitions.optimizer)
             models = partitions.model_tree(session.rank, session.world, extras.modules)
             state = TrainingState(models, optimizers.optimizers, stable, redundant=partitions.redundant)
-            describe_rank(session, state)
             super().__init__(session, state, optimizers, None if self._needs_batches else loader, extras)
         if problem := describe_overrides(engine, _SAVE_PATH, ("deepspeed",)):
             self._warn_once(NOT_SAVED, f"{problem}. Pass such state in extra=")

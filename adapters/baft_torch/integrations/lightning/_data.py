@@ -41,7 +41,7 @@ class TrackedLoader:
     def __init__(self, loader: Any, warn: Warn) -> None:
         self.loader = loader
         self.generators = _generators_of(loader)
-        self._replay = LoaderReplay(loader, warn, partial(_set_rng, generators=self.generators))
+        self._replay = LoaderReplay(loader, warn, partial(_rng.restore, generators=self.generators))
         self._seekable = has_state(loader) and unsaved_sampler(loader) is None and not _wrapped_samplers(loader)
         dataset = getattr(loader, "dataset", None)
         self._dataset = dataset if has_state(loader) and not self._seekable and has_state(dataset) else None
@@ -103,10 +103,10 @@ class TrackedLoader:
                 start_workers(self.loader)
                 self._replay.report_worker_rng()
             self._load_dataset(saved.get("iter_dataset"))
-            _set_rng(saved["iter_rng"], self.generators)
+            _rng.restore(saved["iter_rng"], self.generators)
             self._iterator = iter(self.loader)
             if saved["index"]:
-                _set_rng(saved["fetch_rng"], self.generators)
+                _rng.restore(saved["fetch_rng"], self.generators)
                 self._replay.replay_pass(self._iterator, position)
         self._replay.check_order()
         self._pass = {key: value for key, value in saved.items() if key not in ("loader", "dataset", "probes")}
@@ -222,7 +222,7 @@ class TrainingData:
         epochs = progress.processed, progress.completed
         if saved is not None and saved["created"] is not None:
             progress.processed = progress.completed = saved["created"]["epoch"]
-            _set_rng(saved["created"]["rng"], {})
+            _rng.restore(saved["created"]["rng"], {})
         loop.setup_data()
         progress.processed, progress.completed = epochs
         self.ensure_tracked()
@@ -244,7 +244,7 @@ class TrainingData:
             combined.reset()  # stops persistent workers, which have the wrong seed
             for tracked, state in zip(self._loaders, position["loaders"], strict=True):
                 tracked.restore_pass(state, position["rng"])
-            _set_rng(position["rng"], self._generators())
+            _rng.restore(position["rng"], self._generators())
             self._cycled = position["cycled"]
             iter(fetcher)
             fetcher.fetched = saved["fetched"]
@@ -254,8 +254,8 @@ class TrainingData:
         self.restore_rng(saved)
 
     def restore_rng(self, saved: Mapping[str, Any]) -> None:
-        """Restore the global RNGs and the loaders' generators."""
-        _set_rng(saved["rng"], self._generators())
+        """Restore the global RNGs and the loaders' generators. `resume()` has already reported missing devices."""
+        _rng.restore(saved["rng"], self._generators())
 
     def _restore_validation(self, saved: Mapping[str, Any]) -> None:
         """Create the validation loaders and their persistent workers now, if the saved run had. Both use the RNG."""
@@ -333,11 +333,6 @@ class TrainingData:
         if self._waits is not None:
             for each in self._loaders:
                 self._watching.callback(watch_loader(each.loader, self._waits))
-
-
-def _set_rng(state: Mapping[str, Any], generators: dict[str, Any]) -> None:
-    """Restore an RNG state. `Checkpointer.resume()` has already reported devices that this run lacks."""
-    _rng.restore(dict(state), generators)
 
 
 def _wrapped_samplers(loader: Any) -> dict[str, Any]:

@@ -14,7 +14,7 @@ from megatron.core.tensor_parallel.random import get_cuda_rng_tracker
 from baft_client.adapter.overrides import NOT_SAVED
 from baft_client.session import Session
 from baft_client.source import Resumed
-from baft_torch._checkpointer import Checkpointer, describe_rank
+from baft_torch._checkpointer import Checkpointer
 from baft_torch._device.device_reads import DeviceReads
 from baft_torch._state.aux_state import from_tree, to_tree
 from baft_torch._state.extra import ExtraState
@@ -62,7 +62,6 @@ class MegatronCheckpointer(Checkpointer):
         if scheduler is not None:
             values["megatron.scheduler"] = _Scheduler(scheduler)
         validate(state.aux_state())  # fail now, not at every snapshot, if an `_extra_state` is not plain data
-        describe_rank(session, state)
         self._parts, self._scheduler = parts, scheduler
         self._iteration = 0
         self._loaded = self._optimizer_called = self._step_is_complete = False

@@ -54,7 +54,7 @@ class DataPosition:
         collator = self._trainer.data_collator
         if getattr(collator, "seed", None) and hasattr(collator, "create_rng") and not workers_of(self._loader):
             collator.create_rng()
-        for message in _rng.restore(dict(state), self._generators()):
+        for message in _rng.restore(state, self._generators()):
             self._warn("random_numbers", message)
 
     def state(self) -> dict[str, Any]:

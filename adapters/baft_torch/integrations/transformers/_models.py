@@ -14,7 +14,7 @@ from torch import nn
 from torch.nn.parameter import is_lazy
 
 from baft_torch import Checkpointer
-from baft_torch._device.tensors import is_dtensor, is_freed
+from baft_torch._device.tensors import is_freed, unwrap_dtensor
 from baft_torch.integrations.transformers._additions import named_callbacks
 
 __all__ = ["OtherModels", "unwrap_engine"]
@@ -148,7 +148,7 @@ class OtherModels:
             local = getattr(tensor, "ds_tensor", None)  # ZeRO-3 keeps this rank's partition there
             if local is None:
                 versions.append(0 if tensor.is_inference() else tensor._version)
-                local = tensor._local_tensor if is_dtensor(tensor) else tensor
+                local = unwrap_dtensor(tensor)
             local = local.detach()
             if (
                 type(local) is torch.Tensor

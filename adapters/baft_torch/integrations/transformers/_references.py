@@ -14,6 +14,8 @@ from functools import partial
 from types import CodeType, FunctionType, ModuleType
 from typing import Any
 
+from baft_client.adapter._unsaved.graph import closure_variables
+
 __all__ = ["Reference", "Usage", "find_usage"]
 
 _VARIABLE_LOADS = ("LOAD_FAST", "LOAD_DEREF", "LOAD_GLOBAL", "STORE_FAST_LOAD_FAST")
@@ -97,12 +99,7 @@ def _variables(function: FunctionType) -> dict[str, Any]:
     code = function.__code__
     hidden = {*code.co_varnames, *code.co_cellvars, *code.co_freevars}
     variables = {name: value for name, value in function.__globals__.items() if name not in hidden}
-    for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
-        try:
-            variables[name] = cell.cell_contents
-        except ValueError:  # not assigned yet
-            continue
-    return variables
+    return variables | dict(closure_variables(function))
 
 
 def _nested_code(code: CodeType) -> Iterator[CodeType]:

@@ -28,7 +28,10 @@ from types import (
 )
 from typing import Any, NamedTuple
 
-__all__ = ["ATOMS", "MAX_ITEMS", "CallStack", "Edge", "Item", "Member", "Node", "ObjectGraph", "class_attribute"]
+__all__ = [
+    "ATOMS", "MAX_ITEMS", "CallStack", "Edge", "Item", "Member", "Node", "ObjectGraph", "class_attribute",
+    "closure_variables",
+]  # fmt: skip
 
 MAX_DEPTH = 6
 MAX_NODES = 20_000
@@ -271,9 +274,13 @@ def _function_variables(function: FunctionType) -> list[Edge]:
         return []
     code = function.__code__
     found = _global_variables(function.__globals__, code.co_names)
-    for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
+    return found + [(_Variable(name, f"{code.co_name}()"), value) for name, value in closure_variables(function)]
+
+
+def closure_variables(function: FunctionType) -> Iterator[tuple[str, Any]]:
+    """Yield the name and value of each variable that a function captures."""
+    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
         try:
-            found.append((_Variable(name, f"{code.co_name}()"), cell.cell_contents))
+            yield name, cell.cell_contents
         except ValueError:  # the variable is not assigned yet
             continue
-    return found
