@@ -4,7 +4,10 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 
 if [ ! -x .venv/bin/ruff ]; then
-    scripts/test.sh --prepare
+    # shellcheck source=scripts/prepare.sh
+    . scripts/prepare.sh
+    prepare_system
+    prepare_venv dev,torch
 fi
 echo "lint: ruff"
 .venv/bin/ruff check .

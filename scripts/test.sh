@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
 # Create the virtual environment .venv, install the test dependencies and run the tests in parallel.
 #
-#   scripts/test.sh                   the default group: every package, and a real kill-and-resume per framework
-#   scripts/test.sh --slow            the slow group: fault matrices, long jobs and benchmarks
-#   scripts/test.sh --full            both groups, plus the larger matrices and random examples
+#   scripts/test.sh                   the default group: every package, and a real kill-and-resume per adapter
+#   scripts/test.sh --slow            the slow group: real processes, fault matrices and integrations
+#   scripts/test.sh --full            both groups, plus benchmarks, larger matrices and random examples
 #   scripts/test.sh tests/wire -n 0   any pytest arguments; a path selects from both groups
-#   scripts/test.sh --prepare         only set up the environment
+#   scripts/test.sh --prepare         only install what both groups need
 #
 # As root on Debian, it installs a missing compiler, headers and Redis server, and starts no service. Other users need
 # them installed. A second run skips whatever is already set up.
@@ -13,14 +13,28 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 # shellcheck source=scripts/prepare.sh
 . scripts/prepare.sh
+
+selects_slow_tests() {
+    local argument
+    for argument in "$@"; do
+        if [[ $argument =~ ^--(slow|full|prepare)$ || -e ${argument%%::*} ]]; then
+            return 0
+        fi
+    done
+    return 1
+}
+
 prepare_system
 prepare_venv dev,torch
 prepare_cluster
 prepare_devices
-prepare_prometheus
-prepare_browser
 prepare_mindspore
-prepare_frameworks scripts/frameworks/*.txt
+prepare_frameworks scripts/frameworks/jax.txt
+if selects_slow_tests "$@"; then
+    prepare_prometheus
+    prepare_browser
+    prepare_frameworks scripts/frameworks/*.txt
+fi
 if [[ " $* " == *" --full "* ]]; then
     prepare_frameworks scripts/frameworks/full/*.txt
 fi
@@ -28,10 +42,12 @@ fi
 if [ "${1:-}" = "--prepare" ]; then
     exit 0
 fi
-# More workers than cores would starve the daemons' idle-priority threads and trip the fault tests' timeouts.
-workers=$(($(nproc) < 8 ? $(nproc) : 8))
+# Tests often wait for a lease or a timeout, which leaves time for one more worker. Many more would starve the
+# daemons' idle-priority threads.
+workers=$(($(nproc) < 8 ? $(nproc) + 1 : 8))
 # Idle OpenMP threads would spin on the cores that the other workers need.
 export OMP_NUM_THREADS=${OMP_NUM_THREADS:-1}
 # The tests start thousands of processes. Without a bytecode cache, each would compile the project again.
 unset PYTHONDONTWRITEBYTECODE
-exec .venv/bin/python -m pytest --numprocesses "$workers" --dist loadfile --max-worker-restart 0 "$@"
+exec .venv/bin/python -m pytest --numprocesses "$workers" --dist loadfile --max-worker-restart 0 \
+    --junit-xml build/junit.xml "$@"

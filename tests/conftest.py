@@ -9,7 +9,7 @@ import signal
 import sys
 import tempfile
 import zlib
-from collections.abc import Generator, Iterator
+from collections.abc import Generator, Iterable, Iterator
 from contextlib import nullcontext
 from pathlib import Path
 
@@ -18,14 +18,18 @@ import numpy as np
 import pytest
 from hypothesis.internal.conjecture import providers
 
+from baft_client.adapter._unsaved.graph import Edge, ObjectGraph, class_attribute
 from scripts.harness.cluster import Cluster
 from scripts.harness.daemon import Daemon, RunDirs
 from scripts.harness.redis_server import RedisServer
 from scripts.harness.zygote import Zygote
+from tests.support import groups
 from tests.support.cli import Cli
+from tests.support.durations import Durations
 from tests.support.leaks import Holdings, leaked
 from tests.support.object_server import SERVERS, ObjectServer
 from tests.support.pauses import pausing_daemons
+from tests.support.rank_launch import Launcher
 
 SHM_NAMES = pytest.StashKey[set[Path]]()
 
@@ -33,15 +37,20 @@ SHM_NAMES = pytest.StashKey[set[Path]]()
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--slow", action="store_true", help="run only the slow group (marker: slow)")
     parser.addoption("--full", action="store_true", help="run both groups, the larger matrices and random examples")
+    parser.addoption("--shard", metavar="I/N", default="1/1", help="run only part I of N of the selected files")
     parser.addoption("--pause-daemons", metavar="SEED", help="pause each test's daemons at moments drawn from SEED")
     parser.addoption("--object-server", choices=SERVERS, default="moto", help="server for the object store tests")
 
 
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "slow: runs with --slow or --full, or when a path selects it")
-    config.addinivalue_line("markers", "full: part of a larger matrix; runs only with --full")
+    config.addinivalue_line("markers", "smoke: stays in the default group although it starts processes")
+    config.addinivalue_line("markers", "full: a benchmark or a further case of a mechanism; runs only with --full")
     config.addinivalue_line("markers", "sample(n): without --full, run only n evenly spaced cases of this test")
     config.addinivalue_line("markers", "leaks(reason): the test may leave things behind, for the reason given")
+    groups.shard([], config.getoption("--shard"))  # report a bad value once, not from every worker
+    config.option.loadscopereorder = False  # xdist would order the files by their number of tests
+    config.pluginmanager.register(Durations())
     # Test modules are imported later, so their @settings inherit from this profile. The default run tries the same
     # examples every time. Neither run fails because the machine is slow.
     hypothesis.settings.register_profile(
@@ -76,39 +85,35 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None, None, None]:
         return (yield)
 
 
-def _is_selected(config: pytest.Config, item: pytest.Item) -> bool:
-    if config.getoption("--full"):
-        return True
-    if item.get_closest_marker("full"):
-        return False
-    slow = item.get_closest_marker("slow") is not None
-    if config.getoption("--slow"):
-        return slow
-    return not slow or bool(config.getoption("file_or_dir"))
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Exempt the imported modules from garbage collection, which is slow and could trip short timeouts."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.collect()
+        gc.freeze()
+        gc.enable()
 
 
-def _sample(items: list[pytest.Item]) -> Iterator[pytest.Item]:
-    """Yield `items`, but only some cases of each test that has a `sample` marker, beginning with the first."""
-    cases: dict[str, list[pytest.Item]] = {}
-    for item in items:
-        cases.setdefault(item.nodeid.partition("[")[0], []).append(item)
-    for group in cases.values():
-        marker = group[0].get_closest_marker("sample")
-        count = min(len(group), marker.args[0]) if marker else len(group)
-        yield from (group[index * len(group) // count] for index in range(count))
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Do not import a module that has no test in the selected groups."""
+    if collection_path.match("test_*.py"):
+        return groups.possible_groups(collection_path).isdisjoint(groups.selected_groups(config)) or None
+    return None
+
+
+def pytest_itemcollected(item: pytest.Function) -> None:
+    groups.mark_by_need(item)
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    selected = [item for item in items if _is_selected(config, item)]
-    kept = set(selected if config.getoption("--full") else _sample(selected))
-    config.hook.pytest_deselected(items=[item for item in items if item not in kept])
-    items[:] = [item for item in items if item in kept]
-
-
-def pytest_collection_finish() -> None:
-    """Exempt the imported modules from garbage collection, whose pauses could otherwise trip short timeouts."""
-    gc.collect()
-    gc.freeze()
+    wanted = groups.selected_groups(config)
+    kept = [item for item in items if groups.group_of(item) in wanted]
+    kept = groups.shard(kept if "full" in wanted else groups.sample(kept), config.getoption("--shard"))
+    config.hook.pytest_deselected(items=list(set(items) - set(kept)))
+    items[:] = groups.longest_files_first(kept) if hasattr(config, "workerinput") else kept
 
 
 def pytest_sessionstart(session: pytest.Session) -> None:
@@ -138,6 +143,20 @@ def leak_gate(request: pytest.FixtureRequest) -> Iterator[None]:
         pytest.fail(f"{request.node.name} left behind:\n  " + "\n  ".join(left), pytrace=False)
 
 
+@pytest.fixture(scope="session", autouse=True)
+def hide_pytest_from_state_search() -> Iterator[None]:
+    """Keep the search for unsaved state out of pytest's objects. Through `caplog`, it would walk the whole session."""
+    children = ObjectGraph.children
+
+    def outside_pytest(graph: ObjectGraph, value: object, *, own: bool = False) -> Iterable[Edge]:
+        module = str(class_attribute(type(value), "__module__"))
+        return () if module.startswith(("_pytest.", "pluggy.", "execnet.")) else children(graph, value, own=own)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(ObjectGraph, "children", outside_pytest)
+        yield
+
+
 @pytest.fixture
 def shm_path() -> Iterator[Path]:
     """A directory on tmpfs, removed afterwards; keep what you put there to a few MB."""
@@ -146,13 +165,9 @@ def shm_path() -> Iterator[Path]:
 
 
 @pytest.fixture
-def run_dirs(node_zygote: Zygote, pytestconfig: pytest.Config) -> Iterator[RunDirs]:
-    """Directories for a daemon and its clients, removed afterwards; a process left running in them fails the test.
-
-    Their daemons are forked, which saves most of a second each. Under --full, they start as new interpreters.
-    """
+def run_dirs() -> Iterator[RunDirs]:
+    """Directories for a daemon and its clients, removed afterwards; a process left running in them fails the test."""
     dirs = RunDirs()
-    dirs.zygote = None if pytestconfig.getoption("--full") else node_zygote
     yield dirs
     left = dirs.close()
     if left:
@@ -207,10 +222,22 @@ def object_server(
     return object_process
 
 
+@pytest.fixture(scope="session", autouse=True)
+def node_zygote(pytestconfig: pytest.Config) -> Iterator[Zygote]:
+    """Forks daemons, NumPy trainers and commands, which saves most of a second each.
+
+    Under --full, they start as new interpreters unless a test passes this fixture to them.
+    """
+    with Zygote() as running, pytest.MonkeyPatch.context() as patch:
+        if not pytestconfig.getoption("--full"):
+            patch.setattr(RunDirs, "zygote", running)
+        yield running
+
+
 @pytest.fixture(scope="session")
-def node_zygote() -> Iterator[Zygote]:
-    """Forks the daemons, ranks and commands of clusters."""
-    with Zygote() as running:
+def torch_launcher() -> Iterator[Launcher]:
+    """Forks the ranks of PyTorch jobs."""
+    with Launcher() as running:
         yield running
 
 

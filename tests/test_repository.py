@@ -58,6 +58,11 @@ def test_tests_look_into_live_directories_with_look_for() -> None:
     assert [str(path) for path in python_files("tests") if live.search(path.read_text())] == []
 
 
+def test_no_test_asserts_on_a_wall_clock_duration() -> None:
+    timed = re.compile(r"assert .*time\.(monotonic|perf_counter|time)\(\) - \w+ [<>]")
+    assert [str(path) for path in python_files("tests") if timed.search(path.read_text())] == []
+
+
 def test_top_level_names() -> None:
     names = {name.partition("/")[0] for name in tracked()}
     assert {name for name in names if not name.startswith(".")} <= TOP
@@ -93,6 +98,7 @@ def test_nothing_that_is_sent_or_stored_is_executed() -> None:
     assert wrong == {}
 
 
+@pytest.mark.slow
 def test_no_framework_below_the_adapters() -> None:
     wrong = {
         str(path.relative_to(ROOT)): found

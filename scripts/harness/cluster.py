@@ -334,7 +334,7 @@ class Cluster:
             for rank in attempt.ranks:
                 rank.close()
         for node in self.nodes.values():
-            node.daemon.close(grace=0.5)  # its final flush would wait for the nodes that are already gone
+            node.daemon.close(grace=0.0)  # its final flush would wait for the nodes that are already gone
         leaked = [line for node in self.nodes.values() for line in node.dirs.close()]
         for clocks in self._clocks:
             clocks.close()

@@ -111,6 +111,9 @@ class RunDirs:
     `shm` is on tmpfs.
     """
 
+    zygote: Zygote | None = None
+    """Forks the daemons and trainers that were given no zygote."""
+
     def __init__(self, **settings: str) -> None:
         """Create the directories. `settings` apply to every process started with `environ`."""
         self.base = Path(tempfile.mkdtemp(prefix="baftd-t", dir="/tmp"))
@@ -123,8 +126,6 @@ class RunDirs:
         self.more = dict(settings)
         self.place: HostNamespaces | None = None
         """Namespaces for processes that a zygote forks for these directories; None keeps the zygote's own."""
-        self.zygote: Zygote | None = None
-        """Forks the daemons that were given no zygote, unless they need other interpreter settings than it has."""
         self.daemons: list[Daemon] = []
 
     @property
@@ -150,6 +151,10 @@ class RunDirs:
         }
         environ.update({f"BAFTD_{name.upper()}": value for name, value in values.items()})
         return environ
+
+    def zygote_for(self, environ: Mapping[str, str]) -> Zygote | None:
+        """Return `zygote`, unless a process with this environment needs other interpreter settings than it has."""
+        return self.zygote if self.zygote is not None and self.zygote.can_replace_interpreter(environ) else None
 
     def settings(self, **settings: str) -> Settings:
         """Return the same configuration as a `Settings` object, for in-process use."""
@@ -240,9 +245,7 @@ class Daemon:
         assert not self.running, "the daemon is already running"
         self.starts += 1
         environ, cwd = {**self.environ(), **(env or {})}, self.dirs.base
-        command, zygote = self.command, self.zygote
-        if zygote is None and self.dirs.zygote is not None and self.dirs.zygote.can_replace_interpreter(environ):
-            zygote = self.dirs.zygote
+        command, zygote = self.command, self.zygote or self.dirs.zygote_for(environ)
         with self.log_file() as log:
             if zygote is not None:
                 self.process = zygote.start(

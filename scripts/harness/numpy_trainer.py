@@ -316,7 +316,7 @@ class TrainerProcess:
         arguments = json.dumps({"steps": steps, "job": job, "arrays": arrays, "elements": elements, **options})
         self._log = Path(dirs.base, f"trainer-{rank}-{id(self):x}.log").open("ab")  # noqa: SIM115 - closed in close()
         self.process: subprocess.Popen[bytes] | Forked
-        if zygote is not None:
+        if zygote := zygote or dirs.zygote_for(env):
             self.process = zygote.start(
                 "scripts.harness.numpy_trainer",
                 [arguments],

@@ -9,6 +9,7 @@ from __future__ import annotations
 import array
 import contextlib
 import dataclasses
+import gc
 import importlib
 import json
 import os
@@ -42,13 +43,23 @@ MAX_MESSAGE_BYTES = 1 << 20
 # ---------------------------------------------------------------------------------------------- the zygote
 
 
+def import_for_forking(modules: Sequence[str]) -> None:
+    """Import modules and exempt them from garbage collection, which would copy their pages in every child."""
+    gc.disable()
+    for name in modules:
+        importlib.import_module(name)
+    if "torch" in sys.modules:
+        importlib.import_module("torch._dynamo")  # each child's first optimizer would import it
+    gc.freeze()
+    gc.enable()
+
+
 def serve(preload: Sequence[str]) -> None:
     """Import `preload`, then fork one child per request on the socket at descriptor 0, until it is closed.
 
     A request is JSON plus descriptors for stdin, stdout, stderr and an exit code pipe. The reply is the child's PID.
     """
-    for name in preload:
-        importlib.import_module(name)
+    import_for_forking(preload)
     wake, woken = os.pipe()
     for fd in (wake, woken):
         os.set_blocking(fd, False)

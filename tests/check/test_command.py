@@ -76,6 +76,7 @@ def test_only_the_restart_finds_files_in_the_output_directory(env: dict[str, str
     assert (tmp_path / "found").read_text().split() == ["0", "0", "1"]
 
 
+@pytest.mark.smoke
 def test_a_mismatch_names_the_step_rank_tensor_and_cause(env: dict[str, str]) -> None:
     checked = run_check([*TWO_RANKS, *JOB, "forgets_position=1", "steps=6"], options=(), env=env | ATTEMPT_ID)
     assert checked.code == 4, checked.err

@@ -247,6 +247,7 @@ def losses(text: str) -> dict[int, str]:
     return {int(m[1]): m[2] for m in re.finditer(r"step (\d+) loss (\S+)", text)}
 
 
+@pytest.mark.smoke
 def test_the_example_killed_and_started_again_has_the_same_losses(daemon: Daemon) -> None:
     steps = 120
     plain = subprocess.run(

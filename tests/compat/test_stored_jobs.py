@@ -74,6 +74,7 @@ def test_retention_honors_pins_and_grace_periods(zygote: Zygote, release: Releas
         assert expired or {path: path.read_bytes() for path in periods} == periods
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("release", releases_since(V020), ids=str)
 def test_incremental_checkpoints_serve_as_a_base(zygote: Zygote, release: Release) -> None:
     with Node(zygote, "incremental") as node:

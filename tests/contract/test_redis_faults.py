@@ -116,6 +116,7 @@ def run(story: Callable[[], Awaitable[None]]) -> None:
     asyncio.run(bounded())
 
 
+@pytest.mark.smoke
 def test_two_nodes_commit_together_and_one_that_falls_silent_is_lost(redis_server: RedisServer) -> None:
     redis_server.empty()
 

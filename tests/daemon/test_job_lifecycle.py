@@ -37,6 +37,7 @@ def run_to_end(dirs: RunDirs, **options: object) -> TrainerProcess:
     return trainer
 
 
+@pytest.mark.smoke
 def test_train_die_resume_finish(run_dirs: RunDirs, daemon: Daemon) -> None:
     with TrainerProcess(run_dirs, steps=10, kill={"step": 6}) as trainer:
         assert trainer.wait() == -9
@@ -79,6 +80,7 @@ def test_two_ranks_commit_together_and_a_rank_that_is_missing_is_named(run_dirs:
                 trainer.close()
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("how", ["killed", "upgraded"])
 @pytest.mark.sample(1)
 def test_daemon_replaced_in_mid_training_and_nothing_is_lost(run_dirs: RunDirs, daemon: Daemon, how: str) -> None:
@@ -136,6 +138,7 @@ def test_state_directory_lost(run_dirs: RunDirs, daemon: Daemon) -> None:
     assert resumed["digest"] == state_digest(6)
 
 
+@pytest.mark.smoke
 def test_memory_lost_the_durable_step_is_fetched(run_dirs: RunDirs) -> None:
     with Daemon(run_dirs, durable_dir=str(run_dirs.durable), durable_every="2 steps") as daemon:
         with TrainerProcess(run_dirs, steps=9, wait_at=6, pause=0.2) as trainer:
@@ -154,6 +157,7 @@ def test_memory_lost_the_durable_step_is_fetched(run_dirs: RunDirs) -> None:
         assert shm_names(run_dirs) == []
 
 
+@pytest.mark.smoke
 def test_operator_restores_an_older_step_and_training_takes_it(run_dirs: RunDirs) -> None:
     with Daemon(run_dirs, durable_dir=str(run_dirs.durable), durable_every="2 steps") as daemon:
         with TrainerProcess(run_dirs, steps=9, kill={"step": 8}, pause=0.2) as trainer:

@@ -36,6 +36,7 @@ def test_ranks_go_on_on_other_nodes(node_zygote: Zygote, network: bool) -> None:
             assert look_for(node.dirs.shm, "*.slot-*") == [], "a job that finished left slots"
 
 
+@pytest.mark.smoke
 def test_a_node_is_replaced(node_zygote: Zygote) -> None:
     with Cluster(3, zygote=node_zygote, durable_every="5 steps", node_lease="2 s") as cluster:
         first = cluster.launch(["node-a", "node-b", "node-c"], steps=FOREVER, pause=0.02)
@@ -49,6 +50,7 @@ def test_a_node_is_replaced(node_zygote: Zygote) -> None:
         assert second.finish() >= 5
 
 
+@pytest.mark.full
 def test_a_daemon_and_redis_come_back(node_zygote: Zygote) -> None:
     """Training continues through both outages, and a step committed afterwards is restored."""
     with Cluster(2, zygote=node_zygote) as cluster:

@@ -95,6 +95,7 @@ def site(request: pytest.FixtureRequest, node_zygote: Zygote, object_server: Obj
         assert not any(node.daemon.status().counters["internal_errors"] for node in cluster.nodes.values())
 
 
+@pytest.mark.smoke
 @every_layout
 @pytest.mark.sample(1)
 def test_pin_fork_and_remove(site: Site) -> None:

@@ -23,6 +23,7 @@ LARGE = 300_000
 """Elements of an array: at the least `copies_rate` a shard takes seconds."""
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("lost", "tier"),
     [
@@ -48,6 +49,7 @@ def test_lost_nodes_are_brought_back(node_zygote: Zygote, lost: list[str], tier:
         assert went_on >= copied if tier == "peer" else went_on % 40 == 0
 
 
+@pytest.mark.full
 def test_the_other_node_is_lost_before_the_next_start_has_made_a_step(node_zygote: Zygote) -> None:
     """The new node has brought its own ranks' shards, and keeps copies of the others' at once."""
     with Cluster(2, zygote=node_zygote, durable_every="1 h", node_lease="2 s") as cluster:
@@ -64,6 +66,7 @@ def test_the_other_node_is_lost_before_the_next_start_has_made_a_step(node_zygot
         assert cluster.launch([newer, new.name], steps=went_on + 5).finish() == went_on
 
 
+@pytest.mark.full
 def test_a_daemon_starts_again_before_the_first_step_of_a_start(node_zygote: Zygote) -> None:
     """It was having copies made of what the start began from. The next step may be minutes away, and nobody else holds
     the shard of its rank: the node that did was lost."""
@@ -89,6 +92,7 @@ def test_a_daemon_starts_again_before_the_first_step_of_a_start(node_zygote: Zyg
         assert {rank.wait_for("resumed")["step"] for rank in start.ranks} == {safe}
 
 
+@pytest.mark.full
 def test_another_node_is_lost_where_all_ranks_have_moved(node_zygote: Zygote) -> None:
     """The nodes that are left hold the shards of the ranks they had, beside those of the ranks they have."""
     with Cluster(4, zygote=node_zygote, durable_every="1 h", node_lease="2 s") as cluster:

@@ -28,6 +28,7 @@ def stuck(cluster: Cluster, **options: object) -> Attempt:
     return start
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("told", ["ranks", "ranks and daemons", "daemons twice", "daemons by `baftd stop` as well"])
 @pytest.mark.sample(1)
 def test_what_all_ranks_have_finished_outlives_the_nodes(node_zygote: Zygote, told: str) -> None:
@@ -54,6 +55,7 @@ def test_what_all_ranks_have_finished_outlives_the_nodes(node_zygote: Zygote, to
         assert cluster.launch(places, steps=LAST + 2).finish() == LAST
 
 
+@pytest.mark.full
 def test_what_a_start_began_from_outlives_the_nodes(node_zygote: Zygote) -> None:
     """They are shut down before it has a step of its own, as in the minutes of compiling. Nothing was durable."""
     with Cluster(2, zygote=node_zygote, durable_every="1 h", copies_every="1 h") as cluster:
@@ -93,6 +95,7 @@ def test_a_job_that_has_crashed_becomes_durable(node_zygote: Zygote, ends: str) 
         assert cluster.launch(places, steps=LAST + 2).finish() >= LAST - 1
 
 
+@pytest.mark.full
 def test_where_one_node_is_told_the_others_write_their_part_at_once(node_zygote: Zygote) -> None:
     """Their own processes wait for nothing, not even for the end of their copies, and the next durable step is an hour
     away."""
@@ -104,6 +107,7 @@ def test_where_one_node_is_told_the_others_write_their_part_at_once(node_zygote:
         assert start.ranks[1].process.poll() is None
 
 
+@pytest.mark.full
 def test_nobody_waits_for_a_part_that_was_lost(node_zygote: Zygote) -> None:
     """The step that is to become durable lay on two nodes, and one has gone without a word."""
     with Cluster(2, zygote=node_zygote, durable_every="1 h", copies_every="1 h", node_lease="1 s") as cluster:

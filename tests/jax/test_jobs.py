@@ -87,6 +87,7 @@ def test_types_donation_and_errors(daemon: Daemon, run_dirs: RunDirs) -> None:
     assert "template_differs" not in check(run_dirs, *names, "promotion", "extra_values")
 
 
+@pytest.mark.smoke
 def test_a_killed_loop_resumes(daemon: Daemon, run_dirs: RunDirs) -> None:
     launch([run_dirs], *CHECKS, "killed_loop", code=-signal.SIGKILL)
     check(run_dirs, "killed_loop")

@@ -42,6 +42,7 @@ def is_gone(pid: int) -> bool:
 # ---------------------------------------------------------------- restarts and the final save
 
 
+@pytest.mark.smoke
 def test_a_killed_job_is_restarted_and_ends_with_the_right_weights(launch: Launch, run_dirs: RunDirs) -> None:
     command = trainer(steps=12, faults=[["kill", 4, 0], ["raise", 8, 0]])
     run = launch(command, durable(run_dirs), "--job=typo", env={"BAFTD_INCARNATION": "0" * 32})

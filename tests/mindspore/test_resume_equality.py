@@ -23,7 +23,7 @@ CASES = [
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize(
     ("kind", "optimizer", "world"),
-    [pytest.param(*case, marks=[pytest.mark.slow] if index else []) for index, case in enumerate(CASES)],
+    [pytest.param(*case, marks=[] if index else [pytest.mark.smoke]) for index, case in enumerate(CASES)],
 )
 @pytest.mark.sample(1)
 def test_losses_after_a_kill_are_those_of_the_uninterrupted_run(

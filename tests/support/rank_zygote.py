@@ -18,6 +18,8 @@ import sys
 import traceback
 from typing import Any
 
+from scripts.harness.zygote import import_for_forking
+
 PROGRAMS = {
     "torch": (
         "torch_fault_job", "torch_job", "torch_layout_job", "torch_mesh_job", "torch_observe_job", "torch_windows_job",
@@ -47,12 +49,10 @@ def keep_gloo_groups_alive(distributed: Any) -> None:
 
 def main() -> None:
     """Serve until the input ends."""
-    for name in PROGRAMS[sys.argv[1]]:
-        importlib.import_module(f"tests.support.programs.{name}")
+    libraries = ["torch.distributed.fsdp", "torch.distributed.pipelining"] if sys.argv[1] == "torch" else []
+    import_for_forking([*(f"tests.support.programs.{name}" for name in PROGRAMS[sys.argv[1]]), *libraries])
     if sys.argv[1] == "torch":
         import torch
-        import torch.distributed.fsdp
-        import torch.distributed.pipelining
 
         torch.set_num_threads(1)
         keep_gloo_groups_alive(torch.distributed)
@@ -65,7 +65,7 @@ def main() -> None:
             if ready:
                 data = commands.read(1 << 16)
                 if not data:
-                    return
+                    os._exit(0)  # finalizing a framework takes seconds
                 buffered += data
                 while b"\n" in buffered:
                     line, buffered = buffered.split(b"\n", 1)

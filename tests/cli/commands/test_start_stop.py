@@ -60,7 +60,7 @@ def ended(pid: int) -> bool:
         return True
 
 
-@pytest.mark.slow
+@pytest.mark.smoke
 def test_start_status_stop(shell: Shell) -> None:
     done = shell("start", "--durable-dir", str(shell.dirs.durable))
     assert done.returncode == 0, done.stderr

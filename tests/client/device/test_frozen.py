@@ -52,6 +52,7 @@ def skips(job: DeviceJob) -> list[str]:
     return [message.reason.partition(":")[0] for message in job.messages if isinstance(message, Skip)]
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("mode", ["plain", "windows", "staged", "bounce"])
 @pytest.mark.sample(3)
 def test_frozen_tensors_stay_in_the_slots(new_job: NewJob, mode: str) -> None:

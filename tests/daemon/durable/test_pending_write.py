@@ -1,10 +1,13 @@
 """A durable write that is pending when the daemon is killed completes after its restart."""
 
+import pytest
+
 from scripts.harness.cluster import Cluster
 from scripts.harness.daemon import wait_until
 from tests.support.fakes.wire_rank import start_of, train
 
 
+@pytest.mark.smoke
 def test_restarted_daemon_finishes_a_pending_write(node_zygote, object_server):
     with (
         object_server.proxy() as proxy,

@@ -45,6 +45,7 @@ def wait_until_saved(daemon, condition):
     )
 
 
+@pytest.mark.smoke
 def test_a_job_that_was_killed_twice_is_reported_after_it_has_finished(daemon):
     for step in (4, 9):
         with trainer(daemon, kill={"step": step}) as killed:

@@ -33,13 +33,6 @@ LATE = 50_000_000
 """ns by which the copying thread may be late on a busy machine: it stops after the block of 256 KiB it is at."""
 
 
-@pytest.fixture(scope="module")
-def launcher() -> Iterator[Launcher]:
-    """Torch, imported once for all starts."""
-    with Launcher() as made:
-        yield made
-
-
 def traced(daemon: Daemon, job: str = "job") -> dict[int, list[RankStep]]:
     """What the daemon keeps of each rank."""
     reply = daemon.request(TraceRequest(job=job))
@@ -54,11 +47,13 @@ def traced(daemon: Daemon, job: str = "job") -> dict[int, list[RankStep]]:
 @pytest.mark.parametrize("world", [2, 4])
 @needs_pipelining_on_gloo
 @pytest.mark.sample(1)
-def test_bytes_are_copied_while_stages_wait(world: int, daemon: Daemon, launcher: Launcher, tmp_path: Path) -> None:
+def test_bytes_are_copied_while_stages_wait(
+    world: int, daemon: Daemon, torch_launcher: Launcher, tmp_path: Path
+) -> None:
     env, slow = daemon.environ(), f"{SECONDS}:{NBYTES}"
-    launcher.run("pipeline", world, STEPS, tmp_path, env=env, start="ref", no_baft="", slow=slow).check()
+    torch_launcher.run("pipeline", world, STEPS, tmp_path, env=env, start="ref", no_baft="", slow=slow).check()
     kill = f"9:backward:{world - 1}"
-    died = launcher.run("pipeline", world, STEPS, tmp_path, env=env, start="1", slow=slow, kill=kill)
+    died = torch_launcher.run("pipeline", world, STEPS, tmp_path, env=env, start="1", slow=slow, kill=kill)
     assert died.codes[world - 1] == -9
     found = traced(daemon)
     assert sorted(found) == list(range(world))
@@ -72,7 +67,7 @@ def test_bytes_are_copied_while_stages_wait(world: int, daemon: Daemon, launcher
         waiting += sum(within for within, _ in inside)
         all_bytes += sum(whole for _, whole in inside)
     assert waiting > all_bytes / 2, f"{waiting / all_bytes:.0%} of the bytes were copied while stages waited"
-    again = launcher.run("pipeline", world, STEPS, tmp_path, env=env, start="2", slow=slow).check()
+    again = torch_launcher.run("pipeline", world, STEPS, tmp_path, env=env, start="2", slow=slow).check()
     assert all(" torn 0 " in text for text in again.outputs), again.outputs
     (first,) = set(again.first_steps)
     assert first in (8, 9)

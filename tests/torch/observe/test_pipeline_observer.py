@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -12,27 +11,23 @@ from tests.support.rank_launch import Launcher
 from tests.support.torch_versions import needs_pipelining_on_gloo
 
 
-@pytest.fixture(scope="module")
-def launcher() -> Iterator[Launcher]:
-    """Torch, imported once for all starts."""
-    with Launcher() as made:
-        yield made
-
-
 @pytest.mark.timeout(120)
 @pytest.mark.parametrize("name", CHUNKS)
 @needs_pipelining_on_gloo
 @pytest.mark.sample(2)
-def test_every_operation_and_every_wait_of_a_schedule_is_seen(name: str, launcher: Launcher, tmp_path: Path) -> None:
-    ended = launcher.run(name, 2, 0, tmp_path, env={}, program="torch_observe_job").check()
+def test_every_operation_and_every_wait_of_a_schedule_is_seen(
+    name: str, torch_launcher: Launcher, tmp_path: Path
+) -> None:
+    ended = torch_launcher.run(name, 2, 0, tmp_path, env={}, program="torch_observe_job").check()
     assert all(f"compared {name}" in text for text in ended.outputs)
 
 
 @pytest.mark.timeout(120)
 @pytest.mark.parametrize("name", ["Schedule1F1B", "ScheduleZBVZeroBubble", "ScheduleDualPipeV"])
 @needs_pipelining_on_gloo
-def test_four_ranks(name: str, launcher: Launcher, tmp_path: Path) -> None:
-    launcher.run(name, 4, 0, tmp_path, env={}, program="torch_observe_job").check()
+@pytest.mark.sample(1)
+def test_four_ranks(name: str, torch_launcher: Launcher, tmp_path: Path) -> None:
+    torch_launcher.run(name, 4, 0, tmp_path, env={}, program="torch_observe_job").check()
 
 
 @pytest.mark.slow
@@ -40,8 +35,8 @@ def test_four_ranks(name: str, launcher: Launcher, tmp_path: Path) -> None:
 @pytest.mark.parametrize("what", CHECKS)
 @needs_pipelining_on_gloo
 @pytest.mark.sample(2)
-def test_what_else_a_schedule_may_meet(what: str, launcher: Launcher, tmp_path: Path) -> None:
-    ended = launcher.run(what, 2, 0, tmp_path, env={}, program="torch_observe_job").check()
+def test_what_else_a_schedule_may_meet(what: str, torch_launcher: Launcher, tmp_path: Path) -> None:
+    ended = torch_launcher.run(what, 2, 0, tmp_path, env={}, program="torch_observe_job").check()
     if what == "faults":
         assert "failed as it should: Failure" in ended.outputs[0]
         assert "failed as it should: RuntimeError" in ended.outputs[1]

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import itertools
 import json
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -31,16 +30,11 @@ COUNTERS = {
 Result = dict[str, Any]
 
 
-@pytest.fixture(scope="module")
-def launcher() -> Iterator[Launcher]:
-    """Torch, imported once for all starts."""
-    with Launcher() as made:
-        yield made
-
-
-def run(launcher: Launcher, daemon: Daemon, kind: str, out: Path, steps: int = STEPS, **more: str) -> list[Result]:
+def run(
+    torch_launcher: Launcher, daemon: Daemon, kind: str, out: Path, steps: int = STEPS, **more: str
+) -> list[Result]:
     """Run both ranks to their end; what each has written."""
-    launcher.run(kind, 2, steps, out, env=daemon.environ(), program="torch_fault_job", **more).check()
+    torch_launcher.run(kind, 2, steps, out, env=daemon.environ(), program="torch_fault_job", **more).check()
     return [json.loads((out / f"steps-{rank}.json").read_text()) for rank in range(2)]
 
 
@@ -74,10 +68,10 @@ def check(result: Result) -> None:
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.sample(2)
 def test_no_snapshot_is_torn_and_every_one_is_counted(
-    kind: str, launcher: Launcher, run_dirs: RunDirs, tmp_path: Path
+    kind: str, torch_launcher: Launcher, run_dirs: RunDirs, tmp_path: Path
 ) -> None:
     with Daemon(run_dirs, interval="1 step") as daemon:
-        results = run(launcher, daemon, kind, tmp_path)
+        results = run(torch_launcher, daemon, kind, tmp_path)
         for result in results:
             check(result)
             assert result["sealed"] + sum(result["skipped"].values()) == result["boundaries"] == STEPS
@@ -106,11 +100,11 @@ def test_no_snapshot_is_torn_and_every_one_is_counted(
 @pytest.mark.parametrize("kind", ["vanish", "unclosed"])
 @pytest.mark.sample(1)
 def test_no_fence_waits_for_longer_than_the_budget(
-    kind: str, launcher: Launcher, run_dirs: RunDirs, tmp_path: Path
+    kind: str, torch_launcher: Launcher, run_dirs: RunDirs, tmp_path: Path
 ) -> None:
     budget, rate = 0.002, 32 << 20  # half a second for a snapshot
     with Daemon(run_dirs, interval="auto", overhead_budget="0.2 %", overhead_probe="off") as daemon:
-        for result in run(launcher, daemon, kind, tmp_path, throttle=str(rate)):
+        for result in run(torch_launcher, daemon, kind, tmp_path, throttle=str(rate)):
             check(result)
             planned = [period for period in result["told"] if period["plan"]]
             longest = max(period["period"] for period in planned)

@@ -8,7 +8,6 @@ parameter and moment must equal what baftd restored, bit for bit, and the follow
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -20,18 +19,11 @@ from tests.support.torch_versions import IS_TORCH_2_6, needs_fsdp2_on_cpu, needs
 pytestmark = pytest.mark.slow
 
 
-@pytest.fixture(scope="module")
-def launcher() -> Iterator[Launcher]:
-    """Torch, imported once for all starts."""
-    with Launcher() as made:
-        yield made
-
-
 class Chain:
     """One job, started in one layout after another; two steps each time."""
 
-    def __init__(self, launcher: Launcher, daemon: Daemon, out: Path) -> None:
-        self.launcher, self.daemon, self.out = launcher, daemon, out
+    def __init__(self, torch_launcher: Launcher, daemon: Daemon, out: Path) -> None:
+        self.torch_launcher, self.daemon, self.out = torch_launcher, daemon, out
         self.steps = 0
         self.starts = 0
 
@@ -48,7 +40,7 @@ class Chain:
     def launch(self, kind: str, world: int, **more: str) -> Ended:
         """Start, whatever becomes of it."""
         self.starts += 1
-        return self.launcher.run(
+        return self.torch_launcher.run(
             kind,
             world,
             self.steps,
@@ -74,9 +66,9 @@ def not_carried(ended: Ended) -> set[str]:
 @pytest.mark.timeout(120)
 @needs_fsdp2_on_cpu
 def test_fsdp2_on_four_ranks_goes_on_with_two_one_and_two_again(
-    launcher: Launcher, daemon: Daemon, tmp_path: Path
+    torch_launcher: Launcher, daemon: Daemon, tmp_path: Path
 ) -> None:
-    chain = Chain(launcher, daemon, tmp_path)
+    chain = Chain(torch_launcher, daemon, tmp_path)
     assert not_carried(chain.go("fsdp2", 4, tied="")) == set()
     assert not_carried(chain.go("fsdp2", 2, tied="")) == {"extra.rank", "rng.torch"}
     assert not_carried(chain.go("fsdp2", 1, tied="", durable="")) == {"extra.rank", "rng.torch"}
@@ -87,8 +79,8 @@ def test_fsdp2_on_four_ranks_goes_on_with_two_one_and_two_again(
 @pytest.mark.timeout(120)
 @needs_fsdp2_on_cpu
 @pytest.mark.full
-def test_ddp_goes_on_as_fsdp2_and_as_ddp_again(launcher: Launcher, daemon: Daemon, tmp_path: Path) -> None:
-    chain = Chain(launcher, daemon, tmp_path)
+def test_ddp_goes_on_as_fsdp2_and_as_ddp_again(torch_launcher: Launcher, daemon: Daemon, tmp_path: Path) -> None:
+    chain = Chain(torch_launcher, daemon, tmp_path)
     chain.go("ddp", 2, loader="")
     assert not_carried(chain.go("fsdp2", 2, loader="")) == {"extra.rank", "rng.torch"}
     assert not_carried(chain.go("ddp", 2, loader="")) == {"extra.rank", "rng.torch"}
@@ -98,20 +90,21 @@ def test_ddp_goes_on_as_fsdp2_and_as_ddp_again(launcher: Launcher, daemon: Daemo
 @pytest.mark.timeout(120)
 @pytest.mark.skipif(IS_TORCH_2_6, reason="DCP, the reference, cannot load this optimizer state in torch 2.6")
 def test_ddp_of_which_each_byte_was_saved_once_goes_on_as_it_is_and_alone(
-    launcher: Launcher, run_dirs: RunDirs, tmp_path: Path
+    torch_launcher: Launcher, run_dirs: RunDirs, tmp_path: Path
 ) -> None:
     with Daemon(run_dirs, redundancy="none") as daemon:
-        chain = Chain(launcher, daemon, tmp_path)
+        chain = Chain(torch_launcher, daemon, tmp_path)
         chain.go("ddp", 2, tied="")
         chain.go("ddp", 2, tied="", no_reshard="")
         assert not_carried(chain.go("plain", 1, tied="")) == {"extra.rank", "rng.torch"}
         assert len(re.findall("event=divided ", daemon.log)) == 2
 
 
+@pytest.mark.full
 @pytest.mark.timeout(120)
 @needs_pipelining_on_gloo
-def test_a_pipeline_of_four_stages_goes_on_with_two(launcher: Launcher, daemon: Daemon, tmp_path: Path) -> None:
-    chain = Chain(launcher, daemon, tmp_path)
+def test_a_pipeline_of_four_stages_goes_on_with_two(torch_launcher: Launcher, daemon: Daemon, tmp_path: Path) -> None:
+    chain = Chain(torch_launcher, daemon, tmp_path)
     chain.go("pipeline", 4, loader="")
     assert not_carried(chain.go("interleaved", 2, loader="")) == {"extra.rank", "rng.torch"}
     assert not_carried(chain.go("pipeline", 2, loader="")) == {"extra.rank", "rng.torch"}
@@ -121,9 +114,9 @@ def test_a_pipeline_of_four_stages_goes_on_with_two(launcher: Launcher, daemon: 
 @pytest.mark.timeout(120)
 @needs_fsdp2_on_cpu
 def test_what_does_not_fit_is_named_by_every_rank_and_nothing_is_lost(
-    launcher: Launcher, daemon: Daemon, tmp_path: Path
+    torch_launcher: Launcher, daemon: Daemon, tmp_path: Path
 ) -> None:
-    chain = Chain(launcher, daemon, tmp_path)
+    chain = Chain(torch_launcher, daemon, tmp_path)
     chain.go("fsdp2", 2)
     chain.steps = 4
     ended = chain.launch("fsdp2", 2, extra_layer="")

@@ -1,0 +1,74 @@
+"""Test how tests are divided into groups and shards."""
+
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+
+from scripts.harness.cluster import Cluster
+from scripts.harness.daemon import RunDirs
+from tests.support import groups
+
+
+@dataclass(eq=False)
+class Item:
+    nodeid: str
+    marks: tuple[pytest.MarkDecorator, ...] = ()
+
+    @property
+    def path(self):
+        return Path(self.nodeid.partition("::")[0])
+
+    def get_closest_marker(self, name):
+        return next((mark for mark in self.marks if mark.name == name), None)
+
+
+def make_clusters(zygote):
+    return [Cluster(nodes, zygote=zygote) for nodes in (1, 2)]
+
+
+@pytest.mark.parametrize(
+    ("function", "expected"), [(lambda: make_clusters(None), True), (lambda: RunDirs().settings(), False)]
+)
+def test_processes_are_found_through_helpers(function, expected):
+    assert groups.starts_processes(function) is expected
+
+
+def test_a_daemon_makes_a_test_slow(daemon, request):
+    assert groups.group_of(request.node) == "slow"
+
+
+def test_directories_do_not_make_a_test_slow(run_dirs, request):
+    assert groups.group_of(request.node) == "default"
+
+
+@pytest.mark.parametrize(
+    ("source", "expected"),
+    [
+        ("@pytest.mark.slow", {"default", "slow", "full"}),
+        ("pytestmark = [pytest.mark.slow, pytest.mark.timeout(1)]", {"slow", "full"}),
+        ("pytestmark = pytest.mark.slow\n@pytest.mark.smoke", {"default", "slow", "full"}),
+        ("pytestmark = pytest.mark.full", {"full"}),
+    ],
+)
+def test_groups_of_a_module_are_read_from_its_source(tmp_path, source, expected):
+    (tmp_path / "module.py").write_text(source)
+    assert groups.possible_groups(tmp_path / "module.py") == expected
+
+
+def test_both_groups_together_sample_the_same_cases_as_each_alone():
+    default = [Item(f"a::test[{index}]", (pytest.mark.sample(2),)) for index in range(4)]
+    slow = [Item(f"a::test[{index}]", (pytest.mark.sample(2), pytest.mark.slow)) for index in range(4, 10)]
+    assert groups.sample(default + slow) == [default[0], default[2], slow[0], slow[3]]
+
+
+def test_shards_deal_out_whole_files_from_the_longest():
+    short, first, second, slow = items = [Item("a::x"), Item("b::y"), Item("b::x"), Item("c::x", (pytest.mark.slow,))]
+    assert groups.longest_files_first(items) == [slow, first, second, short]
+    assert [groups.shard(items, spec) for spec in ("1/2", "2/2")] == [[short, slow], [first, second]]
+
+
+@pytest.mark.parametrize("spec", ["0/2", "3/2", "2", "a/b"])
+def test_invalid_shard_is_refused(spec):
+    with pytest.raises(pytest.UsageError, match="for example 1/4"):
+        groups.shard([], spec)

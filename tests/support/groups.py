@@ -1,0 +1,123 @@
+"""Decide which tests run, and in which order. docs/contributing.md describes the groups."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import re
+import subprocess
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from types import CodeType, FunctionType
+
+import pytest
+
+from scripts.harness.daemon import ROOT
+
+EXPLICITLY_MARKED = ROOT / "tests" / "site"
+"""Only their own markers decide the group of the tests in this directory."""
+SLOW_WEIGHT = 30
+"""The cost of a slow or smoke test, relative to an in-process test."""
+
+
+def _names(code: CodeType) -> Iterator[str]:
+    yield from code.co_names
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield from _names(constant)
+
+
+@functools.cache
+def _references(definition: FunctionType | type) -> list[object]:
+    """Return the test helpers that a function or class refers to, and `subprocess` if it refers to that."""
+    if isinstance(definition, type):
+        values = [*definition.__bases__, *vars(definition).values()]
+    else:
+        # Hypothesis wraps a test without setting `__wrapped__`.
+        inner = definition.hypothesis.inner_test if hasattr(definition, "hypothesis") else definition
+        function = inspect.unwrap(inner)
+        values = [function.__globals__.get(name) for name in _names(function.__code__)]
+        values += [each for value in values if type(value) is dict for each in value.values()]  # tables of classes
+    return [value for value in values if value is subprocess or _is_test_code(value)]
+
+
+def _is_test_code(value: object) -> bool:
+    return isinstance(value, FunctionType | type) and str(value.__module__).startswith(("tests.", "scripts.harness."))
+
+
+@functools.cache
+def starts_processes(function: FunctionType) -> bool:
+    """Return True if a test or fixture refers to `subprocess`, directly or through helpers such as `Daemon`."""
+    seen, pending = {function}, [function]
+    while pending and subprocess not in seen:
+        found = set(_references(pending.pop())) - seen
+        seen |= found
+        pending.extend(found)
+    return subprocess in seen
+
+
+def mark_by_need(item: pytest.Function) -> None:
+    """Mark a test `slow` if it or one of its fixtures starts a daemon, a server, a compiler or an interpreter."""
+    if item.get_closest_marker("smoke") or item.get_closest_marker("slow") or EXPLICITLY_MARKED in item.path.parents:
+        return
+    # Every test has the fork server, which runs nothing unless the test asks it to.
+    fixtures = [found[-1].func for name, found in item._fixtureinfo.name2fixturedefs.items() if name != "node_zygote"]
+    if any(map(starts_processes, filter(_is_test_code, (item.function, *fixtures)))):
+        item.add_marker(pytest.mark.slow)
+
+
+def selected_groups(config: pytest.Config) -> set[str]:
+    """Return the groups that the command line selects."""
+    if config.getoption("--full"):
+        return {"default", "slow", "full"}
+    if config.getoption("--slow"):
+        return {"slow"}
+    return {"default", "slow"} if config.getoption("file_or_dir") else {"default"}
+
+
+def group_of(item: pytest.Item) -> str:
+    """Return a test's group. `full` overrides `smoke`, which overrides `slow`."""
+    if item.get_closest_marker("full"):
+        return "full"
+    return "slow" if item.get_closest_marker("slow") and not item.get_closest_marker("smoke") else "default"
+
+
+def possible_groups(module: Path) -> set[str]:
+    """Return the groups that a module's `pytestmark` leaves for its tests, without importing it."""
+    source = module.read_text()
+    marks = "".join(re.findall(r"^pytestmark = .*", source, re.MULTILINE))
+    if "mark.full" in marks:
+        return {"full"}
+    return {"slow", "full"} if "mark.slow" in marks and "mark.smoke" not in source else {"default", "slow", "full"}
+
+
+def sample(items: Sequence[pytest.Item]) -> list[pytest.Item]:
+    """Keep only some cases per group of each test that has a `sample` marker, beginning with the first."""
+    tests: dict[tuple[str, str], list[pytest.Item]] = {}
+    for item in items:
+        tests.setdefault((item.nodeid.partition("[")[0], group_of(item)), []).append(item)
+    kept = set()
+    for cases in tests.values():
+        marker = cases[0].get_closest_marker("sample")
+        count = min(len(cases), marker.args[0]) if marker else len(cases)
+        kept.update(cases[index * len(cases) // count] for index in range(count))
+    return [item for item in items if item in kept]
+
+
+def longest_files_first(items: Sequence[pytest.Item]) -> list[pytest.Item]:
+    """Order the files by estimated cost, so that no worker begins a long one while the others finish."""
+    cost: Counter[Path] = Counter()
+    for item in items:
+        cost[item.path] += SLOW_WEIGHT if group_of(item) != "default" or item.get_closest_marker("smoke") else 1
+    return sorted(items, key=lambda item: (-cost[item.path], item.path))
+
+
+def shard(items: Sequence[pytest.Item], spec: str) -> list[pytest.Item]:
+    """Return part I of N for `spec` "I/N". Files stay whole, because their tests share fixtures."""
+    match = re.fullmatch(r"(\d+)/(\d+)", spec)
+    if match is None or not 1 <= int(match[1]) <= int(match[2]):
+        raise pytest.UsageError(f"--shard {spec} is not valid. Use I/N with 1 <= I <= N, for example 1/4.")
+    files = list(dict.fromkeys(item.path for item in longest_files_first(items)))
+    own = set(files[int(match[1]) - 1 :: int(match[2])])
+    return [item for item in items if item.path in own]
