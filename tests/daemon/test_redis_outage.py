@@ -78,6 +78,7 @@ def test_a_server_that_answers_and_refuses_is_said_to(
         wait_until(lambda: cli("list")[0] == 0, "it decides again")
 
 
+@pytest.mark.full
 def test_a_manifest_of_which_the_coordinator_could_not_hear(
     run_dirs: RunDirs, server: RedisServer, cli: Cli, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -17,7 +17,7 @@ sys.path.append(str(BENCH))
 
 import _restores  # noqa: E402
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.full
 
 
 def test_quick_moves_a_shard_between_processes() -> None:
@@ -28,7 +28,6 @@ def test_quick_moves_a_shard_between_processes() -> None:
     assert any("--quick" in note for note in said["notes"])
 
 
-@pytest.mark.full
 def test_quick_restores_from_each_tier(
     zygote: Zygote, node_zygote: Zygote, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -44,7 +43,6 @@ def test_quick_restores_from_each_tier(
     assert by_name["again_s_large"]["value"] > by_name["again_baftd_ms_large"]["value"] / 1e3
 
 
-@pytest.mark.full
 def test_quick_reports_the_restore_goals() -> None:
     figures = quick("cluster", "--only", "goals", timeout=200)["figures"]
     goals = {"restore_ratio_memory_permuted", "reshard_traffic_ratio", "reshard_memory_ratio", "replaced_wait_s"}

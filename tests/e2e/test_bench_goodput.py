@@ -4,7 +4,7 @@ import pytest
 
 from tests.support.bench import plot_labels, quick
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.full
 
 
 @pytest.mark.timeout(400)
@@ -17,7 +17,6 @@ def test_steady_measures_only_baftd_without_failures(tmp_path):
     assert not [name for name in values if "waste" in name]
 
 
-@pytest.mark.full
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(("job", "prefix"), [("plain", ""), ("pipeline", "pipeline_")])
 def test_quick_compares_the_methods(tmp_path, job, prefix):

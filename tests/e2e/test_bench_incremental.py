@@ -6,7 +6,7 @@ import pytest
 
 from tests.support.bench import quick
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.full
 
 
 def test_quick_meets_the_goal_for_bytes_written() -> None:

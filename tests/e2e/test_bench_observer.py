@@ -6,7 +6,7 @@ import pytest
 
 from tests.support.bench import quick
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.full
 
 
 @pytest.mark.timeout(150)

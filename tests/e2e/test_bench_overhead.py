@@ -86,6 +86,7 @@ def test_gaps_are_compared_where_one_of_both_is_long_enough() -> None:
     assert analysis.gap_errors([[1.0, 0.0, 0.5]], [[0.8, 0.01, 0.5]], least=0.1) == [pytest.approx(25.0), 0.0]
 
 
+@pytest.mark.full
 @pytest.mark.timeout(240)
 def test_quick_measures_everything(
     tmp_path: Path, zygote: Zygote, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]

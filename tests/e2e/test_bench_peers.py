@@ -6,7 +6,7 @@ import pytest
 
 from tests.support.bench import quick
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.full
 
 
 def test_quick_makes_parity_and_rebuilds_from_it() -> None:
@@ -27,7 +27,6 @@ def test_quick_copies_between_daemons() -> None:
     assert said["figures"][0]["value"] > 0
 
 
-@pytest.mark.full
 def test_quick_trains_with_copies_and_without() -> None:
     pytest.importorskip("torch")
     said = quick("peers", "--only", "overhead", timeout=90)

@@ -7,7 +7,7 @@ import pytest
 from scripts.harness.redis_server import needs_server
 from tests.support.bench import quick
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.full
 
 
 def test_quick_commits_in_a_real_redis() -> None:

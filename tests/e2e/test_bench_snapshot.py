@@ -9,7 +9,7 @@ import pytest
 from scripts.harness.daemon import ROOT
 from tests.support.bench import quick
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.full
 
 FIGURES = {
     "copy_ratio", "digest_gbps", "held_ms_per_gb", "durable_ratio", "restore_ratio", "daemon_rss_mb",
@@ -23,7 +23,6 @@ def test_stall_is_compared_with_a_baseline(tmp_path):
     assert values["stall_ratio"] == pytest.approx(values["current_median"] / values["baseline_median"])
 
 
-@pytest.mark.full
 @pytest.mark.timeout(180)
 def test_quick_measures_everything(tmp_path: Path) -> None:
     said = quick("snapshot", "--disk", str(tmp_path), timeout=170)

@@ -88,6 +88,7 @@ assert losses[-1] < losses[0] - 0.5, losses
 """What of the Ascend example can be had without one: its network, compiled as a graph, learns a batch."""
 
 
+@pytest.mark.full
 def test_the_network_for_ascend_compiles_and_learns(tmp_path: Path) -> None:
     paths = [EXAMPLES, ROOT, ROOT / "clients", ROOT / "adapters", os.environ.get("PYTHONPATH", "")]
     done = subprocess.run(

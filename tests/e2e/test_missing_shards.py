@@ -11,6 +11,7 @@ from scripts.harness.zygote import Zygote
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.full
 def test_a_daemon_does_not_wait_for_shards_that_were_lost(node_zygote: Zygote) -> None:
     """Nor does one that came instead, which has no part in that step."""
     with Cluster(2, zygote=node_zygote, durable_every="1 steps", node_lease="2 s") as cluster:

@@ -44,6 +44,7 @@ def test_lost_node_is_not_awaited_if_the_newest_step_is_elsewhere(zygote: Zygote
         assert cluster.launch([C if name == lost else name for name in (A, B)], steps=4).finish() == 3
 
 
+@pytest.mark.full
 def test_silent_node_is_awaited_if_only_it_has_the_newest_step(zygote: Zygote) -> None:
     with make_cluster(zygote) as cluster:
         train_and_kill(cluster, durable_step=1)

@@ -79,7 +79,7 @@ class Job:
 
 @pytest.fixture(scope="module")
 def torch_zygote() -> Iterator[Zygote]:
-    with Zygote(PROGRAM, "torch._dynamo") as running:
+    with Zygote(PROGRAM) as running:
         yield running
 
 
@@ -224,6 +224,7 @@ def test_save_from_a_node_without_ranks(cluster: Cluster, cluster_job: Job) -> N
     run.result().check()
 
 
+@pytest.mark.full
 @pytest.mark.timeout(300)
 def test_torchrun_restart(jobs: Jobs, tmp_path: Path, reference: Reference) -> None:
     job = Job(jobs, tmp_path)

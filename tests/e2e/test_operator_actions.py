@@ -117,6 +117,7 @@ def is_protected(row):
         *(pytest.param(kind, None, marks=pytest.mark.full) for kind in ["single", "tight_memory", "cluster"] * 5),
     ],
 )
+@pytest.mark.sample(1)
 def test_protected_checkpoints_survive(node_zygote, kind, seed):
     seed = secrets.randbits(32) if seed is None else seed
     print("seed", seed)

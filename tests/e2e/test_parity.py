@@ -42,8 +42,8 @@ def test_a_lost_node_is_rebuilt_from_parity(node_zygote: Zygote) -> None:
             wait_until(lambda node=node: not look_for(node.dirs.shm, "journal"), f"an empty {node.dirs.shm}")
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("redundancy", ["parity", "peer"])
-@pytest.mark.sample(1)
 def test_one_node_after_the_other_is_lost_and_no_step_is_made_between(node_zygote: Zygote, redundancy: str) -> None:
     """What a start began from is protected anew on the nodes that there are now, and `baftd status` says when it is.
     The first new node gets the ranks of the lost one; after that all ranks move, as launchers have it."""

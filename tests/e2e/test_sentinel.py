@@ -72,6 +72,7 @@ def test_primary_is_killed(node_zygote: Zygote) -> None:
         kill_and_finish(cluster, attempt)
 
 
+@pytest.mark.full
 def test_failover_loses_a_fresh_start(node_zygote: Zygote) -> None:
     """There is no durable tier, so only the nodes know that the first branch was abandoned."""
     settings = {"node_lease": "3 s", "durable_url": "off"}

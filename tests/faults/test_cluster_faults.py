@@ -162,6 +162,7 @@ def test_training_goes_on(cluster: Cluster, rows: list[Row]) -> None:
     assert cluster.launch(NODE_NAMES, steps=committed + 100).finish() >= committed
 
 
+@pytest.mark.full
 def test_a_start_waits_for_what_is_gone(cluster: Cluster, rows: list[Row]) -> None:
     start = cluster.launch(NODE_NAMES, steps=FOREVER, pause=0.01, tell=True)
     for fault in shuffled(CLUSTER_FAULTS):
@@ -181,6 +182,7 @@ def test_a_start_after_redis_lost_its_data(node_zygote: Zygote) -> None:
         assert second.resumed() >= first.committed
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("how", [signal.SIGTERM, signal.SIGKILL])
 def test_a_start_while_a_daemon_restarts_elsewhere(node_zygote: Zygote, how: signal.Signals) -> None:
     """What the job needs lies on a node without ranks, whose daemon is back in a moment."""
@@ -202,6 +204,7 @@ def test_a_start_while_a_daemon_restarts_elsewhere(node_zygote: Zygote, how: sig
         assert second.resumed() >= first.committed
 
 
+@pytest.mark.full
 def test_a_rank_dies_that_has_met_another_daemon_while_it_loaded(node_zygote: Zygote) -> None:
     """The daemon that was restarted does not know the start, and yet the others hear of the death at once."""
     with Cluster(2, zygote=node_zygote) as cluster:
@@ -233,6 +236,7 @@ def test_a_rank_dies_that_has_met_another_daemon_while_it_loaded(node_zygote: Zy
                 rank.restored()
 
 
+@pytest.mark.full
 def test_redis_is_gone_for_a_minute(node_zygote: Zygote, request: pytest.FixtureRequest, rows: list[Row]) -> None:
     """Without `--full` for two leases of a second."""
     away, lease = (60, "10 s") if request.config.getoption("--full") else (2, "1 s")
@@ -254,6 +258,7 @@ def test_redis_is_gone_for_a_minute(node_zygote: Zygote, request: pytest.Fixture
         assert cluster.launch(NODE_NAMES, steps=committed + 100).finish() >= committed
 
 
+@pytest.mark.full
 def test_a_crash_while_redis_is_away_costs_a_step_or_two(node_zygote: Zygote) -> None:
     """Snapshots go on in all slots but those of which the coordinator may have heard, however long it is away."""
     with Cluster(1, zygote=node_zygote) as cluster:
@@ -328,8 +333,8 @@ def test_two_restores_at_once(node_zygote: Zygote, rows: list[Row]) -> None:
         rows.append(row)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("phase", [STARTING, FETCHING])
-@pytest.mark.sample(1)
 def test_a_node_dies_at_a_start(node_zygote: Zygote, rows: list[Row], phase: str) -> None:
     """For good, with its rank and its memory: a third node takes its place. The other one has copies."""
     with Cluster(3, zygote=node_zygote, network=True, node_lease="1 s", durable_every="1 h") as cluster:

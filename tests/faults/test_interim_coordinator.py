@@ -160,6 +160,7 @@ def test_object_store(zygote: Zygote, object_server: ObjectServer) -> None:
             assert job.resumed() >= reached
 
 
+@pytest.mark.full
 def test_save_and_finish(node_zygote: Zygote) -> None:
     with make_cluster(node_zygote) as cluster:
         attempt = cluster.launch(NODE_NAMES, steps=6, save_at=4, wait_at=2, settle=False, pause=0.1)

@@ -145,6 +145,7 @@ def comes_in(cluster: Cluster, keeper: str, rank: int) -> bool:
     return any(f"{name}.facts" not in files for name in files if name[-1].isdigit())
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("lost", ["node-a", pytest.param("node-b", marks=pytest.mark.full)])
 def test_a_node_dies_while_copies_are_made(node_zygote: Zygote, rows: list[Row], lost: str) -> None:
     """The one whose shard it is, or the one that fetches it: the copies before are there."""
@@ -187,6 +188,7 @@ def test_the_node_that_leads_a_start_dies(node_zygote: Zygote) -> None:
         assert third.finish() >= copied
 
 
+@pytest.mark.full
 def test_training_goes_on_whatever_keepers_do(
     node_zygote: Zygote, request: pytest.FixtureRequest, rows: list[Row]
 ) -> None:
@@ -211,6 +213,7 @@ def test_training_goes_on_whatever_keepers_do(
         assert lose(cluster, start, places, ["node-a"], "a node dies", TRAINING).source == "peer"
 
 
+@pytest.mark.full
 def test_a_lost_node_is_restored_through_what_its_keeper_does(
     node_zygote: Zygote, request: pytest.FixtureRequest, rows: list[Row]
 ) -> None:

@@ -101,6 +101,7 @@ def test_a_job_that_has_to_make_way_is_made_durable(run_dirs: RunDirs, zygote: Z
         goes_on(run_dirs, zygote, 5)
 
 
+@pytest.mark.full
 def test_a_deadline_is_kept(run_dirs: RunDirs, zygote: Zygote) -> None:
     """What cannot be made durable in time lies in memory all the same."""
     slow = {"durable_dir": str(run_dirs.durable), "durable_every": "1000000 steps", "durable_rate": "10 kB/s"}

@@ -74,6 +74,7 @@ def test_it_is_completed_from_another_node(broken: bool) -> None:
                 assert (found["step"], found["digest"]) == (5, state_digest(5, elements=ELEMENTS))
 
 
+@pytest.mark.full
 def test_a_node_whose_daemon_was_away_hears_of_the_death(node_zygote: Zygote) -> None:
     """Its rank hangs in a collective then, with a copy that is half done, and is the only one that has the rest."""
     with Cluster(2, zygote=node_zygote, redundancy="none") as cluster:

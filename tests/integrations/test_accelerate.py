@@ -78,6 +78,7 @@ def test_resume_is_exact(jobs: Jobs, options: dict[str, Any]) -> None:
     assert resumed.reports[0]["resumed"] == (10 if options["every_batch"] else 6)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     "options",
     [
@@ -93,6 +94,7 @@ def test_other_configurations(jobs: Jobs, options: dict[str, Any]) -> None:
     check_resumes(jobs, {2: 1, 7: 4} if "workers" in options else OTHER_KILLS, **options)
 
 
+@pytest.mark.full
 def test_a_stateful_sampler_carries_its_state_across_epochs(jobs: Jobs) -> None:
     """Both kills are in one epoch, so the second run saves the stateful validation loader without having used it."""
     check_resumes(jobs, {7: 4, 10: 6}, stateful=True, carry_over=True)
@@ -133,6 +135,7 @@ def test_older_versions(older: tuple[Zygote, str], daemon: Daemon, options: dict
     assert resumed.reports[0]["final"]["version"] == version
 
 
+@pytest.mark.full
 def test_accumulation_across_epochs(jobs: Jobs) -> None:
     check_resumes(jobs, {5: 2, 7: 3}, sync_with_dataloader=False)
 
@@ -144,6 +147,7 @@ def test_finish_during_accumulation(jobs: Jobs) -> None:
     assert finals(jobs.run(job="job", **options)) == finals(jobs.run(**options))
 
 
+@pytest.mark.full
 def test_deepspeed_plugin(daemon: Daemon, deepspeed_zygote: Zygote) -> None:
     jobs = Jobs(deepspeed_zygote, PROGRAM, daemon.dirs)
     check_resumes(jobs, {8: 4}, world=2, backend="deepspeed3")
@@ -155,6 +159,7 @@ def deepspeed_zygote() -> Iterator[Zygote]:
         yield running
 
 
+@pytest.mark.full
 def test_default_interval_then_rerun_and_extend(jobs: Jobs) -> None:
     options: dict[str, Any] = {"job": "job", "env": {"BAFTD_INTERVAL": "auto"}}
     expected = finals(jobs.run(epochs=2))

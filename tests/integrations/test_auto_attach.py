@@ -99,8 +99,8 @@ def script(zygotes: dict[str, Zygote], run_dirs: RunDirs) -> Iterator[Any]:
 FRAMEWORKS = ["transformers", "lightning", "mindspore"]
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("name", FRAMEWORKS)
-@pytest.mark.sample(1)
 def test_restart_that_skips_finished_folds(script: Any, name: str) -> None:
     job = script(name, stages=3, folds=True, skip_done=True)
     job.run(kill_at="1:9").check_killed()
@@ -171,6 +171,7 @@ def test_search_that_draws_other_values_after_a_restart(script: Any, name: str) 
     assert_resumed(job.steps[0])
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("name", ["lightning", *(pytest.param(each, marks=full) for each in FRAMEWORKS[::2])])
 @pytest.mark.parametrize("kind", ["rates", pytest.param("folds", marks=full)])
 def test_checkpoint_of_another_training_is_refused_on_a_new_node(script: Any, name: str, kind: str) -> None:

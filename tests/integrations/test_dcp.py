@@ -22,7 +22,7 @@ PROGRAM = "tests.support.programs.dcp_job"
 
 @pytest.fixture(scope="module")
 def zygote() -> Iterator[Zygote]:
-    with Zygote(PROGRAM, "torch._dynamo") as running:
+    with Zygote(PROGRAM) as running:
         yield running
 
 
@@ -31,6 +31,7 @@ def jobs(zygote: Zygote, daemon: Daemon) -> Jobs:
     return Jobs(zygote, PROGRAM, daemon.dirs)
 
 
+@pytest.mark.full
 def test_one_rank_loads_after_sigkill_and_reshards_to_two(jobs: Jobs) -> None:
     jobs.run(scenario="save", step=3).check_killed()
     assert "step 3 (memory tier" in jobs.run(scenario="load", step=3, dims=[None]).check().output
@@ -71,6 +72,7 @@ def test_durable_tier_alone_loads_and_exports(jobs: Jobs, daemon: Daemon, node_z
     assert shapes["model.transposed"] == [5, 3]
 
 
+@pytest.mark.full
 def test_load_from_a_peer_after_a_node_is_lost(zygote: Zygote, node_zygote: Zygote) -> None:
     with Cluster(2, zygote=node_zygote, node_lease="2 s", durable_url="off") as cluster:  # no durable tier
         jobs = Jobs(zygote, PROGRAM, cluster["node-a"].dirs)
@@ -108,6 +110,7 @@ def test_a_fenced_store_and_a_checkpoint_process_are_refused(jobs: Jobs) -> None
     jobs.run(scenario="disturbances").check()
 
 
+@pytest.mark.full
 def test_a_save_waits_for_a_restarting_daemon(jobs: Jobs, daemon: Daemon) -> None:
     with ThreadPoolExecutor(1) as pool:
         run = pool.submit(jobs.run, scenario="save_across_an_outage")
@@ -123,6 +126,7 @@ def test_a_job_saved_by_attach_is_refused(jobs: Jobs) -> None:
 
 
 @pytest.mark.parametrize("world", [1, pytest.param(2, marks=needs_fsdp2_on_cpu)])
+@pytest.mark.sample(1)
 def test_training_resumes_bit_for_bit(zygote: Zygote, run_dirs: RunDirs, world: int) -> None:
     with Daemon(run_dirs, durable_dir=str(run_dirs.durable), interval="auto"):
         jobs = Jobs(zygote, PROGRAM, run_dirs)

@@ -77,6 +77,7 @@ def test_resume_mid_epoch_and_at_epoch_end(jobs: Jobs, world: int, stage: int, p
         assert run.reports[0]["final"]["skipped_steps"] == 3
 
 
+@pytest.mark.full
 def test_resume_after_an_overflow_in_the_first_step(jobs: Jobs) -> None:
     config = {"stage": 2, "precision": "fp16", "epochs": 2}
     jobs.run(job="a", kill_at=2, **config).check_killed()
@@ -85,6 +86,7 @@ def test_resume_after_an_overflow_in_the_first_step(jobs: Jobs) -> None:
     assert values(run, "final") == values(jobs.run(**config), "final")
 
 
+@pytest.mark.full
 def test_kill_without_waiting_for_the_commit(jobs: Jobs) -> None:
     config = {"stage": 3, "precision": "bf16", "loader": "range"}
     jobs.run(job="a", kill_at=4, **config).check_killed()
@@ -107,6 +109,7 @@ def test_save_and_finish_during_an_accumulation(jobs: Jobs, env: dict[str, str],
     assert values(jobs.run(job="a", epochs=4, **config), "final") == values(jobs.run(epochs=4, **config), "final")
 
 
+@pytest.mark.full
 def test_step_before_the_update_takes_no_checkpoint(jobs: Jobs) -> None:
     run = jobs.run(job="a", stage=2, epochs=1, step_on="early").check()
     assert "gradient accumulation is in progress" in run.output
@@ -158,6 +161,7 @@ def test_changed_partitioning_is_refused(jobs: Jobs) -> None:
     assert values(jobs.run(job="a", stage=2, epochs=1), "resumed") == [1]
 
 
+@pytest.mark.full
 def test_reshard_without_zero(jobs: Jobs) -> None:
     config = {"precision": "bf16", "epochs": 1}
     first = jobs.run(job="a", **config)
@@ -166,6 +170,7 @@ def test_reshard_without_zero(jobs: Jobs) -> None:
     assert values(run, "final") == values(first, "final") * 2
 
 
+@pytest.mark.full
 def test_changed_accumulation_starts_a_full_one(jobs: Jobs) -> None:
     jobs.run(job="a", stage=1, kill_at=2).check_killed()
     run = jobs.run(job="a", stage=1, accumulation=4, epochs=1)
@@ -209,6 +214,7 @@ def test_additions_to_native_checkpoints_are_named(jobs: Jobs) -> None:
     assert "does not save best_loss from the client_state" in output
 
 
+@pytest.mark.full
 def test_plain_attach_with_the_inner_optimizer(jobs: Jobs) -> None:
     config = {"stage": 2, "precision": "bf16", "step_on": "update", "attach": "inner", "epochs": 2}
     jobs.run(job="a", kill_at=4, **config).check_killed()

@@ -93,6 +93,7 @@ def test_module_selects_one_of_several_models(jobs: Jobs, cli: Cli) -> None:
 
 
 @pytest.mark.parametrize(("lora", "wrap"), [("plain", "nested"), ("injected", "")])
+@pytest.mark.sample(1)
 def test_peft_loads_a_lora_adapter(jobs: Jobs, cli: Cli, lora: str, wrap: str) -> None:
     trained = run(jobs, "train", lora=lora, wrap=wrap)
     files = export(cli, "huggingface")["files"]
@@ -109,6 +110,7 @@ def test_an_adapter_includes_everything_that_differs_from_the_base_model(jobs: J
     assert not any("magnitude" in key for key in keys_of("out/second/adapter_model.safetensors"))
 
 
+@pytest.mark.full
 def test_an_adapter_includes_a_base_weight_that_was_unfrozen_during_training(jobs: Jobs, cli: Cli) -> None:
     trained = run(jobs, "train", lora="unfreezing")
     export(cli, "huggingface")
@@ -121,6 +123,7 @@ def test_a_merged_adapter_exports_as_a_full_model(jobs: Jobs, cli: Cli) -> None:
     assert run(jobs, "from_pretrained", path="out")["weights"] == trained["weights"]
 
 
+@pytest.mark.full
 def test_an_adapter_inside_a_transformers_model_can_be_selected(jobs: Jobs, cli: Cli) -> None:
     run(jobs, "train", lora="inner")
     assert "--module model.layers.0.mlp" in cli("restore", "--job", "gpt", "--to", "out", "--format", "huggingface")[2]
@@ -128,6 +131,7 @@ def test_an_adapter_inside_a_transformers_model_can_be_selected(jobs: Jobs, cli:
     assert keys_of("out/adapter_model.safetensors") == {f"base_model.model.up_proj.lora_{x}.weight" for x in "AB"}
 
 
+@pytest.mark.full
 def test_an_fsdp_job_exports_its_adapter(jobs: Jobs, cli: Cli) -> None:
     trained = run(jobs, "train", lora="plain", wrap="fsdp", world=2)
     export(cli, "huggingface")

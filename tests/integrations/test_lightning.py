@@ -113,6 +113,7 @@ SLOW_VARIANTS = (
 
 @all_versions
 @pytest.mark.parametrize("name", [pytest.param(each, marks=() if each in SLOW_VARIANTS else full) for each in VARIANTS])
+@pytest.mark.sample(3)
 def test_variants_resume_exactly(jobs: Jobs, name: str) -> None:
     steps, config = VARIANTS[name]
     check_kills(jobs, steps, **config)
@@ -131,6 +132,7 @@ def test_no_checkpoint_while_another_optimizer_accumulates(jobs: Jobs) -> None:
     assert_resumed(jobs.run(job="gpt", **config), reference(jobs, **config), 6)
 
 
+@pytest.mark.full
 def test_kill_with_the_default_interval(jobs: Jobs) -> None:
     env = {"BAFTD_INTERVAL": "auto"}
     jobs.run(job="gpt", stop_after=6, env=env).check_killed()
@@ -179,6 +181,7 @@ def test_finished_job_reruns_and_extends_with_weight_averaging(jobs: Jobs) -> No
     assert_resumed(jobs.run(job="gpt", **config(11)), reference(jobs, **config(11)), 6)
 
 
+@pytest.mark.full
 @all_versions
 def test_more_epochs_extend_a_finished_job(jobs: Jobs) -> None:
     jobs.run(job="gpt", trainer={"max_epochs": 1}).check()
@@ -209,6 +212,7 @@ def test_early_stopping_and_best_models_survive(jobs: Jobs) -> None:
     assert_resumed(jobs.run(job="gpt", directory="version_2", **config), expected)
 
 
+@pytest.mark.full
 @all_versions
 def test_model_checkpoint_keeps_its_cadence(jobs: Jobs) -> None:
     check_kills(jobs, [3], features=["every_3"])

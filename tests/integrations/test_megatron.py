@@ -100,6 +100,7 @@ def test_kill_and_resume_is_bit_identical(jobs: Jobs, layout: str) -> None:
         assert not _references[layout].reports[0]["updated"][2], "the checkpoint is meant to follow an overflow"
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("env", [{"BAFTD_INTERVAL": "auto"}, full({})], ids=["auto", "every-step"])
 def test_kill_without_waiting_for_the_commit(jobs: Jobs, env: dict[str, str]) -> None:
     options = {"job": "gpt", "env": env, **LAYOUTS["dp2-overlapped-bf16"]}
@@ -110,6 +111,7 @@ def test_kill_without_waiting_for_the_commit(jobs: Jobs, env: dict[str, str]) ->
     assert_equals_uninterrupted(jobs, "dp2-overlapped-bf16", run)
 
 
+@pytest.mark.full
 def test_finished_job_is_not_repeated_and_can_be_extended(jobs: Jobs) -> None:
     options = {"job": "gpt", "rank_local": ["model.embedding.position_*"], **LAYOUTS["dp2-distributed"]}
     assert "matches attach(rank_local=)" in jobs.run(steps=2, **options).check().output
@@ -132,7 +134,7 @@ def test_finished_job_is_not_repeated_and_can_be_extended(jobs: Jobs) -> None:
     ],
     ids=["tp2-to-vpp2", "pp2-to-dp2", "average", "dp2-to-tp2-dp2", "tp2-dp2-to-one", "ep2-to-one", "one-to-ep2"],
 )
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 def test_reshard_restores_the_global_state(jobs: Jobs, before: dict[str, Any], after: dict[str, Any]) -> None:
     saved = jobs.run(job="gpt", steps=3, dump="before", **before).check()
     run = jobs.run(job="gpt", steps=4, dump="after", reshard=True, **after).check()
@@ -146,6 +148,7 @@ def test_reshard_restores_the_global_state(jobs: Jobs, before: dict[str, Any], a
     assert [key for key in expected if not actual[key].equal(expected[key])] == []
 
 
+@pytest.mark.full
 def test_transformed_tensor_resumes_but_does_not_reshard(jobs: Jobs) -> None:
     options = {"job": "gpt", "factory": "copy"}
     assert "saved as rank-local" in jobs.run(steps=3, **options, **LAYOUTS["dp2-distributed"]).check().output
@@ -163,6 +166,7 @@ def test_entries_that_only_the_sharded_state_dict_has_are_named(jobs: Jobs) -> N
     assert "decoder.layers.1.self_attention.linear_qkv.history" in output
 
 
+@pytest.mark.full
 def test_changed_data_parallel_size_keeps_the_rng_tracker(jobs: Jobs) -> None:
     jobs.run(job="gpt", steps=1, **LAYOUTS["dp2-distributed"]).check()
     report = jobs.run(job="gpt", steps=2, reshard=True).check().reports[0]
@@ -194,6 +198,7 @@ def test_the_newer_of_megatrons_and_baftds_checkpoints_wins(jobs: Jobs, own: int
     assert_equals_uninterrupted(jobs, "fp32", run)
 
 
+@pytest.mark.full
 def test_scheduler_override_applies_a_new_learning_rate(jobs: Jobs) -> None:
     jobs.run(job="gpt", steps=2).check()
     for override, expected in ((False, 1e-2), (True, 5e-3)):

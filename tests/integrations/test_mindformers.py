@@ -134,6 +134,7 @@ def test_resumes_mid_epoch_and_at_an_epoch_end(release: str, launcher: Launcher,
     assert reference["model_checkpoints"] == [5, 10, 15]
 
 
+@pytest.mark.full
 def test_resumes_a_further_model(launcher: Launcher) -> None:
     options: dict[str, Any] = {"mode": PYNATIVE, "average": True, "set": {"runner_config.epochs": 1}}
     expected = launcher.jobs.run(**options).check().reports[0]["weights"]
@@ -159,6 +160,7 @@ def test_resumes_with_swapped_optimizer_state(launcher: Launcher, reference: Any
     assert (resumed["resumed"], resumed["weights"]) == (9, reference["weights"])
 
 
+@pytest.mark.full
 def test_resumes_with_the_default_interval_and_extends_a_finished_job(launcher: Launcher, reference: Any) -> None:
     # REGISTER_PATH belongs to the user's model here, so the YAML file names the directory.
     options: dict[str, Any] = {
@@ -198,6 +200,7 @@ def test_a_newer_mindformers_checkpoint_wins(launcher: Launcher, reference: Any)
     assert second["steps"][0]["loss"] == pytest.approx(reference["steps"][8]["loss"], rel=1e-5)
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     ("overrides", "first_batch", "mode"),
     [
@@ -206,7 +209,6 @@ def test_a_newer_mindformers_checkpoint_wins(launcher: Launcher, reference: Any)
         pytest.param(sink(4), 8, GRAPH, id="sink"),
     ],
 )
-@pytest.mark.sample(1)
 def test_a_job_that_starts_from_a_mindformers_checkpoint(
     launcher: Launcher, reference: Any, reference_dirs: RunDirs, overrides: dict[str, Any], first_batch: int, mode: int
 ) -> None:
@@ -244,6 +246,7 @@ def test_resumes_from_an_imported_legacy_checkpoint(
     assert run["weights"] == reference["weights"]
 
 
+@pytest.mark.full
 def test_resumes_from_an_imported_iteration_checkpoint_in_sink_mode(launcher: Launcher, reference: Any) -> None:
     overrides = {"use_legacy_format": False, **sink(2)}
     launcher.kill(job="earlier", kill=10, set=overrides)
@@ -254,6 +257,7 @@ def test_resumes_from_an_imported_iteration_checkpoint_in_sink_mode(launcher: La
     assert (joined("logged", *runs), joined("saved", *runs)) == ([10, 12, 14, 16, 18], [12, 16])
 
 
+@pytest.mark.full
 def test_a_stopped_job_stays_stopped_and_refuses_changes_to_its_data(launcher: Launcher) -> None:
     options: dict[str, Any] = {"mode": PYNATIVE, "callbacks": [{"type": "TrainCallBack", "stop_step": 3}]}
     assert launcher.finish(from_python=True, **options)["logged"] == [1, 2, 3]
@@ -272,6 +276,7 @@ def test_a_stopped_job_stays_stopped_and_refuses_changes_to_its_data(launcher: L
     ],
     ids=["in_process_recovery", "streaming", "expert_relocation", "pynative_trainer"],
 )
+@pytest.mark.sample(2)
 def test_refuses_before_the_first_step(release: str, launcher: Launcher, reason: str, options: dict[str, Any]) -> None:
     if release == "1.8.0" and options.keys() & {"relocate_experts", "pynative_trainer"}:
         pytest.skip("MindFormers 1.8 lacks this feature")

@@ -83,6 +83,7 @@ def test_a_resume_is_exact_or_refused(jobs: Jobs, check: str) -> None:
     jobs.run(check=check, env=ON_DEMAND).check()
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     "options",
     [

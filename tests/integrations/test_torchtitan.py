@@ -21,7 +21,7 @@ Reference = Callable[[int], str]
 
 @pytest.fixture(scope="module")
 def zygote() -> Iterator[Zygote]:
-    with Zygote(PROGRAM, "torch._dynamo", path=[framework_path("torchtitan")]) as running:
+    with Zygote(PROGRAM, path=[framework_path("torchtitan")]) as running:
         yield running
 
 
@@ -60,6 +60,7 @@ def test_resume_after_sigkill_and_after_the_end(jobs: Jobs, reference: Reference
         assert result(jobs.run(exclude_from_loading=["dataloader"]))["loaded"] == reference(2)
 
 
+@pytest.mark.full
 def test_resume_after_an_exception_and_a_kill_during_a_save(
     zygote: Zygote, run_dirs: RunDirs, reference: Reference
 ) -> None:
@@ -88,6 +89,7 @@ def test_a_subclass_that_extends_the_folder_checkpoints_is_named(jobs: Jobs) -> 
     assert "TaggingManager overrides _flattened_model_states_sd()" in jobs.run(subclass=True, until=0).check().output
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("world", [pytest.param(1, marks=pytest.mark.full), 2])
 def test_attach_takes_the_containers(jobs: Jobs, reference: Reference, world: int) -> None:
     jobs.run(world=world, attach=True, until=5).check_killed()

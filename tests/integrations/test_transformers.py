@@ -51,6 +51,7 @@ def test_resumes_on_two_ranks(trainers: Trainers) -> None:
     trainers.check_resume([4, 7], world=2, samples=56, args={"eval_strategy": "epoch"})
 
 
+@pytest.mark.full
 def test_resumes_with_fsdp2(trainers: Trainers) -> None:
     # Trainer cannot save a full state dict on a CPU.
     fsdp = {"version": 2, "state_dict_type": "SHARDED_STATE_DICT", "sync_module_states": False}
@@ -136,6 +137,7 @@ def test_completes_the_evaluation_and_save_of_the_resumed_step(trainers: Trainer
     assert run.reports[0]["result"]["step"] == 10  # stopped early
 
 
+@pytest.mark.full
 def test_resumes_a_subclass_with_peft_whose_optimizer_swaps_weights(trainers: Trainers) -> None:
     config: Any = {"trainer": "custom", "lora": True, "args": EVERY_STEPS}
     run = trainers.check_resume([4, 7], **config, env={"BAFTD_INTERVAL": "5 steps"})
@@ -158,6 +160,7 @@ def test_saves_a_model_in_extra(trainers: Trainers) -> None:
     assert run.reports[0]["models"] == ["teacher", "trainer.average"]
 
 
+@pytest.mark.full
 def test_completes_the_end_of_an_epoch(trainers: Trainers) -> None:
     trainers.check_resume([4, 12], args=EVERY_EPOCH)
 

@@ -46,6 +46,7 @@ def test_resumes_zero2_on_two_ranks(trainers: Trainers) -> None:
     assert "torn" not in run.output
 
 
+@pytest.mark.full
 def test_resumes_zero3_with_the_engines_optimizer_and_scheduler(trainers: Trainers) -> None:
     config: Any = {"args": arguments(3, **OWN_OPTIMIZER), "enable": {"strict": True}}
     trainers.check_resume([4, 8], "evaluate", **config, env={"BAFTD_INTERVAL": "1000 steps"})

@@ -160,6 +160,7 @@ def test_a_rank_may_outlive_one_that_has_returned(launch: Launch, daemon: Daemon
 # ---------------------------------------------------------------- two nodes
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(
     "fault", [pytest.param("kill", marks=pytest.mark.slow), pytest.param("raise", marks=pytest.mark.full)]
 )

@@ -23,6 +23,7 @@ def test_the_final_checkpoint_holds_the_last_step(run_dirs: RunDirs, launcher: L
     ("check", "world"),
     [("cached_stages", 2), ("cached_model", 1), pytest.param("cached_shards", 2, marks=pytest.mark.full)],
 )
+@pytest.mark.sample(1)
 def test_compile_cache(check: str, world: int, daemon: Daemon, launcher: Launcher, tmp_path: Path) -> None:
     env = daemon.environ() | {"CACHE": str(tmp_path / "cache")}
     for _ in range(2):

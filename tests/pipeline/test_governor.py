@@ -471,7 +471,7 @@ class Governed(RuleBasedStateMachine):
             assert decision.plans[rank].rung == plan.rung, "what was decided was told"
 
 
-TestGoverned = Governed.TestCase
+TestGoverned = pytest.mark.slow(Governed.TestCase)
 TestGoverned.settings = settings(
     max_examples=12, stateful_step_count=8, deadline=None, derandomize=True, suppress_health_check=list(HealthCheck)
 )

@@ -45,6 +45,7 @@ def disturbed(nbytes: int, change: Callable[[int, Job], None], inside: float, ou
     return Delayed(job, Governor(Interval(), 0.01, 64))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("nbytes", "most"), [(3 * GB // 10, 2), (GB, 14)])
 def test_cold_pages_at_the_beginning_make_no_long_interval_for_hours(nbytes: int, most: int) -> None:
     def slow(number: int, job: Job) -> None:
@@ -86,6 +87,7 @@ def test_interval_falls_when_copying_becomes_cheap() -> None:
     assert run.overhead(400) < 0.01
 
 
+@pytest.mark.slow
 def test_an_interval_rises_by_steps_each_of_which_is_shown_to_be_too_short() -> None:
     def dear(number: int, job: Job) -> None:
         job.machine.held = 3.0
@@ -109,6 +111,7 @@ def test_what_a_snapshot_costs_without_copying_much_counts(fixed: float) -> None
     assert fixed / 0.035 / run.every < 0.012
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("nbytes", "scatter"), [(3 * GB // 10, 0.15), (3 * GB // 10, 0.3), (GB // 2, 0.15)])
 def test_windows_that_scatter_make_no_plan_at_every_other_step(nbytes: int, scatter: float) -> None:
     """And what pairs have measured is not thrown away with each of these plans."""

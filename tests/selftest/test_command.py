@@ -300,7 +300,7 @@ def test_the_launch_callback_is_used_on_any_number_of_cores(selftest: Selftest) 
     assert "launch_callback" not in str(report["findings"])
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_a_broken_cpu_barrier_fails_and_names_the_tensor(selftest: Selftest) -> None:
     selftest.inject(LATE_CPU_BARRIER)
     code, out, _ = selftest("--framework", "torch", "--device", "cpu")
@@ -312,9 +312,8 @@ def test_a_broken_cpu_barrier_fails_and_names_the_tensor(selftest: Selftest) -> 
 # ---------------------------------------------------------------- on the simulated device
 
 
-@pytest.mark.slow
+@pytest.mark.full
 @pytest.mark.parametrize(("flavor", "host_memory"), [("cuda", "pinned"), ("npu", "bounce")])
-@pytest.mark.sample(1)
 def test_torch_passes_on_the_simulated_device(selftest: Selftest, flavor: str, host_memory: str) -> None:
     selftest.inject(simulated_torch(flavor, refuse_pinning=host_memory == "bounce"))
     selftest.environ["BAFTD_DEVICE_STAGING"] = "3 MiB"

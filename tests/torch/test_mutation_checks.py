@@ -124,6 +124,7 @@ def test_an_update_in_the_middle_of_the_copy(variant: Variant) -> None:
     assert verdicts["audit"].wrong
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("two_ranks")
 @pytest.mark.parametrize("variant", [v for v in variants() if not v.sparse], ids=str)
 def test_an_update_of_dtensors_in_the_middle_of_the_copy(variant: Variant) -> None:

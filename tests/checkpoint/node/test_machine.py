@@ -12,7 +12,7 @@ from baftd.checkpoint.model.slot_state import SlotState
 from baftd.errors import RankError
 from tests.checkpoint.node_machine import NODE, NodeMachine
 
-TestNode = NodeMachine.TestCase
+TestNode = pytest.mark.slow(NodeMachine.TestCase)
 TestNode.settings = settings(
     max_examples=100,
     stateful_step_count=50,

@@ -19,6 +19,7 @@ from tests.support.mindspore_saved import boxes, global_tensors, local_shards, r
 WORDS = ("restore", "--job", "gpt", "--format", "mindspore", "--to")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", [True, False])
 @pytest.mark.parametrize("name", ["dp2mp2pp2_opt_all_zero1", "dp2mp2pp2_tied", "dp2mp2_nested", "dp1mp4_manual"])
 @pytest.mark.sample(3)

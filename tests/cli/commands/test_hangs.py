@@ -119,6 +119,7 @@ class FullDisk(OsFiles):
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
 
+@pytest.mark.slow
 def test_who_stops_a_daemon_hears_what_lies_in_memory_alone(run_dirs: RunDirs, cli: Cli) -> None:
     """The machine may be switched off next."""
     settings = run_dirs.settings(durable_dir=str(run_dirs.durable), durable_every="1 steps")

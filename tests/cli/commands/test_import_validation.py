@@ -119,6 +119,7 @@ def test_missing_last_rank_is_refused(cli: Cli, exported: Path) -> None:
     assert "rank" in refusal(cli, exported)
 
 
+@pytest.mark.slow
 def test_corrupt_file_is_named(cli: Cli, exported: Path) -> None:
     rng = random.Random(0)
     path = exported / "rank_2/net.ckpt"

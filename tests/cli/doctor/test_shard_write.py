@@ -33,6 +33,7 @@ def test_a_missing_directory_is_not_created(run_dirs):
     assert not (run_dirs.base / "missing").exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("operation", "code", "advice"),
     [

@@ -30,6 +30,7 @@ def count_calls(cli: Cli, *arguments: str) -> int:
     return sum(entry.callcount for entry in profile.getstats())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("shards", "options"),
     [(0, ()), (2, ()), (2, ("--deduplicate", "always", "--nodes-per-domain", "2")), (0, ("--onto", "a.json"))],

@@ -38,7 +38,7 @@ def create(new_job: NewJob, mode: str, seed: int) -> DeviceJob:
 
 
 @pytest.mark.parametrize(("vendor", "mode"), [*(("cuda", mode) for mode in MODES), ("ascend", "bounce")])
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 def test_a_failed_call_costs_at_most_one_snapshot(new_job: NewJob, mode: str) -> None:
     job = create(new_job, mode, seed=2).start()
     job.set_plan(**PLAN)

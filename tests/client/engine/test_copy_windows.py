@@ -423,6 +423,7 @@ def test_windows_are_harmless_with_nothing_armed_and_after_stop(rig: Rig) -> Non
 # ---------------------------------------------------------------------------------------- by chance
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_windows_by_chance_against_memory(rig: Rig, seed: int) -> None:
     """Windows of every kind while sources change whenever nothing is armed: what is in the slot is what was there when

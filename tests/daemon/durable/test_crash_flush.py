@@ -40,8 +40,8 @@ def test_idle_job_is_persisted_from_replicas(node_zygote, nodes, redundancy):
         assert resume_without_memory(cluster, nodes) == step
 
 
+@pytest.mark.full
 @pytest.mark.parametrize(("how", "replicas"), [("stop", False), ("stop", True), ("sigterm", False)])
-@pytest.mark.sample(1)
 def test_stopping_daemon_persists_from_replicas(node_zygote, how, replicas):
     with Cluster(2, zygote=node_zygote, node_lease="2 s") as cluster:
         attempt = train_until_replicated(cluster, replicas=replicas)
@@ -56,6 +56,7 @@ def test_stopping_daemon_persists_from_replicas(node_zygote, how, replicas):
         assert resume_without_memory(cluster, replicas=replicas) >= 3
 
 
+@pytest.mark.full
 def test_job_restarts_during_the_flush(node_zygote):
     with Cluster(2, zygote=node_zygote, node_lease="2 s") as cluster:
         attempt = train_until_replicated(cluster)
@@ -68,6 +69,7 @@ def test_job_restarts_during_the_flush(node_zygote):
         attempt.wait_committed(step + 3)
 
 
+@pytest.mark.full
 def test_node_that_returns_after_its_lease_keeps_the_newer_step(node_zygote):
     with Cluster(2, zygote=node_zygote, node_lease="2 s", copies_every="1 h") as cluster:
         attempt = cluster.launch(NODES, steps=1_000_000, pause=0.02)

@@ -47,6 +47,7 @@ def test_unreadable_tier_refuses_to_start_from_zero(node_zygote):
         assert site.train().value == 4
 
 
+@pytest.mark.full
 def test_resume_waits_for_a_short_outage(node_zygote):
     with deploy("single", node_zygote) as site:
         site.train(until=4, end="finish")

@@ -71,6 +71,7 @@ def test_the_first_write_waits_for_the_copy(job: Job, kind: str, updates: int) -
     assert "WARN" not in output.upper()
 
 
+@pytest.mark.full
 def test_a_jit_function_under_the_default_context_is_gated(job: Job) -> None:
     output = job.run("jit").check().outputs[0]
     result = job.result()

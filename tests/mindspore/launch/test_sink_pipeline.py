@@ -38,6 +38,7 @@ def run(
 
 
 @pytest.mark.parametrize(("sink", "interval"), [(2, 3), (7, 10)])
+@pytest.mark.sample(1)
 def test_a_simulated_pipeline_keeps_its_interval_and_copies_in_its_receive_gaps(
     sink: int, interval: int, launcher: Launcher, library: Path, run_dirs: RunDirs, tmp_path: Path
 ) -> None:
@@ -63,6 +64,7 @@ def test_a_simulated_pipeline_keeps_its_interval_and_copies_in_its_receive_gaps(
         assert (restored["step"], restored["digest"]) == (last, stage["digest"])
 
 
+@pytest.mark.full
 def test_a_simulated_pipeline_that_blocks_reports_the_cost_once(
     launcher: Launcher, library: Path, run_dirs: RunDirs, tmp_path: Path
 ) -> None:

@@ -119,6 +119,7 @@ def test_chains_files_and_dead_space_are_bounded(shm: Path, monkeypatch: pytest.
     model.check(tier)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.sample(1)
 def test_random_histories_read_back_exactly(shm: Path, disk: Path, seed: int, monkeypatch: pytest.MonkeyPatch) -> None:

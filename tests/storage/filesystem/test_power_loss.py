@@ -444,6 +444,7 @@ def test_incremental_writes_need_their_syncs(shm: Path, kind: str) -> None:
     assert cutter.problems
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("incremental", [True, False], ids=["incremental again", "then in full"])
 @pytest.mark.sample(1)
 def test_an_incremental_write_killed_anywhere_is_repeated_without_leftovers(shm: Path, incremental: bool) -> None:

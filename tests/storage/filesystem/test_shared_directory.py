@@ -117,6 +117,7 @@ def test_two_writers_and_the_death_of_one(shm: Path, disk: Path) -> None:
     assert killed > 25
 
 
+@pytest.mark.slow
 def test_a_reader_and_a_deletion_at_once(shm: Path, disk: Path) -> None:
     """Either the reader gets all and the checkpoint stays, or it is told at once that there is none."""
     (slot,) = [make_slot(shm)]

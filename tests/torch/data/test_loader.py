@@ -87,6 +87,7 @@ PLACES = [(at, 0) for at in (0, 1, 4, 5, 6, 7, 13)] + [(at, 2) for at in (1, 6)]
 """(batches before the boundary, workers); an epoch has 6 batches. Workers are slow to start."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("at", "workers"), PLACES)
 @pytest.mark.parametrize("kind", ["map", "shuffled", "generator", "stream"])
 def test_the_next_batch_and_the_next_numbers_are_those_of_the_uninterrupted_run(

@@ -105,6 +105,7 @@ def test_a_complete_state_is_loaded_without_a_replay() -> None:
     assert run.loader.dataset.reads == SIZE - 129 + 2  # and two tries of the probe
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("buffered_from", "stops", "workers"),
     [(0, [1, 1, 30], 0), (3, [5], 0), (60, [110], 0), (0, [SIZE + 120, 10], 0), (0, [SIZE], 0), (60, [110], 1)],

@@ -25,7 +25,7 @@ SLOW_LINK = {"to_host_rate": 2e6}
 
 @pytest.fixture(scope="module")
 def zygote() -> Iterator[Zygote]:
-    with Zygote(PROGRAM, "torch._dynamo") as running:
+    with Zygote(PROGRAM) as running:
         yield running
 
 
@@ -141,6 +141,7 @@ def test_default_settings_with_a_host_that_runs_ahead(zygote: Zygote, run_dirs: 
 
 
 @pytest.mark.parametrize("flavor", ASYNCHRONOUS)
+@pytest.mark.sample(1)
 def test_dtensors_and_a_tensor_learning_rate_are_resharded(jobs: Jobs, flavor: str) -> None:
     jobs.run(scenario="sharded", flavor=flavor, first=0, world=2).check()
     jobs.run(scenario="sharded", flavor=flavor, first=2, world=3).check()

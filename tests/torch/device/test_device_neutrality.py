@@ -20,7 +20,7 @@ TRAINING = "tests.support.programs.torch_device_job"
 
 @pytest.fixture(scope="module")
 def zygote() -> Iterator[Zygote]:
-    with Zygote(PROGRAM, "torch._dynamo") as running:
+    with Zygote(PROGRAM) as running:
         yield running
 
 

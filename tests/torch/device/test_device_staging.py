@@ -19,7 +19,7 @@ PLAIN_PROGRAM = "tests.support.programs.torch_device_job"
 
 @pytest.fixture(scope="module")
 def zygote() -> Iterator[Zygote]:
-    with Zygote(STAGING_PROGRAM, "torch._dynamo") as running:
+    with Zygote(STAGING_PROGRAM) as running:
         yield running
 
 

@@ -19,7 +19,7 @@ PROGRAM = "tests.support.programs.synchronizing_device_job"
 
 @pytest.fixture(scope="module")
 def zygote() -> Iterator[Zygote]:
-    with Zygote(PROGRAM, "torch._dynamo", path=[framework_path("deepspeed"), framework_path("megatron")]) as running:
+    with Zygote(PROGRAM, path=[framework_path("deepspeed"), framework_path("megatron")]) as running:
         yield running
 
 
