@@ -44,7 +44,8 @@ if [ "${1:-}" = "--prepare" ]; then
 fi
 # Tests often wait for a lease or a timeout, which leaves time for one more worker. Many more would starve the
 # daemons' idle-priority threads.
-workers=$(($(nproc) < 8 ? $(nproc) + 1 : 8))
+cores=$(env -u OMP_NUM_THREADS nproc) # nproc would report that variable
+workers=$((cores < 8 ? cores + 1 : 8))
 # Idle OpenMP threads would spin on the cores that the other workers need.
 export OMP_NUM_THREADS=${OMP_NUM_THREADS:-1}
 # The tests start thousands of processes. Without a bytecode cache, each would compile the project again.

@@ -237,9 +237,8 @@ def test_a_rank_dies_that_has_met_another_daemon_while_it_loaded(node_zygote: Zy
 
 
 @pytest.mark.full
-def test_redis_is_gone_for_a_minute(node_zygote: Zygote, request: pytest.FixtureRequest, rows: list[Row]) -> None:
-    """Without `--full` for two leases of a second."""
-    away, lease = (60, "10 s") if request.config.getoption("--full") else (2, "1 s")
+def test_redis_is_gone_for_a_minute(node_zygote: Zygote, rows: list[Row]) -> None:
+    away, lease = 60, "10 s"
     with Cluster(2, zygote=node_zygote, node_lease=lease) as cluster:
         first = cluster.launch(NODE_NAMES, steps=FOREVER, pause=0.01, settle=False, tell=True)
         wait_until(lambda: cluster.committed("node-a") >= 3, "step 3 is committed")

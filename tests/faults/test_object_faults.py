@@ -29,8 +29,9 @@ def wire(object_server: ObjectServer) -> Iterator[BadWire]:
         yield running
 
 
+@pytest.mark.timeout(400)
 def test_nobody_waits_for_an_object_store(
-    node_zygote: Zygote, object_server: ObjectServer, wire: BadWire, rows: list[Row]
+    node_zygote: Zygote, object_server: ObjectServer, wire: BadWire, rows: list[Row], pytestconfig: pytest.Config
 ) -> None:
     """Steps become durable again when it answers. A job that ends meanwhile leaves its last step in memory."""
     settings = {"durable_url": object_server.fresh_url(), "durable_endpoint": wire.endpoint, "durable_timeout": "1 s"}
@@ -40,7 +41,7 @@ def test_nobody_waits_for_an_object_store(
             return min(cluster.committed(name, tier="durable") for name in NODE_NAMES)
 
         start = cluster.launch(NODE_NAMES, steps=FOREVER, pause=0.01, settle=False, tell=True)
-        for fault in shuffled(STORE_FAULTS):
+        for fault in shuffled(STORE_FAULTS) if pytestconfig.getoption("--full") else ["the object store hangs"]:
             wait_until(lambda: durable() > 0, "a durable step", timeout=DEFAULT_TIMEOUT)
             name, value = STORE_FAULTS[fault]
             usual = getattr(wire, name)

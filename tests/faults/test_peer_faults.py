@@ -189,15 +189,13 @@ def test_the_node_that_leads_a_start_dies(node_zygote: Zygote) -> None:
 
 
 @pytest.mark.full
-def test_training_goes_on_whatever_keepers_do(
-    node_zygote: Zygote, request: pytest.FixtureRequest, rows: list[Row]
-) -> None:
-    """At its own pace, and copies are made again. Afterwards a node is lost. Without `--full` for two of the faults."""
+def test_training_goes_on_whatever_keepers_do(node_zygote: Zygote, rows: list[Row]) -> None:
+    """Copies are made again. Afterwards a node is lost."""
     faults = shuffled(KEEPERS)
     with Cluster(3, zygote=node_zygote, network=True, node_lease="2 s", durable_every="1 h") as cluster:
         places = list(cluster.nodes)
         start = cluster.launch(places, steps=FOREVER, pause=0.01, settle=False, tell=True)
-        for fault in faults if request.config.getoption("--full") else faults[:2]:
+        for fault in faults:
             wait_copied(cluster, "node-a", start.reached + 1)
             keeper = kept(cluster)[0]
             begin, end, copies = KEEPERS[fault]
@@ -214,15 +212,13 @@ def test_training_goes_on_whatever_keepers_do(
 
 
 @pytest.mark.full
-def test_a_lost_node_is_restored_through_what_its_keeper_does(
-    node_zygote: Zygote, request: pytest.FixtureRequest, rows: list[Row]
-) -> None:
-    """While its copies are fetched. Without `--full` for one of the faults."""
+def test_a_lost_node_is_restored_through_what_its_keeper_does(node_zygote: Zygote, rows: list[Row]) -> None:
+    """While its copies are fetched."""
     faults = [fault for fault in shuffled(KEEPERS) if "slow" not in fault]  # that it is anyway
     with Cluster(2, zygote=node_zygote, network=True, node_lease="1 s", durable_every="1 h") as cluster:
         lost = "node-a"
         start = cluster.launch([lost, "node-b"], steps=FOREVER, pause=0.01, tell=True)
-        for fault in faults if request.config.getoption("--full") else faults[:1]:
+        for fault in faults:
             begin, end, _ = KEEPERS[fault]
             copied = wait_copied(cluster, "node-b", start.resumed() + 3)
             new = cluster.replace(lost).name
