@@ -72,6 +72,12 @@ def _use_file(fd, nbytes, operation):
         node.hardware.use_disk(nbytes)
 
 
+def _shard_bytes(entry):
+    """Leave out bookkeeping files and the rounding to pages, which would each weigh as much as gigabytes."""
+    found = entry.stat()
+    return 0 if re.search("journal|control|facts", entry.name) else min(found.st_size, found.st_blocks * 512)
+
+
 def _scaled_constants(scale):
     """Return the sizes and rates in baftd that must shrink with the shards, in the order of import."""
     return {
@@ -118,9 +124,8 @@ def install(spec):
     replace(os, fsync=lambda fd: kernel.sleep(kernel.delay(0.002)))
     replace(fallback, digest_chunks=charged(fallback.digest_chunks, lambda address, nbytes: use_memory(nbytes, "copy")))
     replace(slot_file.SlotFile, _populate=lambda *_: None)
-    # What else runs on this machine must not matter. Only `memory_limit` makes memory scarce, and only shards count.
-    allocated = arena._allocated_bytes
-    replace(arena, _allocated_bytes=lambda entry: 0 if re.search("journal|control", entry.name) else allocated(entry))
+    # What else runs on this machine must not matter. Only `memory_limit` makes memory scarce.
+    replace(arena, _allocated_bytes=_shard_bytes)
     plenty = os.statvfs_result((4096, 4096, *[1 << 28] * 6, 0, 255))
     replace(os, statvfs=lambda path: os.stat(path) and plenty, fstatvfs=lambda fd: plenty)
     replace(preflight, read=lambda path: preflight.MemoryLimits(str(path), 1 << 40, 1 << 40, "tmpfs", 1 << 40, 1 << 40))

@@ -250,6 +250,18 @@ def killed_daemon(site):
     assert len(site.oracle.resumes) == 1
 
 
+@scenario(
+    nodes=[3], ranks_per_node=1, shard_gb=1, device=False, data_parallel=True,
+    settings={"interval": "1 steps", "redundancy": "peer", "memory_limit": "451 KiB"},
+)  # fmt: skip
+def fourth_slot_leaves_room_for_replicas(site):
+    """An interrupted replica is freed. The slot would fit beside the next one, but for the auxiliary-state replicas."""
+    _warm_up(site)
+    site.wait_for_commit("memory")
+    _restart_daemon(site, site.nodes[0], after=30)
+    site.wait_for_commit("peer", within=90)
+
+
 @scenario()
 def daemon_paused_beyond_its_lease(site):
     _warm_up(site)

@@ -12,6 +12,7 @@ from typing import Protocol
 from baftd.checkpoint.model.ids import FencingToken
 from baftd.checkpoint.model.records import Record
 from baftd.checkpoint.node.machine import NodeStateMachine
+from baftd.checkpoint.redundancy.replica_buffers import NUM_BUFFERS
 from baftd.daemon.runtime.clients import ClientTable
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.memory.arena import JobArena
@@ -47,6 +48,5 @@ def slot_margin(job: _Job, rank: int, slot_bytes: int) -> int:
     margin = slot_bytes * len([other for other in local if plans.get(other) != plans.get(rank)])
     expected = max((int(job.layouts[other].get("replica_bytes", 0)) for other in plans), default=0)
     if expected and len(backed) >= job.context.required_slots:
-        stored = job.arena.usage() - sum(slot.bytes for slot in job.arena.slots())
-        margin += max(0, expected - stored)
+        margin += max(0, expected - job.arena.peer_usage(NUM_BUFFERS))
     return margin
