@@ -262,11 +262,6 @@ class JobArena:
         """Return the bytes of memory used by the job's files."""
         return sum(_allocated_bytes(entry) for entry in _entries(self.path))
 
-    def peer_usage(self, buffers: int) -> int:
-        """Return the bytes of other nodes' shards in the first `buffers` replica and parity buffers."""
-        suffixes = tuple(f"{kind}-{buffer}" for kind in (".copy", "parity") for buffer in range(buffers))
-        return sum(_allocated_bytes(entry) for entry in _entries(self.path) if entry.name.endswith(suffixes))
-
     def last_change(self) -> float:
         """Return the latest modification time of the job's files as local Unix time, or 0 if there are none.
 

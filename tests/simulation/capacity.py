@@ -147,7 +147,7 @@ class Capacity:
         local = [process for process in self._processes(node) if process.token == core.token]
         policy = MemoryPolicy(self.slots, mode, min(nodes, STATE_BYTES // size), copies, group)
         layout = {"replica_bytes": policy.replica_bytes(size * len(local), size * len(local))}
-        slots = sum(one.nbytes for one in self._buffers(node) if one.kind == "slot")
+        slots = [SimpleNamespace(bytes=one.nbytes) for one in self._buffers(node) if one.kind == "slot"]
         job: Any = SimpleNamespace(
             name=core.job,
             machine=core,
@@ -156,7 +156,7 @@ class Capacity:
             is_registered=lambda rank: True,
             clients=SimpleNamespace(of_job=lambda name: local),
             context=SimpleNamespace(required_slots=self.slots.minimum),
-            arena=SimpleNamespace(peer_usage=lambda buffers: self.limit - self._free(node) - slots),
+            arena=SimpleNamespace(usage=lambda: self.limit - self._free(node), slots=lambda: slots),
         )
         return slot_margin(job, rank, size)
 

@@ -252,7 +252,7 @@ def killed_daemon(site):
 
 @scenario(
     nodes=[3], ranks_per_node=1, shard_gb=1, device=False, data_parallel=True,
-    settings={"interval": "1 steps", "redundancy": "peer", "memory_limit": "451 KiB"},
+    settings={"interval": "1 steps", "redundancy": "peer", "memory_limit": "443 KiB"},
 )  # fmt: skip
 def fourth_slot_leaves_room_for_replicas(site):
     """An interrupted replica is freed. The slot would fit beside the next one, but for the auxiliary-state replicas."""

@@ -12,9 +12,9 @@ from typing import Protocol
 from baftd.checkpoint.model.ids import FencingToken
 from baftd.checkpoint.model.records import Record
 from baftd.checkpoint.node.machine import NodeStateMachine
-from baftd.checkpoint.redundancy.replica_buffers import NUM_BUFFERS
 from baftd.daemon.runtime.clients import ClientTable
 from baftd.daemon.runtime.context import DaemonContext
+from baftd.daemon.slots.replica_store import MAX_AUX_BYTES
 from baftd.memory.arena import JobArena
 
 __all__ = ["slot_margin"]
@@ -48,5 +48,8 @@ def slot_margin(job: _Job, rank: int, slot_bytes: int) -> int:
     margin = slot_bytes * len([other for other in local if plans.get(other) != plans.get(rank)])
     expected = max((int(job.layouts[other].get("replica_bytes", 0)) for other in plans), default=0)
     if expected and len(backed) >= job.context.required_slots:
-        margin += max(0, expected - job.arena.peer_usage(NUM_BUFFERS))
+        # Add room for each rank's two auxiliary-state replicas and the journal, which `stored` includes.
+        expected += len(local) * min(3 * MAX_AUX_BYTES, slot_bytes // 4)
+        stored = job.arena.usage() - sum(slot.bytes for slot in job.arena.slots())
+        margin += max(0, expected - stored)
     return margin
