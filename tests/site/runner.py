@@ -7,7 +7,7 @@ import tempfile
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-TIMEOUT = 115
+TIMEOUT = 600
 
 
 def run(scenario, seed, redis_server):

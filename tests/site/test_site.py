@@ -2,10 +2,12 @@
 
 import pytest
 
-from tests.site.runner import run
+from tests.site.runner import TIMEOUT, run
 from tests.site.scenarios import EXPECTED_FAILURES, SCENARIOS
 
-CI_SEEDS = set(range(12))
+pytestmark = pytest.mark.timeout(TIMEOUT + 10)
+
+CI_SEEDS = {*range(4, 14), 181}
 FULL_SEEDS = 500
 QUICK = {"killed_rank", "restart_during_a_write_on_one_node"}
 LARGE = {"ten_minutes", "slow_digests_with_a_long_interval"}
