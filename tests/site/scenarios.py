@@ -88,6 +88,12 @@ def ten_minutes(site):
     assert len(site.oracle.resumes) == 1
 
 
+@scenario(nodes=[4], ranks_per_node=8, shard_gb=48, settings={"interval": "8 steps"})
+def ten_minutes_with_large_shards(site):
+    site.sleep(600)
+    assert site.committed["memory"] >= 100
+
+
 SLOW_DIGESTS = {"ranks_per_node": 4, "shard_gb": 48, "skew": 0.6, "rates": Rates(pin=1000, copy=1000)}
 
 

@@ -4,13 +4,14 @@ import pytest
 
 from tests.site.runner import TIMEOUT, run
 from tests.site.scenarios import EXPECTED_FAILURES, SCENARIOS
+from tests.support import bench
 
 pytestmark = pytest.mark.timeout(TIMEOUT + 10)
 
 CI_SEEDS = {*range(4, 14), 181}
 FULL_SEEDS = 500
 QUICK = {"killed_rank", "restart_during_a_write_on_one_node"}
-LARGE = {"ten_minutes", "slow_digests_with_a_long_interval"}
+LARGE = {"ten_minutes", "ten_minutes_with_large_shards", "slow_digests_with_a_long_interval"}
 
 
 class KnownDefect(Exception):
@@ -53,3 +54,9 @@ def test_random_faults(seed, redis_server):
 def test_a_seed_reproduces_its_run(redis_server):
     first, other, again = (check("random", seed, redis_server) for seed in (20, 33, 20))
     assert first == again != other
+
+
+@pytest.mark.full
+def test_the_benchmark_runs():
+    figures = bench.quick("simulated_site", timeout=TIMEOUT)["figures"]
+    assert [figure["name"] for figure in figures] == ["killed_rank_speedup"]
