@@ -195,7 +195,7 @@ def test_bad_input_changes_nothing(site: Site) -> None:
         "pin 3 --job job": "no checkpoint at step 3",
         "pin 4 --job typo": "no job named typo",
         "pin 4 --job job --label a/b": "not a valid pin label",
-        "pin 4 --job job --epoch 0": "not a valid epoch",
+        "pin 4 --job job --epoch 0": "--epoch: '0' is not a positive integer",
         "unpin --job job": "no step",
         "unpin 4 --job job": "no pin at step 4",
         "fork --job job --step 4 --as job": "already exists",

@@ -59,7 +59,7 @@ def test_what_was_given_up_is_durable_after_the_next_start(node_zygote: Zygote) 
         first.kill()
         second = cluster.launch(PLACES, steps=FOREVER, elements=200_000, each=[{"wait_at": "resumed"}] * 2)
         resumed = {rank.wait_for("resumed")["step"] for rank in second.ranks}
-        assert "was canceled" in cluster["node-b"].daemon.log
+        wait_until(lambda: "durable_write_canceled" in cluster["node-b"].daemon.log, "the write is canceled")
         for rank in second.ranks:
             rank.process.terminate()
         assert [rank.wait() for rank in second.ranks] == [-signal.SIGTERM] * 2

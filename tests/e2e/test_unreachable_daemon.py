@@ -24,7 +24,7 @@ def test_a_daemon_that_is_gone_is_named_and_brings_back_what_it_holds(node_zygot
         other.daemon.kill()
         wait_until(lambda: not all(one.alive for one in node.daemon.status().nodes), "the node is lost")
         status = job_status(node)
-        assert "run `baftd start` on it to recover its in-memory checkpoints" in status
+        assert "run `baftd start` on it to recover its in-memory checkpoints" in " ".join(status.split()), status
         assert re.search(r"^  ranks have exited or are unreachable on node-b", status, re.M), status
         for arguments in (("list",), ("verify", "--job", "job")):
             said = node.baftd(*arguments).output

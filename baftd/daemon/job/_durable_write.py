@@ -290,7 +290,9 @@ class DurableWriter:
             if isinstance(error, VerificationFailed):
                 job.machine.mark_suspect(command.rank, shard.checkpoint)
             failure = self._local_error(error)
-            if not write.cancel.is_set():  # otherwise it is repeated, or `on_aborted` has the cause
+            if write.cancel.is_set():  # It is repeated, or `on_aborted` has the cause.
+                job.log.info("durable_write_canceled", rank=command.rank, step=shard.step, why=str(failure))
+            else:
                 self._record_failure(command.rank, shard.checkpoint, failure)
             job.apply(job.machine.persist_failed(command.rank, shard.checkpoint, str(failure)))
             return
