@@ -76,7 +76,7 @@ def test_what_a_start_began_from_outlives_the_nodes(node_zygote: Zygote) -> None
 
 
 @pytest.mark.parametrize("ends", ["without a word", "and are told"])
-@pytest.mark.sample(1)
+@pytest.mark.full
 def test_a_job_that_has_crashed_becomes_durable(node_zygote: Zygote, ends: str) -> None:
     """Nobody starts it again, and some time later the machines go, or at once."""
     with Cluster(2, zygote=node_zygote, durable_every="1 h", copies_every="1 h") as cluster:

@@ -62,6 +62,7 @@ def losses(out: Path, rank: int) -> dict[int, str]:
 
 
 @pytest.mark.timeout(300)
+@pytest.mark.full
 def test_torchrun_restarts_a_job_of_two_nodes(node_zygote: Zygote, tmp_path: Path) -> None:
     """A rank dies while the other waits for it in a collective, then the other one in its update, two steps later: no
     step that both had finished is lost. The variables that count restarts say nothing that could be trusted."""

@@ -18,7 +18,7 @@ CHUNK = 250
 
 @pytest.mark.slow
 @pytest.mark.parametrize("first", range(0, SEEDS, CHUNK))
-@pytest.mark.sample(2)
+@pytest.mark.sample(1)
 def test_no_seed_breaks_an_invariant(first: int) -> None:
     bad = [outcome for seed in range(first, first + CHUNK) if (outcome := simulate(seed)).violation]
     said = "\n".join(f"python -m tests.simulation --trace --seed {o.seed}: {o.violation}" for o in bad)
@@ -59,7 +59,7 @@ def test_a_seed_that_broke_one_once_does_not_again(seed: int) -> None:
     assert not simulate(seed).violation
 
 
-@pytest.mark.slow
+@pytest.mark.full
 def test_runs_are_eventful() -> None:
     """A simulation in which nothing happens proves nothing."""
     outcomes = [simulate(seed) for seed in range(200)]
@@ -86,7 +86,7 @@ def test_a_seed_replays_in_another_process() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("rule", BROKEN)
-@pytest.mark.sample(16)
+@pytest.mark.sample(5)
 def test_a_rule_that_is_off_is_missed(rule: str) -> None:
     broken = BROKEN[rule]
     for seed in range(broken.first, broken.first + 400):

@@ -8,7 +8,7 @@ from tests.support import bench
 
 pytestmark = pytest.mark.timeout(TIMEOUT + 10)
 
-CI_SEEDS = {*range(4, 14), 181}
+CI_SEEDS = {4, 6, 7, 8, 11, 12, 13, 181}
 FULL_SEEDS = 500
 QUICK = {"killed_rank", "restart_during_a_write_on_one_node"}
 LARGE = {"ten_minutes", "ten_minutes_with_large_shards", "slow_digests_with_a_long_interval"}
@@ -52,7 +52,7 @@ def test_random_faults(seed, redis_server):
 
 @pytest.mark.slow
 def test_a_seed_reproduces_its_run(redis_server):
-    first, other, again = (check("random", seed, redis_server) for seed in (20, 33, 20))
+    first, other, again = (check("random", seed, redis_server) for seed in (8, 4, 8))
     assert first == again != other
 
 

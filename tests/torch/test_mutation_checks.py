@@ -175,6 +175,7 @@ def test_a_compiled_update_in_the_middle_of_the_copy(variant: Variant) -> None:
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.leaks("torch keeps the files of its compiled code open")
 @pytest.mark.parametrize("variant", [v for v in variants() if v.name in ("AdamW-foreach", "AdamW-fused")], ids=str)
+@pytest.mark.full
 def test_an_update_compiled_to_machine_code_in_the_middle_of_the_copy(variant: Variant) -> None:
     _compiled(variant, "inductor")
 

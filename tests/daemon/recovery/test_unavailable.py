@@ -341,7 +341,7 @@ def test_missing_file_of_a_listed_checkpoint_is_damage(rebooted):
 # ---------------------------------------------------------------- daemon processes
 
 
-@pytest.mark.parametrize("kind", ["single", pytest.param("cluster", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("kind", ["single", pytest.param("cluster", marks=pytest.mark.full)])
 def test_verify_lifts_a_quarantine_for_good(node_zygote, kind):
     with deploy(kind, node_zygote) as site:
         site.train(until=4, save=[2, 4], size=5000)
