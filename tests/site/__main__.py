@@ -8,6 +8,9 @@ from scripts.harness.redis_server import RedisServer
 from tests.site.runner import run
 from tests.site.scenarios import SCENARIOS
 
+TAIL_LINES = 25
+"""How much of a failed run to show without --trace."""
+
 
 def main():
     parser = argparse.ArgumentParser(prog="python -m tests.site", description=__doc__)
@@ -25,8 +28,8 @@ def main():
             result = run(arguments.scenario, seed, server)
             failed |= bool(result.returncode)
             *lines, summary = filter(None, result.stdout.splitlines())
-            for line in lines if arguments.trace else lines[-1:] if result.returncode else ():
-                print(line)
+            if arguments.trace or result.returncode:
+                print(*lines[0 if arguments.trace else -TAIL_LINES :], sep="\n")
             verdict = "FAILED" if result.returncode else "passed"
             print(f"seed {seed} {verdict} in {time.monotonic() - began:.1f} s: {summary}", flush=True)
     return failed

@@ -30,7 +30,8 @@ def scenario(*, nodes=(2,), fails_with="", **spec):
 
     def register(function):
         for count in nodes:
-            name = function.__name__ + ("_on_one_node" if count == 1 else "")
+            name = function.__name__ + {max(nodes): "", 1: "_on_one_node"}.get(count, f"_on_{count}_nodes")
+            assert name not in SCENARIOS, f"two scenarios are named {name}"
             fixed = Spec(nodes=count, **spec)
             SCENARIOS[name] = Scenario(lambda random, fixed=fixed: fixed, function)
             if fails_with:

@@ -6,6 +6,7 @@
 4. Finalize. When all shards are reported, the coordinator has one node write the manifest.
 5. Conclude. The coordinator announces the result, which ends the waits. The finalizing node applies retention.
 
+`baftd.checkpoint.commit.durable` selects the step, and `baftd.checkpoint.node.durable` starts and cancels its writes.
 All of this is best effort: a full or read-only directory costs a warning and a counter, never a training step.
 """
 
