@@ -146,7 +146,7 @@ class Site:
 
     def wait_for_commit(self, *tiers, within=RECOVERY_SECONDS):
         """Wait until each of the tiers has a step that is not computed yet."""
-        assert {*tiers or [None]} <= {*self.committed}, f"name one or more of the tiers {[*self.committed]}"
+        assert set(tiers or [None]) <= {*self.committed}, f"name one or more of the tiers {[*self.committed]}"
         before, lineage = list(self.oracle.lineage), self.oracle.lineage
 
         def is_new(step):
