@@ -101,7 +101,7 @@ SLOW_DIGESTS = {"ranks_per_node": 4, "shard_gb": 48, "skew": 0.6, "rates": Rates
 @scenario(**SLOW_DIGESTS, fails_with="100 s passed without a commit")
 def slow_digests(site):
     """A digest takes four steps, and each rank takes a snapshot whenever it has a slot. They rarely share a step."""
-    site.sleep(100)
+    site.sleep(250)  # until then, slots are still being allocated
     while site.log.elapsed < 600:
         site.wait_for_commit("memory", within=100)
 
