@@ -97,7 +97,12 @@ def check_socket_access(path: Path) -> bool:
         # A lookup in a hung directory can wait for another process's, and would keep this process from exiting.
         with contextlib.suppress(FileNotFoundError, NotADirectoryError):
             os.statvfs(path.parent)
-        return (os.access(path, os.W_OK, effective_ids=True) or not path.exists()) if path.exists() else None
+        for _ in range(2):  # Access also fails in the moment in which a new daemon replaces the socket.
+            if os.access(path, os.W_OK, effective_ids=True):
+                return True
+            if not path.exists():
+                return None
+        return False
 
     with reporting_unreadable("run_dir", path.parent), contextlib.suppress(PermissionError):
         if (allowed := call_with_deadline(path.parent, is_allowed)) is not False:
