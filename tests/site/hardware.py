@@ -36,6 +36,7 @@ class Hardware:
 
     def __init__(self, spec):
         self.rates = spec.rates
+        self._devices_share_memory = spec.devices_share_memory
         self.gb_per_byte = spec.shard_gb / spec.shard_bytes
         self._busy_until = dict.fromkeys(["memory", "sending", "receiving", "disk"], 0.0)
 
@@ -47,6 +48,12 @@ class Hardware:
     def reserve_memory(self, nbytes, operation):
         """Return the seconds that `operation`, a field of `Rates`, takes from now."""
         return self._reserve("memory", nbytes, self.rates.node_memory, getattr(self.rates, operation))
+
+    def copy_from_device(self, nbytes):
+        """Return the seconds that a device's copy engine takes from now."""
+        if self._devices_share_memory:
+            return self.reserve_memory(nbytes, "device_link")
+        return nbytes * self.gb_per_byte / self.rates.device_link
 
     def send(self, nbytes, receiver):
         limits = (nbytes, self.rates.node_network, self.rates.network)

@@ -30,6 +30,8 @@ class Spec:
     """The step after which the script calls `save()`."""
     hang_timeout: float | None = None
     rates: Rates = field(default_factory=Rates)
+    devices_share_memory: bool = False
+    """Whether `node_memory` also limits the devices' copies. Otherwise it limits what the host's threads move."""
     settings: dict[str, str] = field(default_factory=dict)
     trainer_settings: dict[str, str] = field(default_factory=dict)
     """Settings that `baftd run` and the ranks have, and the daemons do not."""
@@ -42,3 +44,8 @@ class Spec:
     @property
     def world(self):
         return self.nodes * self.ranks_per_node
+
+
+REFERENCE_RATES = Rates(disk=1.5, node_memory=100, node_disk=12, node_network=25)
+REFERENCE = {"ranks_per_node": 8, "shard_gb": 48, "step_seconds": 3.0, "skew": 0.6, "rates": REFERENCE_RATES}
+"""The nodes of the reference site, which has four. The figures in docs/benchmarks.md assume exactly these values."""

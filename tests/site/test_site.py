@@ -11,7 +11,6 @@ pytestmark = pytest.mark.timeout(TIMEOUT + 10)
 CI_SEEDS = {4, 6, 7, 8, 11, 12, 13, 181}
 FULL_SEEDS = 500
 QUICK = {"killed_rank", "restart_during_a_write_on_one_node"}
-LARGE = {"ten_minutes", "ten_minutes_with_large_shards", "slow_digests_with_a_long_interval"}
 
 
 class KnownDefect(Exception):
@@ -31,7 +30,7 @@ def marks(name):
     if name in EXPECTED_FAILURES:
         yield pytest.mark.xfail(raises=KnownDefect, strict=True, reason=SCENARIOS[name].run.__doc__)
     if name not in QUICK:
-        yield pytest.mark.full if name in LARGE else pytest.mark.slow
+        yield pytest.mark.full if SCENARIOS[name].full else pytest.mark.slow
 
 
 @pytest.mark.parametrize("name", [pytest.param(name, marks=[*marks(name)]) for name in SCENARIOS if name != "random"])

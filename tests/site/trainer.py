@@ -49,7 +49,7 @@ class Accelerator(StreamCopier):
 
     def start(self, jobs, *, gated=False):
         self._jobs = jobs
-        self._done_at = kernel.now + kernel.process.node.hardware.reserve_memory(self._nbytes, "device_link")
+        self._done_at = kernel.now + kernel.process.node.hardware.copy_from_device(self._nbytes)
 
     def rest(self):
         """Do nothing, since `start` has enqueued everything."""

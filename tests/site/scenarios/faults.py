@@ -1,44 +1,10 @@
-"""What the site runs. Each scenario gets a started `cluster.Site`, and is followed by `Site.check`.
+"""Scenarios of single faults, on a small site."""
 
-All times are virtual. This module must not import baftd, since it is loaded before the site is installed.
-"""
-
-from collections.abc import Callable
 from signal import SIGKILL, SIGSTOP, SIGTERM
-from typing import NamedTuple
 
-from tests.site import random_faults
 from tests.site.hardware import Rates
 from tests.site.kernel import kernel
-from tests.site.spec import Spec
-
-
-class Scenario(NamedTuple):
-    spec: Callable
-    run: Callable
-
-
-SCENARIOS = {"random": Scenario(random_faults.random_spec, random_faults.inject)}
-
-
-EXPECTED_FAILURES = {}
-"""For each scenario that shows a known defect, the text of its violation."""
-
-
-def scenario(*, nodes=(2,), fails_with="", **spec):
-    """Register a scenario for each number of nodes."""
-
-    def register(function):
-        for count in nodes:
-            name = function.__name__ + {max(nodes): "", 1: "_on_one_node"}.get(count, f"_on_{count}_nodes")
-            assert name not in SCENARIOS, f"two scenarios are named {name}"
-            fixed = Spec(nodes=count, **spec)
-            SCENARIOS[name] = Scenario(lambda random, fixed=fixed: fixed, function)
-            if fails_with:
-                EXPECTED_FAILURES[name] = fails_with
-        return function
-
-    return register
+from tests.site.registry import scenario
 
 
 def _warm_up(site):
@@ -82,14 +48,14 @@ def _replace(site, node):
 # ---------------------------------------------------------------------- size
 
 
-@scenario(nodes=[4], ranks_per_node=8, settings={"durable_every": "5 min"})
+@scenario(nodes=[4], ranks_per_node=8, settings={"durable_every": "5 min"}, full=True)
 def ten_minutes(site):
     site.sleep(600)
     assert site.committed["memory"] >= 180
     assert len(site.oracle.resumes) == 1
 
 
-@scenario(nodes=[4], ranks_per_node=8, shard_gb=48, settings={"interval": "8 steps"})
+@scenario(nodes=[4], ranks_per_node=8, shard_gb=48, settings={"interval": "8 steps"}, full=True)
 def ten_minutes_with_large_shards(site):
     site.sleep(600)
     assert site.committed["memory"] >= 100
@@ -106,7 +72,7 @@ def slow_digests(site):
         site.wait_for_commit("memory", within=100)
 
 
-@scenario(**SLOW_DIGESTS, settings={"interval": "8 steps"})
+@scenario(**SLOW_DIGESTS, settings={"interval": "8 steps"}, full=True)
 def slow_digests_with_a_long_interval(site):
     slow_digests(site)
 
