@@ -1,9 +1,11 @@
 """Runs a scenario in a new interpreter, because the site replaces parts of the standard library for good."""
 
+import json
 import os
 import subprocess
 import sys
 import tempfile
+from dataclasses import asdict
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
@@ -20,3 +22,14 @@ def run(scenario, seed, redis_server):
             env={**os.environ, "PYTHONHASHSEED": str(seed), "PYTHONPATH": path, "OMP_NUM_THREADS": "1"},
             stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=TIMEOUT, check=False,
         )  # fmt: skip
+
+
+def measure(measurement, seed, redis_server, log=None):
+    """Run a `Measurement` and return its figures by name. `log` is a path at which to keep the log."""
+    result = run(json.dumps(asdict(measurement)), seed, redis_server)
+    if log:
+        log.write_text(result.stdout)
+    lines = result.stdout.splitlines()
+    if result.returncode:
+        raise RuntimeError("\n".join([f"{measurement} failed with seed {seed}:", *lines[-40:]]))
+    return json.loads(next(line for line in lines if line.startswith("figures ")).removeprefix("figures "))

@@ -2,6 +2,7 @@
 
 import faulthandler
 import gc
+import json
 import os
 import resource
 import sys
@@ -10,6 +11,7 @@ from pathlib import Path
 
 from tests.site import hardware, system, tcp, zeromq
 from tests.site.kernel import Process, kernel
+from tests.site.measurement import Measurement
 from tests.site.redis_proxy import RedisProxy
 from tests.site.runner import TIMEOUT
 from tests.site.scenarios import SCENARIOS
@@ -17,9 +19,9 @@ from tests.site.scenarios import SCENARIOS
 
 def main(name, seed, directory, redis_socket):
     faulthandler.dump_traceback_later(TIMEOUT - 5, exit=True)  # a thread that never blocks stops the clock
-    scenario = SCENARIOS[name]
+    measurement = Measurement(**json.loads(name)) if name.startswith("{") else None
     kernel.random.seed(int(seed))
-    spec = scenario.spec(kernel.random)
+    spec = measurement.spec if measurement else SCENARIOS[name].spec(kernel.random)
     print(spec)
     limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limit))  # killed processes keep their files open
@@ -42,8 +44,11 @@ def main(name, seed, directory, redis_socket):
 
     def run():
         site.start()
-        scenario.run(site)
-        site.check()
+        if measurement:
+            measurement.run(site)
+        else:
+            SCENARIOS[name].run(site)
+            site.check()
 
     kernel.run(Process("scenario", None, run))
     print(*kernel.errors, sep="\n")

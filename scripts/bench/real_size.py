@@ -1,0 +1,100 @@
+"""Benchmark a job of real size on the simulated reference site: 4 nodes, each with 8 device ranks of 48 GB.
+
+The job trains with default settings, and then every process receives SIGTERM. All rates are assumptions.
+"""
+
+from __future__ import annotations
+
+import argparse
+import math
+import sys
+from dataclasses import fields, replace
+from pathlib import Path
+
+from _report import Report, make_parser
+
+sys.path.append(str(Path(__file__).resolve().parents[2]))
+
+from scripts.harness.redis_server import RedisServer
+from tests.site.measurement import Measurement
+from tests.site.runner import measure
+
+FIGURES = {
+    "commit_gap_steps": (3, "the most steps between two commits, once all slots exist"),
+    "wasted_snapshots_percent": (2, "the ranks' snapshots that never committed, from the first step on"),
+    "startup_stall_s": (10, "all training time lost from resume() to the middle of the run"),
+    "first_commit_s": (90, "from the end of the first step to the first commit"),
+    "preempt_durable_s": (50, "from SIGTERM until the last step is durable"),
+    "replication_s": (20, "mean from start to peer commit, after the two rounds that allocate"),
+    "at_risk_s": (45, "mean age of the newest replicated or durable step, once there is one"),
+    "commit_gap_mean_steps": (None, "mean steps between two commits, once all slots exist"),
+    "commit_gap_startup_steps": (None, "the most steps without a commit before that"),
+    "slots_ready_s": (None, "from the first step until all slots exist, at most half of the run"),
+    "longest_stall_s": (None, "the most time lost in one step"),
+    "replication_max_s": (None, "the longest replication, including the first two"),
+    "interval_steps": (None, "mean steps between two snapshots, once all slots exist"),
+    "overhead_percent": (None, "training time lost in the second half of the run"),
+    "peak_memory_ratio": (None, "slots, replicas and parity of the fullest node, divided by its state"),
+}
+"""The goal on the reference site, and the definition."""
+UNITS = {"steps": "steps", "percent": "%", "s": "s", "ratio": ""}
+QUICK = Measurement(nodes=2, ranks_per_node=2, shard_gb=4, seconds=60)
+
+
+def positive(text: str) -> float:
+    """Parse a positive number."""
+    if not 0 < float(text) < math.inf:
+        raise argparse.ArgumentTypeError(f"expected a positive number, got {text}")
+    return float(text)
+
+
+def count(text: str) -> int:
+    """Parse a positive integer."""
+    positive(text)
+    return int(text)
+
+
+def setting(text: str) -> tuple[str, str]:
+    """Parse NAME=VALUE."""
+    name, value = text.split("=", 1)
+    return name, value
+
+
+def parse_options() -> argparse.Namespace:
+    """Parse the command line. The options that describe the site are the fields of `Measurement`."""
+    parser = make_parser(__doc__ or "")
+    add = parser.add_argument
+    add("--nodes", type=count, help="number of nodes (default: 4)")
+    add("--ranks-per-node", type=count, help="ranks on each node (default: 8)")
+    add("--shard-gb", type=positive, help="GB of state per rank (default: 48)")
+    add("--step-seconds", type=positive, help="time of a step; the ranks' ends spread over a fifth of it (default: 3)")
+    add("--network-gbit", type=positive, help="Gb/s of each node's link (default: 200)")
+    add("--seconds", type=positive, help="time from the first step to SIGTERM (default: 600)")
+    add("--memory-ratio", type=positive, help="memory_limit as a multiple of a node's state (default: no limit)")
+    add("--devices-share-memory", action="store_true", help="charge the devices' copies to the node's memory bandwidth")
+    add("--set", type=setting, action="append", default=[], metavar="NAME=VALUE", help="change a setting of baftd")
+    add("--seed", type=int, default=0, help="seed of the simulation (default: 0)")
+    add("--log", type=Path, help="keep the log of all processes in this file")
+    return parser.parse_args()
+
+
+def main() -> None:
+    """Run the benchmark and print the report."""
+    options, report = parse_options(), Report("real_size")
+    given = {one.name: value for one in fields(Measurement) if (value := getattr(options, one.name, None))}
+    site = replace(QUICK if options.quick else Measurement(), **given, settings=dict(options.set))
+    with RedisServer(append_only=False) as server:
+        results = measure(site, options.seed, server, options.log)
+    for name, (goal, how) in FIGURES.items():
+        unit = UNITS[name.rpartition("_")[2]]
+        report.add(name, (results[name], 0.0), unit=unit, goal=goal, better="lower", how=f"simulated: {how}")
+    report.note(f"Simulated at assumed rates, in one run with seed {options.seed}: {site}.")
+    if site != Measurement():
+        report.note("The goals are those of the reference site, from which this run differs.")
+    if math.inf in results.values():
+        report.note("An infinite value means that the event did not happen during the run.")
+    report.print(as_json=options.json)
+
+
+if __name__ == "__main__":
+    main()

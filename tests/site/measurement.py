@@ -1,0 +1,71 @@
+"""A measured run on a variant of the reference site: the job trains without faults, and is then preempted."""
+
+import json
+import signal
+from dataclasses import dataclass, field, replace
+
+from tests.site import observations
+from tests.site.kernel import kernel
+from tests.site.spec import REFERENCE, REFERENCE_RATES, Spec
+
+GRACE_SECONDS = 600
+MIN_STEPS = 4
+FILE_OVERHEAD = 12 << 10
+"""The bytes of a slot that are not tensors."""
+
+
+@dataclass(frozen=True)
+class Measurement:
+    """The defaults are those of the reference site. `runner.measure` runs it."""
+
+    nodes: int = 4
+    ranks_per_node: int = REFERENCE["ranks_per_node"]
+    shard_gb: float = REFERENCE["shard_gb"]
+    step_seconds: float = REFERENCE["step_seconds"]
+    network_gbit: float = REFERENCE_RATES.node_network * 8
+    seconds: float = 600.0
+    """The time from the first step to SIGTERM."""
+    memory_ratio: float = 0.0
+    """`memory_limit` as a multiple of a node's state, or 0 for no limit."""
+    devices_share_memory: bool = False
+    settings: dict[str, str] = field(default_factory=dict)
+
+    @property
+    def spec(self):
+        spec = Spec(
+            nodes=self.nodes, ranks_per_node=self.ranks_per_node, shard_gb=self.shard_gb,
+            step_seconds=self.step_seconds, skew=REFERENCE["skew"] * self.step_seconds / REFERENCE["step_seconds"],
+            rates=replace(REFERENCE_RATES, node_network=self.network_gbit / 8),
+            devices_share_memory=self.devices_share_memory,
+        )  # fmt: skip
+        limit = self.memory_ratio * spec.ranks_per_node * (spec.shard_bytes + FILE_OVERHEAD)
+        return replace(spec, settings=({"memory_limit": f"{limit:.0f} B"} if limit else {}) | self.settings)
+
+    def run(self, site):
+        spec, nodes, events = site.spec, list(site.nodes), []
+
+        def record(name, **fields):
+            if name in ("replication_began", "preempted"):  # the others would flood the log
+                site.log.add(name, **fields)
+            else:
+                events.append((site.log.elapsed, name, fields))
+
+        def watch(seconds, done=lambda: False):
+            deadline, directories = kernel.now + seconds, [node.settings.shm_dir for node in nodes]
+            while kernel.now < deadline and not done():
+                record("memory", **observations.memory(directories, spec.shard_bytes, spec.ranks_per_node))
+                site.sleep(min(spec.step_seconds, deadline - kernel.now))
+
+        observations.install(record)
+        site.wait_until(lambda: site.step, "the first step")
+        watch(self.seconds + kernel.random.uniform(0, 3 * spec.step_seconds))  # the seed decides where the signal falls
+        site.wait_until(lambda: site.step > MIN_STEPS, "enough steps to measure")
+        assert len(site.oracle.resumes) == 1, "the job restarted without a fault"
+        record("preempted")
+        site.send(signal.SIGTERM, *(process for node in nodes for process in node.processes))
+        watch(GRACE_SECONDS, lambda: not any(node.daemon.alive for node in nodes))
+        for node in nodes:
+            site.lose(node)
+        site.oracle.check_durable_tier(nodes[0].settings)
+        events += [(event.time, event.name, event.fields) for event in site.log.events]
+        print("figures", json.dumps(observations.figures(events, spec.world, spec.step_seconds)))

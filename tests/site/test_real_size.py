@@ -1,0 +1,52 @@
+"""The goals of the reference site, and the figures by which they are judged."""
+
+import math
+
+import pytest
+
+from tests.site import observations
+from tests.site.runner import TIMEOUT
+from tests.support import bench
+
+pytestmark = pytest.mark.timeout(TIMEOUT + 10)
+
+
+@pytest.mark.full
+def test_the_reference_site_meets_its_goals():
+    site = ["--nodes=4", "--ranks-per-node=8", "--shard-gb=48", "--seconds=600"]
+    goals = [one for one in bench.quick("real_size", *site, timeout=TIMEOUT)["figures"] if one["goal"] is not None]
+    assert len(goals) == 7
+    assert {one["name"]: one["value"] for one in goals if not one["met"]} == {}
+
+
+def figures_of(commits, *more):
+    """Two ranks take 20 steps of 1 s, lose 5 s in the first, and snapshot the even ones. A commit takes 1.5 s."""
+    events = [(step + 5 * bool(step), "step_ended", {"step": step}) for step in range(21)] * 2
+    events += [(step + 5, "snapshot_began", {"step": step}) for step in range(2, 21, 2)] * 2
+    events += [(step + 6.5, "committed", {"step": step, "tier": "memory"}) for step in commits]
+    events += [(time, "memory", {"slots": slots, "ratio": slots / 2}) for time, slots in [(6, 2), (10, 6), (24, 8)]]
+    return observations.figures([*events, (25, "preempted", {}), *more], 2, 1.0)
+
+
+def test_the_figures_of_a_known_run():
+    found = figures_of(
+        [6, 8, 12, 14, 16, 18],
+        (13, "replication_began", {"step": 6}),
+        (17, "committed", {"step": 6, "tier": "peer"}),
+        (30, "durable", {"step": 18}),
+        (40, "durable", {"step": 20}),
+    )
+    assert found == pytest.approx({
+        "commit_gap_steps": 4, "wasted_snapshots_percent": 100 / 3, "startup_stall_s": 5, "first_commit_s": 6.5,
+        "preempt_durable_s": 15, "replication_s": 4, "at_risk_s": 10, "commit_gap_mean_steps": 2.4,
+        "commit_gap_startup_steps": 6, "slots_ready_s": 4, "longest_stall_s": 5, "replication_max_s": 4,
+        "interval_steps": 2, "overhead_percent": 0, "peak_memory_ratio": 4,
+    })  # fmt: skip
+
+
+def test_a_job_that_stops_committing_does_not_look_healthy():
+    found = figures_of([2, 4, 6, 8], (30, "durable", {"step": 8}))
+    assert found["commit_gap_steps"] == 11
+    assert found["wasted_snapshots_percent"] == pytest.approx(500 / 9)
+    assert found["preempt_durable_s"] == found["at_risk_s"] == math.inf
+    assert figures_of([])["wasted_snapshots_percent"] == 100
