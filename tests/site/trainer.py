@@ -1,19 +1,18 @@
 """A training script on the real `Session`. Its state tells which attempt computed which step."""
 
-import ctypes
 from functools import partial
 
 import numpy as np
 
-from baft_client.device.blocking import BlockingLayoutCopier
 from baft_client.device.copier import StreamCopier
+from baft_client.device.runtime import Device
 from baft_client.engine.base import EngineHooks
 from baft_client.session import Session
 from baft_client.source import Source, SourceTable
 from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.errors import BaftError, NothingRestorable
-from baftd.wire.messages import DeviceInfo
-from tests.site.hardware import PIECE, use_memory
+from tests.site.accelerator import Accelerator
+from tests.site.hardware import PIECE
 from tests.site.kernel import kernel
 from tests.site.spec import JOB
 
@@ -27,50 +26,6 @@ class CollectiveFailed(Exception):
 def weights(spec, attempt, step, rank):
     first = attempt << 52 | step << 32 | (0 if spec.data_parallel else rank) << 20
     return np.arange(first, first + spec.shard_bytes // 8, dtype=np.int64).reshape(-1, PIECE // 8)
-
-
-class Accelerator(StreamCopier):
-    """A device whose copy overlaps the next step. It has no streams, and so no standby snapshots or device timings."""
-
-    def __init__(self, nbytes):
-        super().__init__(device_of=None)
-        self._nbytes = nbytes
-        self._pinned, self._jobs, self._done_at = set(), [], 0.0
-
-    def describe(self, sources, staging_bytes):
-        return DeviceInfo(name="cuda:0", nbytes=self._nbytes, staging_bytes=0), -1
-
-    def bind(self, sources, offsets, staging_bytes):
-        return BlockingLayoutCopier(self, offsets)
-
-    def slots(self, ranges):
-        use_memory(self._nbytes * len(set(ranges) - self._pinned), "pin")
-        self._pinned = set(ranges)
-
-    def start(self, jobs, *, gated=False):
-        self._jobs = jobs
-        self._done_at = kernel.now + kernel.process.node.hardware.copy_from_device(self._nbytes)
-
-    def rest(self):
-        """Do nothing, since `start` has enqueued everything."""
-
-    def flush(self, deadline):
-        if kernel.now < self._done_at:
-            kernel.sleep(min(deadline, self._done_at - kernel.now))
-        if kernel.now < self._done_at:
-            return False
-        for source, target in self._jobs:
-            ctypes.memmove(target, source.address, PIECE)
-        return True
-
-    def copied(self):
-        return 0, self._nbytes, 0
-
-    def cancel(self):
-        self._jobs = []
-
-    def check(self):
-        return None
 
 
 def main(site, group, rank):
@@ -103,7 +58,9 @@ def _train(site, group, rank, session):
         Source(entry(f"{prefix}w{index}"), row.ctypes.data, row, 8, device=spec.device)
         for index, row in enumerate(state)
     )
-    session.device = Accelerator(spec.shard_bytes) if spec.device else None
+    accelerator = Accelerator()
+    device = Device(accelerator, accelerator)
+    session.device = StreamCopier(lambda source: device) if spec.device else None
     session.updates, session.fences_updates = lambda: step, True
 
     step, origin = 0, 0
@@ -122,6 +79,7 @@ def _train(site, group, rank, session):
         kernel.sleep(spec.step_seconds * (1 - UPDATE_SHARE) - lag)
         group.all_reduce(rank)
         session.fence(step)
+        accelerator.synchronize()
         step += 1
         state[:] = weights(spec, group.attempt, step, rank)
         kernel.sleep(spec.step_seconds * UPDATE_SHARE + lag)
