@@ -29,6 +29,7 @@ from baftd.memory.ownership import JobLocks
 from baftd.memory.processes import is_process_key, is_running, lock_holder
 from baftd.memory.slot_file import SlotFile
 from baftd.system import acl
+from baftd.system._threads import CALLING_THREAD, ThreadBudget
 
 __all__ = ["ArenaRoot", "JobArena", "JobLiveness", "SlotRef", "SweptJob", "sweep"]
 
@@ -207,10 +208,19 @@ class JobArena:
     # ------------------------------------------------------------------------------------ files
 
     def create_slot(
-        self, rank: int, index: int, image_capacity: int, *, numa_node: int = -1, sparse: bool = False
+        self,
+        rank: int,
+        index: int,
+        image_capacity: int,
+        *,
+        numa_node: int = -1,
+        sparse: bool = False,
+        threads: ThreadBudget = CALLING_THREAD,
     ) -> SlotFile:
         """Create a slot that the job's clients can access. Raise `NoRoom`, `FileExistsError` or `UsageError`."""
-        slot = SlotFile.create(self.slot_path(rank, index), image_capacity, numa_node=numa_node, sparse=sparse)
+        slot = SlotFile.create(
+            self.slot_path(rank, index), image_capacity, numa_node=numa_node, sparse=sparse, threads=threads
+        )
         try:
             self.grant_access(slot.path)
         except BaseException:

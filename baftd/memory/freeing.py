@@ -7,10 +7,12 @@ one file at a time. Call `wait_until_freed` before measuring free memory.
 
 from __future__ import annotations
 
+import contextlib
 import os
 import threading
+from collections.abc import Callable
 
-__all__ = ["BACKGROUND_FREE_BYTES", "unlink", "wait_until_freed"]
+__all__ = ["BACKGROUND_FREE_BYTES", "release", "unlink", "wait_until_freed"]
 
 BACKGROUND_FREE_BYTES = 64 << 20
 """File size from which memory is released in a background thread."""
@@ -24,7 +26,6 @@ _last: threading.Thread | None = None
 
 def unlink(path: str) -> None:
     """Remove a file like `os.unlink`. Processes that have it open keep its memory."""
-    global _last
     try:
         fd = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
     except FileNotFoundError:
@@ -32,18 +33,24 @@ def unlink(path: str) -> None:
     except OSError:  # a symlink or socket, or out of descriptors
         os.unlink(path)
         return
+    nbytes = 0
     try:
         os.unlink(path)
-        if os.fstat(fd).st_blocks * 512 >= BACKGROUND_FREE_BYTES:
-            with _lock:
-                thread = threading.Thread(target=_close, args=(fd, _last), name="baftd-free", daemon=True)
-                thread.start()
-                _last, fd = thread, -1
-    except RuntimeError:  # cannot start a thread; free the memory inline
-        pass
+        nbytes = os.fstat(fd).st_blocks * 512
     finally:
-        if fd >= 0:
-            os.close(fd)
+        release(lambda: os.close(fd), nbytes)
+
+
+def release(close: Callable[[], None], nbytes: int) -> None:
+    """Call `close`, which frees or unmaps `nbytes` of memory, in the background unless that is little."""
+    global _last
+    if nbytes >= BACKGROUND_FREE_BYTES:
+        with _lock, contextlib.suppress(RuntimeError):  # cannot start a thread; free the memory inline
+            thread = threading.Thread(target=_close, args=(close, _last), name="baftd-free", daemon=True)
+            thread.start()
+            _last = thread
+            return
+    close()
 
 
 def wait_until_freed() -> None:
@@ -53,7 +60,7 @@ def wait_until_freed() -> None:
         last.join(WAIT_TIMEOUT)
 
 
-def _close(fd: int, before: threading.Thread | None) -> None:
+def _close(close: Callable[[], None], before: threading.Thread | None) -> None:
     if before is not None:
         before.join()
-    os.close(fd)
+    close()

@@ -37,9 +37,12 @@ def bound_node(directory: Path = NODE_DIRECTORY) -> int:
 
 @contextlib.contextmanager
 def run_on_node(node: int, directory: Path = NODE_DIRECTORY) -> Iterator[None]:
-    """Restrict the calling thread to a node's CPUs for the duration of a block, if it may run on any of them."""
+    """Restrict the calling thread to a node's CPUs for the duration of a block, if it may run on any of them.
+
+    Threads that it starts inherit that. Linux takes their new pages from the node for as long as it has free memory.
+    """
     allowed = os.sched_getaffinity(0)
-    cpus = node_cpus(node, directory) & allowed
+    cpus = node_cpus(node, directory) & allowed if node >= 0 else set()
     if cpus:
         _set_affinity(cpus)
     try:

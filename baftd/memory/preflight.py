@@ -9,13 +9,13 @@ from __future__ import annotations
 
 import os
 import resource
-from collections.abc import Callable
+from collections.abc import Iterator
 from dataclasses import dataclass, field
-from typing import TypeAlias
 
 from baftd.display import format_bytes
 from baftd.errors import NoRoom
 from baftd.memory import freeing
+from baftd.system._cgroups import levels, read_text
 
 __all__ = [
     "MEMORY_FILE_SYSTEMS",
@@ -249,13 +249,13 @@ def read(shm_dir: str | os.PathLike[str], *, proc: str = "/proc", cgroup: str = 
         swap_free=memory.get("SwapFree", 0),
         memlock=-1 if soft == resource.RLIM_INFINITY else soft,
         accelerator=any(map(os.path.exists, _ACCELERATORS)),
-        cgroups=tuple(_cgroups(f"{proc}/self/cgroup", cgroup)),
+        cgroups=tuple(_cgroups(proc, cgroup)),
     )
 
 
 def _meminfo(path: str) -> dict[str, int]:
     values = {}
-    for line in _text(path).splitlines():
+    for line in read_text(path).splitlines():
         name, _, rest = line.partition(":")
         fields = rest.split()
         if fields and fields[0].isdigit():
@@ -267,7 +267,7 @@ def _file_system(path: str, mounts: str) -> str:
     """Return the file system type of `path`, from the longest matching mount point. The last mount wins a tie."""
     real = os.path.realpath(path)
     best, kind = "", ""
-    for line in _text(mounts).splitlines():
+    for line in read_text(mounts).splitlines():
         fields = line.split()
         if len(fields) < 3:
             continue
@@ -278,32 +278,11 @@ def _file_system(path: str, mounts: str) -> str:
     return kind
 
 
-def _cgroups(membership: str, mount: str) -> list[CgroupLimit]:
-    """Return every level of the daemon's memory cgroup that has a limit, innermost first."""
-    found = []
-    for line in _text(membership).splitlines():
-        _, _, rest = line.partition(":")
-        controllers, _, path = rest.partition(":")
-        if controllers == "":
-            found += _levels(mount, path, _limit_v2)
-        elif "memory" in controllers.split(","):
-            found += _levels(f"{mount}/memory", path, _limit_v1)
-    return found
-
-
-_LimitReader: TypeAlias = "Callable[[str, str], CgroupLimit | None]"
-
-
-def _levels(mount: str, path: str, limit_of: _LimitReader) -> list[CgroupLimit]:
-    # In a container, the path may be a host path that is not mounted, so that only the root level exists.
-    parts = [part for part in path.split("/") if part and part != ".."]
-    found = []
-    for depth in range(len(parts), -1, -1):
-        directory = "/".join([mount, *parts[:depth]])
-        limit = limit_of(directory, "/" + "/".join(parts[:depth]))
-        if limit is not None:
-            found.append(limit)
-    return found
+def _cgroups(proc: str, mount: str) -> Iterator[CgroupLimit]:
+    """Yield every level of the daemon's memory cgroup that has a limit, innermost first."""
+    for version, directory, name in levels("memory", proc, mount):
+        if (limit := (_limit_v2 if version == 2 else _limit_v1)(directory, name)) is not None:
+            yield limit
 
 
 def _limit_v2(directory: str, name: str) -> CgroupLimit | None:
@@ -324,7 +303,7 @@ def _limit_v1(directory: str, name: str) -> CgroupLimit | None:
 
 
 def _stat(path: str, key: str) -> int:
-    for line in _text(path).splitlines():
+    for line in read_text(path).splitlines():
         fields = line.split()
         if len(fields) == 2 and fields[0] == key and fields[1].isdigit():
             return int(fields[1])
@@ -333,16 +312,8 @@ def _stat(path: str, key: str) -> int:
 
 def _number(path: str) -> int | None:
     """Read an integer from a file. Return None if the file is missing or contains other text, such as "max"."""
-    text = _text(path).strip()
+    text = read_text(path).strip()
     return int(text) if text.isdigit() else None
-
-
-def _text(path: str) -> str:
-    try:
-        with open(path, encoding="utf-8", errors="replace") as file:
-            return file.read()
-    except OSError:
-        return ""  # not mounted, unreadable or another cgroup version: no limit
 
 
 def _whole_units(count: int) -> tuple[int, str]:

@@ -1,7 +1,7 @@
 """A slot: a tmpfs file that contains a header block and one serialized shard.
 
-The daemon creates the file and reads it with `preadv`. The trainer maps it. A slot is never truncated, because
-accessing a truncated mapping raises SIGBUS, whereas a short `preadv` is an ordinary error.
+The daemon creates the file, and the trainer maps it. A slot is never truncated, because accessing a truncated mapping
+raises SIGBUS. The daemon survives that (see `MemoryFile`), but the trainer does not.
 
 A *sparse* slot has memory only for its header. Accessing the rest of its mapping raises SIGBUS if the file system is
 full, so the daemon reserves all pages (`back`) before it grants the slot.
@@ -15,14 +15,12 @@ import errno
 import mmap
 import os
 import stat
-import sys
-from typing import TYPE_CHECKING, Any
-
-import xxhash
+from typing import TYPE_CHECKING
 
 from baftd.checkpoint.model.slot_state import SlotState
-from baftd.checkpoint.serialization.shard import CHUNK, DIGEST_BYTES, PAGE, ShardChunk
+from baftd.checkpoint.serialization.shard import CHUNK, PAGE
 from baftd.errors import Degraded, FormatError, NoRoom, UsageError
+from baftd.memory._memory_file import MemoryFile
 from baftd.memory.header import (
     CHECKSUM_OFFSET,
     HEADER_BYTES,
@@ -33,10 +31,12 @@ from baftd.memory.header import (
     pack_state,
     unpack_state,
 )
+from baftd.memory.numa import run_on_node
+from baftd.system._threads import CALLING_THREAD, ThreadBudget
 from baftd.system.procfs import leads_to
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable
 
     import numpy as np
     import numpy.typing as npt
@@ -44,18 +44,11 @@ if TYPE_CHECKING:
 __all__ = ["IMAGE_OFFSET", "SlotFile", "file_size"]
 
 IMAGE_OFFSET = HEADER_BYTES
-RESERVE_STEP = 256 << 20
-PREFAULT_STEP = 64 << 20
-DIGEST_STEP = 256 << 10
-"""Bytes read and hashed at a time, few enough to stay in the CPU cache."""
-_MADV_POPULATE_WRITE = 23  # Linux 5.14
+RELEASE_STEP = 256 << 20
 _PUNCH_HOLE = 0x03  # FALLOC_FL_KEEP_SIZE | FALLOC_FL_PUNCH_HOLE
-_MPOL_DEFAULT, _MPOL_PREFERRED = 0, 1
-_SET_MEMPOLICY = {"x86_64": 238, "aarch64": 237}
 _NO_SPACE_ERRORS = {errno.ENOSPC, errno.EDQUOT, errno.ENOMEM, errno.EFBIG}
 
 _libc = ctypes.CDLL(None, use_errno=True)
-_libc.madvise.argtypes = [ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int]
 _libc.fallocate.argtypes = [ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c_int64]
 
 
@@ -64,17 +57,16 @@ def file_size(image_capacity: int) -> int:
     return IMAGE_OFFSET + -(-image_capacity // PAGE) * PAGE
 
 
-class SlotFile:
+class SlotFile(MemoryFile):
     """An open slot, created with `create`, `open_rw` or `open_ro`.
 
-    Offsets are relative to the start of the serialized shard (the image). Only `prefault`, `pread_into` and
-    `digest_chunks` are thread-safe.
+    Offsets are relative to the start of the serialized shard (the image). Only the inherited methods are thread-safe.
     """
 
+    data_offset = IMAGE_OFFSET
+
     def __init__(self, path: str, fd: int, size: int, writable: bool) -> None:
-        self.path = path
-        self.fd = fd
-        self.size = size
+        super().__init__(path, fd, size)
         self.writable = writable
         self._map: mmap.mmap | None = None
         self._view: npt.NDArray[np.uint8] | None = None
@@ -91,10 +83,11 @@ class SlotFile:
         *,
         numa_node: int = -1,
         sparse: bool = False,
+        threads: ThreadBudget = CALLING_THREAD,
     ) -> SlotFile:
         """Create a FREE slot for shards of up to `image_capacity` bytes and, unless `sparse`, reserve all its memory.
 
-        Pages are reserved but not touched; see `prefault`. The file appears only once it is complete, so a crash or an
+        Pages may not be cleared yet; see `prefault`. The file appears only once it is complete, so a crash or an
         error leaves nothing behind. Raises `NoRoom` or `FileExistsError`.
         """
         path = os.fspath(path)
@@ -114,11 +107,8 @@ class SlotFile:
                 ) from error
             raise
         try:
-            with _preferred_node(numa_node):
-                # Reserve in steps: a signal restarts only one call, and a full tmpfs fails early.
-                reserved = IMAGE_OFFSET if sparse else size
-                for offset in range(0, reserved, RESERVE_STEP):
-                    os.posix_fallocate(fd, offset, min(RESERVE_STEP, reserved - offset))
+            with run_on_node(numa_node):
+                MemoryFile(path, fd, IMAGE_OFFSET if sparse else size).reserve(threads)
             os.ftruncate(fd, size)
             _write(fd, MAGIC + pack_state(SlotState.FREE, 0), 0)
             if not linked:
@@ -189,12 +179,7 @@ class SlotFile:
 
     def close(self) -> None:
         """Close and unmap the slot. A view returned by `image` keeps the mapping alive until it is released."""
-        self._unmap()
-        if self.fd >= 0:
-            os.close(self.fd)
-            self.fd = -1
-
-    def _unmap(self) -> None:
+        super().close()
         self._view = None
         if self._map is not None:
             # BufferError means that a view still exists. The mapping is then released with the last view.
@@ -273,89 +258,37 @@ class SlotFile:
         cancel: Callable[[], bool] = lambda: False,
         numa_node: int = -1,
         pace: Callable[[int], object] | None = None,
+        threads: ThreadBudget = CALLING_THREAD,
     ) -> None:
-        """Reserve and prefault all pages of a slot that holds nothing. If that fails, release them again.
+        """Prefault all pages of a slot that holds nothing. If that fails, release them again.
 
-        See `prefault` for the arguments. Raises `NoRoom`, `Degraded` if cancelled, or `OSError`.
+        Raises `NoRoom`, `Degraded` if cancelled, `FormatError` or `OSError`.
         """
-        offset = 0
-
-        def reserve(length: int) -> None:
-            nonlocal offset
-            if pace is not None:
-                pace(length)
-            try:
-                os.posix_fallocate(self.fd, offset, length)
-            except OSError as error:
-                if error.errno not in _NO_SPACE_ERRORS:
-                    raise
-                message = f"slot {self.path} needs {self.size / 1e6:.1f} MB, but {_format_free_space(self.fd)}."
-                raise NoRoom(message, hint="Enlarge the tmpfs.", missing=self.size - offset) from error
-            offset += length
-
+        done = 0
         try:
-            if self.prefault(cancel=cancel, numa_node=numa_node, pace=reserve) < self.size:
-                raise Degraded(f"the allocation of slot {self.path} was canceled.")
-        except BaseException:
-            with contextlib.suppress(OSError):  # the original error is the one to report
-                self.release()
-            raise
+            with run_on_node(numa_node):
+                done = self.prefault(cancel, pace, threads)
+        except OSError as error:
+            if error.errno not in _NO_SPACE_ERRORS:
+                raise
+            message = f"slot {self.path} needs {self.size / 1e6:.1f} MB, but {_format_free_space(self.fd)}."
+            missing = self.size - os.fstat(self.fd).st_blocks * 512
+            raise NoRoom(message, hint="Enlarge the tmpfs.", missing=missing) from error
+        finally:
+            if done < self.size:
+                with contextlib.suppress(OSError):  # the original error is the one to report
+                    self.release()
+        if done < self.size:
+            raise Degraded(f"the allocation of slot {self.path} was canceled.")
 
     def release(self) -> None:
         """Free the memory of everything but the header. The size and all mappings stay valid. Raises `OSError`."""
         before = os.fstat(self.fd)
-        for offset in range(IMAGE_OFFSET, self.size, RESERVE_STEP):
-            while _libc.fallocate(self.fd, _PUNCH_HOLE, offset, min(RESERVE_STEP, self.size - offset)) != 0:
+        for offset in range(IMAGE_OFFSET, self.size, RELEASE_STEP):
+            while _libc.fallocate(self.fd, _PUNCH_HOLE, offset, min(RELEASE_STEP, self.size - offset)) != 0:
                 if (code := ctypes.get_errno()) != errno.EINTR:
                     raise OSError(code, f"the memory of slot {self.path} cannot be released: {os.strerror(code)}")
         os.utime(self.fd, ns=(before.st_atime_ns, before.st_mtime_ns))  # `memory_retention` counts from this time
-
-    def prefault(
-        self,
-        cancel: Callable[[], bool] | None = None,
-        numa_node: int = -1,
-        pace: Callable[[int], object] | None = None,
-    ) -> int:
-        """Fault in every page for writing, without changing any data, and return the bytes touched.
-
-        In the daemon, this allocates the pages and charges them to it. In a trainer that has mapped the slot
-        (`address`, `image`), it populates the page table. A slot that was not mapped before is unmapped again, because
-        mapped pages count toward the daemon's RSS. Releases the GIL. Raises `NoRoom` if memory runs out.
-
-        Args:
-            cancel: Called before each 64 MiB. Returns True to stop.
-            pace: Called with the size of each step before it. May block.
-        """
-        mapped_before = self._map is not None
-        address = self._mapped_address()
-        done = 0
-        try:
-            with _preferred_node(numa_node):
-                while done < self.size and not (cancel is not None and cancel()):
-                    step = min(PREFAULT_STEP, self.size - done)
-                    if pace is not None:
-                        pace(step)
-                    self._populate(address + done, done, step)
-                    done += step
-        finally:
-            if not mapped_before:
-                self._unmap()
-        return done
-
-    def _populate(self, address: int, offset: int, length: int) -> None:
-        code = errno.EINTR
-        while code == errno.EINTR:
-            if _libc.madvise(address, length, _MADV_POPULATE_WRITE) == 0:
-                return
-            code = ctypes.get_errno()
-        if code == errno.EINVAL:
-            # Older kernels: read one byte per page. The file is preallocated, so this faults the page in too.
-            assert self._map is not None
-            self._map[offset : offset + length : PAGE]
-        elif code in _NO_SPACE_ERRORS:
-            raise NoRoom(f"slot {self.path}: no memory for its pages ({os.strerror(code)}).")
-        else:
-            raise OSError(code, f"slot {self.path} cannot be prefaulted (truncated?): {os.strerror(code)}")
 
     def pread(self, offset: int, length: int) -> bytes:
         """Read `length` bytes of the shard. Raise `FormatError` if the file is truncated."""
@@ -363,52 +296,11 @@ class SlotFile:
         self.pread_into(buffer, offset)
         return bytes(buffer)
 
-    def pread_into(self, buffer: bytearray | memoryview, offset: int) -> None:
-        """Fill `buffer` from the shard. Raise `FormatError` if the file is truncated."""
-        view = memoryview(buffer).cast("B")
-        done = 0
-        while done < len(view):
-            count = os.preadv(self.fd, [view[done:]], IMAGE_OFFSET + offset + done)
-            if count == 0:
-                raise FormatError(
-                    f"slot {self.path} ends at byte {IMAGE_OFFSET + offset + done}, before byte "
-                    f"{IMAGE_OFFSET + offset + len(view)}: it was truncated."
-                )
-            done += count
-
     def pwrite(self, data: bytes | bytearray | memoryview, offset: int) -> None:
         """Write fetched shard data. Raise `UsageError` if it does not fit, since a slot never grows."""
         if offset < 0 or offset + len(data) > self.capacity:
             raise UsageError(f"{len(data)} bytes at {offset} do not fit slot {self.path} of {self.capacity} bytes.")
         _write(self.fd, data, IMAGE_OFFSET + offset)
-
-    def digest_chunks(
-        self,
-        chunks: Iterable[ShardChunk],
-        cancel: Callable[[], bool] | None = None,
-        pace: Callable[[int], object] | None = None,
-    ) -> bytes:
-        """Return the concatenated xxh3-128 digests of `chunks`, stopping early if `cancel` returns True.
-
-        `pace` is called with each chunk's length before it is read, and may block. Releases the GIL. Raises
-        `FormatError` if the file is truncated.
-        """
-        # malloc would keep a freed buffer of this size resident, once for each thread that has used one.
-        view = memoryview(mmap.mmap(-1, DIGEST_STEP, flags=mmap.MAP_PRIVATE))
-        found = bytearray()
-        for offset, length in chunks:
-            if pace is not None:
-                pace(length)
-            if cancel is not None and cancel():
-                break
-            hasher = xxhash.xxh3_128()
-            for done in range(0, length, DIGEST_STEP):
-                part = view[: length - done]
-                self.pread_into(part, offset + done)
-                hasher.update(part)
-            found += hasher.digest()
-        assert len(found) % DIGEST_BYTES == 0
-        return bytes(found)
 
     # ------------------------------------------------------------------------------------ training process
 
@@ -479,19 +371,3 @@ def _write(fd: int, data: bytes | bytearray | memoryview, offset: int) -> None:
 def _format_free_space(fd: int) -> str:
     found = os.fstatvfs(fd)
     return f"{found.f_bavail * found.f_frsize / 1e6:.1f} MB of {found.f_blocks * found.f_frsize / 1e6:.1f} MB are free"
-
-
-@contextlib.contextmanager
-def _preferred_node(node: int) -> Any:
-    """Prefer a NUMA node for this thread's new pages. Do nothing if the host does not have that node."""
-    number = _SET_MEMPOLICY.get(os.uname().machine)
-    if node < 0 or node >= 64 or number is None or sys.maxsize <= 1 << 32:
-        yield
-        return
-    mask = ctypes.c_uint64(1 << node)
-    chosen = _libc.syscall(ctypes.c_long(number), ctypes.c_int(_MPOL_PREFERRED), ctypes.byref(mask), ctypes.c_ulong(65))
-    try:
-        yield
-    finally:
-        if chosen == 0:
-            _libc.syscall(ctypes.c_long(number), ctypes.c_int(_MPOL_DEFAULT), None, ctypes.c_ulong(0))

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import contextlib
-import os
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from typing import TypeVar
 
 from baftd.checkpoint.serialization.shard import CHUNK
+from baftd.system._cgroups import usable_cores
 
 __all__ = ["map_parallel", "split_range"]
 
@@ -38,7 +38,7 @@ def map_parallel(work: Callable[[_T], _R], items: Sequence[_T], nbytes: int, thr
     """
     if nbytes <= PIECE_BYTES:
         return [work(item) for item in items]
-    threads = min(threads or min(MAX_THREADS, len(os.sched_getaffinity(0))), -(-nbytes // PIECE_BYTES))
+    threads = min(threads or min(MAX_THREADS, usable_cores()), -(-nbytes // PIECE_BYTES))
     results: dict[int, _R] = {}
     errors: list[BaseException] = []
     indices, lock = iter(range(len(items))), threading.Lock()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ctypes
 import errno
 import os
 import random
@@ -11,21 +10,21 @@ import stat
 import subprocess
 import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
 import pytest
-import xxhash
 
 from baftd.checkpoint.model.ids import FencingToken
 from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.serialization.shard import ShardChunk
 from baftd.errors import FormatError, NoRoom, UsageError
-from baftd.memory import slot_file
+from baftd.memory import _memory_file
 from baftd.memory.header import NO_DIGEST, SlotHeader
 from baftd.memory.slot_file import IMAGE_OFFSET, SlotFile, file_size
+from baftd.system._threads import ThreadBudget
 from tests.support.tmpfs import shm_directory, small_tmpfs
 
 MIB = 1 << 20
@@ -298,29 +297,8 @@ def test_a_truncated_slot_is_an_error_not_a_signal(shm: Path) -> None:
             slot.read_header()
         with pytest.raises(FormatError, match="truncated"):
             slot.read_state()
-        with pytest.raises(FormatError, match="SIGBUS"):
+        with pytest.raises(FormatError, match="truncated"):
             slot.prefault()
-
-
-def test_truncated_under_the_daemons_prefault(shm: Path) -> None:
-    with SlotFile.create(shm / "slot", 2 * MIB) as slot:
-        address = slot.address  # mapped at full length
-        os.truncate(shm / "slot", MIB)
-        with pytest.raises(OSError, match="cannot be prefaulted") as caught:
-            slot.prefault()
-        assert caught.value.errno in (errno.EFAULT, errno.ENOMEM)
-        assert slot.address == address
-
-
-def test_digests_are_those_of_the_chunks(slot: SlotFile) -> None:
-    content = np.random.default_rng(1).integers(0, 256, slot.capacity, dtype=np.uint8)
-    slot.pwrite(content.tobytes(), 0)
-    chunks = [ShardChunk(0, 4096), ShardChunk(4096, MIB), ShardChunk(4096 + MIB, 17), ShardChunk(slot.capacity - 1, 1)]
-    expected = b"".join(xxhash.xxh3_128_digest(content[o : o + n].tobytes()) for o, n in chunks)
-    assert slot.digest_chunks(chunks) == expected
-    answers = iter([False, False, True])
-    assert slot.digest_chunks(chunks, cancel=lambda: next(answers)) == expected[:32]
-    assert slot.digest_chunks([]) == b""
 
 
 # ---------------------------------------------------------------------------------------------- prefault
@@ -330,33 +308,25 @@ def test_digests_are_those_of_the_chunks(slot: SlotFile) -> None:
 def kernel(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
     """Both ways to touch pages."""
     if request.param == "older kernel":
-
-        class Old:
-            @staticmethod
-            def madvise(*_: object) -> int:
-                ctypes.set_errno(errno.EINVAL)
-                return -1
-
-        monkeypatch.setattr(slot_file, "_libc", Old)
+        monkeypatch.setattr(_memory_file, "_MADV_POPULATE_WRITE", 9999)
     return str(request.param)
 
 
 def test_prefault_touches_everything_and_changes_nothing(
     slot: SlotFile, kernel: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(slot_file, "PREFAULT_STEP", MIB)
+    monkeypatch.setattr(_memory_file, "BATCH_BYTES", MIB)
     content = random.Random(0).randbytes(slot.capacity)
     slot.pwrite(content, 0)
     seen: list[int] = []
     assert slot.prefault(pace=seen.append) == slot.size
     assert seen == [MIB, MIB, slot.size - 2 * MIB]
     assert slot.pread(0, slot.capacity) == content
-    assert slot._map is None  # the daemon's resident set must not hold the slots
 
 
 def test_prefault_can_be_stopped(slot: SlotFile, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(slot_file, "PREFAULT_STEP", MIB)
-    answers = iter([False, True])
+    monkeypatch.setattr(_memory_file, "BATCH_BYTES", MIB)
+    answers = iter([False, True, True])
     assert slot.prefault(cancel=lambda: next(answers)) == MIB
 
 
@@ -386,28 +356,28 @@ def test_prefault_beside_a_writer_loses_no_byte(slot: SlotFile, kernel: str) -> 
             thread.join(30)
 
 
-def test_no_memory_while_prefaulting_is_no_room(slot: SlotFile, monkeypatch: pytest.MonkeyPatch) -> None:
-    class Full:
-        calls = 0
+def test_no_memory_while_backing_is_no_room(shm: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fallocate(fd: int, offset: int, length: int, real: Callable[..., None] = os.posix_fallocate) -> None:
+        if offset:
+            raise OSError(errno.ENOSPC, "full")
+        real(fd, offset, length)
 
-        @classmethod
-        def madvise(cls, *_: object) -> int:
-            cls.calls += 1
-            ctypes.set_errno(errno.EINTR if cls.calls < 3 else errno.ENOSPC)
-            return -1
-
-    monkeypatch.setattr(slot_file, "_libc", Full)
-    with pytest.raises(NoRoom, match="no memory for its pages"):
-        slot.prefault()
-    assert Full.calls == 3
+    monkeypatch.setattr(_memory_file, "BATCH_BYTES", MIB)
+    monkeypatch.setattr(_memory_file, "_MADV_POPULATE_WRITE", 9999)
+    monkeypatch.setattr(os, "posix_fallocate", fallocate)
+    with SlotFile.create(shm / "slot", 3 * MIB, sparse=True) as slot:
+        with pytest.raises(NoRoom, match=r"needs 3\.1 MB") as caught:
+            slot.back(threads=ThreadBudget(2))
+        assert caught.value.missing == slot.size - MIB
+        assert os.fstat(slot.fd).st_blocks * 512 < MIB
 
 
 def test_a_numa_node_is_a_hint(shm: Path) -> None:
     for node in (0, 63, 64, 10**6):
         with SlotFile.create(shm / f"slot-{node}", MIB, numa_node=node) as slot:
-            assert slot.prefault(numa_node=node) == slot.size
-    # The policy of this thread is back to the default: anonymous memory can be had from any node.
-    bytearray(MIB)
+            slot.release()
+            slot.back(numa_node=node)
+            assert slot.is_backed
 
 
 def test_the_daemons_side_needs_no_numpy(shm: Path) -> None:

@@ -49,6 +49,11 @@ class Hardware:
         """Return the seconds that `operation`, a field of `Rates`, takes from now."""
         return self._reserve("memory", nbytes, self.rates.node_memory, getattr(self.rates, operation))
 
+    def lock_inode(self, inode, seconds):
+        """Return the seconds from now until a call ends that holds a tmpfs file's lock for `seconds`."""
+        self._busy_until[inode] = max(kernel.now, self._busy_until.get(inode, 0.0)) + seconds
+        return self._busy_until[inode] - kernel.now
+
     def copy_from_device(self, nbytes):
         """Return the seconds that a device's copy engine takes from now."""
         if self._devices_share_memory:
@@ -66,6 +71,17 @@ class Hardware:
 def use_memory(nbytes, operation):
     if nbytes >= PIECE:
         kernel.sleep(kernel.process.node.hardware.reserve_memory(nbytes, operation))
+
+
+def _allocate(fd, offset, nbytes, *, locked=True, fallocate=os.posix_fallocate):
+    """Charge unless the file has its memory. `fallocate` holds the file's inode lock, and page faults do not."""
+    found = os.fstat(fd)
+    missing = min(nbytes, max(found.st_size, offset + nbytes) - found.st_blocks * 512)
+    if missing >= PIECE:
+        hardware = kernel.process.node.hardware
+        seconds = hardware.reserve_memory(missing, "allocate")
+        kernel.sleep(hardware.lock_inode(found.st_ino, seconds) if locked else seconds)
+    fallocate(fd, offset, nbytes)
 
 
 def _use_file(fd, nbytes, operation):
@@ -95,12 +111,11 @@ def _scaled_constants(scale):
         "baftd.peers.server": {"SEND_BYTES": PIECE},
         "baftd.storage.io.writer": {"BLOCK": PIECE},
         "baftd.storage.io.reader": {"MAX_RUN_BYTES": PIECE},
-        "baftd.memory.slot_file": {"PREFAULT_STEP": PIECE},
+        "baftd.memory._memory_file": {"BATCH_BYTES": PIECE},
         "baftd.checkpoint.redundancy.memory_policy": {"SMALL_POOL_BYTES": 0},
         "baftd.pipeline.pacing": {"ASSUMED_LINK_RATE": scale},
         "baftd.daemon.runtime.throttle": {"UNTHROTTLED_BYTES": PIECE, "THROTTLE_QUANTUM": PIECE},
         "baftd.daemon.slots.backing": {"MIN_BACKING_RATE": scale},
-        "baftd.daemon.slots.verify": {"BATCH_CHUNKS": 2, "CHUNK": PIECE},
         "baftd.daemon.slots.nonfinite": {"SAMPLE_BYTES": 256},
         "baftd.daemon.slots.parity_store": {"BUFFER_ALIGNMENT": 4096, "DECODE_BATCH_BYTES": 2 * PIECE},
         "baftd.daemon.handlers.provision": {"SMALL_POOL_BYTES": 0},
@@ -118,7 +133,7 @@ def install(spec):
         replace(module, **{key: scale(vars(module)[key]) if new is scale else new for key, new in constants.items()})
 
     from baft_client.engine import fallback
-    from baftd.memory import arena, preflight, slot_file
+    from baftd.memory import _memory_file, arena, preflight
     from baftd.peers.timeouts import TransferTimeouts
 
     *timeouts, minimum_rate = TransferTimeouts.__init__.__defaults__
@@ -129,10 +144,13 @@ def install(spec):
 
     replace(os, preadv=charged(os.preadv, lambda fd, buffers, offset: _use_file(fd, len(buffers[0]), "digest")))
     replace(os, pwrite=charged(os.pwrite, lambda fd, data, offset: _use_file(fd, len(data), "copy")))
-    replace(os, posix_fallocate=charged(os.posix_fallocate, lambda fd, offset, nbytes: use_memory(nbytes, "allocate")))
+    replace(os, posix_fallocate=_allocate)
     replace(os, fsync=lambda fd: kernel.sleep(kernel.delay(0.002)))
     replace(fallback, digest_chunks=charged(fallback.digest_chunks, lambda address, nbytes: use_memory(nbytes, "copy")))
-    replace(slot_file.SlotFile, _populate=lambda *_: None)
+    file = _memory_file.MemoryFile
+    replace(file, _populate=lambda self, address, offset, nbytes: _allocate(self.fd, offset, nbytes, locked=False))
+    digest = charged(_memory_file._digest_mapped, lambda _, chunks: use_memory(sum(n for _, n in chunks), "digest"))
+    replace(_memory_file, _digest_mapped=digest)
     # What else runs on this machine must not matter. Only `memory_limit` makes memory scarce.
     replace(arena, _allocated_bytes=_shard_bytes)
     plenty = os.statvfs_result((4096, 4096, *[1 << 28] * 6, 0, 255))

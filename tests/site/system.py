@@ -129,8 +129,9 @@ def _install_processes():
     replace(signal, pthread_sigmask=_ignore, valid_signals=set, set_wakeup_fd=lambda fd, **_: 0)  # 0: it is taken
     replace(select, select=_select)
 
-    from baftd.system import procfs, syscalls
+    from baftd.system import _cgroups, procfs, syscalls
 
+    replace(_cgroups, levels=lambda *_: ())
     replace(procfs, stat_fields=_stat_fields)
     replace(syscalls, pidfd_open=lambda pid: pid)
 

@@ -234,9 +234,9 @@ class SlotProvisioner:
         unbacked = [slot for slot in created if not synchronous or slot not in indices[: minimum - deferred]]
         try:
             for slot in created:
-                job.files.create(rank, slot, self._capacity, self._message.numa_node, sparse=slot in unbacked)
+                job.files.create(rank, slot, self._capacity, sparse=True)
                 if slot not in unbacked:
-                    job.files.get(rank, slot).prefault(numa_node=self._message.numa_node)
+                    job.files.get(rank, slot).back(numa_node=self._message.numa_node, threads=context.workers.threads)
             control = job.arena.control_path(rank)
             if not os.path.exists(control):
                 ControlPage.create(control, rank=rank).close()

@@ -161,7 +161,7 @@ class DivergenceMonitor:
             workers = self._context.workers
             with workers.create_work("scan", shard.image_length) as work:  # Digests need the urgent threads.
                 work.expedite()
-                findings = await workers.prefault(self._scan, shard.rank, slot, remaining, throttle=work)
+                findings = await workers.background(self._scan, shard.rank, slot, remaining, throttle=work)
         await asyncio.gather(*map(asyncio.shield, baseline.scans))
         found = baseline.unexpected(findings)
         if not found:

@@ -115,7 +115,7 @@ class LocalJob:
         self.clients = clients
         self.machine = machine
         self.arena = arena
-        self.files = SlotFiles(arena)
+        self.files = SlotFiles(arena, context.workers.threads)
         self.replicas = ReplicaStore(machine, arena, self.files)
         """Replicas of other nodes' shards."""
         self.copy_watch = ReplicationMonitor()

@@ -117,7 +117,10 @@ class SlotVerifier:
 
     def _digest(self, command: VerifySlot, work: ThrottledWork | None = None) -> ShardMetadata:
         with self._spans.span("digest", rank=command.rank, step=command.shard.step, bytes=command.shard.image_length):
-            return self._files.verify(command.rank, command.slot, self._context.workers.cancel, work)
+            workers = self._context.workers
+            if work is None:  # a device rank's slots are digested after every snapshot
+                self._files.get(command.rank, command.slot).keep_mapped()
+            return self._files.verify(command.rank, command.slot, workers.cancel, work, workers.threads_for(work))
 
     async def _verify(
         self, command: VerifySlot, digest: Callable[[], Awaitable[ShardMetadata]], previous: asyncio.Task[None] | None

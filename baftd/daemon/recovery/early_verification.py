@@ -90,7 +90,9 @@ class EarlyVerifier:
                 version = _version(file)
                 if salvaged and (header := file.read_header()) and header.root_digest == salvaged.root_digest:
                     return _Verified(salvaged, version, salvaged_at)
-                return _Verified(verify_slot(file, cancel=workers.cancel, threads=0).metadata, version, started)
+                return _Verified(
+                    verify_slot(file, cancel=workers.cancel, threads=workers.threads).metadata, version, started
+                )
 
         try:
             results[rank] = await workers.urgent(run)

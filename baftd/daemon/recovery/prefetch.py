@@ -22,7 +22,7 @@ from baftd.daemon.recovery.sources import fetch_into, slot_capacity
 from baftd.daemon.recovery.survey import JobSurvey, Surveyor
 from baftd.daemon.runtime._fanout import gather_all, live_peers, memory_shards
 from baftd.daemon.runtime.context import DaemonContext
-from baftd.daemon.slots.verify import digest_chunks, read_image_header
+from baftd.daemon.slots.verify import read_image_header
 from baftd.errors import BaftError, NothingRestorable
 from baftd.memory import freeing
 from baftd.memory.slot_file import IMAGE_OFFSET, SlotFile, file_size
@@ -138,7 +138,8 @@ class Prefetcher:
         try:
             with SlotFile.open_ro(shard.path) as file:
                 chunks = read_image_header(file).all_chunks()
-                return digest_chunks(file, chunks, self._context.workers.cancel.is_set, threads=0) == shard.digests
+                workers = self._context.workers
+                return file.digest_chunks(chunks, workers.cancel.is_set, threads=workers.threads) == shard.digests
         except (BaftError, OSError) as error:
             self._context.log.warning("prefetch_unreadable", path=shard.path, why=str(error))
             return False

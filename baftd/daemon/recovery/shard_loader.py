@@ -252,7 +252,9 @@ class ShardLoader:
     async def _verify(self, job: LocalJob, rank: int, slot: int) -> ShardMetadata:
         """Read a slot in full and check it against its header. The ranks are waiting, so use several threads."""
         workers, file = self._context.workers, job.files.get(rank, slot)
-        return (await workers.urgent(lambda: verify_slot(file, cancel=workers.cancel, threads=0))).metadata
+        return (
+            await workers.urgent(lambda: verify_slot(file, cancel=workers.cancel, threads=workers.threads))
+        ).metadata
 
     async def _fetch(
         self, job: LocalJob, rank: int, held: StoredShard, progress: Callable[[int, int], None]

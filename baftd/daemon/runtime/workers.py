@@ -1,18 +1,21 @@
-"""Small, named thread pools for blocking work.
+"""Named thread pools for blocking work.
 
 The event loop never touches bulk data. *Urgent* work (allocating slots, restoring) has a caller waiting and runs at the
 daemon's own priority. *Background* work (digests, durable writes, prefaulting additional slots) competes with training
 for cores, memory and disk, so it runs at low priority (`priority.py`) and is spread over the time available
 (`throttle.py`). The digests of device shards are the exception: no commit happens without them, and their ranks compute
 on accelerators, so they run at full speed on up to half of the cores. Thread priorities are assigned only here.
+
+A pool has a thread for each shard that is being worked on. Digests and allocations, which are bound by the CPU, get
+further threads from a `ThreadBudget`.
 """
 
 from __future__ import annotations
 
 import asyncio
-import os
 import threading
 import time
+import weakref
 from collections.abc import Callable
 from concurrent import futures
 from concurrent.futures import ThreadPoolExecutor
@@ -24,11 +27,15 @@ from baftd.daemon.runtime.throttle import ThrottledWork
 from baftd.daemon.runtime.write_progress import WriteProgress
 from baftd.errors import Degraded
 from baftd.memory.numa import run_on_node
+from baftd.system._cgroups import usable_cores
+from baftd.system._threads import ThreadBudget
 
 __all__ = ["STORAGE_TIMEOUT", "WorkerPools"]
 
 T = TypeVar("T")
 
+CONCURRENT_SHARDS = 16
+"""Shards that can be read, written or received at once even on few cores, because their threads mostly wait."""
 STORAGE_TIMEOUT = 12.0
 """Seconds without a response after which the durable directory is considered unreadable."""
 DEADLINE_CHECK_INTERVAL = 0.25
@@ -46,9 +53,7 @@ class WorkerPools:
     def __init__(
         self,
         *,
-        urgent: int = 4,
-        background: int = 2,
-        durable: int = 2,
+        pool_size: int | None = None,
         clock: Callable[[], float] = time.monotonic,
         limit: Callable[[int], float] | None = None,
         storage_timeout: float | None = STORAGE_TIMEOUT,
@@ -57,9 +62,7 @@ class WorkerPools:
         """Create the pools.
 
         Args:
-            urgent: Maximum threads in each of the urgent, storage query and prefault pools.
-            background: Maximum threads in each of the digest and replication pools.
-            durable: Maximum threads for durable writes.
+            pool_size: Maximum threads for each kind of work. By default, it follows the usable cores.
             clock: Monotonic clock, in seconds.
             limit: Hard rate limit on durable writes. See `Limiter`.
             storage_timeout: Seconds; see `query_storage`. None if the tier enforces its own timeouts.
@@ -78,23 +81,48 @@ class WorkerPools:
         self._futures: set[futures.Future[Any]] = set()
         self._active_work: set[ThrottledWork] = set()
         self._lock = threading.Lock()
-        lower = self.priorities.lower
-        self._urgent = ThreadPoolExecutor(urgent, thread_name_prefix="baftd-urgent")
-        # Storage queries have their own pool: a hung file system blocks threads that urgent work would need.
-        self._query_pool = ThreadPoolExecutor(urgent, thread_name_prefix="baftd-ask")
-        self._read_pool = ThreadPoolExecutor(MAX_READ_THREADS, thread_name_prefix="baftd-read")
+        self._cancel_events: weakref.WeakSet[threading.Event] = weakref.WeakSet()
+        cores = usable_cores()
+        half = max(1, cores // 2)
+        self.threads = ThreadBudget(max(half, min(2, cores)))
+        """For passes that a commit, a restore or a trainer waits for."""
+        self.background_threads = ThreadBudget(half)
+        """For throttled passes, whose sleeping threads must not take the place of the others."""
+        size = pool_size or max(CONCURRENT_SHARDS, half)
+        self._pools: list[ThreadPoolExecutor] = []
+        # The first four are never lowered, because an unprivileged daemon could not raise their threads again.
+        self._urgent = self._create_pool("urgent", size)
+        self._device_pool = self._create_pool("device", max(2, half))
+        # A hung file system blocks threads for good, and writes and transfers can take minutes. Nothing else must
+        # queue behind them.
+        self._query_pool = self._create_pool("ask", size)
+        read_pool = self._create_pool("read", MAX_READ_THREADS)
+        self._durable = self._create_pool("durable", size)
+        self._replication_pool = self._create_pool("copy", size)
+        self._background = self._create_pool("background", size)
         self.storage_reads = StorageReads(
-            lambda work: self._submit(self._read_pool, work), limit=urgent, timeout=storage_timeout, clock=clock
+            lambda work: self._submit(read_pool, work),
+            limit=min(size, MAX_READ_THREADS // 2),
+            timeout=storage_timeout,
+            clock=clock,
         )
-        self._background = ThreadPoolExecutor(background, thread_name_prefix="baftd-digest", initializer=lower)
-        # This pool is never lowered, because an unprivileged daemon could not raise its threads again.
-        cores = len(os.sched_getaffinity(0))
-        self._device_pool = ThreadPoolExecutor(max(background, cores // 2), thread_name_prefix="baftd-device")
-        # A durable write can take minutes, and digests must not queue behind it.
-        self._durable = ThreadPoolExecutor(durable, thread_name_prefix="baftd-durable", initializer=lower)
-        # Digests of local shards must not queue behind replication of other nodes' shards.
-        self._replication_pool = ThreadPoolExecutor(background, thread_name_prefix="baftd-copy")
-        self._prefault_pool = ThreadPoolExecutor(urgent, thread_name_prefix="baftd-touch", initializer=lower)
+
+    def _create_pool(self, name: str, size: int) -> ThreadPoolExecutor:
+        self._pools.append(ThreadPoolExecutor(size, thread_name_prefix=f"baftd-{name}"))
+        return self._pools[-1]
+
+    def threads_for(self, work: ThrottledWork | None) -> ThreadBudget:
+        """Return the budget for a pass that starts now under the throttle `work`."""
+        return self.threads if work is None or work.is_expedited else self.background_threads
+
+    def create_cancel_event(self) -> threading.Event:
+        """Return an event with which the caller can cancel one piece of work. `stop` sets it too."""
+        event = threading.Event()
+        with self._lock:
+            self._cancel_events.add(event)
+        if self.cancel.is_set():
+            event.set()
+        return event
 
     async def urgent(self, work: Callable[..., T], *args: Any) -> T:
         """Run `work(*args)` in a thread at the daemon's priority."""
@@ -173,13 +201,6 @@ class WorkerPools:
         """Run `work(*args)`, which receives peer replicas and sets its own priority through `TransferThrottle`."""
         return await self._run(self._replication_pool, self.priorities.restore, work, *args)
 
-    async def prefault(self, work: Callable[..., T], *args: Any, throttle: ThrottledWork | None = None) -> T:
-        """Run `work(*args)`, which prefaults pages, in a low-priority thread.
-
-        If given, `throttle` controls the priority.
-        """
-        return await self._run_lowered(self._prefault_pool, work, *args, throttle=throttle)
-
     async def _run_lowered(
         self, pool: ThreadPoolExecutor, work: Callable[..., T], *args: Any, throttle: ThrottledWork | None = None
     ) -> T:
@@ -245,6 +266,9 @@ class WorkerPools:
     def stop(self) -> None:
         """Set `cancel` and wake throttled threads so that they exit."""
         self.cancel.set()
+        with self._lock:
+            for event in self._cancel_events:
+                event.set()
         for work in self.active_work:
             work.expedite()
 
@@ -255,20 +279,10 @@ class WorkerPools:
         ends it.
         """
         self.stop()
-        pools = (
-            self._urgent,
-            self._query_pool,
-            self._read_pool,
-            self._background,
-            self._device_pool,
-            self._durable,
-            self._replication_pool,
-            self._prefault_pool,
-        )
-        for pool in pools:
+        for pool in self._pools:
             pool.shutdown(wait=False, cancel_futures=True)
         if futures.wait(set(self._futures), timeout=self._shutdown_timeout).not_done:
             return False
-        for pool in pools:
+        for pool in self._pools:
             pool.shutdown(wait=True)
         return True

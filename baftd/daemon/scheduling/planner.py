@@ -13,7 +13,6 @@ because the daemon competes with training for CPU. All ranks are sampled at the 
 from __future__ import annotations
 
 import asyncio
-import os
 import time
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
@@ -34,6 +33,7 @@ from baftd.errors import BaftError, FormatError
 from baftd.pipeline.events import EVENT_BYTES
 from baftd.pipeline.governor import Decision, Governor, RankSetup, StepRecord
 from baftd.pipeline.interval import Interval
+from baftd.system._cgroups import usable_cores
 from baftd.wire import codec
 from baftd.wire.messages import CopyPlan, DeviceInfo, RankStep, ScheduleInfo, Timings, WireToken
 
@@ -142,7 +142,7 @@ class SnapshotPlanner:
         self._fixed = Interval() if interval is None else Interval(interval.steps, interval.seconds)
         self._probe = settings.overhead_probe if interval is None else 0
         self._min_replication_period = settings.copies_every
-        self._cores = len(os.sched_getaffinity(0))
+        self._cores = usable_cores()
         self.traces = TraceStore()
         self.failures = FailureStats(job)
         self.governor = self._new_governor()

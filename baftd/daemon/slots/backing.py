@@ -21,7 +21,7 @@ from baftd.memory.slot_file import SlotFile
 __all__ = ["SlotBacker"]
 
 MIN_BACKING_RATE = 256 << 20
-"""Bytes per second below which backing a slot ahead of need stops yielding the CPU."""
+"""Bytes per second and thread below which backing a slot ahead of need stops yielding the CPU."""
 CANCEL_TIMEOUT = 10.0
 """Seconds to wait for cancelled work to return its memory. Work that is still queued by then holds none."""
 
@@ -162,20 +162,21 @@ class SlotBacker:
     async def _fill(self, command: BackSlot, file: SlotFile, numa_node: int) -> None:
         """Reserve memory for the slot and allocate it. Raises `NoRoom`, `Degraded` if cancelled, or `OSError`."""
         rank, workers, memory, job = command.rank, self._context.workers, self._context.memory, self._job_name
-        cancelled, margin = threading.Event(), self._margin(rank, file.size)
+        cancelled, margin = workers.create_cancel_event(), self._margin(rank, file.size)
         task = asyncio.current_task()
         assert task is not None
 
         def run() -> None:
             with memory.growing(job, rank, file.path, file.size, margin=margin):
-                file.back(cancel=lambda: cancelled.is_set() or workers.cancel.is_set(), numa_node=numa_node, pace=work)
+                file.back(cancel=cancelled.is_set, numa_node=numa_node, pace=work, threads=workers.threads_for(work))
 
-        with workers.create_work("touch", file.size, within=file.size / MIN_BACKING_RATE) as work:
+        within = file.size / (MIN_BACKING_RATE * workers.background_threads.per_pass)
+        with workers.create_work("touch", file.size, within=within) as work:
             self._backing[rank, command.slot] = entry = _Backing(work, cancelled, task)
             if self._allocator.lacks_slot(rank):
                 work.expedite()
             try:
-                await workers.prefault(run, throttle=work)
+                await workers.background(run, throttle=work)
             finally:
                 if self._backing.get((rank, command.slot)) is entry:
                     del self._backing[rank, command.slot]

@@ -23,6 +23,7 @@ from baftd.memory.arena import JobArena
 from baftd.memory.control import ControlPage
 from baftd.memory.header import NO_DIGEST, SlotHeader
 from baftd.memory.slot_file import IMAGE_OFFSET, SlotFile
+from baftd.system._threads import CALLING_THREAD, ThreadBudget
 from baftd.wire.messages import SlotShard
 
 __all__ = ["SlotFiles"]
@@ -31,11 +32,12 @@ __all__ = ["SlotFiles"]
 class SlotFiles:
     """Opens, reads and updates a job's slot files.
 
-    Use on the event loop, except for `verify`, `create`, `finish_fetch`, `known_layout` and `prefault`, which block and
+    Use on the event loop, except for `verify`, `create`, `finish_fetch` and `known_layout`, which block and
     run in worker threads.
     """
 
-    def __init__(self, arena: JobArena) -> None:
+    def __init__(self, arena: JobArena, threads: ThreadBudget = CALLING_THREAD) -> None:
+        self._threads = threads
         self.arena = arena
         self.layouts: dict[bytes, ShardMap] = {}
         """Tree digest -> layout, for the layouts seen since the daemon started."""
@@ -67,7 +69,7 @@ class SlotFiles:
 
     def create(self, rank: int, slot: int, capacity: int, numa_node: int = -1, *, sparse: bool = False) -> None:
         """Create a slot file and, unless `sparse`, reserve its memory. Blocks. Raises `NoRoom`."""
-        file = self.arena.create_slot(rank, slot, capacity, numa_node=numa_node, sparse=sparse)
+        file = self.arena.create_slot(rank, slot, capacity, numa_node=numa_node, sparse=sparse, threads=self._threads)
         with self._lock:
             self._files[rank, slot] = file
 
@@ -209,13 +211,18 @@ class SlotFiles:
         return shard_metadata(header, layout, root, digests), True
 
     def verify(
-        self, rank: int, slot: int, cancel: threading.Event, pace: Callable[[int], object] | None = None
+        self,
+        rank: int,
+        slot: int,
+        cancel: threading.Event,
+        pace: Callable[[int], object] | None = None,
+        threads: ThreadBudget | None = None,
     ) -> ShardMetadata:
         """Read a sealed slot in full and check it against its header. Blocks; `pace` can throttle the reads.
 
         Raises `FormatError`, `VerificationFailed`, or `Degraded` if cancelled.
         """
-        verified = verify_slot(self.get(rank, slot), cancel=cancel, pace=pace)
+        verified = verify_slot(self.get(rank, slot), cancel=cancel, pace=pace, threads=threads or self._threads)
         if verified.metadata.rank != rank or verified.header.job != self.arena.job:
             raise FormatError(f"{self.arena.slot_path(rank, slot)}: the slot belongs to job {verified.header.job}.")
         self.layouts.setdefault(verified.metadata.tree_digest, verified.image)

@@ -1,16 +1,13 @@
 """Verification of a slot: checks that its header, serialized shard and digests agree.
 
-Trainers write the slots, so their contents are not trusted. Every length is checked against the file, and data is read
-with `preadv`, so that a truncated file causes an error instead of SIGBUS. The daemon never maps a slot. The functions
+Trainers write the slots, so their contents are not trusted. Every length is checked against the file. The functions
 block and run in worker threads.
 """
 
 from __future__ import annotations
 
-import os
 import threading
-from collections.abc import Callable, Collection, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable, Collection
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
@@ -19,9 +16,10 @@ import xxhash
 from baftd.checkpoint.model.metadata import ShardMetadata
 from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.serialization.header import ShardHeader, header_length, parse_shard_header
-from baftd.checkpoint.serialization.shard import CHUNK, DIGEST_BYTES, ShardChunk, ShardMap, TensorPlacement, root_digest
+from baftd.checkpoint.serialization.shard import DIGEST_BYTES, ShardMap, TensorPlacement, root_digest
 from baftd.errors import Degraded, FormatError, VerificationFailed
 from baftd.memory.header import NO_DIGEST, SlotHeader
+from baftd.system._threads import CALLING_THREAD, ThreadBudget
 
 if TYPE_CHECKING:
     from baftd.memory.slot_file import SlotFile
@@ -29,7 +27,6 @@ if TYPE_CHECKING:
 __all__ = [
     "VerifiedSlot",
     "check_fetched_shard",
-    "digest_chunks",
     "metadata_from_header",
     "read_image_header",
     "read_sealed",
@@ -37,10 +34,6 @@ __all__ = [
     "shard_metadata",
     "verify_slot",
 ]
-
-BATCH_CHUNKS = 16
-"""Chunks that a thread digests at a time if several share a slot."""
-MAX_THREADS = 8
 
 
 @dataclass(frozen=True)
@@ -98,20 +91,19 @@ def verify_slot(
     *,
     cancel: threading.Event | None = None,
     pace: Callable[[int], object] | None = None,
-    threads: int = 1,
+    threads: ThreadBudget = CALLING_THREAD,
 ) -> VerifiedSlot:
     """Check that the contents of a sealed slot match its header.
 
-    Every chunk is read and digested. `pace` is called with each chunk's size first, and may block. Up to `threads`
-    threads share a large slot; 0 uses the available CPUs.
+    Every chunk is read and digested. See `MemoryFile` for `pace`.
 
     Raises `FormatError` for bad headers, `VerificationFailed` for bad data, and `Degraded` if cancelled.
     """
     header, image = read_sealed(slot)
     chunks = image.all_chunks()
-    digests = digest_chunks(slot, chunks, None if cancel is None else cancel.is_set, pace, threads)
+    digests = slot.digest_chunks(chunks, None if cancel is None else cancel.is_set, pace, threads)
     if len(digests) != DIGEST_BYTES * len(chunks):
-        raise Degraded(f"{slot.path}: verification was canceled because the daemon is shutting down.")
+        raise Degraded(f"{slot.path}: verification was canceled.")
     root = root_digest(digests, image.length)
     if header.root_digest not in (root, NO_DIGEST):
         raise VerificationFailed(
@@ -121,22 +113,6 @@ def verify_slot(
     if header.root_digest == NO_DIGEST and header.state is SlotState.VERIFIED:
         raise VerificationFailed(f"{slot.path}: the slot is marked as verified but has no digest.")
     return VerifiedSlot(header, image, shard_metadata(header, image, root, digests))
-
-
-def digest_chunks(
-    slot: SlotFile,
-    chunks: Sequence[ShardChunk],
-    cancel: Callable[[], bool] | None,
-    pace: Callable[[int], object] | None = None,
-    threads: int = 1,
-) -> bytes:
-    """Like `SlotFile.digest_chunks`, in up to `threads` threads. 0 uses the available CPUs."""
-    threads = threads or min(MAX_THREADS, len(os.sched_getaffinity(0)))
-    if threads == 1 or sum(length for _, length in chunks) <= BATCH_CHUNKS * CHUNK:
-        return slot.digest_chunks(chunks, cancel, pace)
-    batches = [chunks[first : first + BATCH_CHUNKS] for first in range(0, len(chunks), BATCH_CHUNKS)]
-    with ThreadPoolExecutor(threads, thread_name_prefix="baftd-verify") as pool:
-        return b"".join(pool.map(lambda batch: slot.digest_chunks(batch, cancel, pace), batches))
 
 
 def metadata_from_header(header: SlotHeader) -> ShardMetadata:

@@ -6,7 +6,6 @@ plans are based on many steps, so a lost report does not matter.
 
 from __future__ import annotations
 
-import os
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -15,6 +14,7 @@ from typing import NamedTuple
 from baft_client.windows.recorder import Recorder
 from baft_client.windows.tracker import NO_LIMIT, Windows
 from baftd.pipeline.events import EventKind, pack_event, raw_events, unpack_events
+from baftd.system._cgroups import usable_cores
 from baftd.wire.messages import CopyPlan, Timings, WireToken
 
 __all__ = ["CopyStats", "StepTimings", "count_overruns"]
@@ -121,7 +121,7 @@ class StepTimings:
         self._stall_ns = 0
         self._barrier_wait_ns = 0
         self._fenced = False
-        self._cpu_ns, self._cpu_at_boundary, self._cores = 0, 0, len(os.sched_getaffinity(0))
+        self._cpu_ns, self._cpu_at_boundary, self._cores = 0, 0, usable_cores()
 
     def record_cpu_time(self) -> None:
         """Read the CPU time for `advance`, before a copy starts. Reading it can hand the core to a waiting thread."""

@@ -17,6 +17,7 @@ from baft_client.windows.step_timings import CopyStats, StepTimings, count_overr
 from baft_client.windows.tracker import NO_LIMIT, Windows
 from baftd.memory.control import Gate
 from baftd.pipeline.events import Event, EventKind, pack_event, unpack_events
+from baftd.system._cgroups import usable_cores
 from baftd.wire.messages import Begin, CopyPlan, Declare, Declared, Fence, ScheduleInfo, Seal, Timings, WireToken
 from tests.support.engines import soon
 from tests.support.fakes.scripted_daemon import ScriptedDaemon
@@ -565,4 +566,4 @@ def test_timings_report_the_cpu_time_of_their_period() -> None:
         steps.advance(step, time.monotonic_ns(), (), None, WireToken(1, INCARNATION))
     (report,) = reports
     assert 0 < report.cpu_ns <= time.process_time_ns() - before
-    assert report.cores == len(os.sched_getaffinity(0))
+    assert report.cores == usable_cores()

@@ -162,9 +162,8 @@ def my_priority() -> tuple[int, int | None]:
     return os.getpriority(os.PRIO_PROCESS, threading.get_native_id()), io_class()
 
 
-@pytest.mark.parametrize("pool", ["background", "prefault"])
-def test_background_threads_have_the_lowest_priority_that_can_be_taken_back(workers: WorkerPools, pool: str) -> None:
-    nice, io = run(workers, pool, my_priority)  # type: ignore[misc]
+def test_background_threads_have_the_lowest_priority_that_can_be_taken_back(workers: WorkerPools) -> None:
+    nice, io = run(workers, "background", my_priority)  # type: ignore[misc]
     own = os.getpriority(os.PRIO_PROCESS, 0)
     assert nice == workers.priorities.nice
     assert nice == (19 if "raise" not in workers.priorities.denied else min(19, own + 10))
@@ -182,7 +181,7 @@ def test_a_raised_thread_gets_the_daemon_s_priority_and_is_lowered_for_what_come
             return my_priority()
 
     own = os.getpriority(os.PRIO_PROCESS, 0)
-    lone = WorkerPools(background=1)  # the same thread every time
+    lone = WorkerPools(pool_size=1)  # the same thread every time
     try:
         nice, io = run(lone, "background", hurried)  # type: ignore[misc]
         assert nice == (own if "raise" not in lone.priorities.denied else lone.priorities.nice)
@@ -203,7 +202,7 @@ def test_where_priority_cannot_come_back_threads_are_lowered_less(monkeypatch: p
         real(which, who, value)
 
     monkeypatch.setattr(os, "setpriority", no_way_up)
-    workers = WorkerPools(background=1)
+    workers = WorkerPools(pool_size=1)
     try:
         assert workers.priorities.denied >= {"raise"}
         assert workers.priorities.nice == min(19, own + 10)
@@ -390,7 +389,7 @@ def assert_starved_work_finishes(pool: str, *, within: float | None, hurried: bo
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("pool", ["background", "durable", "prefault"])
+@pytest.mark.parametrize("pool", ["background", "durable"])
 @pytest.mark.parametrize("hurried", [True, False])
 @pytest.mark.sample(2)
 def test_a_thread_that_finds_no_core_is_raised_by_others(one_core: int, pool: str, hurried: bool) -> None:
