@@ -56,7 +56,7 @@ class Node:
     def processes(self):
         return [process for process in kernel.processes.values() if process.node is self and process.alive]
 
-    def request(self, message):
+    def request(self, message, within=RECOVERY_SECONDS):
         """Send a request as a command on this node. Return the reply, the error, or None if it was killed."""
         results = [None]
 
@@ -69,11 +69,11 @@ class Node:
                 results.append(error)
 
         command = Process("command", self, ask)
-        self.site.wait_until(lambda: not command.alive, f"an answer to {type(message).__name__}")
+        self.site.wait_until(lambda: not command.alive, f"an answer to {type(message).__name__}", within)
         return results[-1]
 
-    def save(self):
-        return self.request(SaveRequest(JOB))
+    def save(self, within=RECOVERY_SECONDS):
+        return self.request(SaveRequest(JOB), within)
 
 
 class Site:

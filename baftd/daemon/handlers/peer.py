@@ -19,6 +19,8 @@ from baftd.daemon.replication.parity_decoder import ParityDecoder
 from baftd.daemon.replication.parity_encoder import ParityEncoder
 from baftd.daemon.replication.receiver import ReplicaReceiver
 from baftd.daemon.replication.shard_server import offer_shard
+from baftd.daemon.runtime._fanout import until_stalled
+from baftd.daemon.runtime._progress import DIGESTS
 from baftd.daemon.runtime.clients import ClientState, ClientTable
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.wire_convert import read_token
@@ -83,7 +85,7 @@ class PeerHandler:
         self._receiver = ReplicaReceiver(context)
         self._encoder = ParityEncoder(context)
         self._decoder = ParityDecoder(context)
-        self._holds: dict[str, asyncio.TimerHandle] = {}
+        self._holds: dict[str, asyncio.Task[None]] = {}
 
     async def handle(self, node: str, message: NodeRequest) -> NodeReply:
         """Answer one request from the daemon on `node`. A raised `BaftError` is sent back."""
@@ -163,7 +165,7 @@ class PeerHandler:
         """Report this node's shards and trainers of a job, without creating the job. See `InventoryReply`."""
         found: list[bytes] = []
         problems: list[str] = []
-        relocated = ""
+        relocated, progress = "", self._context.workers.progress
         if message.durable:
             durable = await read_durable(self._context, message.job, problems)
             if durable is not None and durable.bad:
@@ -172,7 +174,9 @@ class PeerHandler:
                 found.append(msgpack.packb(inventory_record(durable)))
         problem = "; ".join(problems)[:4000]
         if not self._is_open(message.job) and not (message.shards and await self._reopen(message.job)):
-            return InventoryReply(inventories=found, durable_problem=problem, relocated=relocated)
+            return InventoryReply(
+                inventories=found, durable_problem=problem, relocated=relocated, idle=progress.idle(message.job)
+            )
         job = await self._open_job(message.job)
         if message.report_parent is not None:
             attempt, ranks = message.report_parent
@@ -199,6 +203,7 @@ class PeerHandler:
             reached=job.highest_step,
             durable_problem=problem,
             relocated=relocated,
+            idle=progress.idle(job.name),
         )
 
     async def _reopen(self, name: str) -> bool:
@@ -228,7 +233,11 @@ class PeerHandler:
             timer.cancel()
         else:
             job.machine.hold()
-        self._holds[job.name] = asyncio.get_running_loop().call_later(HOLD_TIMEOUT, self._release_hold, job)
+        self._holds[job.name] = self._context.tasks.start(self._expire_hold(job), f"hold of {job.name}")
+
+    async def _expire_hold(self, job: LocalJob) -> None:
+        await until_stalled(self._context, job.name, HOLD_TIMEOUT, DIGESTS)  # the survey waits for the slowest node
+        self._release_hold(job)
 
     def _release_hold(self, job: LocalJob) -> None:
         timer = self._holds.pop(job.name, None)

@@ -129,8 +129,9 @@ class SlotVerifier:
         if previous is not None and not previous.done():
             await asyncio.wait([previous])
         try:
-            shard = await digest()
-            await self._divergence.screen(slot, shard)
+            with self._context.workers.progress.memory_pass(self._machine.job, command.shard.image_length):
+                shard = await digest()
+                await self._divergence.screen(slot, shard)
         except Degraded:
             return  # the daemon is shutting down; its successor digests the slot
         except (BaftError, OSError) as error:

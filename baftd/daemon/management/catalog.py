@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 from baftd.checkpoint.model.ids import CheckpointId
 from baftd.daemon.runtime._fanout import ask_node, ask_nodes, gather_all
+from baftd.daemon.runtime._progress import LOADS, Kinds
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.errors import BaftError, Unreachable, UsageError
 from baftd.storage.base.tags import PIN
@@ -21,10 +22,15 @@ METADATA_TIMEOUT = 60.0
 
 
 async def broadcast(
-    context: DaemonContext, nodes: Iterable[str], request: NodeRequest, timeout: float = METADATA_TIMEOUT
+    context: DaemonContext,
+    nodes: Iterable[str],
+    request: NodeRequest,
+    timeout: float = METADATA_TIMEOUT,
+    *,
+    follow: Kinds = (),
 ) -> None:
     """Send a request to several daemons and wait until all have acknowledged it."""
-    (await ask_nodes(context, nodes, request, Ack, timeout)).raise_first_error()
+    (await ask_nodes(context, nodes, request, Ack, timeout, follow=follow)).raise_first_error()
 
 
 @dataclass(frozen=True)
@@ -110,7 +116,7 @@ async def read_catalog(context: DaemonContext, job: str) -> Catalog:
     async def ask(node: str, *, durable: bool) -> bool:
         request = CatalogRequest(node=context.node, job=job, durable=durable)
         try:
-            nodes[node] = await ask_node(context, node, request, NodeCatalog, METADATA_TIMEOUT)
+            nodes[node] = await ask_node(context, node, request, NodeCatalog, METADATA_TIMEOUT, follow=LOADS)
         except BaftError as error:
             if node == context.node:
                 raise

@@ -13,6 +13,7 @@ from baftd.checkpoint.model.ids import CheckpointId
 from baftd.daemon.management.catalog import Catalog, broadcast, read_catalog
 from baftd.daemon.management.pins import hold_durable
 from baftd.daemon.runtime._fanout import ask_node, gather_all
+from baftd.daemon.runtime._progress import WRITES
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.errors import BaftError, UsageError, VerificationFailed
 from baftd.storage.base.interface import ShardRecord
@@ -80,7 +81,8 @@ async def _copy(
         entry = entries[node]
         for rank in (rank for rank in entry.ranks if node_of_rank[rank] == node):
             request = CopyShard(catalog.job, entry.checkpoint, rank, new_job, token, entry.saved_as, node=context.node)
-            reply = await ask_node(context, node, request, ShardCopied, 2 * context.settings.durable_timeout)
+            timeout = 2 * context.settings.durable_timeout
+            reply = await ask_node(context, node, request, ShardCopied, timeout, follow=WRITES)
             records.extend(map(ShardRecord.from_fields, read_parts(reply.parts)))
             progress(sum(record.nbytes for record in records))
 

@@ -20,6 +20,7 @@ from baftd.daemon.management.remove import Remover
 from baftd.daemon.management.save import JobSaver
 from baftd.daemon.recovery._planning import Restorer
 from baftd.daemon.runtime._fanout import ask_node
+from baftd.daemon.runtime._progress import WRITES
 from baftd.daemon.runtime.clients import Client
 from baftd.daemon.runtime.context import DaemonContext, start_optional_task
 from baftd.errors import Fenced, Unreachable, UsageError
@@ -147,7 +148,9 @@ class CheckpointManager:
             node = lease.info.name
             if lease.alive and not lease.stopped and node < context.node:
                 try:
-                    return await ask_node(context, node, message, PinReply, context.settings.durable_timeout)
+                    return await ask_node(
+                        context, node, message, PinReply, context.settings.durable_timeout, follow=WRITES
+                    )
                 except Unreachable as error:
                     context.log.warning("node_does_not_answer", job=request.job, node=node, why=str(error))
         return await ask_node(context, context.node, message, PinReply, context.settings.durable_timeout)

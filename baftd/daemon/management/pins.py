@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator
 
 from baftd.checkpoint.model.ids import CheckpointId, check_pin_label
 from baftd.daemon.management.catalog import Catalog, broadcast, read_catalog, select_checkpoint
+from baftd.daemon.runtime._progress import WRITES
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.errors import BaftError, Degraded, UsageError
 from baftd.storage.base.tags import PIN
@@ -101,7 +102,7 @@ async def persist(context: DaemonContext, catalog: Catalog, checkpoint: Checkpoi
     """Write a checkpoint to the durable tier if it is the newest one in memory."""
     request = PersistCheckpoint(node=context.node, job=catalog.job, checkpoint=(checkpoint.epoch, checkpoint.step))
     holders = sorted(catalog.entries(checkpoint, "memory"))
-    await broadcast(context, holders[:1], request, context.settings.durable_timeout)
+    await broadcast(context, holders[:1], request, context.settings.durable_timeout, follow=WRITES)
 
 
 def _not_durable(catalog: Catalog, checkpoint: CheckpointId) -> Degraded:

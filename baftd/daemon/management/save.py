@@ -13,6 +13,7 @@ from baftd.daemon.job._durable_write import required_view
 from baftd.daemon.job.snapshot_requests import SnapshotRequester
 from baftd.daemon.management.catalog import METADATA_TIMEOUT, read_catalog
 from baftd.daemon.runtime._fanout import ask_node
+from baftd.daemon.runtime._progress import WRITES
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.errors import BaftError, Degraded, NothingRestorable, TryAgain
 from baftd.wire.messages import Ack, SaveReply, SaveRequest
@@ -182,7 +183,7 @@ class JobSaver:
             return SaveReply(name, checkpoint.step, checkpoint.epoch, "memory", note=note)
         if view.durable is None or view.durable < checkpoint:
             timeout = context.settings.durable_timeout + METADATA_TIMEOUT
-            await ask_node(context, holder, PersistNewest(node=context.node, job=name), Ack, timeout)
+            await ask_node(context, holder, PersistNewest(node=context.node, job=name), Ack, timeout, follow=WRITES)
             view = await required_view(context, name)
         if view.durable is None or view.durable < checkpoint:
             raise Degraded(

@@ -47,6 +47,7 @@ from baftd.daemon.recovery._planning import Restorer
 from baftd.daemon.recovery.retry import RetryWindow
 from baftd.daemon.recovery.survey import SURVEY_TIMEOUT, JobSurvey
 from baftd.daemon.runtime._fanout import ask_node, gather_from_live_nodes
+from baftd.daemon.runtime._progress import LOADS
 from baftd.daemon.runtime.wire_convert import wire_token
 from baftd.display import join_limited
 from baftd.errors import (
@@ -73,7 +74,7 @@ from baftd.wire.records import inventory_record, plan_record
 __all__ = ["Restore"]
 
 LOAD_TIMEOUT = 3600.0
-"""Seconds for a node to load its part of a restore plan. A node that dies is detected sooner."""
+"""Seconds without progress for a node to load its shards. Older daemons report none. A dead node is detected sooner."""
 
 
 class Restore:
@@ -366,7 +367,7 @@ class Restore:
 
     async def _load_on_node(self, node: str, request: LoadShardsRequest, part: RestorePlan) -> LoadShardsReply:
         message = structs.replace(request, plan=msgpack.packb(plan_record(part)))
-        reply = await ask_node(self._context, node, message, LoadShardsReply, LOAD_TIMEOUT)
+        reply = await ask_node(self._context, node, message, LoadShardsReply, LOAD_TIMEOUT, follow=LOADS)
         self.loaded_bytes += part.nbytes
         return reply
 

@@ -45,6 +45,7 @@ async def fetch_into(
         stop: Cancels the fetch when it is set.
     """
     context, shard = job.context, held.shard
+    progress = context.workers.progress.recording(job.name, "transfer", progress)
     if (rebuild := ParityRebuild.from_source(held.source)) is not None:
         return await fetch_from_parity(job, shard, rebuild, target, progress, stop or threading.Event())
     if held.source.tier != "durable" or not await _is_locally_readable(context, held):

@@ -12,6 +12,7 @@ from baftd.checkpoint.model.membership import NodeLease
 from baftd.checkpoint.model.metadata import ShardInventory, StoredShard
 from baftd.checkpoint.recovery.parity_sources import resolve_parity
 from baftd.daemon.runtime._fanout import ask_node, gather_from_live_nodes
+from baftd.daemon.runtime._progress import DIGESTS, LOADS
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.errors import BaftError, Unreachable
 from baftd.storage.base.recovery import NO_INSTANCE_ID
@@ -21,7 +22,7 @@ from baftd.wire.records import read_inventory
 __all__ = ["RETRY_DELAY", "SURVEY_TIMEOUT", "JobSurvey", "SurveyCheck", "Surveyor"]
 
 SURVEY_TIMEOUT = 30.0
-"""Seconds for a node to report its shards. It first digests the slots that were sealed last."""
+"""Seconds without progress for a node to report its shards. It first digests the slots that were sealed last."""
 
 QUICK_SURVEY_TIMEOUT = 3.0
 """The timeout for surveys that only serve a status query."""
@@ -114,7 +115,7 @@ class Surveyor:
             name: Name of the job.
             shards: Whether to include the inventories.
             hold: Make other nodes keep their slots for a while, because a restore will be planned from them.
-            quick: Do not wait for salvaging or for slow nodes.
+            quick: Do not wait for salvaging, and only briefly for unresponsive nodes.
             is_sufficient: Decides whether to stop waiting once only silent nodes are left. By default they are awaited
                 until their leases expire.
         """
@@ -198,10 +199,11 @@ class Surveyor:
 
         A node is added to `failed` when a try fails. `gather_from_live_nodes` cancels the request when it is lost.
         """
+        follow = () if not message.shards else DIGESTS if message.rescue else LOADS
         until = self._context.clock() + self._context.settings.node_lease
         while True:
             try:
-                return await ask_node(self._context, node, message, InventoryReply, timeout)
+                return await ask_node(self._context, node, message, InventoryReply, timeout, follow=follow)
             except Unreachable:
                 failed.add(node)
                 if not message.hold or node == self._context.node or self._context.clock() >= until:

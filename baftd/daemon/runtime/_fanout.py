@@ -5,13 +5,15 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Mapping
 from dataclasses import dataclass
+from math import inf
 from typing import Generic, TypeVar
 
 from baftd.checkpoint.model.membership import NodeLease
 from baftd.checkpoint.model.metadata import StoredShard
+from baftd.daemon.runtime._progress import DIGESTS, Kinds
 from baftd.daemon.runtime.context import DaemonContext, start_optional_task
 from baftd.errors import BaftError, ProtocolError, Unreachable
-from baftd.wire.messages.nodes import InventoryReply, InventoryRequest, NodeRequest
+from baftd.wire.messages.nodes import CapacityRequest, CopyShard, InventoryReply, InventoryRequest, NodeRequest
 from baftd.wire.records import read_inventory
 
 REQUEST_TIMEOUT = 3.0
@@ -20,6 +22,8 @@ LIVENESS_CHECK_INTERVAL = 1.0
 """Seconds between liveness checks of nodes that have not answered yet."""
 FIRST_CHECK_DELAY = 0.02
 """Seconds until the first such check in a wait that may end early. The delay then doubles."""
+MAX_REQUEST_SECONDS = 7 * 86400.0
+"""The control channel's limit for a request whose timeout follows progress."""
 
 T = TypeVar("T")
 
@@ -49,10 +53,37 @@ async def live_peers(context: DaemonContext, *, sure: bool = False) -> list[str]
 
 
 async def ask_node(
-    context: DaemonContext, node: str, request: NodeRequest, reply_type: type[T], timeout: float = REQUEST_TIMEOUT
+    context: DaemonContext,
+    node: str,
+    request: NodeRequest,
+    reply_type: type[T],
+    timeout: float = REQUEST_TIMEOUT,
+    *,
+    follow: Kinds = (),
 ) -> T:
-    """Send a request to one daemon, which may be this one, and return its reply."""
-    reply = await context.ask(node, request, timeout=timeout)
+    """Send a request to one daemon, which may be this one, and return its reply.
+
+    With `follow`, the timeout starts again whenever such work makes progress for the request's job on that node.
+    If it includes durable writes, in which all nodes take part, progress on any node counts.
+    """
+    if follow and node != context.node and not isinstance(request, CapacityRequest):
+        job = request.new_job if isinstance(request, CopyShard) else request.job
+        answer = start_optional_task(context.ask(node, request, timeout=MAX_REQUEST_SECONDS))
+        stall = start_optional_task(until_stalled(context, job, timeout, follow, None if "write" in follow else [node]))
+        try:
+            await asyncio.wait([answer, stall], return_when="FIRST_COMPLETED")
+            if not answer.done():
+                stall.result()
+                raise Unreachable(
+                    f"the daemon of node {node} does not answer: it has moved no data for {timeout:g} s.",
+                    hint="Run `baftd doctor` on that node.",
+                )
+            reply = answer.result()
+        finally:
+            answer.cancel()
+            stall.cancel()
+    else:
+        reply = await context.ask(node, request, timeout=timeout)
     if not isinstance(reply, reply_type):
         raise ProtocolError(f"node {node} answered {type(request).__name__} with {type(reply).__name__}.")
     return reply
@@ -65,10 +96,15 @@ async def ask_nodes(
     reply_type: type[T],
     timeout: float = REQUEST_TIMEOUT,
     until: Callable[[Mapping[str, T]], object] | None = None,
+    *,
+    follow: Kinds = (),
 ) -> Answers[T]:
     """Send a request to `nodes` concurrently. Wait for all of them, or `until` the replies so far are enough."""
     answers: Answers[T] = Answers({}, {})
-    pending = {node: start_optional_task(ask_node(context, node, request, reply_type, timeout)) for node in nodes}
+    pending = {
+        node: start_optional_task(ask_node(context, node, request, reply_type, timeout, follow=follow))
+        for node in nodes
+    }
     try:
         while pending and not (until and until(answers.replies)):
             await asyncio.wait(pending.values(), return_when="FIRST_COMPLETED" if until else "ALL_COMPLETED")
@@ -83,12 +119,49 @@ async def ask_nodes(
     return answers
 
 
+async def idle_seconds(
+    context: DaemonContext, job: str, kinds: Kinds, enough: float, nodes: Collection[str] | None = None
+) -> float:
+    """Return the seconds since work of `kinds` last moved a job's data on `nodes`, by default on any live node.
+
+    The first value below `enough` is returned. Nodes that do not answer count as idle, so the result can be infinite.
+    """
+
+    def least(reports: Iterable[Mapping[str, float]]) -> float:
+        return min((idle.get(kind, inf) for idle in reports for kind in kinds), default=inf)
+
+    def remote(replies: Mapping[str, InventoryReply]) -> float:
+        return least(reply.idle for reply in replies.values())
+
+    own = inf
+    if nodes is None:
+        if (own := least([context.workers.progress.idle(job)])) < enough:
+            return own
+        try:
+            nodes = await live_peers(context)
+        except Unreachable:
+            return own
+    request = InventoryRequest(node=context.node, job=job, shards=False)
+    answers = await ask_nodes(context, nodes, request, InventoryReply, until=lambda replies: remote(replies) < enough)
+    return min(own, remote(answers.replies))
+
+
+async def until_stalled(
+    context: DaemonContext, job: str, timeout: float, kinds: Kinds, nodes: Collection[str] | None = None
+) -> None:
+    """Sleep for `timeout` seconds, and then until `idle_seconds` is that long. A short operation costs no message."""
+    idle = 0.0
+    while idle < timeout:
+        await asyncio.sleep(max(timeout - idle, FIRST_CHECK_DELAY))
+        idle = await idle_seconds(context, job, kinds, timeout / 2, nodes)
+
+
 async def memory_shards(
     context: DaemonContext, nodes: Iterable[str], job: str, timeout: float = REQUEST_TIMEOUT
 ) -> tuple[list[StoredShard], Answers[InventoryReply]]:
     """Return a job's shards, replicas and parity in the memory of `nodes`, without waiting for salvaging."""
     request = InventoryRequest(node=context.node, job=job, rescue=True)
-    answers = await ask_nodes(context, nodes, request, InventoryReply, timeout)
+    answers = await ask_nodes(context, nodes, request, InventoryReply, timeout, follow=DIGESTS)
     shards: list[StoredShard] = []
     for node, reply in list(answers.replies.items()):
         try:

@@ -21,6 +21,7 @@ from concurrent import futures
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, TypeVar
 
+from baftd.daemon.runtime._progress import DataProgress
 from baftd.daemon.runtime.priority import ThreadPriorities
 from baftd.daemon.runtime.storage_reads import MAX_READ_THREADS, StorageReads
 from baftd.daemon.runtime.throttle import ThrottledWork
@@ -70,7 +71,8 @@ class WorkerPools:
         """
         self.cancel = threading.Event()
         self.priorities = ThreadPriorities()
-        self.write_progress = WriteProgress()
+        self.progress = DataProgress(clock)
+        self.write_progress = WriteProgress(lambda job: self.progress.record(job, "write"))
         self._clock = clock
         self._limit = limit
         self._storage_timeout = storage_timeout

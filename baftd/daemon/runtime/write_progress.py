@@ -20,7 +20,8 @@ class _Write:
 class WriteProgress:
     """Tracks writes by job. Thread-safe."""
 
-    def __init__(self) -> None:
+    def __init__(self, on_progress: Callable[[str], None] = lambda job: None) -> None:
+        self._on_progress = on_progress
         self._lock = threading.Lock()
         self._writes: dict[str, list[_Write]] = {}
 
@@ -33,6 +34,7 @@ class WriteProgress:
         write = _Write(total)
 
         def update(done: int) -> None:
+            self._on_progress(job)
             with self._lock:
                 write.done = max(write.done, done)
 

@@ -202,6 +202,8 @@ class InventoryReply(Message, tag="holdings"):
     """Why the requested durable inventory could not be read."""
     relocated: Text = ""
     """Why the job must not start: its durable directory was renamed or copied from another job."""
+    idle: dict[Text, float] = {}
+    """Seconds since each kind of work last moved the job's data on this node. Releases before 0.4.0 send none."""
 
 
 class LoadShardsRequest(NodeMessage, tag="bring"):
