@@ -2,6 +2,7 @@
  * See storage/base/hasher.py and memory/_memory_file.py for the contracts. */
 #define PY_SSIZE_T_CLEAN
 #include <Python.h>
+#include <errno.h>
 #include <setjmp.h>
 #include <signal.h>
 #include <string.h>
@@ -9,6 +10,41 @@
 #include "_engine.h"
 
 #define STATE_BYTES (sizeof(baft_hash) + _Alignof(baft_hash))
+
+static _Thread_local sigjmp_buf *volatile recovery; /* set while this thread reads a mapping */
+static struct sigaction previous_action;
+
+static void on_sigbus(int number, siginfo_t *info, void *Py_UNUSED(context)) {
+    if (info->si_code > 0 && recovery) siglongjmp(*recovery, 1); /* a fault, not kill() */
+    sigaction(number, &previous_action, NULL);
+    raise(number);
+}
+
+/* Call `work` without the GIL. If it reads a truncated mapping or a failed page, raise OSError and return false.
+ * The handler is installed at first use, so that a trainer, which only imports this module, keeps its own. */
+static bool run_guarded(void (*work)(void *), void *argument) {
+    static bool installed;
+    if (!installed) { /* with SA_NODEFER, the jump has no signal mask to restore */
+        struct sigaction action = {.sa_sigaction = on_sigbus, .sa_flags = SA_SIGINFO | SA_NODEFER};
+        sigemptyset(&action.sa_mask);
+        installed = sigaction(SIGBUS, &action, &previous_action) == 0;
+    }
+    sigjmp_buf here;
+    volatile bool complete = false;
+    Py_BEGIN_ALLOW_THREADS
+    if (sigsetjmp(here, 0) == 0) {
+        recovery = &here;
+        work(argument);
+        complete = true;
+    }
+    recovery = NULL;
+    Py_END_ALLOW_THREADS
+    if (!complete) {
+        errno = EFAULT;
+        PyErr_SetFromErrno(PyExc_OSError);
+    }
+    return complete;
+}
 
 /* "O&" converter from the result of new_state(). Python does not align it as xxh3 requires. */
 static int as_state(PyObject *object, baft_hash **state) {
@@ -28,15 +64,22 @@ static PyObject *new_state(PyObject *Py_UNUSED(module), PyObject *Py_UNUSED(args
     return object;
 }
 
-static PyObject *update(PyObject *Py_UNUSED(module), PyObject *args) {
+typedef struct {
     baft_hash *state;
     unsigned long long address, nbytes, fields;
     bool found;
-    if (!PyArg_ParseTuple(args, "O&KKK:update", as_state, &state, &address, &nbytes, &fields)) return NULL;
-    Py_BEGIN_ALLOW_THREADS
-    found = baft_cpu->hash_scan(state, (const uint8_t *)(uintptr_t)address, (size_t)nbytes, fields);
-    Py_END_ALLOW_THREADS
-    return PyBool_FromLong(found);
+} update_call;
+
+static void run_update(void *argument) {
+    update_call *call = argument;
+    const uint8_t *from = (const uint8_t *)(uintptr_t)call->address;
+    call->found = baft_cpu->hash_scan(call->state, from, (size_t)call->nbytes, call->fields);
+}
+
+static PyObject *update(PyObject *Py_UNUSED(module), PyObject *args) {
+    update_call call;
+    if (!PyArg_ParseTuple(args, "O&KKK:update", as_state, &call.state, &call.address, &call.nbytes, &call.fields)) return NULL;
+    return run_guarded(run_update, &call) ? PyBool_FromLong(call.found) : NULL;
 }
 
 static PyObject *finish(PyObject *Py_UNUSED(module), PyObject *object) {
@@ -47,72 +90,40 @@ static PyObject *finish(PyObject *Py_UNUSED(module), PyObject *object) {
     return PyBytes_FromStringAndSize((const char *)digest, BAFT_DIGEST);
 }
 
-static _Thread_local sigjmp_buf *volatile recovery; /* set while this thread reads a mapping */
-static struct sigaction previous_action;
-
-static void on_sigbus(int number, siginfo_t *info, void *Py_UNUSED(context)) {
-    if (info->si_code > 0 && recovery) siglongjmp(*recovery, 1); /* a fault, not kill() */
-    sigaction(number, &previous_action, NULL);
-    raise(number);
-}
-
-/* Install the handler at first use, so that a trainer, which only imports this module, keeps its own. Needs the GIL. */
-static bool catch_sigbus(void) {
-    static bool installed;
-    struct sigaction action = {.sa_sigaction = on_sigbus, .sa_flags = SA_SIGINFO};
-    sigemptyset(&action.sa_mask);
-    return installed = installed || sigaction(SIGBUS, &action, &previous_action) == 0;
-}
-
 typedef struct {
-    uint64_t offset, nbytes;
-} span;
+    unsigned long long address;
+    const char *spans; /* pairs of 64-bit offset and length */
+    size_t count;
+    uint8_t *digests;
+} digest_call;
 
-/* Not inlined, so that none of its variables is live across sigsetjmp(). */
-__attribute__((noinline)) static void digest_spans(uintptr_t address, const char *spans, size_t count, uint8_t *digests) {
-    for (size_t i = 0; i < count; i++) {
+static void run_digest(void *argument) {
+    const digest_call *call = argument;
+    for (size_t i = 0; i < call->count; i++) {
         baft_hash state;
-        span chunk;
-        memcpy(&chunk, spans + i * sizeof chunk, sizeof chunk);
+        uint64_t span[2];
+        memcpy(span, call->spans + i * sizeof span, sizeof span);
         baft_cpu->hash_reset(&state);
-        baft_cpu->hash_update(&state, (const uint8_t *)(address + chunk.offset), (size_t)chunk.nbytes);
-        baft_cpu->hash_finish(&state, digests + i * BAFT_DIGEST);
+        baft_cpu->hash_update(&state, (const uint8_t *)(uintptr_t)(call->address + span[0]), (size_t)span[1]);
+        baft_cpu->hash_finish(&state, call->digests + i * BAFT_DIGEST);
     }
-}
-
-static bool try_digest_spans(uintptr_t address, const char *spans, size_t count, uint8_t *digests) {
-    sigjmp_buf here;
-    if (sigsetjmp(here, 1)) {
-        recovery = NULL;
-        return false;
-    }
-    recovery = &here;
-    digest_spans(address, spans, count, digests);
-    recovery = NULL;
-    return true;
 }
 
 static PyObject *digest_mapped(PyObject *Py_UNUSED(module), PyObject *args) {
-    unsigned long long address;
-    PyObject *table;
-    if (!PyArg_ParseTuple(args, "KS:digest_mapped", &address, &table)) return NULL;
-    if (!catch_sigbus()) return PyErr_SetFromErrno(PyExc_OSError);
-    size_t count = (size_t)PyBytes_Size(table) / sizeof(span);
-    PyObject *result = PyBytes_FromStringAndSize(NULL, (Py_ssize_t)(count * BAFT_DIGEST));
+    digest_call call;
+    PyObject *spans;
+    if (!PyArg_ParseTuple(args, "KS:digest_mapped", &call.address, &spans)) return NULL;
+    call.spans = PyBytes_AsString(spans);
+    call.count = (size_t)PyBytes_Size(spans) / sizeof(uint64_t[2]);
+    PyObject *result = PyBytes_FromStringAndSize(NULL, (Py_ssize_t)(call.count * BAFT_DIGEST));
     if (!result) return NULL;
-    const char *spans = PyBytes_AsString(table);
-    uint8_t *digests = (uint8_t *)PyBytes_AsString(result);
-    bool complete;
-    Py_BEGIN_ALLOW_THREADS
-    complete = try_digest_spans((uintptr_t)address, spans, count, digests);
-    Py_END_ALLOW_THREADS
-    if (complete) return result;
-    Py_DECREF(result);
-    return Py_BuildValue("");
+    call.digests = (uint8_t *)PyBytes_AsString(result);
+    if (!run_guarded(run_digest, &call)) Py_CLEAR(result);
+    return result;
 }
 
 static PyMethodDef functions[] = {
-    {"digest_mapped", digest_mapped, METH_VARARGS, "digest_mapped(address, spans) -> digests, or None after SIGBUS"},
+    {"digest_mapped", digest_mapped, METH_VARARGS, "digest_mapped(address, spans) -> the digest of each span"},
     {"new_state", new_state, METH_NOARGS, "new_state() -> the state of an empty digest"},
     {"update", update, METH_VARARGS, "update(state, address, nbytes, fields) -> whether a field has all its bits set"},
     {"finish", finish, METH_O, "finish(state) -> digest"},

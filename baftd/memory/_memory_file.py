@@ -140,9 +140,10 @@ class MemoryFile:
             if not _may_proceed(sum(length for _, length in batch), cancel, pace):
                 return b""
             start, end = self.data_offset + min(batch)[0], self.data_offset + max(map(sum, batch))
-            found = None
+            found = b""
             if mapping is not None and 0 <= start <= end <= self.size and self._is_complete():
-                found = _digest_mapped(mapping.address + self.data_offset, batch)
+                with contextlib.suppress(OSError):  # `preadv` reports the cause
+                    found = _digest_mapped(mapping.address + self.data_offset, batch)
                 if mapping is not self._kept:
                     mapping.drop_pages(start, end)
             return found or self._read_and_digest(batch)
@@ -231,8 +232,8 @@ class _Mapping:
         _libc.munmap(self.address, self._size)
 
 
-def _digest_mapped(address: int, chunks: Iterable[tuple[int, int]]) -> bytes | None:
-    """Return the digests of chunks at offsets from `address`, or None if reading them raised SIGBUS."""
+def _digest_mapped(address: int, chunks: Iterable[tuple[int, int]]) -> bytes:
+    """Return the digests of chunks at offsets from `address`. Raises `OSError` in place of SIGBUS."""
     return _digest.digest_mapped(address, array("Q", itertools.chain.from_iterable(chunks)).tobytes())
 
 

@@ -213,14 +213,11 @@ class JobArena:
         index: int,
         image_capacity: int,
         *,
-        numa_node: int = -1,
         sparse: bool = False,
         threads: ThreadBudget = CALLING_THREAD,
     ) -> SlotFile:
         """Create a slot that the job's clients can access. Raise `NoRoom`, `FileExistsError` or `UsageError`."""
-        slot = SlotFile.create(
-            self.slot_path(rank, index), image_capacity, numa_node=numa_node, sparse=sparse, threads=threads
-        )
+        slot = SlotFile.create(self.slot_path(rank, index), image_capacity, sparse=sparse, threads=threads)
         try:
             self.grant_access(slot.path)
         except BaseException:

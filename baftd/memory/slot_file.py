@@ -81,7 +81,6 @@ class SlotFile(MemoryFile):
         path: str | os.PathLike[str],
         image_capacity: int,
         *,
-        numa_node: int = -1,
         sparse: bool = False,
         threads: ThreadBudget = CALLING_THREAD,
     ) -> SlotFile:
@@ -107,8 +106,7 @@ class SlotFile(MemoryFile):
                 ) from error
             raise
         try:
-            with run_on_node(numa_node):
-                MemoryFile(path, fd, IMAGE_OFFSET if sparse else size).reserve(threads)
+            MemoryFile(path, fd, IMAGE_OFFSET if sparse else size).reserve(threads)
             os.ftruncate(fd, size)
             _write(fd, MAGIC + pack_state(SlotState.FREE, 0), 0)
             if not linked:

@@ -15,6 +15,7 @@ import xxhash
 from baftd.errors import FormatError
 from baftd.memory import _memory_file, freeing
 from baftd.memory.slot_file import SlotFile
+from baftd.storage.base.hasher import ChunkHasher
 from baftd.system._threads import ThreadBudget
 
 BATCH = 64 << 10
@@ -84,6 +85,14 @@ def test_truncation_during_a_digest_is_an_error(slot, monkeypatch, threads):
     with pytest.raises(FormatError, match="truncated"):
         slot.digest_chunks(CHUNKS, threads=ThreadBudget(threads))
     assert mappings(slot) == 0
+
+
+@needs_native
+def test_hashing_a_truncated_mapping_is_an_error(slot):
+    with mmap.mmap(slot.fd, 0) as mapped, memoryview(mapped) as view:
+        os.ftruncate(slot.fd, BATCH)
+        with pytest.raises(OSError, match="Bad address"):
+            ChunkHasher().update(view)
 
 
 def test_any_other_sigbus_still_ends_the_process(slot):

@@ -374,8 +374,7 @@ def test_no_memory_while_backing_is_no_room(shm: Path, monkeypatch: pytest.Monke
 
 def test_a_numa_node_is_a_hint(shm: Path) -> None:
     for node in (0, 63, 64, 10**6):
-        with SlotFile.create(shm / f"slot-{node}", MIB, numa_node=node) as slot:
-            slot.release()
+        with SlotFile.create(shm / f"slot-{node}", MIB, sparse=True) as slot:
             slot.back(numa_node=node)
             assert slot.is_backed
 

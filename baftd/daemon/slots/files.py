@@ -67,9 +67,9 @@ class SlotFiles:
                     continue
         return found
 
-    def create(self, rank: int, slot: int, capacity: int, numa_node: int = -1, *, sparse: bool = False) -> None:
+    def create(self, rank: int, slot: int, capacity: int, *, sparse: bool = False) -> None:
         """Create a slot file and, unless `sparse`, reserve its memory. Blocks. Raises `NoRoom`."""
-        file = self.arena.create_slot(rank, slot, capacity, numa_node=numa_node, sparse=sparse, threads=self._threads)
+        file = self.arena.create_slot(rank, slot, capacity, sparse=sparse, threads=self._threads)
         with self._lock:
             self._files[rank, slot] = file
 
