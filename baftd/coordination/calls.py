@@ -51,6 +51,17 @@ class WantDurable:
 
 
 @dataclass(frozen=True)
+class ReplicateNow:
+    """Start replicating the newest committed step regardless of the spacing. Calls of an older attempt are ignored.
+
+    A running round is dropped only if it replicates the older step `instead_of`.
+    """
+
+    token: FencingToken
+    instead_of: int = 0
+
+
+@dataclass(frozen=True)
 class ManifestWritten:
     """Report that a `WriteManifest` command has completed."""
 
@@ -66,7 +77,9 @@ class Finish:
     step: int
 
 
-Submission: TypeAlias = Propose | WantDurable | ManifestWritten | Finish | SendPersistFailed | SendReplicationFailed
+Submission: TypeAlias = (
+    Propose | WantDurable | ReplicateNow | ManifestWritten | Finish | SendPersistFailed | SendReplicationFailed
+)
 """The calls that have no result. See `Coordinator.submit`."""
 Call: TypeAlias = Join | RankMessage | Submission
 Answer: TypeAlias = CoordinatorReply | NodeJoined | NodeNotJoined
@@ -81,6 +94,8 @@ def dispatch(machine: JobCoordinator, node: str, call: Call, now: float) -> Effe
         return machine.propose(call.token, call.incarnation, call.proposal)
     if isinstance(call, WantDurable):
         return machine.want_durable(call.token, call.step, now)
+    if isinstance(call, ReplicateNow):
+        return machine.replicate_now(call.token, call.instead_of, now)
     if isinstance(call, ManifestWritten):
         return machine.manifest_written(call.checkpoint, now)
     if isinstance(call, SendPersistFailed):

@@ -426,8 +426,13 @@ class Service:
     def _is_stopping(self) -> bool:
         return self._stop.is_set() or self._termination is not None
 
+    @property
+    def _saves_off_node(self) -> bool:
+        """Whether a step can outlive this node's memory, in the durable tier or on a peer."""
+        return self.context.tier is not None or self.context.coordinator.is_multi_node
+
     async def _shut_down(self, server: Server) -> None:
-        if self._is_open and self.context.tier is not None and not self._forced.is_set():
+        if self._is_open and self._saves_off_node and not self._forced.is_set():
             await self._drain()
         await self._close_components()
         if self.state is not None:
@@ -494,7 +499,7 @@ class Service:
         self._sigterm_pending = self._restart.is_set()
         if self._sigterm_pending:
             return
-        if self.context.tier is None or (self._termination is not None and now - self._sigterm_at >= NOTICE_GRACE):
+        if not self._saves_off_node or (self._termination is not None and now - self._sigterm_at >= NOTICE_GRACE):
             self.stop()
         elif self._termination is None:
             self._sigterm_at = now
@@ -504,7 +509,8 @@ class Service:
         self._systemd.stopping("Waiting for trainers to save their last step")
         await self.trainers.terminations.wait_for_trainers(self.clients)
         try:
-            await self.crash_flusher.flush_now(self.jobs.values())
+            if self.context.tier is not None:
+                await self.crash_flusher.flush_now(self.jobs.values())
         finally:
             self.stop()
 

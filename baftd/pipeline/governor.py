@@ -21,6 +21,7 @@ from dataclasses import replace
 from math import hypot
 
 from baftd.pipeline._cost.job import JobCosts
+from baftd.pipeline._cost.replication import replication_spacing
 from baftd.pipeline._cost.slowdown import MIN_PAIRS_TO_LOWER
 from baftd.pipeline.device_planner import DeviceRankPlanner
 from baftd.pipeline.events import unpack_events
@@ -62,8 +63,6 @@ LARGE_LINK_WAIT = 0.25
 """If the measured link rate makes a snapshot stall for more than this fraction of a step, the interval grows at once to
 what that stall needs.
 """
-MAX_REPLICATION_PERIOD = 300.0
-"""Most seconds between replications that the budget can ask for."""
 _MAX_PERIOD_NS = 7 * 86400 * 10**9
 """Longest period, in ns, that is accepted without further validation."""
 
@@ -202,10 +201,8 @@ class Governor:
         # A durable write counts as another copy of its bytes during computation.
         durable = self._costs.factors.outside * self._durable_bytes / ASSUMED_RATE / max(step, self._trained_seconds)
         cost = self.replication.round_cost(now)
-        # Replication may use what snapshots leave, and at least the share that is reserved for it.
-        share = max(self._budget.planned - base - snapshots, self._budget.planned / 4)
-        spacing = min(cost.value / share, MAX_REPLICATION_PERIOD) if self._fixed.auto and share > 0 else 0.0
-        period = max(spacing, self._min_replication_period, periods * step)
+        spacing = replication_spacing(cost.value, self._budget.planned, base + snapshots) if self._fixed.auto else 0.0
+        period = max(spacing, self._min_replication_period, periods * step, self.replication.round_seconds(now))
         error = hypot(error, cost.error / period, durable)
         return OverheadBreakdown(snapshots, base, cost.value / period, error, spacing, durable)
 
@@ -220,7 +217,9 @@ class Governor:
         if step <= 0:
             return self._budget
         part -= min(part / 2, self._base_overhead(step) / HEADROOM)
-        shortest_period = max(self._min_replication_period, self._interval.level * step)
+        shortest_period = max(
+            self._min_replication_period, self._interval.level * step, self.replication.round_seconds()
+        )
         return Budget(part - min(part / 2, self.replication.round_cost().value / shortest_period / HEADROOM))
 
     def profile(self, rank: int) -> Profile:

@@ -26,8 +26,8 @@ from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.model.metadata import EpochMetadata, ShardInventory, ShardMetadata
 from baftd.checkpoint.model.reports import CoordinatorReply, RestoreReport, ShardReport, SkipReport, Verdict
 from baftd.checkpoint.model.view import JobView
-from baftd.checkpoint.node.commands import SendPersistFailed
-from baftd.coordination.calls import Finish, ManifestWritten, Propose, WantDurable
+from baftd.checkpoint.node.commands import SendPersistFailed, SendReplicationFailed
+from baftd.coordination.calls import Finish, ManifestWritten, Propose, ReplicateNow, WantDurable
 from baftd.coordination.interface import Coordinator
 from baftd.errors import Fenced, NothingRestorable, TryAgain, UsageError
 from baftd.memory.journal import FileOps
@@ -427,6 +427,46 @@ def test_replication_is_spaced_out_only_while_steps_are_committed(stage: Stage) 
         stage.now = 27.5
         await coordinator.tick()
         assert stage.view.replicating == CheckpointId(1, 24)
+        await coordinator.close()
+
+    run(story())
+
+
+def test_replicate_now_ignores_the_spacing_and_replaces_only_the_named_round(stage: Stage) -> None:
+    stage.policy = CommitPolicy(copies=True, copies_seconds=30.0)
+
+    async def story() -> None:
+        coordinator = await stage.open()
+        token = await begin(coordinator, "a" * 32, 1)
+        await say(coordinator, report(stage, token, 0, 1, 1))
+        await say(coordinator, report(stage, token, 0, 1, 1, "peer"))
+        await say(coordinator, report(stage, token, 0, 2, 1))
+        await coordinator.submit("gpt", ReplicateNow(replace(token, incarnation="b" * 32)))
+        assert (await coordinator.view("gpt")).replicating is None
+        await coordinator.submit("gpt", ReplicateNow(token))
+        await say(coordinator, report(stage, token, 0, 3, 1))
+        for instead_of, expected in ((0, 2), (1, 2), (2, 3), (3, 3)):
+            await coordinator.submit("gpt", ReplicateNow(token, instead_of))
+            assert (stage.view.peer, stage.view.replicating) == (CheckpointId(1, 1), CheckpointId(1, expected))
+        await coordinator.close()
+
+    run(story())
+
+
+def test_failed_round_is_retried_until_a_newer_step_takes_its_place(stage: Stage) -> None:
+    stage.policy = CommitPolicy(copies=True)
+
+    async def story() -> None:
+        coordinator = await stage.open()
+        token = await begin(coordinator, "a" * 32, 1)
+        await say(coordinator, report(stage, token, 0, 1, 1))
+        await coordinator.submit("gpt", SendReplicationFailed(token, 1, 0, "no memory", 10.0))
+        assert await coordinator.tick() == pytest.approx(10.0)
+        stage.now += 10.0
+        await coordinator.tick()
+        assert stage.view.replicating == CheckpointId(1, 1)
+        await say(coordinator, report(stage, token, 0, 2, 1))
+        assert stage.view.replicating == CheckpointId(1, 2)
         await coordinator.close()
 
     run(story())

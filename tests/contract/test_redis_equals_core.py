@@ -44,7 +44,7 @@ from baftd.checkpoint.model.view import JobView
 from baftd.checkpoint.node.commands import SendPersistFailed, SendReplicationFailed
 from baftd.checkpoint.recovery.planner import RestorePlan
 from baftd.coordination import redis_wire as wire
-from baftd.coordination.calls import Finish, ManifestWritten, Propose, Submission, WantDurable, dispatch
+from baftd.coordination.calls import Finish, ManifestWritten, Propose, ReplicateNow, Submission, WantDurable, dispatch
 from baftd.coordination.redis_coordinator import RedisCoordinator
 from baftd.coordination.redis_link import Address
 from baftd.errors import BaftError, TryAgain
@@ -396,6 +396,8 @@ class Both:
         """Copies of one rank's shard are safe, or of all; or cannot be had."""
         copying = self.core.view.replicating.step if self.core.view.replicating is not None and c != 7 else b
         world = self.core.history.head.world if self.core.history.head else 0
+        if c in (5, 7):
+            await self._submit(ReplicateNow(self._token(a), copying))
         if c == 8:
             await self._submit(SendReplicationFailed(self._token(a), copying, a % 4, "no room", b % 3))
             return

@@ -118,6 +118,7 @@ def _scaled_constants(scale):
         "baftd.daemon.runtime.throttle": {"UNTHROTTLED_BYTES": PIECE, "THROTTLE_QUANTUM": PIECE},
         "baftd.daemon.slots.backing": {"MIN_BACKING_RATE": scale},
         "baftd.daemon.slots.nonfinite": {"SAMPLE_BYTES": 256},
+        "baftd.daemon.slots.replica_store": {"MAX_AUX_BYTES": PIECE // 2},
         "baftd.daemon.slots.parity_store": {"BUFFER_ALIGNMENT": 4096, "DECODE_BATCH_BYTES": 2 * PIECE},
         "baftd.daemon.handlers.provision": {"SMALL_POOL_BYTES": 0},
         "baft_client.device.streams": {"MIN_POLL_INTERVAL": 0.02, "MAX_POLL_INTERVAL": 0.05},  # to save real time

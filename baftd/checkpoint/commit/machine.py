@@ -750,7 +750,7 @@ class JobCoordinator:
 
     def next_tick(self, now: float) -> float | None:
         """Return the seconds until `tick` may have work, or None if it has none before the next report."""
-        waits = (tier.due_in(self._committed, self._ranks_own_shards, now) for tier in (self._peer, self._durable))
+        waits = (self._replication_due_in(now), self._durable.due_in(self._committed, self._ranks_own_shards, now))
         return min((wait for wait in waits if wait is not None), default=None)
 
     def _ranks_own_shards(self) -> bool:
@@ -770,6 +770,16 @@ class JobCoordinator:
 
     # ------------------------------------------------------------ peer tier
 
+    def replicate_now(self, token: FencingToken, instead_of: int, now: float) -> Effects[CoordinatorEvent]:
+        """Replicate the newest step regardless of the spacing, and drop a round of the older step `instead_of`."""
+        if (
+            token != self.history.token
+            or self._committed is None
+            or not self._peer.expedite(self._committed, instead_of)
+        ):
+            return Effects()
+        return Effects((), (PublishView(self.view),)) if self._select_for_replication(now) else Effects()
+
     def copy_failed(
         self, token: FencingToken, step: int, rank: int, reason: str, pause: float, now: float
     ) -> Effects[CoordinatorEvent]:
@@ -781,12 +791,15 @@ class JobCoordinator:
         self._invalidate_view()
         return Effects((), (TierAborted(checkpoint, rank, reason, "peer"), PublishView(self.view)))
 
+    def _replication_due_in(self, now: float) -> float | None:
+        return self._peer.due_in(self._committed, self._ranks_own_shards, now, intact=self._intact)
+
     def _select_for_replication(self, now: float) -> bool:
         """Select the newest committed step for replication if it is due. If True, the caller must publish the view."""
         if self._committed is None:
             return False
         self._peer.observe(self._committed, now)
-        if self._peer.due_in(self._committed, self._ranks_own_shards, now) != 0:
+        if self._replication_due_in(now) != 0:
             return False
         self._peer.start(self._committed, now)
         self._invalidate_view()

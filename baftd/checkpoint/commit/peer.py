@@ -4,7 +4,7 @@ One step is replicated at a time. When it completes, the newest step committed i
 commit arrives, but no sooner than `CommitPolicy.copies_seconds` after the previous one started. If the previous round
 transferred only auxiliary state (RNG state, data position) because other nodes hold the same tensors, `MIN_AUX_SECONDS`
 applies instead, so every step that takes at least that long is replicated. The rate therefore follows the network
-bandwidth, and a running transfer is never dropped for a newer step.
+bandwidth, and a running transfer is dropped for a newer step only at a node's request, when training ends.
 
 Nodes can ask for a longer `spacing` in their reports, to keep replication within the overhead budget. That only serves
 a job that trains, so it ends once no step has been committed for the reported `idle` seconds.
@@ -14,7 +14,8 @@ only one node's ranks, and the other ranks must resume from the same step. Each 
 their replicas are verified.
 
 The checkpoint that an epoch resumed from is replicated immediately, because a replacement node holds no replicas and
-there is nothing newer yet. The epoch's first own commit takes its place.
+there is nothing newer yet. The epoch's first own commit takes its place. Likewise, a step whose round failed is
+retried until a newer one takes its place, because a job with few slots commits nothing until then.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ __all__ = ["MIN_AUX_SECONDS", "RESUME_RETRY_SECONDS", "PeerCommitTracker"]
 MIN_AUX_SECONDS = 0.5
 """Minimum seconds between auxiliary-state replications. Each costs a daemon about 8 ms of CPU at any step time."""
 RESUME_RETRY_SECONDS = 5.0
-"""Minimum seconds before replication of the resume checkpoint is retried. Other steps are not: a newer one follows."""
+"""Minimum seconds before the replication of the same step is retried."""
 
 
 class PeerCommitTracker:
@@ -50,7 +51,7 @@ class PeerCommitTracker:
         self.reporters: dict[int, tuple[str, str]] = {}
         """For each rank that has reported `in_progress` as replicated, its (node, instance ID)."""
         self.retry_at = now
-        """The earliest time at which to replicate the resume checkpoint."""
+        """The earliest time at which to replicate the resume checkpoint, or to retry a step."""
         self._aborted: CheckpointId | None = None
         self._started_at: float | None = None
         self._sent_tensors = False
@@ -68,13 +69,16 @@ class PeerCommitTracker:
         """The checkpoint of `latest`."""
         return self.latest.checkpoint if self.latest is not None else None
 
-    def due_in(self, newest: CheckpointId | None, ranks_own_shards: Callable[[], bool], now: float) -> float | None:
+    def due_in(
+        self, newest: CheckpointId | None, ranks_own_shards: Callable[[], bool], now: float, *, intact: bool = True
+    ) -> float | None:
         """Return the seconds until `newest` should be replicated (0 means now), or None if it should not be.
 
         Args:
             newest: The newest checkpoint committed in memory.
             ranks_own_shards: Returns True if each rank's node holds that rank's shard of the resume checkpoint.
             now: Monotonic time in seconds.
+            intact: False if a node that held shards of `newest` is lost.
         """
         policy, epoch = self._policy, self._history.epoch
         if not policy.copies or newest is None or newest in self._history.quarantined:
@@ -85,7 +89,9 @@ class PeerCommitTracker:
             if self.in_progress is not None or not ranks_own_shards():
                 return None
             return max(0.0, self.retry_at - now)
-        if newest == self._aborted or (self.in_progress is not None and self.in_progress.epoch == epoch):
+        if newest == self._aborted:
+            return max(0.0, self.retry_at - now) if self.in_progress is None and intact else None
+        if self.in_progress is not None and self.in_progress.epoch == epoch and self.in_progress != self._aborted:
             return None
         if self._started_at is None:
             return 0.0
@@ -93,6 +99,17 @@ class PeerCommitTracker:
             return max(0.0, self._started_at + min(MIN_AUX_SECONDS, policy.copies_seconds) - now)
         affordable_at = min(self._started_at + self._spacing, self._newest_at + self._idle)
         return max(0.0, max(self._started_at + policy.copies_seconds, affordable_at) - now)
+
+    def expedite(self, newest: CheckpointId, instead_of: int) -> bool:
+        """Waive the wait before the next round, and drop a round of step `instead_of`. Return False if futile."""
+        if newest.epoch != self._history.epoch or newest == self.in_progress or newest in self._history.quarantined:
+            return False
+        if not ReplicatedCheckpoint(newest, newest.epoch).is_newer_than(self.latest):
+            return False
+        if self.in_progress is not None and self.in_progress.step == instead_of:
+            self.in_progress = None
+        self._started_at = None
+        return True
 
     def start(self, checkpoint: CheckpointId, now: float) -> None:
         """Select `checkpoint` for replication."""

@@ -725,6 +725,7 @@ class NodeStateMachine:
                 self.allocator.keep_for_undo(previous.last_finite or previous.committed, out)
         elif previous is not None and previous.store == view.store:
             self._reporter.send(self._durable.results_to_repeat(previous, view), out)
+            self._replication.repeat_after_gap(previous, view, out)
         self._durable.apply_view(view, out)
         self._replication.apply_view(view, out)
         self._replication.replicate_aux_state(view, out)

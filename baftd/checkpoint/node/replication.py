@@ -115,6 +115,12 @@ class NodeReplication:
         if self.in_progress is not None and step == self.in_progress.step:
             self._acked.add(rank)
 
+    def repeat_after_gap(self, previous: JobView, view: JobView, out: EffectsBuilder) -> None:
+        """Report again if views were missed, since the round may have been aborted and retried meanwhile."""
+        if view.version > previous.version + 1 and view.committed == view.replicating == self.in_progress:
+            self.reset_acks()
+            self.send_unacked(out)
+
     def reset_acks(self) -> None:
         """Mark all reports for resending."""
         self._acked.clear()

@@ -176,6 +176,19 @@ function command.durable_failed()
   finish_if_done()
 end
 
+function command.replicate_now()
+  local newest = state.committed
+  if is_fenced() or not is_own(newest) or newest == state.copying or quarantined(newest) then
+    return
+  elseif not is_newer_replica(newest, number('epoch')) then
+    return
+  elseif state.copying and select(2, parse(state.copying)) == args.instead_of then
+    put('copying', nil)
+  end
+  put('copy_begun', nil)
+  choose_replication()
+end
+
 function command.copy_failed()
   if is_fenced() or not state.copying or select(2, parse(state.copying)) ~= args.step then
     return

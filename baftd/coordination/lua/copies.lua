@@ -34,8 +34,10 @@ local function replication_due()
       return nil
     end
     return math.max(0, number('copy_again') - now())
-  elseif newest == state.not_copied or is_own(state.copying) or quarantined(newest) then
+  elseif (is_own(state.copying) and state.copying ~= state.not_copied) or quarantined(newest) then
     return nil
+  elseif newest == state.not_copied then
+    return not state.copying and not state.withdrawn and math.max(0, number('copy_again') - now()) or nil
   end
   if not state.copy_begun then
     return 0

@@ -1,4 +1,4 @@
-"""Let durable writes finish before the daemon stops."""
+"""Let durable writes and the last replication finish before the daemon stops."""
 
 from __future__ import annotations
 
@@ -19,6 +19,8 @@ async def drain(context: DaemonContext, jobs: Collection[LocalJob]) -> None:
     context.is_draining = True
     for each in jobs:
         each.durable.expedite()
+        each.final_replication.advance()
+    attempts = {each: each.token for each in jobs if each.token and each.machine.participates_in(each.token)}
     abandoned: set[LocalJob] = set()
 
     def is_pending(job: LocalJob) -> bool:
@@ -29,6 +31,9 @@ async def drain(context: DaemonContext, jobs: Collection[LocalJob]) -> None:
     while job := next(filter(is_pending, jobs), None):
         if not await _finish_step(job):
             abandoned.add(job)
+    if context.coordinator.is_multi_node:
+        for each, token in attempts.items():
+            await each.final_replication.wait(token)
 
 
 async def _finish_step(job: LocalJob) -> bool:

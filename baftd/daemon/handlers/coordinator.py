@@ -60,6 +60,7 @@ class CoordinatorHandler:
             job.apply(job.machine.apply_view(event.view))
             job.copy_watch.observe(event.view, self._context.clock())
             job.planner.sync_view()
+            job.final_replication.advance()
             single_node = not self._context.coordinator.is_multi_node
             replicated = event.view.committed == event.view.peer and event.view.is_replicated_by_current_attempt
             if not single_node and event.view.replicating is None and not replicated:

@@ -92,6 +92,7 @@ class TrainerHandler:
         elif isinstance(message, TerminationNotice):
             self.terminations.on_notice(client, message)
             self.terminations.request_snapshot(job, client)
+            job.final_replication.advance()
         elif isinstance(message, SaveSignalNotice):
             token = self._snapshots.authorize(job, client, message.token, message.rank)
             self._saver.on_signal(job.name, token, message.step)

@@ -41,6 +41,7 @@ from baftd.checkpoint.node.commands import (
 from baftd.checkpoint.node.machine import NodeStateMachine
 from baftd.daemon.job._durable_requests import Outcome
 from baftd.daemon.job._durable_write import DurableWriter
+from baftd.daemon.job._final_replication import FinalReplication
 from baftd.daemon.job.divergence import DivergenceMonitor
 from baftd.daemon.job.journal import JobJournal
 from baftd.daemon.job.notifier import ClientCommand, ClientNotifier, grant_message
@@ -151,6 +152,7 @@ class LocalJob:
         """Rank -> registered layout. Journaled, so that it survives a daemon restart."""
         self.journal = JobJournal(context, machine, journal, manifest, self.layouts, self.log)
         self.durable = DurableWriter(self)
+        self.final_replication = FinalReplication(self)
         self._replicator: ReplicationBackend | None = None
         self._aux_replicator: ReplicationBackend | None = None
         self._pending_replication: StartReplication | None = None

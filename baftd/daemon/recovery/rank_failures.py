@@ -51,6 +51,7 @@ class RankFailureNotifier:
         if job.token == failure.token:
             if job.rank_lost_in != failure.token:
                 job.rank_lost_in, job.lost_rank = failure.token, failure.rank
+            job.final_replication.advance()
             if _record(job, failure):
                 self._start_broadcast(job, failure.token, failure.rank, failure)
 
@@ -60,6 +61,7 @@ class RankFailureNotifier:
         if token is None or token != job.token:
             return
         self._notify_trainers(job, token, client.rank)
+        job.final_replication.advance()
         left = [one for one in job.clients.of_job(job.name) if one.state is ClientState.LEFT and one.token == token]
         if left == [client] and job.rank_lost_in != token:
             self._start_broadcast(job, token, client.rank)

@@ -65,14 +65,14 @@ class ReplicaReceiver:
         """Report whether ranks of the attempt train on this node, and how many of the sampled chunks its slots hold."""
         token = read_token(message.token)
         if not job.machine.participates_in(token):
-            return ReplicaProbeReply()
+            return ReplicaProbeReply(stopping=self._context.is_draining)
         head = job.machine.history.head
         shared = (
             job.replicas.count_shared_chunks(head.checkpoint_at(message.step), message.chunks)
             if head is not None
             else 0
         )
-        return ReplicaProbeReply(takes_part=True, alike=shared)
+        return ReplicaProbeReply(takes_part=True, alike=shared, stopping=self._context.is_draining)
 
     async def receive(self, job: LocalJob, message: ReplicateRequest) -> ReplicateReply:
         """Fetch the requested shards and report the progress. Errors go to the requesting node."""

@@ -311,10 +311,15 @@ class SnapshotPlanner:
         if decision is None or self._view is None:
             return {}
         interval = max(self._view.cadence.every, self.stride)
+        probe = self.governor.replication.probe_spacing(decision.step_seconds * self.stride) if self._probe else 0.0
         return {
-            "spacing": self.governor.breakdown(interval, time.monotonic()).replication_spacing,
+            "spacing": max(probe, self.governor.breakdown(interval, time.monotonic()).replication_spacing),
             "idle": IDLE_INTERVALS * interval * decision.step_seconds,
         }
+
+    def _round_clocks(self) -> tuple[float, float]:
+        """Return the time on the clock of the ranks' timings, and the daemon's CPU time per core."""
+        return time.monotonic(), time.process_time() / self._cores
 
     @property
     def latest_step(self) -> int:
@@ -501,6 +506,7 @@ class SnapshotPlanner:
     def _decide(self) -> None:
         """Run the governor and send the plans that changed."""
         self.sync_view()
+        self.governor.replication.add_cpu(*self._round_clocks())
         began = time.thread_time()
         decision = self.governor.decide()
         self._decision_cpu_seconds = time.thread_time() - began
@@ -609,9 +615,9 @@ class SnapshotPlanner:
         self._view = view
         self.failures.on_view(view, self._clock())
         if view.replicating is None:
-            self.governor.replication.end_round(time.monotonic())  # the clock of the ranks' timings
+            self.governor.replication.end_round(*self._round_clocks())
         elif before is None or before.replicating != view.replicating:
-            self.governor.replication.start_round(time.monotonic())
+            self.governor.replication.start_round(*self._round_clocks())
         if before is None or before.cadence != view.cadence:
             self._update_governor_cadence(view)
         cadence, by = view.cadence, view.cadence_by

@@ -90,8 +90,9 @@ class JobCosts:
 
     def update(self, ranks: Sequence[RankPlanner], *, on_device: bool) -> SecondCosts:
         """Evaluate the recorded steps, and return the cost of one second of copying."""
-        self.replication.update(on_device=on_device)
-        self.factors = DEVICE_FACTORS if on_device else host_factors(fmean(rank.cpu_load for rank in ranks))
+        load = fmean(rank.cpu_load for rank in ranks)
+        self.replication.update(on_device=on_device, load=load)
+        self.factors = DEVICE_FACTORS if on_device else host_factors(load)
         step = job_step([rank.profile.step_seconds for rank in ranks])
         return self.slowdown.correct(self.factors, step, *copy_seconds(ranks, max))
 

@@ -261,6 +261,8 @@ class ReplicaProbeReply(Message, tag="keeper_reply"):
     takes_part: bool = False
     alike: Count = 0
     """Number of the sampled chunks that the node's own slots contain at the same step."""
+    stopping: bool = False
+    """The daemon is shutting down, so its node may be about to lose its memory."""
 
 
 class ReplicateRequest(NodeMessage, tag="keep"):

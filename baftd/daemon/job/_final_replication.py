@@ -1,0 +1,117 @@
+"""Replicate the newest step at once when training ends, because the node may be lost next.
+
+Training ends with a termination notice, a rank that dies or leaves, or a daemon that stops. The spacing of rounds then
+protects nothing. Transfers keep their low priority, so they yield the CPU to a durable write or a restart.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import Counter
+from collections.abc import Mapping
+from typing import TYPE_CHECKING
+
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken
+from baftd.coordination.calls import ReplicateNow
+from baftd.daemon.runtime._fanout import ask_nodes, live_peers
+from baftd.daemon.runtime.clients import ClientState
+from baftd.daemon.runtime.wire_convert import wire_token
+from baftd.errors import BaftError
+from baftd.wire.messages.nodes import ReplicaProbeReply, ReplicaProbeRequest
+
+if TYPE_CHECKING:
+    from baftd.daemon.job.local_job import LocalJob
+
+__all__ = ["FinalReplication"]
+
+MAX_REPLACED_PROGRESS = 0.5
+"""A round that has run for more than this fraction of the usual time is finished, since a new one may come too late."""
+MAX_REPLACEMENTS = 3
+"""Rounds replaced per attempt. A few steps commit after a notice, but rounds must complete even if training goes on."""
+SURVIVOR_CHECK_INTERVAL = 1.0
+"""Seconds between a stopping daemon's checks that another node will keep the replicas."""
+
+
+class FinalReplication:
+    """Requests the replication of one job's last step, and lets a stopping daemon wait for it."""
+
+    def __init__(self, job: LocalJob) -> None:
+        self._job = job
+        self._requested: tuple[str, CheckpointId] | None = None
+        """The coordinator instance and the step of the latest request."""
+        self._request: asyncio.Task[None] | None = None
+        self._replacements: Counter[int] = Counter()
+        """The number of replaced rounds by fencing epoch."""
+
+    def advance(self) -> None:
+        """Request a replication if one is needed. Call when the view changes, and when training may have ended."""
+        job, view = self._job, self._job.view
+        if view is None or view.token is None or view.committed is None or not job.context.coordinator.is_multi_node:
+            return
+        newest, running = view.committed, view.replicating
+        if newest in (view.peer, running) or newest.epoch != view.token.epoch or not self._is_ending():
+            return
+        if running is not None:
+            progress = job.planner.governor.replication.progress(time.monotonic())
+            if self._replacements[newest.epoch] >= MAX_REPLACEMENTS or progress > MAX_REPLACED_PROGRESS:
+                return
+        if self._requested != (view.store, newest):
+            self._requested = (view.store, newest)
+            self._replacements[newest.epoch] += running is not None
+            call = ReplicateNow(view.token, running.step if running else 0)
+            self._request = job.context.tasks.start(self._submit(call, newest), f"final replication of {job.name}")
+
+    def _is_ending(self) -> bool:
+        job = self._job
+        if job.withdrawn_in == job.token:  # No round can complete without the lost node.
+            return False
+        if job.context.is_draining and job.token is not None and job.machine.participates_in(job.token):
+            return True
+        clients = (client for client in job.clients.of_job(job.name) if client.token == job.token)
+        return job.rank_lost_in == job.token or any(one.terminating or one.state is ClientState.LEFT for one in clients)
+
+    async def _submit(self, call: ReplicateNow, newest: CheckpointId) -> None:
+        job, coordinator = self._job, self._job.context.coordinator
+        job.log.info("replicating_now", step=newest.step, instead_of=call.instead_of or None)
+        try:
+            await coordinator.submit(job.name, call)
+            job.apply(job.machine.apply_view(await coordinator.view(job.name)))
+        except BaftError as error:  # The coordinator also ends the spacing by itself once commits have stopped.
+            job.log.info("replication_not_expedited", step=newest.step, why=error.message)
+
+    async def wait(self, token: FencingToken) -> None:
+        """Wait until the last step of the attempt `token` is on other nodes, or cannot get there.
+
+        A restart ends the round and fetches this node's shards itself, so the wait then continues until it has loaded.
+        """
+        job = self._job
+        try:
+            while self._is_pending(token) and await self._has_survivor(token):
+                await job.wait_until(lambda: not self._is_pending(token), SURVIVOR_CHECK_INTERVAL)
+        except BaftError as error:
+            job.log.warning("last_step_not_replicated", why=error.message)
+
+    def _is_pending(self, token: FencingToken) -> bool:
+        job, view = self._job, self._job.view
+        if view is None or job.closed or job.withdrawn_in == job.token:
+            return False
+        if not job.context.coordinator.health().serves(job.name):
+            return False
+        if view.token != token:
+            return view.committed is None and view.restored not in (None, view.peer)
+        self.advance()
+        if view.replicating is not None or (self._request is not None and not self._request.done()):
+            return True
+        return job.machine.is_planning_restore and view.committed != view.peer
+
+    async def _has_survivor(self, token: FencingToken) -> bool:
+        """Return True if another node of the job keeps running."""
+        job, context = self._job, self._job.context
+
+        def survives(replies: Mapping[str, ReplicaProbeReply]) -> bool:
+            return any(not one.stopping and (one.takes_part or job.token != token) for one in replies.values())
+
+        request = ReplicaProbeRequest(node=context.node, job=job.name, token=wire_token(token))
+        answers = await ask_nodes(context, await live_peers(context), request, ReplicaProbeReply, until=survives)
+        return survives(answers.replies)
