@@ -2,6 +2,7 @@
 
 A node first deduplicates the tensors that several of its ranks hold. If the peak still does not fit, ranks get fewer
 slots, and snapshots are skipped while a durable write or a replication holds one. There is a minimum number of slots.
+With only that many, a job that replicates is *paced*: it takes its next snapshot when the last one has been replicated.
 """
 
 from __future__ import annotations
@@ -46,12 +47,12 @@ def slot_counts(
     """
     if configured is not None:
         return SlotCounts(configured, configured, configured)
-    minimum = 3 if nodes > 1 and mode != "none" else 2
+    minimum, unpaced = 2, 3 if nodes > 1 and mode != "none" else 2
     files = 5 if nodes > 1 and mode in ("auto", "peer", "parity") else 4 if nodes > 1 or durable else 3
     if 0 < files * slot_bytes <= SMALL_POOL_BYTES:
         return SlotCounts(minimum, files, files)
     if device:
-        return SlotCounts(minimum, minimum + 1, minimum + 1)
+        return SlotCounts(minimum, unpaced + 1, unpaced + 1)
     if nodes > 1:
         return SlotCounts(minimum, 3, min(files, 4 + durable))
     return SlotCounts(minimum, 2, 2 + durable)
@@ -93,6 +94,16 @@ class MemoryPolicy:
         """Return how many slots per rank fit into `available` bytes, up to the peak count."""
         return max(0, min(self.slots.peak, (available - self.replica_bytes(shards, unique)) // max(1, shards)))
 
+    def is_paced(self, available: int, shards: int, unique: int) -> bool:
+        """Return whether the replicas fit beside two slots per rank, but not beside three."""
+        return self.slots_within(available, shards, unique) == self.slots.minimum < self.unpaced_slots
+
+    @property
+    def unpaced_slots(self) -> int:
+        """The fewest slots per rank with which snapshots continue while the last one awaits its replication."""
+        replicates = self.nodes > 1 and self.mode != "none"
+        return min(self.slots.minimum + replicates, self.slots.peak)
+
     def should_deduplicate(self, available: int, shards: int, unique: int, deduplicated: int) -> bool:
         """Return whether to deduplicate, which reduces `shards` to `deduplicated` bytes."""
         if self.peak_bytes(shards, unique) <= available or deduplicated >= shards:
@@ -100,4 +111,4 @@ class MemoryPolicy:
         return deduplicated <= (1 - MIN_SAVING) * shards or self._safe_minimum(shards) > available
 
     def _safe_minimum(self, shards: int) -> int:
-        return self.slots.minimum * shards + self.replica_bytes(shards, shards)
+        return self.unpaced_slots * shards + self.replica_bytes(shards, shards)

@@ -65,6 +65,8 @@ class _Round:
     """Why the node deduplicates although the settings do not require it. Once set, it is kept for the attempt."""
     shortage: str = ""
     """Why snapshots may have to wait for memory."""
+    paced: bool = False
+    """See `MemoryPolicy.is_paced`."""
     replica_bytes: int = 0
     """The expected size of the buffers for other nodes' replicas or parity."""
     registered: dict[int, _Registration] = field(default_factory=dict)
@@ -86,6 +88,12 @@ class _Round:
     @property
     def entries(self) -> dict[int, list[TensorEntry]]:
         return {rank: registration.entries for rank, registration in self.registered.items()}
+
+    @property
+    def estimated_bytes(self) -> int:
+        """The size of one slot of each rank, if all are as large as the largest so far."""
+        largest = max(sum(entry.nbytes for entry in entries) for entries in self.entries.values())
+        return len(self.ranks) * (largest + self.aux_capacity)
 
     def restart(self) -> _Round:
         """Return a synchronized round in which no rank has registered yet."""
@@ -137,7 +145,10 @@ class DedupHandler:
             if needs_slots and self._may_exceed_memory(current, available) and any(map(can_deduplicate, entries)):
                 current = self._rounds[job] = current.restart()
             else:
-                if not current.missing:
+                if current.missing:
+                    shards = current.estimated_bytes
+                    current.paced = self._policy(current).is_paced(available, shards, shards)
+                else:
                     current.since_step = job.planner.latest_step
                     sizes = await context.workers.urgent(node_sizes, current.entries, current.aux_capacity)
                     self._report_shortage(job, current, available, sizes.shards, sizes.unique)
@@ -205,6 +216,11 @@ class DedupHandler:
         unprotected = settings.redundancy == "none" and not self._context.coordinator.is_multi_node
         return settings.deduplicate == "always" or unprotected
 
+    def is_paced(self, job: LocalJob) -> bool:
+        """Return True if the job's ranks must make do with two slots, so that other nodes' replicas fit."""
+        current = self._rounds.get(job)
+        return current is not None and current.token == job.token and current.paced
+
     def layout_fields(self, job: LocalJob, token: FencingToken) -> Record:
         """Return the fields to add to a rank's layout record, so that the decision survives a daemon restart."""
         current = self._rounds.get(job)
@@ -257,20 +273,22 @@ class DedupHandler:
         """Return True if deduplication is possible, and may be needed if all ranks are as large as the largest yet."""
         if not current.can_deduplicate:
             return False
-        largest = max(sum(entry.nbytes for entry in entries) for entries in current.entries.values())
-        shards = len(current.ranks) * (largest + current.aux_capacity)
+        shards = current.estimated_bytes
         return self._policy(current).peak_bytes(shards, shards) > available
 
     def _report_shortage(self, job: LocalJob, current: _Round, available: int, shards: int, unique: int) -> None:
         """Record the memory that replicas need, and report if the peak number of slots does not fit beside them."""
         policy = self._policy(current)
-        slots = max(policy.slots.minimum, policy.slots_within(available, shards, unique))
+        current.paced = policy.is_paced(available, shards, unique)
+        slots = max(0 if current.paced else policy.unpaced_slots, policy.slots_within(available, shards, unique))
         current.shortage, current.replica_bytes = "", policy.replica_bytes(shards, unique)
         if slots < policy.slots.peak:
             holder = "a durable write" if policy.nodes < 2 else "a replication or a durable write"
+            effect = f"snapshots are skipped while {holder} holds a slot"
+            if current.paced:
+                effect = "each snapshot waits until the previous one is replicated"
             current.shortage = (
-                f"{format_bytes(available)} of memory allows {slots} of {policy.slots.peak} slots per rank, so "
-                f"snapshots are skipped while {holder} holds a slot"
+                f"{format_bytes(available)} of memory allows {slots} of {policy.slots.peak} slots per rank, so {effect}"
             )
             job.log.warning("snapshots_limited", why=current.shortage)
 
@@ -350,7 +368,7 @@ class DedupHandler:
         if not is_worth_switching(sizes, plan) and current.registered == snapshot.registered:
             return  # likewise: the gain depends only on the registrations
         current.reviewing = False
-        new_slots = policy.slots.minimum * (sum(plan.nbytes) + len(current.ranks) * current.aux_capacity)
+        new_slots = policy.unpaced_slots * (sum(plan.nbytes) + len(current.ranks) * current.aux_capacity)
         fits = policy.peak_bytes(sizes.shards, sizes.unique) + new_slots <= available
         if not fits or self._rounds.get(job) is not current or current.registered != snapshot.registered:
             return

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 
 from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.node.leftovers import Purpose
+from baftd.checkpoint.node.pool import MIN_SLOTS
 from baftd.daemon.durable.allocation import allocate
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.runtime.clients import Client
@@ -59,8 +60,15 @@ class SlotProvisioner:
         message: Declare,
         capacity: int,
         check_active: Callable[[], None],
+        *,
+        paced: bool = False,
     ) -> None:
-        """Prepare for shards of `capacity` bytes. `check_active` raises if the trainer has exited or was fenced."""
+        """Prepare for shards of `capacity` bytes. `check_active` raises if the trainer has exited or was fenced.
+
+        A `paced` rank gets exactly two slots. See `baftd.checkpoint.redundancy.memory_policy`.
+        """
+        self._required = MIN_SLOTS if paced else context.required_slots
+        self._is_fixed = paced or isinstance(context.settings.slots, int)
         self._context = context
         self._job = job
         self._client = client
@@ -92,7 +100,7 @@ class SlotProvisioner:
             return False
         others = (rank for rank in self._local_ranks() - {self._rank} if job.is_registered(rank))
         sizes = [job.files.find(rank).get(job.layouts[rank]["slots"][0], 0) for rank in others]
-        return context.required_slots * (self._size + sum(sizes)) <= context.available_memory(job.name)
+        return self._required * (self._size + sum(sizes)) <= context.available_memory(job.name)
 
     async def _try_provision(self) -> RankSlots:
         try:
@@ -177,18 +185,17 @@ class SlotProvisioner:
         inherited = [] if old is None or old.index in reusable else [old.index]
         margin = self._margin()
         # Until it has to, a rank leaves one slot for each of the others, which may need no more than that.
-        required = self._context.required_slots
+        required = self._required
         fewest = min(required, job.machine.leftovers.slots_for_first_commit(rank, reusable))
         deferring = tight and self._deferring
         has_to = deferring or (tight and (required - len(inherited) <= fewest or not self._can_defer()))
         floor = 0 if has_to else self._size * len(self._unregistered_ranks())
 
         def run() -> RankSlots:
-            context = self._context
             preferred, files = self._slot_counts()
             if inherited:
-                preferred = context.required_slots
-            counts = range(preferred, (preferred if exact else context.required_slots) - 1, -1)
+                preferred = self._required
+            counts = range(preferred, (preferred if exact else self._required) - 1, -1)
             candidates = [*reusable, *range(first, first + files)][:files]
             if deferring:
                 self._reserve(candidates, [], range(fewest, fewest + 1), held, margin, floor)
@@ -208,20 +215,20 @@ class SlotProvisioner:
     def _margin(self) -> int:
         """Return the bytes that optional slots must leave for the job's other local ranks and for replicas."""
         context, local, waiting = self._context, self._local_ranks(), len(self._unregistered_ranks())
-        return self._size * (context.required_slots * waiting + REPLICA_BUFFERS * len(local) * context.replicates)
+        return self._size * (self._required * waiting + REPLICA_BUFFERS * len(local) * context.replicates)
 
     def _slot_counts(self) -> tuple[int, int]:
         """Return the number of slots that should stay backed if there is memory for them, and the number of files."""
         context, message, files = self._context, self._message, self._context.slots
-        if isinstance(context.settings.slots, int):
-            return files, files
+        if self._is_fixed:
+            return self._required, self._required
         total = files * self._size
         small = total <= SMALL_POOL_BYTES and total <= SMALL_POOL_SHARE * context.available_memory(self._job.name)
         if self._on_device:  # Pinned slots are never released, so a passing need must not claim many.
-            files = (files if small else context.required_slots + 1) + min(message.spare_slots, MAX_SPARE_SLOTS)
+            files = (files if small else self._required + 1) + min(message.spare_slots, MAX_SPARE_SLOTS)
         # A strict trainer would raise at a snapshot that is skipped for lack of a slot.
         fixed = small or self._client.strict or message.spare_slots or not message.sparse_slots
-        return files if fixed else context.required_slots, files
+        return files if fixed else self._required, files
 
     def _create_files(self, candidates: list[int], reusable: list[int], minimum: int, *, deferred: int) -> RankSlots:
         """Create the missing files. `deferred` of the `minimum` slots cannot be backed yet. Blocks. Raises `NoRoom`."""
@@ -262,7 +269,7 @@ class SlotProvisioner:
 
         def reserve(count: int) -> int:
             paths = [job.arena.slot_path(rank, slot) for slot in (*candidates, *inherited)]
-            spare = margin if count > context.required_slots else floor
+            spare = margin if count > self._required else floor
             headroom = context.memory.reserve(job.name, rank, paths, self._size, count=count, held=held, margin=spare)
             for warning in headroom.warnings if headroom is not None else ():
                 job.log.warning("memory", why=warning)

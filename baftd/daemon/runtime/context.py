@@ -192,7 +192,7 @@ class DaemonContext:
         """Return the number of slots per rank that must fit into memory for a registration to succeed.
 
         Replication keeps the last replicated step until the next one is replicated, which may never happen. Snapshots
-        must continue regardless, so it requires one more slot.
+        should continue regardless, so it requires one more slot, unless the replicas need that memory.
         """
         slots = self.settings.slots
         return slots if isinstance(slots, int) else MIN_SLOTS + self.replicates
