@@ -34,7 +34,7 @@ class Propose:
     The longest interval proposed by a live node applies to the job, from a step that no rank has reached. The view's
     `cadence_by` names that proposal. A node's new proposal replaces its previous one. A proposal is dropped when its
     node is lost, the attempt ends or the store loses its state, so propose again when the view's store ID changes.
-    Proposals are ignored if the settings fix the interval.
+    An interval that the settings fix is the minimum.
     """
 
     token: FencingToken

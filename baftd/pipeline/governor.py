@@ -94,6 +94,7 @@ class Governor:
         self._snapshots_at_interval = 0
         self._every = 1
         """The interval that the coordinator published, in steps."""
+        self._minimum = (1, "")
         self._decision: Decision | None = None
         self._step_seconds = 0.0
         self._cost_error = 0.0
@@ -271,6 +272,10 @@ class Governor:
         if self._fixed.auto and not any(rank.profile.taken for rank in self._ranks.values()):
             self._interval = Hysteresis(round(self._strides.periods(self._every)))
 
+    def set_minimum(self, steps: int, why: str) -> None:
+        """Keep the interval at `steps` or more, whatever the budget allows. See `baftd.pipeline._turnaround`."""
+        self._minimum = (steps, why)
+
     def inherit(self, previous: Governor) -> None:
         """Keep the previous attempt's overhead, and its slowdown, without which its interval would look too long."""
         self._costs.slowdown.correction = previous._costs.slowdown.correction
@@ -422,6 +427,7 @@ class Governor:
         """Store the decision with current figures. Return it, or None if only the figures changed."""
         last = self._decision
         steps = self._configured.steps or self._interval.level * self.stride
+        steps, why = self._minimum if self._minimum[0] > max(steps, self.stride) else (steps, "")
         overhead, interval = self.breakdown(max(steps, self._every)), self._strides.periods(max(steps, self._every))
         slowest = choice.slowest
         if last is not None and last.slowest in choice.ranks and choice.ranks[last.slowest].cost >= 0.9 * choice.cost:
@@ -434,7 +440,7 @@ class Governor:
             slowest=slowest,
             step_seconds=choice.step / self.stride,
             snapshot=choice.overhead(1) * self.stride,
-            why=job_reason(choice, slowest, stats, interval, self._budget, self._fixed, self.overhead, overhead),
+            why=why or job_reason(choice, slowest, stats, interval, self._budget, self._fixed, self.overhead, overhead),
             changed=tuple(sorted(changed)),
         )
         if last is None or changed:

@@ -579,7 +579,8 @@ def test_a_fixed_interval_is_the_one_of_the_settings_whatever_was_agreed_before(
         fixed = await stage.open()
         assert ((await fixed.view("gpt")).cadence.every, (await fixed.view("gpt")).cadence.probe) == (5, 0)
         await fixed.join("gpt", holding())
-        assert (await propose(fixed, token, CadenceProposal(NODE, 9))).cadence.every == 5
+        assert (await propose(fixed, token, CadenceProposal(NODE, 9))).cadence.every == 9
+        assert (await propose(fixed, token, CadenceProposal(NODE, 2))).cadence.every == 5
         await fixed.close()
         stage.policy = CommitPolicy(interval=1, interval_fixed=False)
         free = await stage.open()

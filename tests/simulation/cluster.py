@@ -232,6 +232,7 @@ class SimNode:
         self.cluster = cluster
         self.machine = machine
         self.core: NodeStateMachine | None = None
+        self._canceled = None
         self.life = 0
         self.fetching: dict[int, tuple[int, int]] = {}
         self.proposal: tuple[FencingToken, CadenceProposal] | None = None
@@ -511,8 +512,15 @@ class SimNode:
     def _digest(self, order: commands.VerifySlot) -> None:
         self.cluster.sched.at(self.cluster.sched.rng.uniform(0.05, 0.4), self._digested, self.life, order)
 
+    def _cancel_digest(self, order: commands.CancelVerify) -> None:
+        """Only the latest cancellation arrives in time."""
+        self._canceled = (self.life, order.rank, order.slot, order.generation)
+
     def _digested(self, life: int, order: commands.VerifySlot) -> None:
         if life != self.life or self.core is None:
+            return
+        if (life, order.rank, order.slot, order.generation) == self._canceled:
+            self.execute(self.core.digest_canceled(order.rank, order.slot, order.generation))
             return
         held = self.machine.slots[(order.rank, order.slot)]
         shard = replace(order.shard, root_digest=digest(held.content), digests=b"")
@@ -631,6 +639,7 @@ _ORDERS: dict[type, Callable[[SimNode, Any], None]] = {
     commands.RemoveSlot: SimNode._remove,
     commands.RemoveRank: SimNode._nothing,
     commands.VerifySlot: SimNode._digest,
+    commands.CancelVerify: SimNode._cancel_digest,
     commands.ReceiveSlot: SimNode._nothing,
     commands.DropShard: SimNode._nothing,
     commands.StartPersist: SimNode._persist,

@@ -145,7 +145,7 @@ class Process:
         if not self.grants:
             if self.cluster.copies and not self.cluster.policy.durable and self.cluster.memory is None:
                 self.cluster.oracle.starves(self.rank, step, sched.now)
-            if self.cluster.plans.random() < 0.5:  # else the next one says it: see `baft_client.snapshot.backoff`
+            if self.cluster.plans.random() < 0.5:  # otherwise the report was rate-limited
                 self.say(step, "skip", self.rank, self.writer, self.token, step, "no slot", no_slot=True)
             self.run.passed(self, step)
             return

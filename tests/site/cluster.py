@@ -28,6 +28,8 @@ class Node:
         self.site, self.name, self.powered = site, name, True
         self.hardware = Hardware(site.spec)
         self.daemon = self.supervisor = None
+        self.bulk_blocked = False
+        """Whether a firewall refuses connections to its bulk port."""
         flags = {f"{kind}_dir": str(site.root / name / kind) for kind in ("run", "state", "shm", "keys")}
         flags |= {"node": name, "durable_dir": str(site.root / "durable"), **site.spec.settings}
         if site.spec.nodes > 1:

@@ -126,7 +126,7 @@ def _connect(address, timeout):
     if not listener.process.node.powered:
         kernel.sleep(timeout)
         raise TimeoutError("timed out")
-    if listener.closed:
+    if listener.closed or listener.process.node.bulk_blocked:
         raise ConnectionRefusedError
     here, there = _pair(listener.process)
     listener.backlog.append(there)

@@ -32,19 +32,16 @@ class CadenceAgreement:
     """The snapshot schedule of one job and the proposals behind it. Only the coordinator state machine modifies it."""
 
     def __init__(self, every: int, *, fixed: bool) -> None:
-        """Start with an interval of `every` steps. If `fixed` is set, proposals never change it."""
+        """Start with an interval of `every` steps. If `fixed` is set, proposals can only lengthen it."""
         self.fixed = fixed
+        self._minimum = every if fixed else 1
         self.cadence = SnapshotCadence(0, every)
-        self._deciding_proposal: CadenceProposal | None = None
+        self.deciding_proposal: CadenceProposal | None = None
+        """The proposal that determines the schedule, if any."""
         self.has_deferred_change = False
         """True if a change is deferred. Call `update` again when ranks have advanced."""
         self._epoch = 0
         self._proposals: dict[str, tuple[str, CadenceProposal]] = {}
-
-    @property
-    def deciding_proposal(self) -> CadenceProposal | None:
-        """The proposal that determines the schedule, or None if the configured interval applies."""
-        return None if self.fixed else self._deciding_proposal
 
     def begin_epoch(self, epoch: int) -> None:
         """Start a new attempt. It has not trained yet, so the agreed schedule applies from its first step.
@@ -61,7 +58,7 @@ class CadenceAgreement:
     def propose(self, incarnation: str, proposal: CadenceProposal) -> bool:
         """Replace the node's proposal. Return True if `update` may have work to do."""
         proposal.validate()
-        if self.fixed or self._proposals.get(proposal.node) == (incarnation, proposal):
+        if self._proposals.get(proposal.node) == (incarnation, proposal):
             return False
         self._proposals[proposal.node] = (incarnation, proposal)
         return True
@@ -83,13 +80,14 @@ class CadenceAgreement:
             highest: The highest step ever seen, used as a fallback.
         """
         proposals = [proposal for _, proposal in self._proposals.values()]
-        if self.fixed or not proposals:
+        if not proposals:
             return (), False
         longest = max(proposals, key=lambda item: (item.every, item.node))
-        probe = 0 if any(item.probe == 0 for item in proposals) else max(item.probe for item in proposals)
+        probes = [item.probe for item in proposals]
+        probe = 0 if self.fixed or 0 in probes else max(probes)
         # Views omit the stride, because daemons of release 0.2.0 accept no further field in the Redis view.
-        previous, self._deciding_proposal = self._deciding_proposal, replace(longest, stride=1)
-        records = self.change(longest.every, probe, passed, highest)
+        previous, self.deciding_proposal = self.deciding_proposal, replace(longest, stride=1)
+        records = self.change(max(longest.every, self._minimum), probe, passed, highest)
         return records, bool(records) or _displayed_fields(previous) != _displayed_fields(longest)
 
     def change(self, every: int, probe: int, passed: int | None, highest: int) -> tuple[Record, ...]:
@@ -160,8 +158,8 @@ class CadenceAgreement:
         self.cadence = cadence
         if int(record.get("epoch", self._epoch)) != self._epoch:
             self.cadence = replace(self.cadence, from_step=0, earlier=())
-        by = record.get("by")
-        self._deciding_proposal = (
+        by = None if self.fixed else record.get("by")
+        self.deciding_proposal = (
             None if by is None else CadenceProposal(str(by[0]), int(by[1]), rank=int(by[2]), why=str(by[3]))
         )
 

@@ -42,7 +42,7 @@ class CommitPolicy:
     interval: int = 1
     """The steps between memory snapshots, until nodes propose another interval."""
     interval_fixed: bool = True
-    """If True, proposals never change the interval."""
+    """If True, proposals can only lengthen the interval."""
     copies: bool = False
     """If True, committed steps are replicated to other nodes."""
     copies_seconds: float = 0.0

@@ -481,6 +481,7 @@ class JobCoordinator:
         verdict, detail = refusal or (Verdict.DEAD, "")
         if refusal is None:
             events = self._update_progress(skipped.rank, skipped.passed, skipped.held, skipped.reason)
+            events += self._abort_unreported(skipped)
             records = (*self.history.observe_step(skipped.step), *self._apply_deferred_cadence(events))
         reply = CoordinatorReply(
             skipped.node,
@@ -615,6 +616,19 @@ class JobCoordinator:
                 del self._steps[number]
                 self._invalidate_view()
         return events
+
+    def _abort_unreported(self, skipped: SkipReport) -> list[CoordinatorEvent]:
+        """Abort the rank's newest step if one rank holds it and another has missed it, before any shard is reported."""
+        step, checkpoint = skipped.passed, CheckpointId(self.history.epoch, skipped.passed)
+        if step in self._steps or (self._committed is not None and checkpoint <= self._committed):
+            return []
+        rank = self._rank_that_missed(step)
+        if rank is None or not any(step in progress.held for progress in self._progress_groups):
+            return []
+        rank = rank if step in skipped.held else skipped.rank
+        self._steps[step] = _UncommittedStep((rank, b""), abort_reason=f"rank {rank}: {skipped.reason}")
+        self._invalidate_view()
+        return [StepAborted(checkpoint, rank, skipped.reason)]
 
     def _regroup(self, rank: int, before: RankProgress | None, after: RankProgress) -> None:
         self._ranks[rank] = after

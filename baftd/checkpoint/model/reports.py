@@ -42,7 +42,10 @@ class ShardReport:
 
 @dataclass(frozen=True)
 class SkipReport:
-    """Reports that the rank has no snapshot of `step` and never will. The other fields are as in `ShardReport`."""
+    """Reports that the rank has no snapshot of `step` and never will. The other fields are as in `ShardReport`.
+
+    With a `step` of 0, it only reports the rank's progress.
+    """
 
     store: str
     node: str

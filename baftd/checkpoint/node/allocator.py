@@ -16,6 +16,7 @@ from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.model.view import JobView
 from baftd.checkpoint.node.commands import (
     BackSlot,
+    CancelVerify,
     EffectsBuilder,
     GrantSlot,
     NodeCommand,
@@ -25,7 +26,7 @@ from baftd.checkpoint.node.commands import (
     RemoveRank,
     RemoveSlot,
 )
-from baftd.checkpoint.node.pool import SlotPool, is_settling, slots_needed
+from baftd.checkpoint.node.pool import MIN_SLOTS, SlotPool, is_busy, is_settling, slots_needed
 from baftd.checkpoint.node.reporter import NodeReporter
 from baftd.checkpoint.node.slots import (
     DAEMON,
@@ -75,6 +76,18 @@ class SlotAllocator:
         return rank in self._state.tables and is_settling(
             self._state.tables[rank], self._state.history, self._state.view
         )
+
+    def is_growing(self, rank: int) -> bool:
+        """Return True if the rank's trainer is about to get another slot, or has not used its new one yet."""
+        return rank in self._state.trainers and (self._pools[rank].is_growing or self._state.trainers[rank].new_slot)
+
+    @property
+    def is_paced(self) -> bool:
+        """True if a trainer has so few slots that each of its snapshots waits for the previous one's replication."""
+        tables, view = self._state.tables, self._state.view
+        if view is None or (view.peer is None and view.replicating is None):
+            return False
+        return any(sum(not slot.retired for slot in tables[rank]) <= MIN_SLOTS for rank in self._state.trainers)
 
     def is_pending(self, command: BackSlot | ReleaseSlot) -> bool:
         """Return True unless the command's slot has been removed since."""
@@ -129,6 +142,7 @@ class SlotAllocator:
             if trainer.starved_ticks > 1:  # A caller of `save` waits for a slot without reporting a skip.
                 trainer.missed_slot = True
                 self._evict_last_finite(rank, out)
+                self._evict_replicated(rank, out)
         for pool in self._shrinkable_pools(idle):
             pool.tick(out)
         return self.reconcile(out)
@@ -274,6 +288,9 @@ class SlotAllocator:
                         slot.obsolete = True
                     if not self.restore_holds and self._can_free(table, slot, view):
                         self._state.clear(rank, slot, out)
+                elif slot.state is SlotState.SEALED and not slot.obsolete and self._is_aborted(slot):
+                    slot.obsolete = True
+                    out.actions.append(CancelVerify(rank, slot.index, slot.generation))
                 if slot.retired and slot.state is empty:
                     table.remove(slot.index)
                     out.actions.append(RemoveSlot(rank, slot.index))
@@ -289,6 +306,10 @@ class SlotAllocator:
         return out.build()
 
     # ------------------------------------------------------------ freeing
+
+    def _is_aborted(self, slot: Slot) -> bool:
+        shard, view = slot.shard, self._state.view
+        return shard is not None and view is not None and shard.step in view.aborted and shard.token == view.token
 
     def _is_outside_world(self, rank: int) -> bool:
         """Return True if the rank no longer exists because the world size shrank.
@@ -337,6 +358,15 @@ class SlotAllocator:
         if not stuck or can_grow or slot is None or slot.shard is None or view is None or slot.sending:
             return
         if slot.shard.checkpoint == view.durable != view.peer and view.replicating is None and not slot.in_doubt:
+            self._state.clear(rank, slot, out)
+
+    def _evict_replicated(self, rank: int, out: EffectsBuilder) -> None:
+        """Free the replicated step of a paced rank once a newer step is durable, since replication may keep failing."""
+        view = self._state.view
+        if view is None or view.peer is None or view.durable is None or view.durable <= view.peer or not self.is_paced:
+            return
+        table, slot = self._state.table(rank), self._state.find_slot(rank, view.peer)
+        if slot is not None and not slot.sending and self._reason(table, slot) is DispositionReason.COPIED:
             self._state.clear(rank, slot, out)
 
     def _drop_unused(self, rank: int, table: SlotTable, writer: WriterId, out: EffectsBuilder) -> None:
@@ -392,12 +422,13 @@ class SlotAllocator:
         if slot is not None:
             self._grant(rank, slot, trainer.writer, trainer.token, out, reserve=trainer.device)
             out.actions.append(GrantSlot(rank, trainer.writer, trainer.token, slot.index, slot.generation))
-            trainer.refusal_reason, trainer.starved_ticks = "", 0
+            trainer.refusal, trainer.starved_ticks = None, 0
         elif not granted or pool.is_growing:
             reason = f"a slot of rank {rank} is being allocated" if pool.is_growing else self._explain_no_slot(rank)
-            if reason != trainer.refusal_reason:
-                trainer.refusal_reason = reason
-                out.actions.append(RefuseGrant(rank, trainer.writer, trainer.token, reason, pool.is_growing))
+            pending = is_busy(table, self._state.view)
+            if (reason, pending) != trainer.refusal:
+                trainer.refusal = (reason, pending)
+                out.actions.append(RefuseGrant(rank, trainer.writer, trainer.token, reason, pool.is_growing, pending))
 
     def _choose(self, table: SlotTable, writer: WriterId, fitting: Collection[int] | None = None) -> Slot | None:
         usable = {slot.index for slot in table if slot.accepts(writer) and (fitting is None or slot.index in fitting)}

@@ -17,6 +17,7 @@ from baftd.checkpoint.model.reports import RestoreReport, ShardReport, SkipRepor
 __all__ = [
     "BackSlot",
     "CancelPersist",
+    "CancelVerify",
     "DropShard",
     "EffectsBuilder",
     "FenceWriter",
@@ -117,7 +118,7 @@ class GrantSlot:
 class RefuseGrant:
     """Notify the trainer that no slot is available, until the next grant. `reason` says what each slot holds.
 
-    `allocating` says that a slot is being backed and will then be granted.
+    `allocating` says that a slot is being backed, and `pending` that work in progress will free one.
     """
 
     rank: int
@@ -125,6 +126,7 @@ class RefuseGrant:
     token: FencingToken
     reason: str
     allocating: bool = False
+    pending: bool = False
 
 
 @dataclass(frozen=True)
@@ -224,6 +226,15 @@ class VerifySlot:
     slot: int
     generation: int
     shard: ShardMetadata
+
+
+@dataclass(frozen=True)
+class CancelVerify:
+    """Stop the digest of a step that can no longer be committed, then call `digest_canceled`. It may finish instead."""
+
+    rank: int
+    slot: int
+    generation: int
 
 
 @dataclass(frozen=True)
@@ -327,6 +338,7 @@ NodeCommand: TypeAlias = (
     | RemoveSlot
     | RemoveRank
     | VerifySlot
+    | CancelVerify
     | SalvageSlot
     | ReceiveSlot
     | DropShard

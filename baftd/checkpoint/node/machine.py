@@ -343,6 +343,7 @@ class NodeStateMachine:
             self._on_verified(rank, granted, shard, out)
         else:
             out.actions.append(VerifySlot(rank, granted.index, granted.generation, shard))
+            self._reporter.report_sealed(shard, out)
         return self.allocator.reconcile(out, only=rank)
 
     def _validate_shard(self, trainer: RegisteredTrainer, shard: ShardMetadata, rank: int) -> str:
@@ -375,6 +376,14 @@ class NodeStateMachine:
             return False
         sealed.unreadable = reason
         return True
+
+    def digest_canceled(self, rank: int, slot: int, generation: int) -> Effects[NodeCommand]:
+        """Free a sealed slot whose digest has stopped after `CancelVerify`."""
+        out = EffectsBuilder()
+        sealed = self._state.sealed_slot(rank, slot, generation)
+        if sealed is not None and sealed.obsolete:
+            self._state.clear(rank, sealed, out)
+        return self.allocator.reconcile(out, only=rank)
 
     def digest_failed(self, rank: int, slot: int, generation: int, reason: str) -> Effects[NodeCommand]:
         """Drop a sealed slot that failed verification and report its step as skipped."""

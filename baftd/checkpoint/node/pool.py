@@ -18,7 +18,7 @@ from baftd.checkpoint.model.view import JobView
 from baftd.checkpoint.node.commands import BackSlot, EffectsBuilder, FreeSlot, ReleaseSlot
 from baftd.checkpoint.node.slots import Backing, Disposition, DispositionReason, Slot, SlotTable, slot_record
 
-__all__ = ["MIN_SLOTS", "TICK_SECONDS", "SlotPool", "is_settling", "slots_needed"]
+__all__ = ["MIN_SLOTS", "TICK_SECONDS", "SlotPool", "is_busy", "is_settling", "slots_needed"]
 
 MIN_SLOTS = 2
 """The slots that a rank cannot do without: one for the newest committed snapshot and one to fill."""
@@ -84,6 +84,16 @@ def slots_needed(
 def is_settling(table: SlotTable, history: History, view: JobView | None) -> bool:
     """Return True if a slot is about to be freed: a snapshot awaits its commit, or an older one is still being read."""
     return any(table.reason(slot, history, view) in _IN_FLIGHT or (slot.obsolete and slot.sending) for slot in table)
+
+
+def is_busy(table: SlotTable, view: JobView | None) -> bool:
+    """Return True if a slot is held by work whose duration grows with its size."""
+    working = () if view is None else (view.replicating, *view.persisting)
+    return any(
+        (slot.state is SlotState.SEALED and not slot.unreadable) or slot.shard.checkpoint in working
+        for slot in table
+        if slot.shard is not None
+    )
 
 
 def _is_replicated(slot: Slot, view: JobView | None) -> bool:

@@ -41,6 +41,7 @@ class NodeReporter:
         self.joined = False
         self.unreachable = False
         self._last_steps: dict[tuple[FencingToken, int], int] = {}
+        self._announced: CheckpointId | None = None
         self._skips: dict[int, SkipReport] = {}
         self._restored: dict[int, tuple[CheckpointId, bool]] = {}
         """For each rank that has loaded the resume checkpoint here: the checkpoint, and whether it is acknowledged."""
@@ -71,6 +72,18 @@ class NodeReporter:
         if slot.shard is not None and slot.shard.token == self._state.token and self.is_online:
             slot.reported = True
             out.actions.append(SendReport(self._with_progress(slot.shard, "memory", None)))
+
+    def report_sealed(self, shard: ShardMetadata, out: EffectsBuilder) -> None:
+        """Announce the node's first undigested shard of a step, so that an abort is known before the digests end.
+
+        The report only carries the rank's progress. It saves work, so it need not be repeated.
+        """
+        if self.is_online and shard.world > 1 and (self._announced is None or self._announced < shard.checkpoint):
+            self._announced, state = shard.checkpoint, self._state
+            reason = "the rank passed this step without a snapshot"
+            self._send_skip(
+                SkipReport("", state.node, state.incarnation, shard.token, shard.rank, 0, reason, -1, ()), out
+            )
 
     def report_skip(self, rank: int, token: FencingToken, step: int, reason: str, out: EffectsBuilder) -> None:
         """Report that the rank has no snapshot of `step`. Only its newest skip is sent."""

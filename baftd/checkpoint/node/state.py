@@ -30,8 +30,8 @@ class RegisteredTrainer:
     token: FencingToken
     world: int
     tree_digest: bytes
-    refusal_reason: str = ""
-    """The reason given with the last `RefuseGrant`; empty after a grant."""
+    refusal: tuple[str, bool] | None = None
+    """The `reason` and `pending` of the last `RefuseGrant`, or None after a grant."""
     finished: bool = False
     """The process takes no more snapshots."""
     device: bool = False

@@ -96,7 +96,7 @@ end
 -- Derive the schedule from the proposals, and publish the view if it changed.
 local function resolve_cadence()
   local proposed = proposals()
-  if caller.fixed or #proposed == 0 then
+  if #proposed == 0 then
     return
   end
   local longest, probe = proposed[1], 0
@@ -107,7 +107,7 @@ local function resolve_cadence()
     probe = math.max(probe, item[4])
   end
   for _, item in ipairs(proposed) do
-    if item[4] == 0 then
+    if item[4] == 0 or caller.fixed then
       probe = 0
     end
   end
@@ -115,7 +115,8 @@ local function resolve_cadence()
   local before = state.cadence_by and cmsgpack.unpack(state.cadence_by) or {}
   put('cadence_by', cmsgpack.pack(by))
   local other = before[1] ~= by[1] or before[2] ~= by[2] or before[4] ~= by[4] or before[5] ~= by[5]
-  if change_cadence(longest[3], probe, proposed) or other then
+  put('cadence_minimum', caller.fixed and caller.interval or nil)
+  if change_cadence(math.max(longest[3], number('cadence_minimum')), probe, proposed) or other then
     touch()
     publish()
   end
@@ -128,9 +129,9 @@ local function retry_deferred_cadence()
   end
 end
 
--- An interval that is fixed by the settings overrides any earlier agreement.
+-- An interval that is fixed by the settings overrides an agreement that was reached under other settings.
 local function apply_fixed_cadence()
-  if caller.fixed then
+  if caller.fixed and number('cadence_minimum') ~= caller.interval then
     put('cadence_by', nil)
     if change_cadence(caller.interval, 0, {}) then
       touch()

@@ -63,6 +63,9 @@ function command.report()
         if progress ~= rank_progress[report.rank] then
           rank_progress[report.rank], moved[report.rank] = progress, progress
         end
+        if report.kind == 'skip' then
+          abort_unreported(report)
+        end
         retry_deferred_cadence()
         if report.kind == 'skip' then
           verdict, detail = 'dead', ''
@@ -122,7 +125,7 @@ function command.propose()
     return 'not joined'
   end
   local proposed = cmsgpack.pack(args.proposal)
-  if not caller.fixed and call('HGET', key('proposals'), args.node) ~= proposed then
+  if call('HGET', key('proposals'), args.node) ~= proposed then
     call('HSET', key('proposals'), args.node, proposed)
     resolve_cadence()
   end

@@ -102,6 +102,15 @@ local function holds(rank_progress, step)
   return string.find(rank_progress, ',' .. step .. ',', 1, true) ~= nil
 end
 
+local function is_held(step)
+  for name in pairs(progress_groups()) do
+    if holds(name, step) then
+      return true
+    end
+  end
+  return false
+end
+
 local function abort_step(step, rank, reason, event_reason)
   local entry = steps()[step]
   entry.dead, open_dirty[step] = reason, true
@@ -150,18 +159,37 @@ local function update_progress(report, before, reason)
     if not open[step].dead and step <= report.passed and not holds(after, step) then
       abort_step(step, report.rank, 'rank ' .. report.rank .. ': ' .. reason, reason)
     end
-    if open[step].dead then
-      local is_held = false
-      for name in pairs(progress_groups()) do
-        is_held = is_held or holds(name, step)
-      end
-      if not is_held then
-        drop_step(step)
-        touch()
-      end
+    if open[step].dead and not is_held(step) then
+      drop_step(step)
+      touch()
     end
   end
   return after
+end
+
+-- Return a rank that has passed the step without holding it, if any.
+local function rank_that_missed(step)
+  local missed
+  for name, other in pairs(progress_groups()) do
+    if other.passed >= step and not holds(name, step) then
+      missed = math.min(missed or other.rank, other.rank)
+    end
+  end
+  return missed
+end
+
+-- Abort the rank's newest step if one rank holds it and another has missed it, before any shard is reported.
+local function abort_unreported(report)
+  local step = report.passed
+  if steps()[step] or (is_own(state.committed) and step <= select(2, parse(state.committed))) then
+    return
+  end
+  local rank = rank_that_missed(step)
+  if rank and is_held(step) then
+    rank = holds(',' .. table.concat(report.held, ',') .. ',', step) and rank or report.rank
+    open[step] = { parts = 0, plan = '', first = rank }
+    abort_step(step, rank, 'rank ' .. rank .. ': ' .. report.reason, report.reason)
+  end
 end
 
 -- ------------------------------------------------------------ commits
@@ -258,12 +286,7 @@ local function on_memory_report(report, rank_progress)
     entry = { parts = 0, plan = job_plan(report.plan), first = report.rank }
     open[step], open_dirty[step] = entry, true
     touch()
-    local missed
-    for name, other in pairs(progress_groups()) do
-      if other.passed >= step and not holds(name, step) then
-        missed = math.min(missed or other.rank, other.rank)
-      end
-    end
+    local missed = rank_that_missed(step)
     if missed then
       abort_step(step, missed, 'rank ' .. missed .. ' passed this step without a snapshot', 'the rank passed this step without a snapshot')
     end

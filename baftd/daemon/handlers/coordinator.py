@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Mapping
 
 from baftd.checkpoint.commit.events import (
@@ -94,6 +95,7 @@ class CoordinatorHandler:
             job.recorder.on_commit_failure("peer")
             job.copy_watch.record_failure(event.reason)
             job.log.debug("not_copied", step=event.checkpoint.step, rank=event.rank, why=event.reason)
+            self._persist_unreplicated(job, event.checkpoint)
         elif isinstance(event, TierAborted) and self._context.tier is not None:
             job.recorder.on_commit_failure("durable")
             job.durable.on_aborted(event)
@@ -115,13 +117,23 @@ class CoordinatorHandler:
             sealed_at = job.stats.record_commit(event.checkpoint.step)
             if sealed_at is not None:
                 job.spans.add("commit", sealed_at, step=event.checkpoint.step)
+                job.planner.turnaround.on_commit(event.checkpoint.step, sealed_at * 1e-9, time.monotonic())
             job.log.debug("committed", step=event.checkpoint.step, epoch=event.checkpoint.epoch, tier=event.tier)
         elif event.tier == "peer":
             job.counters.add("copied")
+            job.planner.turnaround.on_replicated(event.checkpoint.step, time.monotonic())
             job.log.debug("committed", step=event.checkpoint.step, epoch=event.checkpoint.epoch, tier=event.tier)
         elif self._context.tier is not None:
             job.planner.failures.on_durable(event.checkpoint.step, self._context.clock())
             job.durable.on_committed(event.checkpoint)
+
+    def _persist_unreplicated(self, job: LocalJob, checkpoint: CheckpointId) -> None:
+        """Persist a step that a paced job could not replicate. Its ranks can then reuse the replicated step's slots."""
+        view = job.view
+        if self._context.tier is None or view is None or view.token is None or view.peer is None:
+            return
+        if job.machine.allocator.is_paced and (view.durable is None or view.durable <= view.peer):
+            self._context.tasks.start(job.durable.request(view.token, checkpoint.step), f"durable write of {job.name}")
 
     def _on_step_aborted(self, job: LocalJob, checkpoint: CheckpointId, reason: str) -> None:
         if job.stats.aborted is None or checkpoint > job.stats.aborted[0]:

@@ -248,7 +248,8 @@ class SnapshotHandler:
             if all(slot in active and sizes.get(slot, 0) >= layout.capacity for slot in last.slots.indices):
                 return replace(last.slots, unbacked=[])
         last.request, last.slots = request, None
-        provisioner = SlotProvisioner(self._context, job, client, message, layout.capacity, check_active)
+        paced = self._dedup.is_paced(job)
+        provisioner = SlotProvisioner(self._context, job, client, message, layout.capacity, check_active, paced=paced)
         last.slots = await provisioner.provision()
         return last.slots
 
@@ -322,6 +323,7 @@ class SnapshotHandler:
         check_step(job, client, message, "begin")
         self._record_step(job, client, message.step)
         writer = client.writer
+        job.planner.turnaround.on_begin(client.rank, message.step, job.planner.stride)
         job.apply(job.machine.begin(client.rank, writer, token, message.step, message.slot, message.generation))
 
     def seal(self, job: LocalJob, client: Client, message: Seal) -> None:
@@ -390,6 +392,8 @@ class SnapshotHandler:
             )
         )  # fmt: skip
         self.authorize(job, client, message.token, message.rank)
+        if no_slot and not job.machine.allocator.is_growing(client.rank):
+            job.planner.turnaround.on_miss(client.rank)
 
     def timings(self, job: LocalJob, client: Client, message: Timings) -> None:
         """Record a rank's timings between two step boundaries."""

@@ -23,6 +23,7 @@ from baftd.checkpoint.model.view import JobView
 from baftd.checkpoint.node.commands import (
     BackSlot,
     CancelPersist,
+    CancelVerify,
     DropShard,
     FreeSlot,
     GrantSlot,
@@ -298,6 +299,8 @@ class LocalJob:
                 self.verifier.start_urgent(command, numa_node=int(self.layouts[command.rank].get("numa", -1)))
             else:
                 self.verifier.start(command, within=self._snapshot_period())
+        elif isinstance(command, CancelVerify):
+            self.verifier.cancel(command)
         elif isinstance(command, SalvageSlot):
             self.salvager.start(command)
         elif isinstance(command, StartPersist):

@@ -53,7 +53,10 @@ class ClientNotifier:
             # This is routine with two slots, between a seal and its commit. Only a skipped snapshot is counted.
             self._log.debug("no_slot", rank=command.rank, why=command.reason)
             reply = NoGrant(
-                token=wire_token(command.token), reason=command.reason[:4000], allocating=command.allocating
+                token=wire_token(command.token),
+                reason=command.reason[:4000],
+                allocating=command.allocating,
+                pending=command.pending,
             )
         elif isinstance(command, NotifyCommitted):
             reply = Committed(token=wire_token(command.token), step=command.step, tier=command.tier)

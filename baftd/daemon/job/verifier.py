@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import Awaitable, Callable
+from functools import partial
 
 from baftd.checkpoint.model.metadata import ShardMetadata
 from baftd.checkpoint.model.records import Effects
 from baftd.checkpoint.model.slot_state import SlotState
-from baftd.checkpoint.node.commands import NodeCommand, VerifySlot
+from baftd.checkpoint.node.commands import CancelVerify, NodeCommand, VerifySlot
 from baftd.checkpoint.node.machine import NodeStateMachine
 from baftd.daemon.job.divergence import DivergenceMonitor
 from baftd.daemon.runtime.context import DaemonContext
@@ -51,6 +53,8 @@ class SlotVerifier:
         self._running: dict[asyncio.Task[None], ThrottledWork | None] = {}
         self._latest: dict[int, asyncio.Task[None]] = {}
         """Rank -> its most recently started task."""
+        self._cancel: dict[tuple[int, int, int], threading.Event] = {}
+        """For each running digest, by (rank, slot, generation)."""
         self._unreadable: list[VerifySlot] = []
 
     @property
@@ -63,9 +67,9 @@ class SlotVerifier:
         workers = self._context.workers
         work = workers.create_work("digest", command.shard.image_length, within=within)
 
-        async def digest() -> ShardMetadata:
+        async def digest(cancel: threading.Event) -> ShardMetadata:
             with work:
-                shard = await workers.background(self._digest, command, work, throttle=work)
+                shard = await workers.background(self._digest, command, cancel, work, throttle=work)
             self._counters.add("late_work", work.late)
             return shard
 
@@ -74,19 +78,34 @@ class SlotVerifier:
     def start_urgent(self, command: VerifySlot, *, numa_node: int) -> None:
         """Start digesting a device rank's slot at full speed, near its memory."""
 
-        async def digest() -> ShardMetadata:
-            return await self._context.workers.digest_device_shard(lambda: self._digest(command), numa_node=numa_node)
+        async def digest(cancel: threading.Event) -> ShardMetadata:
+            return await self._context.workers.digest_device_shard(
+                partial(self._digest, command, cancel), numa_node=numa_node
+            )
 
         self._start(command, digest, None)
 
+    def cancel(self, command: CancelVerify) -> None:
+        """Stop a digest, unless it has finished."""
+        if event := self._cancel.get((command.rank, command.slot, command.generation)):
+            event.set()
+
     def _start(
-        self, command: VerifySlot, digest: Callable[[], Awaitable[ShardMetadata]], work: ThrottledWork | None
+        self,
+        command: VerifySlot,
+        digest: Callable[[threading.Event], Awaitable[ShardMetadata]],
+        work: ThrottledWork | None,
     ) -> None:
+        key = (command.rank, command.slot, command.generation)
+        cancel = self._cancel[key] = self._context.workers.create_cancel_event()
         name = f"digest of {self._machine.job} rank {command.rank}"
-        task = self._context.tasks.start(self._verify(command, digest, self._latest.get(command.rank)), name)
+        task = self._context.tasks.start(
+            self._verify(command, partial(digest, cancel), self._latest.get(command.rank)), name
+        )
         self._latest[command.rank] = task
         self._running[task] = work
         task.add_done_callback(self._running.pop)
+        task.add_done_callback(lambda _: self._cancel.pop(key, None))
 
     async def flush(self) -> None:
         """Finish the running digests at full speed, and retry the slots that could not be read.
@@ -115,12 +134,12 @@ class SlotVerifier:
         except (OSError, FormatError) as error:
             self._log.warning("slot_not_marked", rank=rank, slot=slot, why=str(error))
 
-    def _digest(self, command: VerifySlot, work: ThrottledWork | None = None) -> ShardMetadata:
+    def _digest(self, command: VerifySlot, cancel: threading.Event, work: ThrottledWork | None = None) -> ShardMetadata:
         with self._spans.span("digest", rank=command.rank, step=command.shard.step, bytes=command.shard.image_length):
             workers = self._context.workers
             if work is None:  # a device rank's slots are digested after every snapshot
                 self._files.get(command.rank, command.slot).keep_mapped()
-            return self._files.verify(command.rank, command.slot, workers.cancel, work, workers.threads_for(work))
+            return self._files.verify(command.rank, command.slot, cancel, work, workers.threads_for(work))
 
     async def _verify(
         self, command: VerifySlot, digest: Callable[[], Awaitable[ShardMetadata]], previous: asyncio.Task[None] | None
@@ -132,8 +151,10 @@ class SlotVerifier:
             with self._context.workers.progress.memory_pass(self._machine.job, command.shard.image_length):
                 shard = await digest()
                 await self._divergence.screen(slot, shard)
-        except Degraded:
-            return  # the daemon is shutting down; its successor digests the slot
+        except Degraded:  # the step is aborted, or the daemon is stopping and its successor digests the slot
+            self._log.debug("digest_canceled", rank=rank, step=command.shard.step)
+            self._apply(self._machine.digest_canceled(rank, slot, generation))
+            return
         except (BaftError, OSError) as error:
             if not is_damage(error) and self._machine.keep_unreadable(rank, slot, generation, str(error)):
                 self._log.warning("slot_unreadable", rank=rank, slot=slot, why=str(error))

@@ -30,6 +30,7 @@ from baftd.daemon.scheduling.sampling import CPU_BUDGET, REPLAN_DENSE_STEPS, WAR
 from baftd.daemon.scheduling.schedules import build_schedules
 from baftd.daemon.scheduling.trace_store import TraceStore
 from baftd.errors import BaftError, FormatError
+from baftd.pipeline._turnaround import Turnaround
 from baftd.pipeline.events import EVENT_BYTES
 from baftd.pipeline.governor import Decision, Governor, RankSetup, StepRecord
 from baftd.pipeline.interval import Interval
@@ -146,6 +147,7 @@ class SnapshotPlanner:
         self.traces = TraceStore()
         self.failures = FailureStats(job)
         self.governor = self._new_governor()
+        self.turnaround = Turnaround(automatic=self._fixed.auto)
         self._ranks: dict[int, _RankState] = {}
         self._token: FencingToken | None = None
         self._sampler = EventSampler()
@@ -259,6 +261,7 @@ class SnapshotPlanner:
         self.traces = TraceStore()
         previous, self.governor = self.governor, self._new_governor()
         self.governor.inherit(previous)
+        self.turnaround = Turnaround(automatic=self._fixed.auto)
         self._sampler = EventSampler()
         self._latest_step = self._previous_boundary = -1
         self._proposed = None
@@ -308,8 +311,8 @@ class SnapshotPlanner:
         which the job is taken not to train, so that its last step is replicated without further delay.
         """
         decision = self.governor.decision
-        if decision is None or self._view is None:
-            return {}
+        if decision is None or self._view is None or self._job.machine.allocator.is_paced:
+            return {}  # the interval of a paced job includes the spacing
         interval = max(self._view.cadence.every, self.stride)
         probe = self.governor.replication.probe_spacing(decision.step_seconds * self.stride) if self._probe else 0.0
         return {
@@ -508,6 +511,7 @@ class SnapshotPlanner:
         self.sync_view()
         self.governor.replication.add_cpu(*self._round_clocks())
         began = time.thread_time()
+        self._update_minimum_interval()
         decision = self.governor.decide()
         self._decision_cpu_seconds = time.thread_time() - began
         if decision is not None:
@@ -520,6 +524,14 @@ class SnapshotPlanner:
                 snapshot=f"{decision.snapshot:.5f}", why=decision.why,
             )  # fmt: skip
         self._propose()
+
+    def _update_minimum_interval(self) -> None:
+        if (decision := self.governor.decision) is None:
+            return
+        paced = None
+        if self._job.machine.allocator.is_paced:
+            paced = max(self._min_replication_period, self.governor.breakdown(decision.interval).replication_spacing)
+        self.governor.set_minimum(*self.turnaround.interval(decision.step_seconds, self.stride, paced))
 
     def _update_plan(self, rank_id: int, decision: Decision) -> None:
         plan, rank = decision.plans.get(rank_id), self._ranks.get(rank_id)
@@ -567,8 +579,12 @@ class SnapshotPlanner:
         wanted, view = self.governor.decision, self._view
         if wanted is None or view is None or self._token is None or self._token != view.token or self._proposing:
             return
-        if self._fixed.steps or not wanted.step_seconds or self.governor.is_warming_up:
-            return  # the user fixed the interval, or too little was measured
+        if not wanted.step_seconds:
+            return
+        if self._proposed is None and wanted.interval == view.cadence.every == self._fixed.steps:
+            return
+        if self.governor.is_warming_up and self._proposed is None and wanted.interval <= view.cadence.every:
+            return  # too little was measured
         # The coordinator converts its margin to steps with the proposed step time. Until the change, the ranks advance
         # no faster than their links allow at the longest interval that is in effect or already published.
         cadence, step = view.cadence, self._latest_step

@@ -219,6 +219,8 @@ class NoGrant(Message, tag="no_grant"):
     reason: Text
     allocating: bool = False
     """The daemon is allocating the memory of a slot and will then grant it."""
+    pending: bool = False
+    """A digest, a replication or a durable write is in progress, whose end will free a slot."""
 
 
 class Fence(Message, tag="fence"):

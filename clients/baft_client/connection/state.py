@@ -58,8 +58,10 @@ from baftd.wire.messages.training import Problem
 
 __all__ = ["Identity", "SessionState"]
 
-ALLOCATION_TIMEOUT = 300.0
-"""Seconds that a caller of `take_grant` waits for a slot that the daemon is allocating."""
+SLOT_WORK_PHASES = 4
+"""A slot can wait for a digest, a replication and a durable write in turn, and then for the other nodes."""
+SLOT_WORK_TIMEOUT = 3600.0
+"""Seconds that `take_grant` waits for one of them. It is a backstop, because the daemon ends work that has stalled."""
 
 
 @dataclass(frozen=True)
@@ -112,6 +114,8 @@ class SessionState(ConnectionHandler):
         """The daemon's explanation of why no slot is granted."""
         self.allocating = False
         """Whether the daemon is allocating the memory of a slot, which it will then grant."""
+        self.grant_pending = False
+        """See `NoGrant.pending`."""
         self.plan: CopyPlan | None = None
         """The newest copy plan for the registered layout. It applies from the next step and survives outages."""
         self.committed: dict[str, int] = {}
@@ -232,17 +236,23 @@ class SessionState(ConnectionHandler):
     def take_grant(self, timeout: float = 0.0) -> Grant | None:
         """Take the oldest slot grant, waiting up to `timeout` seconds. It is consumed even if the snapshot fails.
 
-        A caller that waits at all also waits for a slot that is being allocated, which takes longer for a large state.
+        A caller that waits at all also waits while `expects_grant`, which takes longer for a large state.
         """
         with self.changed:
-            if timeout:
-                self.changed.wait_for(lambda: bool(self._grants) or bool(self.fenced), timeout)
-                self.changed.wait_for(lambda: self._grants or self.fenced or not self.allocating, ALLOCATION_TIMEOUT)
+            for _ in range(SLOT_WORK_PHASES if timeout else 0):
+                if self.changed.wait_for(lambda: self._grants or self.fenced, timeout) or not self.expects_grant:
+                    break
+                self.changed.wait_for(lambda: self._grants or self.fenced or not self.expects_grant, SLOT_WORK_TIMEOUT)
             if not self._grants:
                 return None
             slot, grant = self._grants.popitem(last=False)
             self._used[slot] = grant.generation
             return grant
+
+    @property
+    def expects_grant(self) -> bool:
+        """Whether the daemon is working on a slot that it will grant afterward."""
+        return self.allocating or self.grant_pending
 
     @property
     def next_grant(self) -> Grant | None:
@@ -422,7 +432,7 @@ class SessionState(ConnectionHandler):
     def on_disconnected(self, why: str) -> None:
         with self.changed:
             self.outages += 1
-            self.allocating = False
+            self.allocating = self.grant_pending = False
             self._drop_unused_grants()
             self.changed.notify_all()
         self._log.warning("daemon_away", why=why, note="training continues without snapshots until it is back")
@@ -446,7 +456,8 @@ class SessionState(ConnectionHandler):
             if isinstance(reply, Grant):
                 self._add_grant(reply)
             elif isinstance(reply, NoGrant):
-                self.no_grant_reason, self.allocating = reply.reason, reply.allocating
+                self.no_grant_reason = reply.reason
+                self.allocating, self.grant_pending = reply.allocating, reply.pending
             elif isinstance(reply, Declared):
                 self._on_declared(reply)
             elif isinstance(reply, Cadence):
@@ -476,7 +487,7 @@ class SessionState(ConnectionHandler):
             self._invalidate_registration()
         elif grant.generation > self._used.get(grant.slot, -1):
             self._grants[grant.slot] = grant
-            self.no_grant_reason, self.allocating = "", False
+            self.no_grant_reason, self.allocating, self.grant_pending = "", False, False
 
     def _on_declared(self, reply: Declared) -> None:
         # A daemon before 0.4.0 may answer a resent request twice, and the training thread maps the first reply's slots.

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Sequence
 from typing import ParamSpec
 
@@ -21,7 +22,6 @@ from baft_client.device.interface import CopyOptions, DeviceCopy
 from baft_client.device.timeline import DeviceTimeline
 from baft_client.snapshot.audit import AuditPolicy
 from baft_client.snapshot.aux_state import AuxState
-from baft_client.snapshot.backoff import SlotBackoff
 from baft_client.snapshot.pending import PendingSnapshots, Result
 from baft_client.snapshot.records import Capture, Snapshot
 from baft_client.snapshot.registrar import LayoutRegistrar, RankDescription
@@ -47,6 +47,8 @@ FLUSH_TIMEOUT = 60.0
 """Seconds that the staging barrier waits for the rest of a copy, plus one second per 200 MB."""
 STARTUP_SNAPSHOTS = 32
 """Number of snapshots at the start of a run during which a late slot is expected and causes no warning."""
+MISS_REPORTS, MISS_REPORT_SECONDS = 4, 0.5
+"""The rate limit on reports of consecutive missed slots. More would further delay a daemon whose grants are late."""
 FORCE_WAIT = 5.0
 """Seconds that a forced snapshot waits for other ranks to register, and then again for a slot."""
 CLOSE_TIMEOUT = 2.0
@@ -104,7 +106,8 @@ class SnapshotController:
         """The window sources that were registered for this period."""
         self._windows_seen = True
         """Whether windows opened in the previous period. Also True right after the sources change."""
-        self._backoff = SlotBackoff(identity.world)
+        self._reported_misses: deque[float] = deque(maxlen=MISS_REPORTS)
+        """When the latest missed slots were reported."""
         self._attempts = 0
         """Number of snapshots that were due or forced while a layout was registered."""
         self.results = ResultReporter(
@@ -217,16 +220,7 @@ class SnapshotController:
         writer = self._layout.writer
         assert writer is not None
         saved, recheck = self._layout.select_saved(sources, capture.recheck)
-        interval, committed = self._state.interval_at(step), self._state.committed.get("memory", 0)
-        number, previous = step // interval, self._state.boundaries.before(step) // interval
         self._attempts += 1
-        if not force and not self._backoff.should_snapshot(number, committed, began, previous):
-            why = (
-                f"slot grants are slower than steps; taking one snapshot every {self._backoff.every * interval} steps "
-                "until they catch up"
-            )
-            # Sending no message avoids overloading the daemon.
-            return skip(step, "no_slot", why, Degraded, notify=False, warn=not self._is_starting_up())
         if force:  # the device may be several long steps behind, and frees no slot until it has caught up
             self._pending.wait(_flush_timeout(writer.nbytes), lambda: self._state.granted > 0)
         grant = self._grant = self._state.take_grant(FORCE_WAIT if force else 0.0)
@@ -236,7 +230,7 @@ class SnapshotController:
                     self._state.progress.record_allocation()
             return skip(step, "no_slot", self._state.no_grant_reason, retryable=True, expected=True, warn=False)
         if grant is None:
-            self._backoff.record_miss()
+            committed = self._state.committed.get("memory", 0)
             if (
                 self._pending
                 and self._state.has_used_all_slots
@@ -244,7 +238,8 @@ class SnapshotController:
             ):
                 self._state.must_register = True
             why = self._state.no_grant_reason or "no snapshot buffer was free for this step; training continues"
-            return skip(step, "no_slot", why, Degraded, retryable=True, warn=not self._is_starting_up())
+            notify, warn = force or self._may_report_miss(began), not self._is_starting_up()
+            return skip(step, "no_slot", why, Degraded, retryable=True, notify=notify, warn=warn)
         if not writer.owns(grant.slot):
             return skip(
                 step,
@@ -289,6 +284,13 @@ class SnapshotController:
             snapshot.stall_seconds = self._clock() - began
         return Outcome(OutcomeKind.BEGAN, step)
 
+    def _may_report_miss(self, now: float) -> bool:
+        times = self._reported_misses
+        if self._identity.world > 1 and len(times) == MISS_REPORTS and now - times[0] < MISS_REPORT_SECONDS:
+            return False
+        times.append(now)
+        return True
+
     def _record_start(self, snapshot: Snapshot, aux_state: AuxState) -> Begin:
         """Count a snapshot whose copy has started, and return the message that announces it."""
         step, token, rank = snapshot.step, self._state.token, self._identity.rank
@@ -296,6 +298,7 @@ class SnapshotController:
         self.steps.last_started, self._aux_state = step, aux_state
         self._layout.publish(updates=snapshot.updates)
         self._counters.began += 1
+        self._reported_misses.clear()
         return Begin(
             token=token, rank=rank, step=step, slot=snapshot.slot, generation=snapshot.generation,
             max_stride=self._state.boundaries.max_stride,

@@ -232,7 +232,7 @@ class StandbyStager:
         if standby is None or self._steps.phase(standby.step) is not StepPhase.STAGED:
             return
         if standby.snapshot is None:
-            if (grant := state.wait_for_grant(timeout if state.allocating else min(MAX_SLOT_WAIT, timeout))) is None:
+            if (grant := state.wait_for_grant(timeout if state.expects_grant else min(MAX_SLOT_WAIT, timeout))) is None:
                 return
             self._write(standby, grant)
         snapshot = standby.snapshot

@@ -191,10 +191,11 @@ def test_old_tokens_and_nonsense_are_refused() -> None:
     assert core.view.cadence == SnapshotCadence(0, 1)
 
 
-def test_a_fixed_interval_is_nobodys_to_change() -> None:
+def test_a_fixed_interval_is_the_minimum() -> None:
     core = coordinator(fixed=True, interval=4)
-    assert core.propose(token(1), LIFE, proposal(0, 9, 64)) == Effects()
-    assert core.view.cadence == SnapshotCadence(0, 4)
+    for proposed, expected in ((2, 4), (9, 9), (1, 4)):
+        core.propose(token(1), LIFE, proposal(0, proposed, 64))
+        assert (core.view.cadence.every, core.view.cadence.probe) == (expected, 0)
 
 
 # ---------------------------------------------------------------- when

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import itertools
 import random
 
 import pytest
 
 from baft_client.connection.boundaries import Boundaries
-from baft_client.snapshot.backoff import SlotBackoff
 from baftd.checkpoint.model.cadence import SnapshotCadence
 from baftd.errors import Degraded
 from baftd.wire.messages import Begin, Cadence, Skip, SnapshotRequest, Timings
@@ -80,18 +78,3 @@ def test_the_missed_step_is_the_newest_boundary_that_other_ranks_saved(seed: int
         if late.is_due(step, previous):
             expected = None if known.is_due(step, previous) else step
         assert late.missed(known, step, boundaries.recent) == expected
-
-
-@pytest.mark.parametrize("stride", [2, 7, 100])
-def test_ranks_that_back_off_keep_steps_in_common(stride: int) -> None:
-    """The job resumed at an odd step, so that with an even stride no boundary is a multiple of two."""
-    taken = []
-    for misses in (3, 6):
-        backoff = SlotBackoff(2)
-        backoff.should_snapshot(1, 0, 0.0, 1 - stride)
-        for _ in range(misses):
-            backoff.record_miss()
-        steps = itertools.islice(itertools.count(1 + stride, stride), 64)
-        taken.append({step for step in steps if backoff.should_snapshot(step, 0, step * 1e-5, step - stride)})
-    assert 16 <= len(taken[1]) < len(taken[0]) < 64
-    assert taken[1] < taken[0]

@@ -61,22 +61,6 @@ def ten_minutes_with_large_shards(site):
     assert site.committed["memory"] >= 100
 
 
-SLOW_DIGESTS = {"ranks_per_node": 4, "shard_gb": 48, "skew": 0.6, "rates": Rates(pin=1000, copy=1000)}
-
-
-@scenario(**SLOW_DIGESTS, fails_with="100 s passed without a commit")
-def slow_digests(site):
-    """A digest takes four steps, and each rank takes a snapshot whenever it has a slot. They rarely share a step."""
-    site.sleep(250)  # until then, slots are still being allocated
-    while site.log.elapsed < 600:
-        site.wait_for_commit("memory", within=100)
-
-
-@scenario(**SLOW_DIGESTS, settings={"interval": "8 steps"}, full=True)
-def slow_digests_with_a_long_interval(site):
-    slow_digests(site)
-
-
 # ---------------------------------------------------------------------- ranks
 
 

@@ -132,7 +132,7 @@ def watch(ckpt: baft_torch.Checkpointer) -> list[Timings]:
     return told
 
 
-def watch_backoff(ckpt: baft_torch.Checkpointer) -> list[int]:
+def watch_unreported(ckpt: baft_torch.Checkpointer) -> list[int]:
     """Return a list that collects the steps which the rank skips without a report, because its daemon is slow."""
     steps: list[int] = []
     skips = ckpt._session._skips
@@ -171,7 +171,7 @@ def main() -> None:
     mine = Rank(args.kind, rank)
     ckpt = baft_torch.attach(mine.model, mine.optimizer, job="faulty", audit=1)
     ckpt._session.windows.register("turns")
-    told, backed_off = watch(ckpt), watch_backoff(ckpt)
+    told, unreported = watch(ckpt), watch_unreported(ckpt)
     assert ckpt.resume() == 0
     had: dict[int, str] = {}
     third = args.steps // 3
@@ -193,7 +193,7 @@ def main() -> None:
     result: dict[str, Any] = {
         "told": [{**{name: getattr(each, name) for name in FIELDS}, "events": events_of(each)} for each in told],
         "sealed": counters.sealed, "torn": counters.torn, "audits": counters.audits,
-        "skipped": dict(counters.skipped), "backed_off": len(backed_off), "boundaries": counters.boundaries,
+        "skipped": dict(counters.skipped), "unreported": len(unreported), "boundaries": counters.boundaries,
         "resumed": resumed, "same": again.digest() == had[resumed],
     }  # fmt: skip
     (args.out / f"steps-{rank}.json").write_text(json.dumps(result))

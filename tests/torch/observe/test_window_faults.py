@@ -88,7 +88,7 @@ def test_no_snapshot_is_torn_and_every_one_is_counted(
         counted, told = job.counters, [period for result in results for period in result["told"]]
         assert counted["torn"] == 0
         assert counted["sealed"] == sum(result["sealed"] for result in results)
-        assert counted["skipped"] == sum(sum(result["skipped"].values()) - result["backed_off"] for result in results)
+        assert counted["skipped"] == sum(sum(result["skipped"].values()) - result["unreported"] for result in results)
         assert counted["timings"] == len(told)
         for counter, field in COUNTERS.items():
             assert counted[counter] == sum(period[field] for period in told)

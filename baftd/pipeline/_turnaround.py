@@ -1,0 +1,119 @@
+"""The shortest interval that a job's commits keep up with. No I/O and no clock.
+
+A step commits only if every rank has a slot for it. If snapshots are due faster than they commit, each rank takes
+whichever step it has a slot for, and the ranks may never share one. So the interval is at least the *turnaround*: the
+steps from a snapshot until its commit, which frees the previous snapshot's slot. A rank with only two slots in a
+cluster gets that slot back after the replication.
+
+The turnaround is measured at each commit. While nothing commits, the ranks' misses give a lower bound instead.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict, deque
+from dataclasses import dataclass, field
+from math import ceil
+from statistics import median_low
+
+from baftd.pipeline.interval import LONGEST
+from baftd.pipeline.steady import Hysteresis
+
+__all__ = ["PACED_MARGIN", "Turnaround", "steps_to_commit"]
+
+SAMPLES = 5
+MAX_GROWTH = 4
+"""Factor by which each measured commit can lengthen the interval, since one of them may have spanned an outage."""
+SHRINK_MARGIN = 1.15
+"""Safety factor on the turnaround that a shorter interval must accommodate."""
+PACED_MARGIN = 1.1
+"""Safety factor on a turnaround that includes a replication. There is no spare slot to absorb a slow one."""
+MISSES, WINDOW = 3, 8
+"""A rank is short of slots if it had to wait for this many of that many snapshots."""
+
+
+def steps_to_commit(seconds: float, step_seconds: float) -> int:
+    """Return the interval for snapshots that free a slot `seconds` after their seal, which ends their first step.
+
+    A commit that takes less than a step overlaps the next snapshot, at the price of one more slot.
+    """
+    return 1 if seconds <= step_seconds else min(LONGEST, ceil(1 + seconds / step_seconds))
+
+
+@dataclass
+class _Rank:
+    began: int | None = None
+    missed: bool = False
+    waited: deque[bool] = field(default_factory=lambda: deque(maxlen=WINDOW))
+    futile_waits: list[int] = field(default_factory=list)
+    """For each wait since the last commit, the steps between the snapshots around it."""
+
+
+class Turnaround:
+    """Measures the turnaround of one attempt on one node. Times are monotonic seconds."""
+
+    def __init__(self, *, automatic: bool) -> None:
+        """Unless the interval is `automatic`, it is lengthened only while nothing would commit otherwise."""
+        self._automatic = automatic
+        self._ranks: defaultdict[int, _Rank] = defaultdict(_Rank)
+        self._commit_seconds: deque[float] = deque(maxlen=SAMPLES)
+        self._replication_seconds: deque[float] = deque(maxlen=SAMPLES)
+        self._committed_at: dict[int, float] = {}
+        self._commits = 0
+        self._measured = 1
+        """The interval that the measured times need, in step boundaries."""
+        self._after_misses = Hysteresis(1)
+        """The interval that the ranks' misses call for. Its delay counts commits."""
+
+    def on_miss(self, rank: int) -> None:
+        """Record that the rank had no slot for a snapshot that was due, although none is being allocated."""
+        self._ranks[rank].missed = True
+
+    def on_begin(self, rank: int, step: int, stride: int = 1) -> None:
+        """Record that the rank began a snapshot. Its boundaries are typically `stride` steps apart."""
+        state, needed = self._ranks[rank], 1
+        if state.began is not None and step <= state.began:
+            return  # resent after a reconnect
+        if state.began is not None:
+            state.waited.append(state.missed)
+            if state.missed:
+                state.futile_waits.append(step - state.began)
+        state.began, state.missed = step, False
+        if len(state.futile_waits) >= MISSES:
+            needed, state.futile_waits = min(LONGEST, 2 * min(state.futile_waits)), []
+        elif self._automatic and sum(state.waited) >= MISSES:
+            needed = 2 * stride  # there is no slot for overlapping snapshots
+        self._after_misses.to(max(needed, self._after_misses.level), self._commits)
+
+    def on_commit(self, step: int, sealed_at: float, now: float) -> None:
+        """Record the commit in memory of a step whose first local shard was sealed at `sealed_at`."""
+        self._commits += 1
+        self._commit_seconds.append(now - sealed_at)
+        self._committed_at = {step: now}
+        for state in self._ranks.values():
+            state.futile_waits.clear()
+        if not self._after_misses.wait(self._commits):
+            self._after_misses.to(1, self._commits)
+
+    def on_replicated(self, step: int, now: float) -> None:
+        """Record that a step has been replicated. That counts only if no other step could commit meanwhile."""
+        if step in self._committed_at:
+            self._replication_seconds.append(now - self._committed_at[step])
+
+    def interval(self, step_seconds: float, stride: int = 1, paced: float | None = None) -> tuple[int, str]:
+        """Return the shortest interval in steps, and the reason for it.
+
+        Args:
+            paced: If each snapshot waits for the previous one's replication, the least seconds between replications.
+        """
+        period, seconds = step_seconds * stride, median_low(self._commit_seconds or [0.0])
+        why = f"a sealed snapshot takes {seconds:.3g} s to commit"
+        if paced is not None and self._replication_seconds:
+            seconds += median_low(self._replication_seconds)
+            why = f"with two slots per rank, each snapshot is replicated before the next, which takes {seconds:.3g} s"
+            seconds = max(PACED_MARGIN * seconds, paced - period)
+        if self._automatic and period > 0:
+            needed = min(steps_to_commit(seconds, period), MAX_GROWTH ** min(self._commits, 16))
+            self._measured = max(needed, min(self._measured, steps_to_commit(SHRINK_MARGIN * seconds, period)))
+        if self._measured > 1 and self._measured * stride >= self._after_misses.level:
+            return self._measured * stride, why
+        return self._after_misses.level, "at a shorter interval, ranks had no free slot for the same steps"
