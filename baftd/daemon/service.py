@@ -28,6 +28,7 @@ from baftd.checkpoint.model.membership import CLUSTER_PROTOCOL, NodeInfo
 from baftd.daemon.durable.crash_flush import CrashFlusher
 from baftd.daemon.durable.drain import drain
 from baftd.daemon.gc import GarbageCollector
+from baftd.daemon.handlers._keepalive import Keepalive
 from baftd.daemon.handlers.coordinator import CoordinatorHandler
 from baftd.daemon.handlers.peer import PeerHandler
 from baftd.daemon.handlers.supervisor import SupervisorHandler
@@ -84,17 +85,22 @@ from baftd.wire.messages import (
     Ack,
     Begin,
     BubblesRequest,
+    Declare,
     ErrorReply,
+    FetchChunks,
+    Finish,
     GcRequest,
     Hello,
     LayoutRequest,
     Leave,
     ListRequest,
     ManagementRequest,
+    PinRequest,
     PrefetchRequest,
     Request,
     RestoreRequest,
     Resume,
+    Save,
     SaveSignalNotice,
     Seal,
     Skip,
@@ -120,6 +126,8 @@ STATE_LOAD_TIMEOUT = 20.0
 SIGNAL_ITERATIONS = 3
 """Event loop iterations within which the handler of a delivered signal has run."""
 _QUERIES = StatusRequest | ListRequest | LayoutRequest | VerifyRequest | BubblesRequest | TraceRequest
+_LONG_COMMANDS = ListRequest | VerifyRequest | RestoreRequest | GcRequest
+_LONG_CALLS = Declare | FetchChunks | Save | Finish | PinRequest
 
 
 @dataclass
@@ -253,6 +261,7 @@ class Service:
         self._is_open = True
         if settings.redis:
             coordinator = context.coordinator = ClusterCoordinator(context, self.jobs)
+        self._keepalive = Keepalive(context, self.jobs)
         self.restorer = Restorer(context)
         rank_failures, requester = RankFailureNotifier(context), SnapshotRequester(context, self.jobs)
         self.leader = RendezvousLeader(context, self.restorer, self.job)
@@ -603,7 +612,8 @@ class Service:
     async def _guard(self, peer: Peer, message: Request, handler: Callable[[], Awaitable[None]]) -> None:
         try:
             if self.clients.of_peer(peer) is None or self.context.server.admit(peer, message):
-                await handler()
+                with self._reporting_progress(peer, message):
+                    await handler()
         except BaftError as error:
             self.context.counters.add("errors_answered")
             reply = error_reply(error, id=message.id)
@@ -617,6 +627,14 @@ class Service:
             self._log.exception("message_failed", message=type(message).__name__, pid=peer.pid)
             text = f"the daemon failed to handle {type(message).__name__}: {type(error).__name__}: {error}"
             self.context.server.send(peer, ErrorReply(id=message.id, code="error", message=text[:4000]))
+
+    def _reporting_progress(self, peer: Peer, message: Request) -> contextlib.AbstractContextManager[None]:
+        """Keep a request from timing out if its duration depends on the size of a job."""
+        if isinstance(message, _LONG_COMMANDS):
+            return self._keepalive.reporting(message.job, peer, message.id)
+        if isinstance(message, _LONG_CALLS) and (client := self.clients.of_peer(peer)) is not None:
+            return self._keepalive.reporting(client.job, peer, message.id)
+        return contextlib.nullcontext()
 
     async def _hello(self, peer: Peer, message: Hello) -> None:
         await self.host.require_arena()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Callable, Sequence
+from math import inf
 
 from baftd.errors import BaftError, NothingRestorable, TryAgain, Unreachable, UsageError
 from baftd.launch.hang_detection import RemoteRank
@@ -141,7 +142,7 @@ def save_last_step(
     Returns:
         False if the job may have a newer step than the durable tier, although that tier is configured.
     """
-    deadline, announced = time.monotonic() + settings.connect_timeout, False
+    deadline, announced = inf, False
 
     def on_wait() -> None:
         nonlocal announced
@@ -162,6 +163,7 @@ def save_last_step(
             report(f"job {job} has no checkpoint to save.")
             return True
         except BaftError as error:
+            deadline = min(deadline, time.monotonic() + settings.connect_timeout)  # the first try may write for long
             if isinstance(error, TryAgain | Unreachable) and time.monotonic() < deadline:
                 on_wait()
                 time.sleep(RETRY_INTERVAL)

@@ -27,7 +27,7 @@ PROBE_TIMEOUT = 5.0
 NOTICE_DELAY = 1.0
 """Seconds before processes that outlive the command are mentioned. Most are helpers that exit by themselves."""
 KILL_TIMEOUT = 120.0
-"""Seconds to wait for processes that were sent SIGKILL. Releasing pinned and device memory can be slow."""
+"""Seconds to wait for processes that were sent SIGKILL, unless they are still releasing their memory."""
 
 
 @dataclass(frozen=True)
@@ -212,7 +212,7 @@ class AttemptMonitor:
         while not attempt.is_over:
             processes, now = attempt.processes(), time.monotonic()
             pids = _pids([process.pid for process in processes])
-            if processes and now >= terminator.deadline + KILL_TIMEOUT:
+            if processes and now >= terminator.progress_at + KILL_TIMEOUT:
                 raise BaftError(
                     f"processes of the command did not exit {KILL_TIMEOUT:g} s after SIGKILL ({pids}).",
                     hint="They belong to another user, or are blocked on a device or file system; see `dmesg`.",

@@ -194,7 +194,7 @@ def _terminate_orphans(channel: socket.socket, specification: dict[str, Any]) ->
     with contextlib.suppress(OSError):  # the terminal may be gone too
         print("baftd: `baftd run` has died; terminating its command.", file=sys.stderr, flush=True)
     terminator = Terminator(time.monotonic() + specification["grace"])
-    while _reap(channel) and time.monotonic() < terminator.deadline + _KILL_TIMEOUT:
+    while _reap(channel) and time.monotonic() < terminator.progress_at + _KILL_TIMEOUT:
         terminator.advance(descendants([os.getpid()]), time.monotonic())
         time.sleep(_POLL_INTERVAL)
     if specification["directory"]:

@@ -16,8 +16,6 @@ __all__ = ["BACKGROUND_FREE_BYTES", "release", "unlink", "wait_until_freed"]
 
 BACKGROUND_FREE_BYTES = 64 << 20
 """File size from which memory is released in a background thread."""
-WAIT_TIMEOUT = 60.0
-"""Maximum number of seconds that `wait_until_freed` blocks."""
 
 _lock = threading.Lock()
 _last: threading.Thread | None = None
@@ -54,10 +52,10 @@ def release(close: Callable[[], None], nbytes: int) -> None:
 
 
 def wait_until_freed() -> None:
-    """Block until the memory of all unlinked files is free, for at most `WAIT_TIMEOUT` seconds."""
+    """Block until the memory of all unlinked files is free. That can take minutes, so call it in a worker thread."""
     last = _last
     if last is not None:
-        last.join(WAIT_TIMEOUT)
+        last.join()
 
 
 def _close(close: Callable[[], None], before: threading.Thread | None) -> None:

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from math import inf
 
 from baftd.deadline import check_responsive
 from baftd.settings import Settings
+from baftd.settings._explicit import is_explicit
 from baftd.storage.base.interface import Tier
 from baftd.storage.filesystem.store_id import StoreGuard
 from baftd.storage.filesystem.tier import DirectoryTier
@@ -48,7 +50,7 @@ def open_tier(
             endpoint=settings.durable_endpoint,
             readback=settings.durable_readback,
             clock=clock,
-            timeout=settings.durable_timeout,
+            timeout=settings.durable_timeout if is_explicit(settings, "durable_timeout") else inf,
             cluster=cluster,
         )
     if not location:

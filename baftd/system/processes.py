@@ -12,6 +12,8 @@ from baftd.system.procfs import stat_fields
 
 __all__ = ["Process", "Terminator", "descendants", "find_process", "top_level"]
 
+_PF_EXITING = 0x4
+
 
 @dataclass(frozen=True)
 class Process:
@@ -23,6 +25,8 @@ class Process:
     group: int = field(default=0, compare=False)
     state: str = field(default="", compare=False)
     """The state letter in /proc, such as "T" for stopped."""
+    exit_ticks: int = field(default=0, compare=False)
+    """Its CPU time in the kernel if it is exiting, and otherwise 0. This grows while its memory is being released."""
 
     def send(self, number: int) -> None:
         """Send a signal, unless the process has exited or belongs to another user."""
@@ -39,7 +43,8 @@ def find_process(pid: int) -> Process | None:
         return None
     if fields is None or (fields[0] in (b"Z", b"X") and int(fields[17]) <= 1):
         return None
-    return Process(pid, int(fields[19]), int(fields[1]), int(fields[2]), fields[0].decode())
+    exit_ticks = int(fields[12]) if int(fields[6]) & _PF_EXITING else 0
+    return Process(pid, int(fields[19]), int(fields[1]), int(fields[2]), fields[0].decode(), exit_ticks)
 
 
 def descendants(roots: Iterable[int]) -> list[Process]:
@@ -69,11 +74,16 @@ class Terminator:
     def __init__(self, deadline: float, signaled: Iterable[Process] = ()) -> None:
         """Initialize the terminator. The processes in `signaled` have already been asked to exit."""
         self.deadline = deadline
+        self.progress_at = deadline
+        """The deadline, or when a killed process was last seen releasing its memory."""
+        self._exit_ticks = 0
         self._signaled = set(signaled)
 
     def advance(self, processes: Collection[Process], now: float) -> None:
         """Signal the processes that are still running. Call this repeatedly until there are none."""
         if now >= self.deadline:
+            if (ticks := sum(process.exit_ticks for process in processes)) != self._exit_ticks:
+                self._exit_ticks, self.progress_at = ticks, now
             for process in processes:
                 process.send(signal.SIGKILL)
             return

@@ -53,6 +53,15 @@ class ExplicitSession(Session):
         """The slot that is reserved for the current step."""
         self._reserved_at = 0.0
 
+    def use_fixed_timeouts(self) -> None:
+        """Make the timeouts of `save` and `finish` expire even while the daemon reports progress."""
+        self._saver.fixed_timeouts = True
+
+    @property
+    def progress_at(self) -> float:
+        """When the daemon last reported progress that restarts a timeout, in monotonic seconds. Any thread."""
+        return 0.0 if self._saver.fixed_timeouts else self._link.progress_at
+
     def open(self, *, fresh: bool = False, takeover: bool = False, reshard: bool = False) -> SavedShards | None:
         """Rendezvous with all ranks and open the checkpoint to resume from. It stays readable until `reserve`.
 

@@ -39,6 +39,8 @@ class StepSaver:
         self._name = f"job {job}, rank {rank}"
         self._log = get_logger("client").bind(job=job, rank=rank)
         self.pins = Pins(job, link, self._log)
+        self.fixed_timeouts = False
+        """Whether `save` and `finish` time out even while the daemon reports progress."""
         self._settings = settings
         self._state = state
         self._link = link
@@ -106,7 +108,7 @@ class StepSaver:
         token = self.require_token(timeout)
         with waiting:
             message = Save(token=token, rank=identity.rank, step=step)
-            saved = request_reply(self._link, message, limit, Saved, log=self._log)
+            saved = request_reply(self._link, message, limit, Saved, log=self._log, fixed=self.fixed_timeouts)
         if pin is not None:
             self.pins.move(pin, saved.step, current=step, epoch=token.epoch, timeout=limit)
         return saved
@@ -134,4 +136,5 @@ class StepSaver:
         """Report that this rank has finished at `step`, and return the job's final checkpoint."""
         self._require_copies(step, timeout)
         message = Finish(token=self.require_token(timeout), rank=self._state.identity.rank, step=step)
-        return request_reply(self._link, message, SAVE_TIMEOUT if timeout is None else timeout, Saved, log=self._log)
+        limit = SAVE_TIMEOUT if timeout is None else timeout
+        return request_reply(self._link, message, limit, Saved, log=self._log, fixed=self.fixed_timeouts)

@@ -114,6 +114,7 @@ def _scaled_constants(scale):
         "baftd.memory._memory_file": {"BATCH_BYTES": PIECE},
         "baftd.checkpoint.redundancy.memory_policy": {"SMALL_POOL_BYTES": 0},
         "baftd.pipeline.pacing": {"ASSUMED_LINK_RATE": scale},
+        "baft_client.connection.health": {"MIN_COMMIT_RATE": scale},
         "baftd.daemon.runtime._progress": {"MIN_MEMORY_RATE": scale},
         "baftd.daemon.runtime.throttle": {"UNTHROTTLED_BYTES": PIECE, "THROTTLE_QUANTUM": PIECE},
         "baftd.daemon.slots.backing": {"MIN_BACKING_RATE": scale},

@@ -13,16 +13,27 @@ from baftd.cli.common.options import add_json, add_settings, duration_argument, 
 from baftd.cli.common.render import print_line
 
 
+class _FixedTimeout(argparse.Action):
+    """Stores a timeout that progress does not extend, unlike the default."""
+
+    def __call__(
+        self, parser: object, namespace: argparse.Namespace, values: object, option_string: object = None
+    ) -> None:
+        namespace.timeout, namespace.follows_progress = values, False
+
+
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the command's arguments."""
     parser.add_argument("--job", type=job_name, required=True, help="name of the job")
     parser.add_argument(
         "--timeout",
         type=_timeout,
+        action=_FixedTimeout,
         default="2 min",
         metavar="DURATION",
-        help="how long to wait for a snapshot of all ranks, excluding the durable write [2 min]",
+        help="how long to wait for a snapshot of all ranks, excluding the durable write [2 min without progress]",
     )
+    parser.set_defaults(follows_progress=True)
     tier = parser.add_mutually_exclusive_group()
     tier.add_argument("--memory", action="store_true", help="do not write the checkpoint to the durable tier")
     tier.add_argument("--pin", metavar="LABEL", help="pin the checkpoint under this label")
@@ -36,7 +47,8 @@ def run(arguments: argparse.Namespace) -> int:
     from baftd.wire.messages import SaveReply, SaveRequest
 
     label = "" if arguments.pin is None else check_pin_label(arguments.pin)
-    reply = send(arguments, SaveRequest(arguments.job, arguments.timeout, arguments.memory, label), SaveReply)
+    request = SaveRequest(arguments.job, arguments.timeout, arguments.memory, label, arguments.follows_progress)
+    reply = send(arguments, request, SaveReply)
     if arguments.json:
         print_json("save", reply_fields(reply))
         return 0

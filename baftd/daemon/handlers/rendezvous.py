@@ -185,6 +185,9 @@ class RendezvousClient:
         if phase.phase == "waiting":
             self._send_waiting(job, attempt, phase)
             return False
+        self._send_waiting(
+            job, attempt, RendezvousReply(phase="waiting", text="other ranks are loading"), loaded_only=True
+        )
         waiting = waiting_ranks(job, attempt.attempt_id)
         attempt.lost = not all(self._shards.can_read(job, client) for client in waiting)
         if not attempt.lost:
@@ -192,12 +195,15 @@ class RendezvousClient:
                 self._shards.send_plan(job, client)
         return False
 
-    def _send_waiting(self, job: LocalJob, attempt: _LocalAttempt, phase: RendezvousReply) -> None:
-        """Send the rendezvous progress to the waiting ranks."""
+    def _send_waiting(
+        self, job: LocalJob, attempt: _LocalAttempt, phase: RendezvousReply, *, loaded_only: bool = False
+    ) -> None:
+        """Send the rendezvous progress to the ranks that wait for their plan or for the other ranks to load."""
         for client in job.clients.of_attempt(job.name, attempt.attempt_id):
-            if client.resume.resume_id is not None and client.alive:
+            request_id = client.resume.restored_id or (None if loaded_only else client.resume.resume_id)
+            if request_id is not None and client.alive:
                 progress = ResumeProgress(
-                    id=client.resume.resume_id,
+                    id=request_id,
                     phase=phase.text,
                     missing=phase.missing,
                     waited=phase.waited,

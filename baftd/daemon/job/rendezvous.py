@@ -25,7 +25,7 @@ NODE_TIMEOUT = 15.0
 """Seconds without a report after which a node's ranks are considered lost. Nodes report every few seconds."""
 
 LOAD_TIMEOUT = 1800.0
-"""Seconds that ranks get to load their checkpoint before the attempt fails."""
+"""Seconds that ranks get to load their checkpoint, from when the last of its data reached their nodes."""
 
 MAX_ENDED_ATTEMPTS = 8
 """Number of ended attempts that are remembered, so that a late rank learns the outcome of its attempt."""
@@ -218,6 +218,17 @@ class Rendezvous:
         attempt = self._attempts.get(attempt_id)
         if attempt is not None and attempt.stage == "restoring":
             attempt.stage, attempt.loading_started_at = "loading", now
+
+    def loading_seconds(self, now: float) -> float:
+        """Return how much of `LOAD_TIMEOUT` has passed, or 0 if no ranks are loading."""
+        return max(
+            (now - one.loading_started_at for one in self._attempts.values() if one.stage == "loading"), default=0
+        )
+
+    def record_load_progress(self, at: float) -> None:
+        """Count `LOAD_TIMEOUT` from `at`, when data last arrived for ranks that are loading."""
+        for attempt in self._attempts.values():
+            attempt.loading_started_at = max(attempt.loading_started_at, at)
 
     def retry(self, attempt_id: str) -> None:
         """Make `check` return a completed rendezvous again, because it could not be acted on yet."""

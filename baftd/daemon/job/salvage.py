@@ -13,11 +13,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping
-from typing import Protocol
+from typing import Protocol, TypeVar
 
 from baftd.checkpoint.model.ids import WriterId
 from baftd.checkpoint.model.metadata import ShardMetadata, StoredShard
 from baftd.checkpoint.model.records import Effects
+from baftd.checkpoint.model.slot_state import SlotState
 from baftd.checkpoint.node.commands import NodeCommand, SalvageSlot
 from baftd.checkpoint.node.machine import NodeStateMachine
 from baftd.checkpoint.node.slots import DAEMON, Slot
@@ -44,6 +45,8 @@ from baftd.telemetry.log import Logger
 from baftd.wire.messages.nodes import InventoryReply
 
 __all__ = ["SnapshotSalvager"]
+
+T = TypeVar("T")
 
 SETTLE_TIMEOUT = 10.0
 """Seconds that a new attempt waits for ranks that may still produce a replica."""
@@ -166,8 +169,8 @@ class _SalvageTask:
 
     async def _complete(self) -> ShardMetadata:
         """Complete the snapshot. Raises `BaftError` with the reason if that is impossible."""
-        job, command, workers = self._job, self._command, self._job.context.workers
-        partial = await workers.urgent(read_partial, job.files.get(command.rank, command.slot))
+        job, command = self._job, self._command
+        partial = await self._copy(read_partial, job.files.get(command.rank, command.slot))
         if partial.stable_bytes == command.copied:
             shard = await self._copy(complete_in_place, partial)
             job.salvager.digested[command.rank] = shard, job.context.clock()
@@ -175,11 +178,13 @@ class _SalvageTask:
         self.needs_replica = True
         unreplicated = [place.entry.name for place in plan_salvage(partial.image, {command.rank: partial.image}).unique]
         while True:
+            if not unreplicated:
+                await self._wait_for_digests()
             self._check_still_needed()
             expected = self._can_expect_local_replica()  # before the search, during which a rank can seal and exit
             replicas = {} if unreplicated else self._local_replicas()
             layouts = {
-                rank: await workers.urgent(job.files.layout_of, rank, slot.index, shard.tree_digest)
+                rank: await self._copy(job.files.layout_of, rank, slot.index, shard.tree_digest)
                 for rank, (slot, shard) in replicas.items()
             }
             plan = plan_salvage(partial.image, layouts)
@@ -199,12 +204,22 @@ class _SalvageTask:
                 )
             await asyncio.sleep(POLL_INTERVAL)
 
-    async def _copy(self, work: Callable[..., ShardMetadata], *args: object) -> ShardMetadata:
+    async def _copy(self, work: Callable[..., T], *args: object) -> T:
         """Run `work` in a thread. Meanwhile, `SnapshotSalvager.wait` does not time out."""
         self.copying = True
         try:
-            return await self._job.context.workers.urgent(work, *args)
+            workers = self._job.context.workers
+            with workers.progress.memory_pass(self._job.name, self._shard.image_length):
+                return await workers.urgent(work, *args)
         finally:
+            self.copying = False
+
+    async def _wait_for_digests(self) -> None:
+        """Wait for local shards of the step that are sealed. Meanwhile, `SnapshotSalvager.wait` does not time out."""
+        slots = (slot for table in self._job.machine.tables.values() for slot in table)
+        if any(slot.state is SlotState.SEALED and slot.step == self._shard.step for slot in slots):
+            self.copying = True
+            await self._job.verifier.flush()
             self.copying = False
 
     def _check_still_needed(self) -> None:
@@ -291,7 +306,10 @@ class _SalvageTask:
         self.copying = True
         try:
             target = FileRange(partial.slot.fd, IMAGE_OFFSET, partial.slot.capacity)
-            _, digests = await fetch_from_node(job.context, job.name, remote, target, select=lambda table: missing)
+            progress = job.context.workers.progress.recording(job.name, "transfer", lambda done: None)
+            _, digests = await fetch_from_node(
+                job.context, job.name, remote, target, progress, select=lambda table: missing
+            )
             return await job.context.workers.urgent(complete_after_fetch, partial, digests)
         finally:
             self.copying = False

@@ -12,8 +12,8 @@ from baftd.checkpoint.recovery.planner import format_ranks
 from baftd.daemon.job._durable_write import required_view
 from baftd.daemon.job.snapshot_requests import SnapshotRequester
 from baftd.daemon.management.catalog import METADATA_TIMEOUT, read_catalog
-from baftd.daemon.runtime._fanout import ask_node
-from baftd.daemon.runtime._progress import WRITES
+from baftd.daemon.runtime._fanout import ask_node, idle_seconds
+from baftd.daemon.runtime._progress import ALL_WORK, WRITES
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.errors import BaftError, Degraded, NothingRestorable, TryAgain
 from baftd.wire.messages import Ack, SaveReply, SaveRequest
@@ -27,6 +27,8 @@ REPEAT_INTERVAL = 1.0
 """Seconds between repetitions of the request, which also detect that the job has stopped."""
 SIGNAL_TIMEOUT = 600.0
 """Seconds that a save after `save_signal` waits for a snapshot."""
+MAX_SNAPSHOTS = 5
+"""Snapshots without a commit after which further ones no longer count as progress."""
 
 _Replies = Mapping[str, NodeSnapshotReply]
 
@@ -77,7 +79,7 @@ class JobSaver:
             self._context.tasks.start(self._save_signaled(name, token), f"save of {name}")
 
     async def _save_signaled(self, name: str, token: FencingToken) -> None:
-        log, request, saved = self._context.log, SaveRequest(name, timeout=SIGNAL_TIMEOUT), -1
+        log, request, saved = self._context.log, SaveRequest(name, timeout=SIGNAL_TIMEOUT, follows_progress=True), -1
         try:
             while (step := self._signaled[name, token]) > saved:
                 reply = await self._save_running(request, token, step, await self._requester.broadcast(name, token))
@@ -126,11 +128,16 @@ class JobSaver:
         context, name = self._context, request.job
         repeat_at = context.clock()
         deadline = repeat_at + request.timeout
+        sealed: set[int] = set()
         while True:
             view = await required_view(context, name)
             committed = view.committed is not None and view.committed.step >= step
             if committed or view.token != token or not _ranks(replies):
                 return view, replies
+            sealed.add(max(rank.sealed_step for rank in _ranks(replies)))
+            if context.clock() >= deadline and request.follows_progress and len(sealed) <= MAX_SNAPSHOTS:
+                idle = await idle_seconds(context, name, ALL_WORK, request.timeout / 2)
+                deadline = context.clock() + request.timeout - idle
             if context.clock() >= deadline:
                 return view, await self._requester.broadcast(name, token, step, active=False)
             if context.clock() >= repeat_at:

@@ -12,10 +12,11 @@ from collections.abc import Awaitable, Callable
 
 from baftd.daemon.job._restore_spec import RestoreSpec
 from baftd.daemon.job.local_job import LocalJob
-from baftd.daemon.job.rendezvous import Phase, Predecessor
+from baftd.daemon.job.rendezvous import LOAD_TIMEOUT, Phase, Predecessor
 from baftd.daemon.recovery._planning import Restorer
 from baftd.daemon.recovery.restore import Restore
 from baftd.daemon.recovery.survey import JobSurvey
+from baftd.daemon.runtime._fanout import idle_seconds
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.errors import BaftError, RankError, TryAgain, Unreachable
 from baftd.wire.codec import error_reply, reply_error
@@ -94,10 +95,14 @@ class RendezvousLeader:
         """Drive the job's rendezvous until no attempt is active."""
         while job.rendezvous.active_attempts and not job.closed:
             predecessor = await self._find_predecessor(job) if job.rendezvous.has_gathered else None
+            now = self._context.clock()
+            if job.rendezvous.loading_seconds(now) >= LOAD_TIMEOUT:  # ranks that reshard fetch while they load
+                idle = await idle_seconds(self._context, job.name, ("transfer",), LOAD_TIMEOUT / 2)
+                job.rendezvous.record_load_progress(now - idle)
             before = {
                 attempt_id: job.rendezvous.phase(attempt_id, 0.0).kind for attempt_id in job.rendezvous.active_attempts
             }
-            for completed in job.rendezvous.check(self._context.clock(), predecessor):
+            for completed in job.rendezvous.check(now, predecessor):
                 self._context.tasks.start(self._restore(job, completed), f"restore of {job.name}")
             if any(job.rendezvous.phase(attempt_id, 0.0).kind != kind for attempt_id, kind in before.items()):
                 self._wake(job)

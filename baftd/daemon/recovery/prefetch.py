@@ -10,9 +10,11 @@ import asyncio
 import contextlib
 import os
 import random
+import threading
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
 from dataclasses import dataclass, field
+from itertools import compress
 
 from baftd.checkpoint.model.metadata import StoredShard
 from baftd.checkpoint.recovery.parity_sources import ParityRebuild
@@ -22,6 +24,7 @@ from baftd.daemon.recovery.sources import fetch_into, slot_capacity
 from baftd.daemon.recovery.survey import JobSurvey, Surveyor
 from baftd.daemon.runtime._fanout import gather_all, live_peers, memory_shards
 from baftd.daemon.runtime.context import DaemonContext
+from baftd.daemon.slots.fetch import run_until_stopped
 from baftd.daemon.slots.verify import read_image_header
 from baftd.errors import BaftError, NothingRestorable
 from baftd.memory import freeing
@@ -119,12 +122,8 @@ class Prefetcher:
         usable: dict[int, PrefetchedShard] = {}
         try:
             wanted = {rank: shard for rank, shard in prefetch.shards.items() if shard.serves(sources.get(rank))}
-            prefetch.on_progress, intact = on_progress, []
-            for rank, shard in wanted.items():
-                was_idle = shard.finished.is_set()
-                await shard.finished.wait()
-                if shard.digests and (not was_idle or await self._context.workers.urgent(self._is_intact, shard)):
-                    intact.append(rank)
+            prefetch.on_progress = on_progress
+            intact = compress(wanted, await asyncio.gather(*map(self._wait_until_usable, wanted.values())))
             # The task may have expired meanwhile, or a concurrent restore may have taken the files.
             usable = {rank: prefetch.shards.pop(rank) for rank in intact if rank in prefetch.shards}
             prefetch.cancel()
@@ -132,6 +131,11 @@ class Prefetcher:
             yield usable
         finally:
             _remove(usable.values())
+
+    async def _wait_until_usable(self, shard: PrefetchedShard) -> bool:
+        was_idle = shard.finished.is_set()
+        await shard.finished.wait()
+        return bool(shard.digests) and (not was_idle or await self._context.workers.urgent(self._is_intact, shard))
 
     def _is_intact(self, shard: PrefetchedShard) -> bool:
         """Read a shard again, like any other that has waited in memory. Blocks."""
@@ -193,10 +197,11 @@ class Prefetcher:
         context, held, started = self._context, shard.source, self._context.clock()
         rank, step, capacity = held.shard.rank, held.shard.step, slot_capacity(held)
         try:
-            with (
-                context.memory.allocating(job.name, shard.path, own=file_size(capacity)),
-                SlotFile.create(shard.path, capacity, sparse=True) as file,
-            ):
+            with contextlib.ExitStack() as stack:
+                # A reservation blocks until the memory of deleted files is free.
+                memory = context.memory.allocating(job.name, shard.path, own=file_size(capacity))
+                await run_until_stopped(context.workers.urgent, lambda: stack.enter_context(memory), threading.Event())
+                file = stack.enter_context(SlotFile.create(shard.path, capacity, sparse=True))
                 job.arena.grant_access(shard.path)
                 target = FileRange(file.fd, IMAGE_OFFSET, file.capacity)
                 _, digests = await fetch_into(job, held, target, lambda done: prefetch.on_progress(rank, done))

@@ -71,6 +71,32 @@ class LoadResult:
         return next((tier for tier in _FARTHEST_FIRST if tier in tiers), None)
 
 
+class _SharedLock:
+    """Holds a lock while any of its users needs it, so that the shards of one restore allocate concurrently."""
+
+    def __init__(self, lock: asyncio.Lock) -> None:
+        self._lock = lock
+        self._entering = asyncio.Lock()
+        self._users = 0
+
+    async def __aenter__(self) -> None:
+        async with self._entering:
+            if not self._users:
+                await self._lock.acquire()
+            self._users += 1
+
+    async def __aexit__(self, *exception: object) -> None:
+        self._users -= 1
+        if not self._users:
+            self._lock.release()
+
+
+def _create_slot(job: LocalJob, rank: int, slot: int, capacity: int) -> None:
+    """Allocate a slot, once the memory of deleted files is free. Blocks. Raises `NoRoom`."""
+    with job.context.memory.allocating(job.name, job.arena.slot_path(rank, slot), own=file_size(capacity)):
+        job.files.create(rank, slot, capacity)
+
+
 def _recycle_slot(job: LocalJob, rank: int, index: int, held: StoredShard) -> bool:
     """Turn a free slot of a rank that has left this node into slot `index` of `rank`. Return False if none fits.
 
@@ -188,8 +214,10 @@ class ShardLoader:
             await allocate(self._context, job, lambda: self._check_free_space(job, plan))
         except OSError as error:
             return images, [describe_bad_shard(rank, plan.sources[rank].source, error) for rank in ranks]
+        shared = _SharedLock(self._context.allocation_lock)
         results = await asyncio.gather(
-            *(self._load_shard(job, rank, plan.sources[rank], progress) for rank in ranks), return_exceptions=True
+            *(self._load_shard(job, rank, plan.sources[rank], progress, shared) for rank in ranks),
+            return_exceptions=True,
         )
         bad: list[BadShard] = []
         for rank, result in zip(ranks, results, strict=True):
@@ -214,7 +242,7 @@ class ShardLoader:
                 fetched += file_size(slot_capacity(source))
         if fetched:
             async with self._context.allocation_lock:
-                self._context.memory.check(held=held, fetched=fetched)
+                await self._context.workers.urgent(partial(self._context.memory.check, held=held, fetched=fetched))
 
     def _usable_slots(self, job: LocalJob, rank: int, capacity: int) -> list[int]:
         """Return the rank's slots that can be overwritten and are large enough."""
@@ -225,7 +253,7 @@ class ShardLoader:
         return [slot for slot in sorted(usable) if capacities.get(slot, 0) >= capacity]
 
     async def _load_shard(
-        self, job: LocalJob, rank: int, held: StoredShard, progress: Callable[[int, int], None]
+        self, job: LocalJob, rank: int, held: StoredShard, progress: Callable[[int, int], None], shared: _SharedLock
     ) -> SlotShard:
         if held.source.tier == "memory" and held.source.node == self._context.node:
             slot = int(held.source.place["slot"])
@@ -247,7 +275,7 @@ class ShardLoader:
             else:
                 if found.root_digest == held.shard.root_digest:
                     return job.files.image(rank, known.index, found)
-        return await self._fetch(job, rank, held, progress)
+        return await self._fetch(job, rank, held, progress, shared)
 
     async def _verify(self, job: LocalJob, rank: int, slot: int) -> ShardMetadata:
         """Read a slot in full and check it against its header. The ranks are waiting, so use several threads."""
@@ -257,16 +285,19 @@ class ShardLoader:
         ).metadata
 
     async def _fetch(
-        self, job: LocalJob, rank: int, held: StoredShard, progress: Callable[[int, int], None]
+        self, job: LocalJob, rank: int, held: StoredShard, progress: Callable[[int, int], None], shared: _SharedLock
     ) -> SlotShard:
         """Fetch a shard from the durable tier or another node into a slot, verifying each chunk."""
 
-        async def receive() -> ReceiveSlot:
-            async with self._context.allocation_lock:
+        async def receive(lock: _SharedLock | asyncio.Lock) -> ReceiveSlot:
+            async with lock:
                 with using_destination():
                     return await self._reserve_slot(job, rank, held)
 
-        command = await allocate(self._context, job, receive)
+        try:
+            command = await receive(shared)
+        except NoRoom:  # concurrent allocations can count twice, so try alone before anything is evicted
+            command = await allocate(self._context, job, partial(receive, self._context.allocation_lock))
         return await self._complete(job, command, fill_slot(job, command, held, partial(progress, rank)))
 
     async def _adopt(self, job: LocalJob, held: StoredShard, prefetched: PrefetchedShard) -> SlotShard:
@@ -307,9 +338,7 @@ class ShardLoader:
             if attempt or not usable:
                 slot = job.files.next_index(rank)
                 if not _recycle_slot(job, rank, slot, held):
-                    path = job.arena.slot_path(rank, slot)
-                    with self._context.memory.allocating(job.name, path, own=file_size(capacity)):
-                        await self._context.workers.urgent(job.files.create, rank, slot, capacity)
+                    await self._context.workers.urgent(_create_slot, job, rank, slot, capacity)
                 usable = created = [slot]
             ready = job.machine.receive(rank, usable, created=created)
             job.apply(ready)

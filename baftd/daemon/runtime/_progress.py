@@ -14,7 +14,6 @@ Kinds = tuple[Kind, ...]
 DIGESTS: Kinds = ("memory",)
 LOADS: Kinds = ("memory", "transfer")
 WRITES: Kinds = ("write",)
-SAVES: Kinds = ("memory", "write")
 ALL_WORK: Kinds = ("memory", "transfer", "write")
 
 MIN_MEMORY_RATE = 50e6

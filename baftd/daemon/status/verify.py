@@ -102,8 +102,9 @@ class CheckpointVerifier:
         """Verify the checkpoint's shards on this node. An error of the whole tier goes to `durable_errors`."""
         findings: list[Finding] = []
         if (job := self._jobs.get(name)) is not None:
-            findings += await self._verify_slots(job, checkpoint, locations)
-            findings += await verify_replicas(self._context, job, checkpoint, locations)
+            with self._context.workers.progress.memory_pass(name, job.arena.usage()):
+                findings += await self._verify_slots(job, checkpoint, locations)
+                findings += await verify_replicas(self._context, job, checkpoint, locations)
         if locations.durable is not None and not durable_errors:
             try:
                 findings += await self._verify_durable(locations.durable, progress)

@@ -42,11 +42,13 @@ class SaveRequest(Message, tag="save_request"):
 
     job: Job
     timeout: Annotated[float, Meta(gt=0, le=MAX_SAVE_TIMEOUT)] = 120.0
-    """How long to wait for a snapshot of all ranks. The durable write has its own limit, `durable_timeout`."""
+    """How long to wait for a snapshot of all ranks. The durable write does not count."""
     memory: bool = False
     """Reply once the step is committed in memory."""
     pin: Text = ""
     """If not empty, pin the checkpoint under this label."""
+    follows_progress: bool = False
+    """Whether `timeout` starts again while the requested snapshots are being digested."""
 
 
 class SaveReply(Message, tag="save_reply"):

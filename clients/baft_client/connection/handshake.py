@@ -212,14 +212,16 @@ def _format_age(saved_at: int | None, now: float) -> str:
     return f"saved {int(seconds)} s ago"
 
 
-def request_reply(link: IoThread, message: Message, timeout: float, kind: type[_ReplyT], *, log: Logger) -> _ReplyT:
+def request_reply(
+    link: IoThread, message: Message, timeout: float, kind: type[_ReplyT], *, log: Logger, fixed: bool = False
+) -> _ReplyT:
     """Send a request, log its progress and return the reply, which must be of type `kind`.
 
     Raises:
         ProtocolError: The reply has another type.
         BaftError: See `IoThread.request`.
     """
-    reply = link.request(message, timeout, on_progress=ProgressLogger(log))
+    reply = link.request(message, timeout, on_progress=ProgressLogger(log), fixed=fixed)
     if not isinstance(reply, kind):
         raise ProtocolError(
             f"unexpected reply to {type(message).__name__} from the daemon: expected {kind.__name__}, got "

@@ -22,6 +22,8 @@ COMMIT_TIMEOUT = 30.0
 """Seconds of training without a commit after which a job is stalled, even if no snapshot failed on this rank."""
 MAX_GAP = COMMIT_TIMEOUT / 3
 """Most seconds counted between two due snapshots, so that a long interval or an evaluation is not a stall."""
+MIN_COMMIT_RATE = 400e6
+"""Bytes per second. A job is not stalled before its shard could have been copied and digested at this rate."""
 BACKPRESSURE = frozenset({"no_slot", "not_divided", "late", "cadence"})
 """Kinds of skipped snapshots that are normal while steps are faster than the daemon."""
 PERMANENT = frozenset({StateTreeError.code, UnsupportedTensor.code})
@@ -38,6 +40,7 @@ class StallDetector:
     """Track the snapshots that were due since the last commit. Times are monotonic seconds."""
 
     def __init__(self) -> None:
+        self.shard_bytes = 0
         self._reset(0)
 
     def _reset(self, committed: int) -> None:
@@ -47,7 +50,7 @@ class StallDetector:
         self.reason = _NOT_COMMITTED
         """Why the last due snapshot was not committed."""
         self._waited = 0.0
-        self._last_due = self._first_failure = inf
+        self._first_due = self._last_due = self._first_failure = inf
 
     def record_commit(self, step: int) -> None:
         """Record the newest step that can be restored."""
@@ -57,13 +60,13 @@ class StallDetector:
     def record_due(self, step: int, now: float) -> None:
         """Record that a snapshot of `step` was due, whatever its outcome."""
         self._waited += min(MAX_GAP, max(0.0, now - self._last_due))
-        self._last_due = now
-        if self._waited >= COMMIT_TIMEOUT:
+        self._first_due, self._last_due = min(self._first_due, now), now
+        if self._waited >= COMMIT_TIMEOUT and now - self._first_due >= self.shard_bytes / MIN_COMMIT_RATE:
             self.mark_stalled(step)
 
     def record_allocation(self) -> None:
         """Record that a due snapshot found its slot still being allocated. That time is not a stall."""
-        self._waited = 0.0
+        self._waited, self._first_due = 0.0, self._last_due
 
     def record_skip(self, step: int, kind: str, reason: str, now: float) -> None:
         """Record that the snapshot of `step` was skipped or dropped."""

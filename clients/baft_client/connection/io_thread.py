@@ -201,6 +201,8 @@ class IoThread:
         """Short description of why the daemon is unreachable."""
         self.dropped = 0
         """Number of best-effort messages dropped because the daemon was reading too slowly."""
+        self.progress_at = 0.0
+        """When the daemon last reported progress on a request."""
         self._handler = handler
         self._clock = clock
         self._jitter = jitter or random.Random().random  # do not advance the trainer's global RNG
@@ -271,6 +273,7 @@ class IoThread:
         *,
         on_progress: Callable[[Progress | ResumeProgress], None] | None = None,
         patient: bool = True,
+        fixed: bool = False,
     ) -> Reply:
         """Send `message` and wait for its reply, across reconnects.
 
@@ -279,6 +282,7 @@ class IoThread:
             timeout: Seconds to wait for the reply. Each progress report restarts the timer.
             on_progress: Called in the I/O thread for each progress report.
             patient: If False, fail as soon as the daemon is unreachable.
+            fixed: If True, progress reports do not restart the timer.
 
         Raises:
             Unreachable: The request timed out, or the connection is closed.
@@ -290,7 +294,7 @@ class IoThread:
         self._wake()
         heard, silence = 0, _Silence(self._clock, REQUEST_POLL)
         while not request.done.wait(min(REQUEST_POLL, max(0.0, timeout - silence.elapsed()))):
-            if request.heard != heard:
+            if request.heard != heard and not fixed:
                 heard = request.heard
                 silence.reset()
             gone = self.state is LinkState.CLOSED or (self.state is LinkState.AWAY and not patient)
@@ -305,9 +309,14 @@ class IoThread:
 
     def unreachable(self, what: str) -> Unreachable:
         """Build the error for an unresponsive daemon, including its socket path."""
-        why = "" if self.state is LinkState.UP else f" ({self.last_error})"
+        if self.state is LinkState.UP:
+            return Unreachable(
+                f"{what} from the daemon at {self.path}.",
+                hint="It is running, so it waits for another rank, a node or the storage. Run `baftd status` and "
+                "`baftd doctor`.",
+            )
         return Unreachable(
-            f"{what} from the daemon at {self.path}{why}.",
+            f"{what} from the daemon at {self.path} ({self.last_error}).",
             hint="Start it with `baftd start`, or set BAFTD_RUN_DIR to its run directory. A container must mount that "
             "directory.",
         )
@@ -583,6 +592,7 @@ class IoThread:
     def _handle_reply(self, request: _Request, reply: Reply) -> None:
         request.heard += 1
         if isinstance(reply, Progress | ResumeProgress):
+            self.progress_at = self._clock()
             if request.on_progress is not None:
                 request.on_progress(reply)
             return

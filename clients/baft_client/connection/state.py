@@ -493,6 +493,7 @@ class SessionState(ConnectionHandler):
         # A daemon before 0.4.0 may answer a resent request twice, and the training thread maps the first reply's slots.
         if self._declared is None or self._declared.id != reply.id:
             self._declared, self._slot_count = reply, len(reply.slots)
+            self.progress.shard_bytes = max((slot.bytes for slot in reply.slots), default=0)
             self._grants.clear()  # they are for slots that are being replaced
             self._used.clear()
         elif self._declared.slots != reply.slots:

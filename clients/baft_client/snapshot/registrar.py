@@ -17,6 +17,7 @@ from baft_client.snapshot.spare_slots import SpareSlots
 from baft_client.source import Source
 from baftd.errors import BaftError, Degraded, StateTreeError, TryAgain
 from baftd.settings import Settings
+from baftd.settings._explicit import is_explicit
 from baftd.telemetry import get_logger
 from baftd.wire.messages import Declared, ScheduleInfo, WireToken
 
@@ -121,6 +122,7 @@ class LayoutRegistrar:
         if self._layout.writer is not None and small_bytes > self._layout.aux_capacity:
             note = "the slots are being reallocated"
             self._log.warning("small_state_grew", bytes=small_bytes, had=self._layout.aux_capacity, note=note)
+        fixed = is_explicit(self._settings, "declare_timeout")
         timeout, rank_info = self._settings.declare_timeout, self._rank_info
         if not self._wait_idle():
             self._error = Degraded("the slots cannot be replaced while the device is copying into them.")
@@ -132,7 +134,7 @@ class LayoutRegistrar:
                 token,
                 sources,
                 small_bytes,
-                ask=lambda message: request_reply(self._link, message, timeout, Declared, log=self._log),
+                ask=lambda message: request_reply(self._link, message, timeout, Declared, log=self._log, fixed=fixed),
                 device=rank_info.device,
                 staging_bytes=self._settings.device_staging,
                 skip_frozen=self._settings.device_skip_frozen,

@@ -85,3 +85,13 @@ def test_automatic_audits_keep_to_the_budget_and_align_across_ranks() -> None:
 def test_explicit_audit_periods() -> None:
     assert audited_steps(0, 0.0, 100) == []
     assert audited_steps(4, 100.0, 10) == [1, 5, 9]
+
+
+def test_a_large_shard_gets_time_to_commit() -> None:
+    detector = StallDetector()
+    detector.shard_bytes = 80 * 10**9
+    for step in range(200):
+        detector.record_due(step, float(step))
+    assert detector.stall is None
+    detector.record_due(200, 200.0)
+    assert detector.stall is not None

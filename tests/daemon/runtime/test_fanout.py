@@ -8,7 +8,8 @@ from typing import Any
 
 import pytest
 
-from baftd.daemon.runtime._fanout import ask_nodes, memory_shards
+from baftd.daemon.runtime._fanout import ask_nodes, memory_shards, until_stalled
+from baftd.daemon.runtime._progress import WRITES, DataProgress
 from baftd.errors import Degraded, ProtocolError, Unreachable
 from baftd.wire.messages import Ack
 from baftd.wire.messages.nodes import InventoryReply, InventoryRequest, NodeReply, NodeRequest
@@ -34,6 +35,40 @@ def test_each_node_has_a_reply_or_an_error() -> None:
     assert errors == {"down": Unreachable, "refusing": Degraded, "wrong": ProtocolError, "garbled": ProtocolError}
     with pytest.raises(Unreachable):
         answers.raise_first_error()
+
+
+@pytest.mark.parametrize(("idle", "queries"), [({"write": 0.0}, 4), ({"memory": 0.0}, 1), ({}, 1)])
+def test_only_the_awaited_work_extends_a_timeout(idle: dict[str, float], queries: int) -> None:
+    asked = []
+
+    async def answer(node: str, message: NodeRequest, *, timeout: float) -> NodeReply:
+        asked.append(node)
+        return InventoryReply(idle=idle if len(asked) <= 3 else {"write": 1.0})
+
+    context: Any = SimpleNamespace(node="good", ask=answer)
+    asyncio.run(asyncio.wait_for(until_stalled(context, "job", 0.01, WRITES, ["busy"]), 30))
+    assert len(asked) == queries
+
+
+def test_a_node_that_moves_no_data_times_out() -> None:
+    async def answer(node: str, message: InventoryRequest, *, timeout: float) -> NodeReply:
+        return await ask("hung" if message.shards else "good", message, timeout=timeout)
+
+    context: Any = SimpleNamespace(node="good", ask=answer)
+    _, answers = asyncio.run(asyncio.wait_for(memory_shards(context, ["stuck"], "job", 0.01), 30))
+    assert "node stuck does not answer: it has moved no data for 0.01 s" in str(answers.errors["stuck"])
+
+
+def test_a_pass_over_memory_is_progress_until_it_is_overdue() -> None:
+    now = 0.0
+    progress = DataProgress(lambda: now)
+    with progress.memory_pass("job", 80 * 10**9):
+        now = 1600.0
+        assert (progress.idle("job"), progress.idle("other")) == ({"memory": 0.0}, {})
+        now = 1630.0
+        assert progress.idle("job") == {"memory": 30.0}
+    now = 1631.0
+    assert progress.idle("job") == {"memory": 1.0}
 
 
 def test_enough_replies_end_the_wait() -> None:

@@ -13,6 +13,7 @@ import torch.distributed as dist
 from torch.distributed.checkpoint import staging
 
 from baft_client.explicit import ExplicitSession
+from baft_client.session import SAVE_TIMEOUT
 from baft_torch._dist.group import identify
 from baft_torch.integrations.dcp._checkpoint import OpenCheckpoint
 from baftd.errors import Degraded, RankError, UsageError
@@ -99,6 +100,8 @@ class Connection:
 
     def _open(self, *, fresh: bool = False, takeover: bool = False, reshard: bool = False) -> None:
         session = self.session
+        if self.timeout != SAVE_TIMEOUT:
+            session.use_fixed_timeouts()
         shards = session.open(fresh=fresh, takeover=takeover, reshard=reshard)
         self.checkpoint = None if shards is None else OpenCheckpoint(shards, session.job, session.rank, session.world)
         self.last_step = 0 if shards is None else shards.step
@@ -179,9 +182,11 @@ class Connection:
         save, limit = self._save, self.timeout if timeout is None else timeout
         if save is None:
             return
-        deadline = time.monotonic() + limit
+        since = time.monotonic()
         while save.is_running:
-            if time.monotonic() >= deadline:
+            if timeout is None:
+                since = max(since, self.session.progress_at)
+            if time.monotonic() >= since + limit:
                 raise Degraded(
                     f"job {self.session.job}: the save of step {save.step} is still running after {limit:g} s.",
                     hint="Every rank must save the same steps.",

@@ -40,7 +40,8 @@ class CheckpointStore:
             group: Process group of the ranks that save together. Defaults to all ranks.
             fresh: Ignore existing checkpoints.
             takeover: Fence a previous run of the job that is still alive instead of waiting for it.
-            timeout: Seconds that a save waits for the previous save, for a free slot, and for its commit.
+            timeout: Seconds that a save waits for the previous save, for a free slot, and for its commit. The
+                default counts from the last progress of a durable write, and any other value from the start.
             settings: Settings to use. By default they are loaded the same way as for the CLI.
 
         Raises:

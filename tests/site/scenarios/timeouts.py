@@ -1,0 +1,177 @@
+"""Operations that outlast their timeouts while they move data, and those that stop moving it.
+
+One rank with slow rates takes as long as eight ranks of 80 GB that share a node, and costs much less to simulate.
+"""
+
+from signal import SIGKILL
+
+from tests.site.hardware import Rates
+from tests.site.kernel import kernel
+from tests.site.registry import scenario
+from tests.site.spec import JOB, REFERENCE
+
+SMALL = {"ranks_per_node": 1, "step_seconds": 10}
+LOCAL = {"redundancy": "none"}
+
+
+def _slow_down(node, **rates):
+    """Change the rates of one node. A piece of a default shard has 1 GB."""
+    node.hardware.rates = Rates(**rates)
+
+
+def _kill_job(site):
+    site.send(SIGKILL, *(one for node in site.nodes for one in node.processes if one is not node.daemon))
+
+
+def _restart_daemon(site, node):
+    site.send(SIGKILL, node.daemon)
+    node.start_daemon()
+
+
+def _resume(site, label):
+    """Wait for the next attempt, check that nothing timed out, and log how long it took."""
+    began = kernel.now
+    resumed = site.wait_for_resume(within=3600)
+    site.log.add("RECOVERED", after=label, tier=resumed.tier, seconds=round(kernel.now - began))
+    assert not site.log.find("start_failed")
+    assert not site.log.find("rank_failed", error="Unreachable")
+    return resumed
+
+
+@scenario(**SMALL, settings=LOCAL)
+def resume_behind_slow_digests(site):
+    site.wait_for_commit("memory")
+    _kill_job(site)
+    step = site.committed["memory"]
+    _slow_down(site.nodes[1], digest=0.02)
+    _restart_daemon(site, site.nodes[1])
+    for node in site.nodes:  # the fast node leads
+        node.start_job()
+        site.sleep(3)
+    assert _resume(site, "daemon_restart").step >= step
+    assert not site.log.find("node_does_not_answer")
+    _slow_down(site.nodes[1])
+
+
+@scenario(**SMALL, steps=3, settings=LOCAL, full=True)
+def finish_behind_slow_disk(site):
+    """The rank on the fast node waits for more than ten minutes, in which only the other node writes."""
+    _slow_down(site.nodes[1], node_disk=0.006)
+    site.wait_until(lambda: site.step and not any(rank.alive for rank in site.ranks.values()), "the end of the job")
+    assert site.committed["durable"] == 3
+
+
+@scenario(nodes=[1], **SMALL, steps=4, save_at=3)
+def save_behind_slow_disk(site):
+    _slow_down(site.nodes[0], node_disk=0.006)
+    site.wait_until(lambda: site.step == 4, "the step after save()")
+    assert not site.log.find("rank_failed")
+
+
+@scenario(nodes=[1], **SMALL, steps=3, save_at=3)
+def save_on_hung_disk(site):
+    _slow_down(site.nodes[0], node_disk=1e-6)
+    (failure,) = site.wait_until(lambda: site.log.find("rank_failed"), "the failure of save()", 700)
+    assert "baftd doctor" in failure.fields["why"]
+
+
+@scenario(nodes=[1], **SMALL)
+def commands_behind_slow_digests(site):
+    from baftd.wire.messages import ListReply, ListRequest, RestoreReply, RestoreRequest, VerifyReply, VerifyRequest
+
+    (node,) = site.nodes
+    site.wait_for_commit("memory")
+    _kill_job(site)
+    _slow_down(node, digest=0.02)
+    for request, reply in [(ListRequest, ListReply), (VerifyRequest, VerifyReply), (RestoreRequest, RestoreReply)]:
+        _restart_daemon(site, node)
+        site.sleep(2)
+        assert isinstance(node.request(request(job=JOB)), reply)
+    _slow_down(node)
+    node.start_job()
+
+
+@scenario(nodes=[1], **SMALL, shard_gb=24, full=True)
+def gc_behind_slow_disk(site):
+    from baftd.wire.messages import GcRequest
+
+    (node,) = site.nodes
+    site.wait_for_commit("memory")
+    _slow_down(node, node_disk=0.2)
+    _kill_job(site)
+    site.sleep(1)
+    assert node.request(GcRequest(job=JOB)).bytes
+    _slow_down(node)
+    node.start_job()
+    assert site.wait_for_resume().tier == "durable"
+
+
+@scenario(**SMALL, settings={**LOCAL, "rendezvous_timeout": "60 s"}, full=True)
+def rank_that_loads_slowly(site):
+    """The other rank waits in restored() for longer than its own timeout."""
+    site.wait_for_commit("memory")
+    site.send(SIGKILL, site.ranks[1])
+    assert site.log.wait_for_next("resuming", 120)
+    site.pause(90, site.ranks[1])
+    _resume(site, "slow_load")
+
+
+@scenario(nodes=[1], **SMALL, full=True)
+def save_command_behind_slow_digests(site):
+    from baftd.errors import TryAgain
+    from baftd.wire.messages import SaveRequest
+
+    (node,) = site.nodes
+    site.wait_for_commit("memory")
+    _slow_down(node, digest=0.02)
+    site.sleep(15)
+    assert isinstance(node.request(SaveRequest(JOB, 20, memory=True)), TryAgain)
+    step = site.step
+    assert node.request(SaveRequest(JOB, 20, memory=True, follows_progress=True)).step >= step
+    _slow_down(node)
+
+
+def _recoveries(site):
+    site.wait_for_commit("peer", within=3600)
+    site.send(SIGKILL, site.ranks[1])
+    assert _resume(site, "killed_rank").tier == "memory"
+
+    site.wait_for_commit("memory")
+    _restart_daemon(site, site.nodes[-1])
+    site.send(SIGKILL, site.ranks[1])
+    assert _resume(site, "daemon_restart").tier == "memory"
+
+    site.wait_for_commit("peer", within=3600)
+    step = site.committed["peer"]
+    site.lose(site.nodes[-1])
+    site.boot()
+    assert _resume(site, "lost_node").step >= step
+
+    site.wait_for_commit("memory")
+    began, step = kernel.now, site.nodes[0].save(within=3600).step
+    site.log.add("SAVED", seconds=round(kernel.now - began))
+    for node in list(site.nodes):
+        site.lose(node)
+        site.boot()
+    resumed = _resume(site, "lost_site")
+    assert (resumed.tier, resumed.step >= step) == ("durable", True)
+    for node in site.nodes:  # the final checks have a fixed time limit
+        node.hardware.rates = REFERENCE["rates"]
+
+
+@scenario(nodes=[2, 4], **REFERENCE, full=True)
+def reference_recoveries(site):
+    _recoveries(site)
+
+
+SLOW_SITE = {"ranks_per_node": 8, "shard_gb": 80, "step_seconds": 60, "rates": Rates(node_network=1.25, node_disk=1)}
+
+
+@scenario(**SLOW_SITE, full=True)
+def slow_site_recoveries(site):
+    _recoveries(site)
+
+
+@scenario(nodes=[3], **SLOW_SITE, settings={"redundancy": "parity"}, full=True)
+def slow_site_recoveries_with_parity(site):
+    _recoveries(site)
