@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 from urllib.parse import urlsplit
 
+from baftd.settings._network import parse_network
 from baftd.settings.addresses import join_address, parse_address
 from baftd.settings.redis_url import redact_redis_url, validate_redis_url
 from baftd.settings.units import (
@@ -327,13 +328,13 @@ def _lease(value: object) -> float:
     return seconds
 
 
-def _listen(value: object) -> str:
+def _listen(value: object, parse: Callable[[str], tuple[str, int]] = parse_address) -> str:
     """Parse a listen address, or "auto"."""
     if not isinstance(value, str):
         raise ValueError(f'{value!r} is neither "auto" nor an address')
     if _keyword(value) in ("auto", ""):
         return "auto"
-    return join_address(*parse_address(value))
+    return join_address(*parse(value))
 
 
 def _http_listen(value: object) -> str:
@@ -453,9 +454,10 @@ class Settings:
         kind="auto or address",
     )  # fmt: skip
     bulk_listen: str = _setting(
-        _listen, "auto",
-        "address for shard transfers between nodes, independent of `listen`; auto: port 7412 on the interface that "
-        "reaches `redis`, or a random loopback port if there are no keys or Redis is on loopback or a Unix socket",
+        lambda value: _listen(value, parse_network), "auto",
+        'interface, subnet or address for shard transfers between nodes, such as "ib0:7412" or "10.1.0.0/16", '
+        "independent of `listen`; auto: port 7412 on the interface that reaches `redis`, or a random loopback port if "
+        "there are no keys or Redis is on loopback or a Unix socket",
         kind="auto or address",
     )  # fmt: skip
     bulk_tls: bool = _setting(

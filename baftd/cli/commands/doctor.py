@@ -162,7 +162,7 @@ def _check_daemon(settings: Settings, status: StatusReply) -> list[Finding]:
     """Check that the running daemon has the same version and settings as this command, and reports no problems."""
     from baftd.cli.doctor.containers import check_shared_memory
     from baftd.cli.doctor.file_systems import start_check
-    from baftd.cli.doctor.replication import check_replication
+    from baftd.cli.doctor.replication import check_network, check_replication
 
     findings = [Finding("daemon", "ok", f"running on {status.node}, pid {status.pid}, up {format_age(status.uptime)}")]
     findings += _fault_findings(status)
@@ -187,6 +187,7 @@ def _check_daemon(settings: Settings, status: StatusReply) -> list[Finding]:
                 f"Fix the cause; the daemon keeps retrying with newer steps. Check with `baftd status --job {job.job}`."
             )
             findings.append(Finding("durable steps", "fail", f"job {job.job}: {why}", advice))
+    findings += check_network(status, settings.bulk_listen)
     findings += check_replication(status, enabled=settings.redundancy != "none")
     counters = [f"{name} {status.counters[name]}" for name in _WARNING_COUNTERS if status.counters.get(name)]
     if counters:

@@ -2,17 +2,45 @@
 
 from __future__ import annotations
 
+import socket
 from typing import Literal
 
 from baftd.checkpoint.redundancy.replica_buffers import NUM_BUFFERS
 from baftd.cli.doctor.finding import Finding
 from baftd.display import format_bytes, pluralize
 from baftd.inspection.health import node_loss_issue
+from baftd.settings.addresses import is_loopback, parse_address
+from baftd.system._interfaces import list_interfaces
 from baftd.wire.messages import JobStatus, StatusReply
 
-__all__ = ["check_replication"]
+__all__ = ["check_network", "check_replication"]
 
 _FINDING_NAME = "copies on other nodes"
+
+
+def check_network(status: StatusReply, bulk_listen: str) -> list[Finding]:
+    """Report the interface that carries this node's shards. Warn about a faster one unless it was chosen."""
+    name, address = "replication network", next((node.bulk for node in status.nodes if node.name == status.node), "")
+    if not address:
+        return []
+    host, port = parse_address(address)
+    try:
+        interfaces = [one for one in list_interfaces() if one.addresses]
+        hosts = {found[4][0] for found in socket.getaddrinfo(host, None)}
+    except OSError as error:
+        return [Finding(name, "ok", f"{address}, whose interface is unknown: {error.strerror}")]
+    used = next((one for one in interfaces if hosts.intersection(map(str, one.addresses))), None)
+    if used is None:  # the daemon is in another network namespace
+        return [Finding(name, "ok", f"{address}, whose interface is not visible to this command")]
+    text = f"{used.name} ({address}), " + (f"{used.mbit / 1000:g} Gb/s" if used.mbit else "link speed unknown")
+    fastest = interfaces[0]
+    if fastest.mbit > used.mbit and not is_loopback(host):
+        text += f"; {fastest.name} has {fastest.mbit / 1000:g} Gb/s"
+        if used.mbit and bulk_listen.startswith(("auto", "0.0.0.0:", "[::]:")):
+            value = f"{fastest.name}:{port if bulk_listen == 'auto' else parse_address(bulk_listen)[1]}"
+            advice = f'If all nodes are on that network, set bulk_listen = "{value}" and restart the daemons.'
+            return [Finding(name, "warn", text, advice)]
+    return [Finding(name, "ok", text)]
 
 
 def check_replication(status: StatusReply, *, enabled: bool) -> list[Finding]:

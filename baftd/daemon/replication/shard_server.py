@@ -13,9 +13,9 @@ from functools import partial
 from baftd.checkpoint.model.ids import CheckpointId
 from baftd.checkpoint.model.metadata import ShardMetadata
 from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.replication._bulk_address import resolve_bulk_address
 from baftd.daemon.replication.patches import held_slot, offer_patches
 from baftd.daemon.runtime.context import DaemonContext
-from baftd.daemon.runtime.peer_links import resolve_listen_address
 from baftd.daemon.runtime.throttle import TransferThrottle
 from baftd.errors import Degraded, UsageError
 from baftd.memory.copy_files import StoredReplica
@@ -27,9 +27,7 @@ from baftd.settings import Settings
 from baftd.telemetry.counters import Counters
 from baftd.wire.messages.nodes import FetchOffer, FetchRequest
 
-__all__ = ["BULK_PORT", "offer_shard", "open_bulk"]
-
-BULK_PORT = 7412
+__all__ = ["offer_shard", "open_bulk"]
 
 _Send = Callable[..., FetchOffer]
 """`_offer`, with the arguments before `parts` bound."""
@@ -51,7 +49,7 @@ async def open_bulk(
         hint = "Run `baftd keygen` on every node: certificates are exchanged over the channel that the keys protect."
         raise UsageError("bulk_tls is on, but this daemon has no keys.", hint=hint)
     server = BulkServer(
-        await resolve_listen_address(settings.bulk_listen, BULK_PORT, settings.redis, keys=keys),
+        await resolve_bulk_address(settings.bulk_listen, settings.redis, keys=keys),
         counters=counters,
         certificate=await asyncio.to_thread(make_certificate) if settings.bulk_tls else None,
         allowed=allowed,

@@ -203,6 +203,7 @@ class StatusReporter:
                     stopped=lease.stopped,
                     domain=lease.info.domain,
                     version=lease.info.version,
+                    bulk=lease.info.bulk,
                     free=probes.get(lease.info.name, (None, ""))[0],
                     problem=probes.get(lease.info.name, (None, ""))[1][:4000],
                 )

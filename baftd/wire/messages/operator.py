@@ -230,6 +230,8 @@ class NodeStatus(Struct):
     """Bytes of shared memory available for replicas, or None if not requested."""
     problem: Text = ""
     """Why the node cannot hold replicas, if that was checked."""
+    bulk: Text = ""
+    """The address from which it sends shards. Empty in the reply of an older daemon."""
 
 
 class RankProgress(Struct):

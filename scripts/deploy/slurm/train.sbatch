@@ -95,8 +95,9 @@ disown
 head_node=$(hostname)
 export BAFTD_REDIS=redis://$head_node:$redis_port BAFTD_REDIS_PASSWORD_FILE=$secrets/redis-password
 export BAFTD_KEYS_DIR=$secrets BAFTD_DURABLE_DIR=$directory/checkpoints
-export BAFTD_LISTEN=0.0.0.0:0 BAFTD_BULK_LISTEN=0.0.0.0:0 # any free port, since jobs may share a node
-export TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1               # ranks that torchrun restarts need a new store
+# Port 0 is any free port, since jobs may share a node. Submit with BAFTD_BULK_LISTEN=ib0:0 to replicate over ib0.
+export BAFTD_LISTEN=0.0.0.0:0 BAFTD_BULK_LISTEN=${BAFTD_BULK_LISTEN:-0.0.0.0:0}
+export TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1 # ranks that torchrun restarts need a new store
 RDZV_ENDPOINT=$head_node:$(free_port)
 export RDZV_ENDPOINT TERMINATED LOG_DIR=$directory/logs
 
