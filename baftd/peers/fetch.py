@@ -1,13 +1,17 @@
 """Fetch a shard from another node into a local file, verifying each chunk against its digest.
 
-Data is hashed and written from a buffer small enough to stay in the CPU cache. The file is never mapped, because
-another process could truncate it. A callback (`ChunkSink`) can receive the data instead of a file. A broken connection
-is reopened and resumes at the first missing chunk, and a later call can resume an earlier one (`MissingChunks`).
+Data is hashed in pieces small enough to stay in the CPU cache. A node with cores for many streams receives them
+directly into the mapped file; otherwise, and with TLS, they are written from a buffer. A callback (`ChunkSink`) can
+receive the data instead of a file.
+
+Connections are added and closed as the fetch's share of the `StreamBudget` changes. A broken connection is reopened and
+resumes at the first missing chunk, and a later call can resume an earlier one (`MissingChunks`).
 """
 
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import socket
 import ssl
@@ -23,6 +27,8 @@ import xxhash
 from baftd import __version__
 from baftd.errors import Degraded, ProtocolError, Unreachable, VerificationFailed
 from baftd.peers import tls
+from baftd.peers._mapped import MappedHasher, map_range, resident
+from baftd.peers._streams import MIN_STREAMS, StreamBudget
 from baftd.peers.file_range import FileRange
 from baftd.peers.frames import ABORT, HAS_ALL, REQUEST, Answer, hello
 from baftd.peers.missing import MissingChunks, Run
@@ -38,10 +44,8 @@ is valid only during the call.
 
 BUFFER_BYTES = 2 << 20
 """Bytes received, hashed and written at a time. Less means more system calls, and more exceeds the CPU cache."""
-CONNECTIONS = 2
-"""Connections per shard."""
-SINGLE_CONNECTION_BYTES = 32 << 20
-"""Transfers up to this many bytes use a single connection."""
+BYTES_PER_CONNECTION = 32 << 20
+"""A transfer has at most one connection for this many bytes."""
 TICK = 0.25
 """Seconds between checks for timeouts and cancellation while waiting."""
 CONNECT_TIMEOUT = 2.0
@@ -95,6 +99,7 @@ class _Fetch:
         peer: Peer,
         missing: MissingChunks,
         target: FileRange | ChunkSink,
+        streams: StreamBudget,
         timeouts: TransferTimeouts,
         cancel: Callable[[], bool],
         progress: Callable[[int], None],
@@ -112,6 +117,42 @@ class _Fetch:
         self.error: BaseException | None = None
         self.last_failure = ""
         """Why the last connection failed."""
+        self.received = missing.done
+        """Bytes of verified chunks and of those in transit."""
+        self.streams = streams
+        self.connections = 1
+        self.threads: list[threading.Thread] = []
+        self._max_connections = -(-missing.wanted // BYTES_PER_CONNECTION)
+        self.mapping: memoryview | None = None
+        is_parallel = min(streams.maximum, self._max_connections) > MIN_STREAMS
+        if is_parallel and isinstance(target, FileRange) and peer.tls is None:
+            self.mapping = map_range(target, missing.total)
+
+    def run_connection(self, first: Run | None = None) -> None:
+        """Run the main connection, or an additional one that starts with `first`."""
+        try:
+            _Connection(self, first).run()
+        except _ConnectionLost:  # Stopped by another connection's error.
+            pass
+        except BaseException as error:  # noqa: BLE001 - re-raised in the caller's thread
+            with self.lock:
+                self.error = self.error or error
+
+    def grow(self) -> None:
+        """Add a connection if the budget allows it. Adding one at a time keeps the server's backlog short."""
+        with self.lock:
+            if self.connections >= min(self._max_connections, self.streams.share) or not (run := self.missing.take()):
+                return
+            self.connections += 1
+        thread = threading.Thread(target=self.run_connection, args=(run,), name="baftd-fetch", daemon=True)
+        try:
+            thread.start()
+        except RuntimeError:  # The process is at its thread limit, so the existing connections do the work.
+            with self.lock:
+                self._max_connections = self.connections = self.connections - 1
+                self.missing.requeue(run)
+        else:
+            self.threads.append(thread)
 
     def check(self) -> None:
         """Raise if another connection has failed, the caller has canceled, or the peer has timed out."""
@@ -120,14 +161,19 @@ class _Fetch:
         if self.cancel():
             raise Degraded(f"fetching {self.peer.what} from {self.peer} was canceled.")
         with self.lock:
-            problem = self.monitor.problem(time.monotonic())
+            problem = self.monitor.problem(time.monotonic(), self.streams.transfers)
         if problem:
             because = f"; the last connection {self.last_failure}" if self.last_failure else ""
             raise Unreachable(f"{self.peer} {problem} while sending {self.peer.what}{because}.")
 
     def record_progress(self, nbytes: int) -> None:
         with self.lock:
-            self.monitor.record_progress(nbytes, time.monotonic())
+            now = time.monotonic()
+            self.monitor.record_progress(nbytes, now)
+            self.received += nbytes
+        self.streams.record(nbytes, now)
+        self.progress(self.received)
+        self.grow()
 
     def throttle(self, nbytes: int) -> None:
         """Wait as long as the rate limiter requires."""
@@ -144,38 +190,26 @@ class _Fetch:
             self.check()
             time.sleep(min(left, TICK))
 
-    def next_run(self) -> Run | None:
-        with self.lock:
-            return self.missing.take()
-
-    def verify_chunk(self, number: int, digest: bytes) -> bool:
-        """Return True if a received chunk matches its digest. Otherwise queue it to be fetched again."""
-        try:
-            with self.lock:
-                valid = self.missing.verify_chunk(number, digest)
-                done = self.missing.done
-        except VerificationFailed as error:
-            raise VerificationFailed(f"{self.peer} sent corrupt data for {self.peer.what}: {error}") from error
-        if valid:
-            self.progress(done)
-        return valid
-
 
 class _Connection:
     """One connection of a fetch and its outstanding requests. Reconnects after a failure."""
 
-    def __init__(self, work: _Fetch) -> None:
+    def __init__(self, work: _Fetch, first: Run | None) -> None:
         self._work = work
         size = BUFFER_BYTES if isinstance(work.target, FileRange) else work.missing.longest
-        self._buffer = memoryview(bytearray(min(size, max(1, work.missing.total))))
-        self._requested: list[Run] = []
+        self._buffer = memoryview(bytearray(min(size, work.missing.total) if work.mapping is None else 1))
+        self._requested: list[Run] = [first] if first else []
+        """The transfer cannot complete without these runs, so its ticket stays valid while this connects."""
+        self._is_additional = first is not None
+        self._is_closing = False
+        self._unverified = 0
 
     def run(self) -> None:
         """Fetch until nothing is left to request. Raise any error that ends the fetch."""
         work = self._work
-        while True:
-            work.check()
+        while self._requested or self._take_run():
             try:
+                work.check()
                 with work.peer.connect(CONNECT_TIMEOUT) as sock:
                     self._transfer(sock)
                 return
@@ -184,14 +218,23 @@ class _Connection:
                     f"{work.peer}, which has {work.peer.what}, refused the connection: its daemon is not running."
                 ) from error
             except (_ConnectionLost, OSError) as error:
+                if work.error is not None:
+                    return
                 if isinstance(error, ssl.SSLError) and (why := tls.permanent_failure(error)):
                     raise Unreachable(f"{work.peer}, which has {work.peer.what}, {why}.") from error
+                if isinstance(error, OSError) and error.errno == errno.EFAULT:
+                    raise Degraded(
+                        f"{work.peer.what} cannot be written to its slot: the file was truncated, or its file system "
+                        "is full.",
+                        hint="Check the free space in shm_dir.",
+                    ) from error
                 work.last_failure = f"failed: {error}"
             finally:
                 with work.lock:
                     for run in reversed(self._requested):
                         work.missing.requeue(run)
-                self._requested.clear()
+                    work.received -= self._unverified
+                self._requested, self._unverified = [], 0
             work.pause(RECONNECT_DELAY)
 
     def _transfer(self, sock: socket.socket) -> None:
@@ -202,10 +245,8 @@ class _Connection:
             sock.settimeout(TICK)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         sock.sendall(hello(self._work.peer.ticket))
-        self._request_next(sock)
+        self._request(sock, self._requested[0])
         self._request_next(sock)  # Keep one extra request in flight so that the connection is never idle.
-        if not self._requested:
-            return  # Other connections took all the work.
         self._fill(sock, self._buffer[:1], counts=False)
         if self._buffer[0] == Answer.ENCRYPTED:
             raise Unreachable(
@@ -222,23 +263,41 @@ class _Connection:
                 f"{self._work.peer} does not recognize the ticket for {self._work.peer.what}: it has expired.",
                 hint="Retry the fetch.",
             )
-        target = self._work.target
+        self._work.grow()
+        target, mapping, starts = self._work.target, self._work.mapping, self._work.missing.starts
         while self._requested:
-            if isinstance(target, FileRange):
+            run = self._requested[0]
+            if not isinstance(target, FileRange):
+                self._receive_chunks(sock, target)
+            elif mapping is None:
                 self._receive(sock, target)
             else:
-                self._receive_chunks(sock, target)
+                with resident(mapping[starts[run.start] : starts[run.stop]]):
+                    self._receive(sock, mapping)
             self._request_next(sock)
         if self._work.missing.complete:
             with contextlib.suppress(OSError):  # The sender's offer will time out instead.
                 sock.sendall(HAS_ALL)
 
+    def _take_run(self) -> bool:
+        """Take on another run. Return False if none is left, or if the fetch has too many connections."""
+        work = self._work
+        with work.lock:
+            if self._is_additional and not self._is_closing and work.connections > work.streams.share:
+                self._is_closing = True
+                work.connections -= 1
+            if self._is_closing or not (run := work.missing.take()):
+                return False
+        self._requested.append(run)
+        return True
+
     def _request_next(self, sock: socket.socket) -> None:
-        run = self._work.next_run()
-        if run is not None:
-            self._requested.append(run)
-            starts = self._work.missing.starts
-            sock.sendall(REQUEST.pack(starts[run.start], starts[run.stop] - starts[run.start]))
+        if self._take_run():
+            self._request(sock, self._requested[-1])
+
+    def _request(self, sock: socket.socket, run: Run) -> None:
+        starts = self._work.missing.starts
+        sock.sendall(REQUEST.pack(starts[run.start], starts[run.stop] - starts[run.start]))
 
     def _receive_chunks(self, sock: socket.socket, sink: ChunkSink) -> None:
         """Receive the oldest requested run, and pass on only verified chunks, since the sink cannot undo a write."""
@@ -253,21 +312,23 @@ class _Connection:
                 self._fill(sock, piece)
                 hasher.update(piece)
             self._requested[0] = range(number + 1, run.stop)
-            if work.verify_chunk(number, hasher.digest()):
+            if self._verify(number, hasher.digest()):
                 sink(chunk, start)
         del self._requested[0]
 
-    def _receive(self, sock: socket.socket, target: FileRange) -> None:
-        """Receive the oldest requested run into the file."""
+    def _receive(self, sock: socket.socket, target: FileRange | memoryview) -> None:
+        """Receive the oldest requested run into the file or its mapping."""
         work, run = self._work, self._requested[0]
         starts = work.missing.starts
         at, end, number = starts[run.start], starts[run.stop], run.start
-        hasher = xxhash.xxh3_128()
+        new_hasher = xxhash.xxh3_128 if isinstance(target, FileRange) else MappedHasher
+        hasher = new_hasher()
         while at < end:
-            piece = self._buffer[: min(len(self._buffer), end - at)]
+            piece = (self._buffer if isinstance(target, FileRange) else target[at:])[: min(BUFFER_BYTES, end - at)]
             work.throttle(len(piece))
             self._fill(sock, piece)
-            self._write(target, piece, at)
+            if isinstance(target, FileRange):
+                self._write(target, piece, at)
             done = 0
             while done < len(piece):
                 part = piece[done : done + starts[number + 1] - at]
@@ -277,9 +338,22 @@ class _Connection:
                 if at == starts[number + 1]:
                     number += 1
                     self._requested[0] = range(number, run.stop)
-                    work.verify_chunk(number - 1, hasher.digest())
-                    hasher.reset()
+                    self._verify(number - 1, hasher.digest())
+                    hasher = new_hasher()
         del self._requested[0]
+
+    def _verify(self, number: int, digest: bytes) -> bool:
+        """Return True if a received chunk matches its digest. Otherwise queue it to be fetched again."""
+        work = self._work
+        length = work.missing.starts[number + 1] - work.missing.starts[number]
+        self._unverified -= length
+        try:
+            with work.lock:
+                if not (valid := work.missing.verify_chunk(number, digest)):
+                    work.received -= length
+        except VerificationFailed as error:
+            raise VerificationFailed(f"{work.peer} sent corrupt data for {work.peer.what}: {error}") from error
+        return valid
 
     def _fill(self, sock: socket.socket, piece: memoryview, *, counts: bool = True) -> None:
         """Fill `piece` from the socket. `counts` marks shard data, which counts as progress."""
@@ -303,6 +377,7 @@ class _Connection:
             done += got
             last_received = time.monotonic()
             if counts:
+                self._unverified += got
                 work.record_progress(got)
 
     def _write(self, target: FileRange, piece: memoryview, at: int) -> None:
@@ -319,7 +394,7 @@ def fetch(
     missing: MissingChunks,
     target: FileRange | ChunkSink,
     *,
-    connections: int = CONNECTIONS,
+    streams: StreamBudget | None = None,
     timeouts: TransferTimeouts | None = None,
     cancel: Callable[[], bool] = lambda: False,
     progress: Callable[[int], None] = lambda done: None,
@@ -333,10 +408,10 @@ def fetch(
         peer: The source.
         missing: The chunks to fetch.
         target: A file range, or a callback for verified chunks.
-        connections: Number of concurrent connections.
+        streams: The budget that all fetches of this node share.
         timeouts: Limits for an idle or slow peer.
         cancel: Polled; the fetch stops when it returns True.
-        progress: Called with the verified byte count, from several threads and not always in order.
+        progress: Called with the received byte count, from several threads. It falls back when a chunk is lost.
         limiter: Called with the bytes about to be received. Returns the seconds to wait.
 
     Raises:
@@ -349,26 +424,14 @@ def fetch(
         return
     if isinstance(target, FileRange) and missing.total > target.length:
         raise Degraded(f"{peer.what} has {missing.total} bytes, but the target holds only {target.length}.")
-    work = _Fetch(peer, missing, target, timeouts or TransferTimeouts(), cancel, progress, limiter)
-
-    def run() -> None:
-        try:
-            _Connection(work).run()
-        except _ConnectionLost:  # Stopped by another connection's error.
-            pass
-        except BaseException as error:  # noqa: BLE001 - re-raised in the caller's thread
-            with work.lock:
-                work.error = work.error or error
-
-    threads = [
-        threading.Thread(target=run, name="baftd-fetch", daemon=True)
-        for _ in range(1, connections if missing.wanted > SINGLE_CONNECTION_BYTES else 1)
-    ]
-    for thread in threads:
-        thread.start()
-    run()
-    for thread in threads:
-        thread.join()
+    streams = streams or StreamBudget(encrypted=peer.tls is not None)
+    work = _Fetch(peer, missing, target, streams, timeouts or TransferTimeouts(), cancel, progress, limiter)
+    with streams.transfer(time.monotonic()):
+        while not missing.complete and work.error is None:  # A closing connection can leave chunks behind.
+            work.run_connection()
+            while work.threads:
+                work.threads.pop().join()
+    work.mapping = None  # An error's traceback refers to `work`.
     if work.error is not None:
         if not isinstance(work.error, Unreachable):
             _send_end(peer, ABORT)

@@ -62,14 +62,14 @@ MAX_CONNECTIONS = 16
 MAX_OFFERS = 256
 """Maximum open offers per node. Each holds a descriptor and a slot."""
 SEND_BYTES = 4 << 20
-"""Bytes per `sendfile` call, and so between progress updates. With two connections at the minimum rate
-(`TransferTimeouts.rate`) this takes 8 s, which is within the idle timeout.
-"""
+"""Bytes per `sendfile` call."""
 TLS_BUFFER_BYTES = 256 << 10
 """Bytes read and encrypted at a time, small enough to stay in the CPU cache."""
 MAX_SEND_FACTOR, SEND_ALLOWANCE = 3, 256 << 20
 """An offer ends after sending this multiple of its size, plus an allowance for broken connections."""
 _RESET = struct.pack("ii", 1, 0)
+_BYTES_ACKED = struct.Struct("@120xQ")
+"""`struct tcp_info`, up to `tcpi_bytes_acked`."""
 
 EndCallback = Callable[[str], None]
 """A callback that receives why an offer ended, as a phrase that follows the peer's name, or "" on success."""
@@ -94,10 +94,18 @@ class _Offer:
     """That node's certificate, or empty without TLS."""
     host: str = ""
     """The host that first presented the ticket."""
-    connections: set[socket.socket] = field(default_factory=set)
-    left: int = 0
-    """Bytes that may still be sent, so that a peer cannot hold the file forever by refetching it."""
+    connections: dict[socket.socket, int] = field(default_factory=dict)
+    """The acknowledged bytes of each connection, at the last check."""
+    sent: int = 0
+    acknowledged: int = 0
     end: str | None = None
+
+    def record(self, now: float, *, sent: int = 0, acknowledged: int = 0) -> None:
+        """Record progress. On a shared link, a send can block for longer than the idle timeout while data flows."""
+        before = max(self.sent, self.acknowledged)
+        self.sent += sent
+        self.acknowledged += acknowledged
+        self.monitor.record_progress(max(self.sent, self.acknowledged) - before, now)
 
 
 @dataclass(eq=False)
@@ -228,8 +236,7 @@ class BulkServer:
                     raise TryAgain(f"{to or 'the peer'} has {MAX_OFFERS} offered shards that it has not fetched.")
                 self._trust(to, certificate)
                 monitor = ProgressMonitor(self.timeouts, time.monotonic())
-                left = MAX_SEND_FACTOR * starts[-1] + SEND_ALLOWANCE
-                self._offers[ticket] = _Offer(ticket, own, starts, monitor, ended, pace, to, certificate, left=left)
+                self._offers[ticket] = _Offer(ticket, own, starts, monitor, ended, pace, to, certificate)
                 self._wake_up()
         except BaseException:
             for copy in descriptors.values():
@@ -274,6 +281,7 @@ class BulkServer:
         with selectors.DefaultSelector() as selector, listener:
             selector.register(listener, selectors.EVENT_READ)
             selector.register(self._woken, selectors.EVENT_READ)
+            next_check = 0.0
             while not self._stop.is_set():
                 ready = selector.select(TICK if self._pending or self._offers else None)
                 for key, _ in ready:
@@ -287,7 +295,9 @@ class BulkServer:
                         except Exception:  # noqa: BLE001 - logged; one client must not stop the server
                             self._log.exception("caller_failed", host=key.data.host)
                             self._disconnect(selector, key.data)
-                self._expire(selector)
+                if not ready or time.monotonic() >= next_check:
+                    self._expire(selector)
+                    next_check = time.monotonic() + TICK
             for caller in list(self._pending):
                 self._disconnect(selector, caller)
 
@@ -394,7 +404,7 @@ class BulkServer:
                     selector.unregister(sock)
                     del self._pending[caller]
                     offer.host = caller.host
-                    offer.connections.add(sock)
+                    offer.connections[sock] = 0
                     offer.monitor.record_progress(0, time.monotonic())
                     return
         self._refuse(selector, caller, why, answer)
@@ -433,7 +443,13 @@ class BulkServer:
             self._end(offer, problem)
 
     def _problem(self, offer: _Offer, now: float) -> str:
-        return offer.monitor.problem(now) if self._allowed(offer.to) else "is no longer authorized"
+        if not self._allowed(offer.to):
+            return "is no longer authorized"
+        for sock, before in offer.connections.items():
+            if (acknowledged := _acknowledged_bytes(sock)) > before:
+                offer.connections[sock] = acknowledged
+                offer.record(now, acknowledged=acknowledged - before)
+        return offer.monitor.problem(now, len(self._offers))
 
     # ------------------------------------------------------------------ ending offers
 
@@ -471,7 +487,7 @@ class BulkServer:
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
         finally:
             with self._lock:
-                offer.connections.discard(sock)
+                del offer.connections[sock]
                 end = offer.end if not offer.connections else None
             sock.close()
             if end is not None:
@@ -523,12 +539,19 @@ class BulkServer:
                 return False
             offset += sent
             with self._lock:
-                offer.monitor.record_progress(sent, time.monotonic())
-                offer.left -= sent
+                offer.record(time.monotonic(), sent=sent)
             self.counters.add("bulk_sent", sent)
-            if offer.left < 0:
+            if offer.sent > MAX_SEND_FACTOR * offer.starts[-1] + SEND_ALLOWANCE:  # It could hold the file forever.
                 self._end(offer, "fetched the same data too many times")
         return True
+
+
+def _acknowledged_bytes(sock: socket.socket) -> int:
+    """Return the bytes that the peer has acknowledged, or 0 in a sandbox that does not report them."""
+    try:
+        return int(_BYTES_ACKED.unpack(sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _BYTES_ACKED.size))[0])
+    except (OSError, struct.error):
+        return 0
 
 
 def _next_request(sock: socket.socket) -> bytes:

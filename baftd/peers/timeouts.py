@@ -9,7 +9,10 @@ __all__ = ["ProgressMonitor", "TransferTimeouts"]
 
 @dataclass(frozen=True)
 class TransferTimeouts:
-    """A transfer fails after `idle` seconds without data, or below `rate` bytes per second over `window` seconds."""
+    """A transfer fails after `idle` seconds without data, or below `rate` bytes per second over `window` seconds.
+
+    Transfers that share a node's link also share the minimum rate.
+    """
 
     idle: float = 15.0
     window: float = 30.0
@@ -24,6 +27,7 @@ class ProgressMonitor:
         self._last_progress = now
         self._window_start = now
         self._moved = 0
+        self._transfers = 1
 
     def record_progress(self, nbytes: int, now: float) -> None:
         """Record transferred bytes. A count of zero still resets the idle timer."""
@@ -35,8 +39,12 @@ class ProgressMonitor:
         self._last_progress += seconds
         self._window_start += seconds
 
-    def problem(self, now: float) -> str:
-        """Return the failure as a phrase that follows the peer's name, or an empty string if there is none."""
+    def problem(self, now: float, transfers: int = 1) -> str:
+        """Return the failure as a phrase that follows the peer's name, or an empty string if there is none.
+
+        `transfers` is the number of transfers on the link, including this one.
+        """
+        self._transfers = max(self._transfers, transfers)
         timeouts = self._timeouts
         if now - self._last_progress >= timeouts.idle:
             return f"made no progress for {now - self._last_progress:.0f} s"
@@ -44,6 +52,7 @@ class ProgressMonitor:
         if elapsed < timeouts.window:
             return ""
         moved, self._moved, self._window_start = self._moved, 0, now
-        if moved >= timeouts.rate * elapsed:
+        minimum, self._transfers = timeouts.rate / self._transfers, 1
+        if moved >= minimum * elapsed:
             return ""
-        return f"transferred {moved / elapsed / 1e6:.2f} MB/s, below the minimum of {timeouts.rate / 1e6:g} MB/s"
+        return f"transferred {moved / elapsed / 1e6:.2f} MB/s, below the minimum of {minimum / 1e6:g} MB/s"

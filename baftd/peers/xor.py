@@ -1,13 +1,12 @@
 """Compute the XOR of several byte strings at memory speed, in a file that only this process writes.
 
-The file is mapped, so its space is allocated up front and no other process may truncate it. Mapping the pages costs as
-much as the XOR itself, so an `XorAccumulator` is meant to be reused.
+The file is mapped, so the caller must allocate its space, and no other process may truncate it. Mapping the pages costs
+as much as the XOR itself, so an `XorAccumulator` is meant to be reused.
 """
 
 from __future__ import annotations
 
 import mmap
-import os
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -22,13 +21,12 @@ class XorAccumulator:
 
     Call `begin` for each string, `add` for its parts, and `end` after the last string. Parts may be added in any order
     and from several threads, but each byte only once. The descriptor may be closed after construction, which raises
-    OSError if the memory cannot be allocated.
+    OSError if the file cannot be mapped.
     """
 
     def __init__(self, fd: int, capacity: int) -> None:
         import numpy as np  # The import takes 0.1 s, and only nodes that use parity need it.
 
-        os.posix_fallocate(fd, 0, max(1, capacity))  # Otherwise a full tmpfs would cause SIGBUS.
         self.capacity = capacity
         self._xor = np.bitwise_xor
         self._array = np.frombuffer
@@ -72,3 +70,7 @@ class XorAccumulator:
     def view(self, at: int, length: int) -> memoryview:
         """Return a read-only view of the result."""
         return self._target[at : at + length].data.toreadonly()
+
+    def close(self) -> None:
+        """Unmap the file unless a view still exists. That takes seconds for a large one."""
+        del self._target

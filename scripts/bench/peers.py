@@ -26,7 +26,7 @@ from baftd.checkpoint.model.metadata import ShardMetadata
 from baftd.checkpoint.redundancy.parity import ChunkedShard, ChunkRun, ParityBlock
 from baftd.checkpoint.serialization.shard import CHUNK, digest
 from baftd.memory.slot_file import IMAGE_OFFSET, SlotFile
-from baftd.peers.fetch import CONNECTIONS
+from baftd.peers._streams import MIN_STREAMS
 from baftd.peers.xor import XorAccumulator
 
 MIB = 1 << 20
@@ -70,9 +70,11 @@ class Group:
         part = self.parity.rebuildable_run(1)
         assert part is not None
         self.part = part
-        self.threads = ThreadPoolExecutor(CONNECTIONS)
+        self.threads = ThreadPoolExecutor(MIN_STREAMS)
         self.parity_fd = os.open(directory / "parity", os.O_RDWR | os.O_CREAT, 0o600)
         self.rebuilt_fd = os.open(directory / "rebuilt", os.O_RDWR | os.O_CREAT, 0o600)
+        os.posix_fallocate(self.parity_fd, 0, self.parity.length)
+        os.posix_fallocate(self.rebuilt_fd, 0, self.part.length)
         self.parity_buffer = XorAccumulator(self.parity_fd, self.parity.length)
         self.scratch = XorAccumulator(self.rebuilt_fd, self.part.length)
         self.plain = np.zeros(self.parity.length, np.uint8)
@@ -103,7 +105,7 @@ class Group:
                 size = min(CHUNK, run.length - at)
                 fold.add(self.slots[run.rank][run.start + at :][:size], run.piece_offset + at)
 
-        list(self.threads.map(work, [chunks[first::CONNECTIONS] for first in range(CONNECTIONS)]))
+        list(self.threads.map(work, [chunks[first::MIN_STREAMS] for first in range(MIN_STREAMS)]))
 
     def pieces(self) -> list[npt.NDArray[np.uint8]]:
         """Return the inputs of the parity as arrays."""

@@ -48,6 +48,7 @@ def test_strings_of_any_lengths_in_parts_of_any_order(
 
 def test_bytes_behind_the_end_are_refused() -> None:
     with tempfile.TemporaryFile(dir="/dev/shm") as file:
+        file.truncate(100)
         fold = XorAccumulator(file.fileno(), 100)
         fold.begin(10)
         with pytest.raises(ValueError, match="bytes 5 to 11"):

@@ -106,9 +106,10 @@ def _scaled_constants(scale):
     return {
         "baftd.checkpoint.serialization.shard": {"aux_capacity_for": lambda nbytes: 1024},
         "baftd.pipeline.profile": {"ASSUMED_RATE": scale},
-        "baftd.peers.missing": {"RUN_BYTES": 2 * PIECE},
-        "baftd.peers.fetch": {"BUFFER_BYTES": PIECE, "SINGLE_CONNECTION_BYTES": PIECE},
-        "baftd.peers.server": {"SEND_BYTES": PIECE},
+        "baftd.peers.missing": {"RUN_BYTES": PIECE * 3 // 2},
+        "baftd.peers._streams": {"STREAM_RATE": scale, "LIMITED_TRANSFER_RATE": scale},
+        "baftd.peers.fetch": {"BUFFER_BYTES": 2 * PIECE, "BYTES_PER_CONNECTION": PIECE},
+        "baftd.peers.server": {"SEND_BYTES": 2 * PIECE},
         "baftd.storage.io.writer": {"BLOCK": PIECE},
         "baftd.storage.io.reader": {"MAX_RUN_BYTES": PIECE},
         "baftd.memory._memory_file": {"BATCH_BYTES": PIECE},

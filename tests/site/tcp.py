@@ -1,19 +1,27 @@
 """The stream sockets of the bulk channel, limited by the network interfaces of both nodes."""
 
+import ctypes
 import errno
+import mmap
 import os
 import selectors
 import socket
 import struct
+from collections import Counter
 from types import SimpleNamespace
 
 from tests.site import network
-from tests.site.hardware import PIECE
+from tests.site.hardware import PIECE, use_memory
 from tests.site.kernel import WaitQueue, kernel, wait_for
 from tests.site.system import replace
 
 PACKET = PIECE // 2
+PACKET_SECONDS = 2.0
+"""Packets shrink on a shared link, so that each stream receives one about this often."""
 WINDOW = 2 * PIECE
+
+_sending, _receiving = Counter(), Counter()
+"""The open streams that carry shards, by node."""
 
 
 class _Socket(network.Endpoint):
@@ -48,7 +56,25 @@ class Stream(_Socket):
         super().__init__(process)
         self.peer = None
         self._received = bytearray()
-        self._ended = self._reset = False
+        self._ended = self._reset = self._is_bulk = False
+        self._acknowledged = 0
+
+    def getsockopt(self, level, option, size):
+        assert option == socket.TCP_INFO
+        return struct.pack("@120xQ", self._acknowledged)
+
+    def _set_bulk(self, is_bulk):
+        _sending[self.process.node] += is_bulk - self._is_bulk
+        _receiving[self.peer.process.node] += is_bulk - self._is_bulk
+        self._is_bulk = is_bulk
+
+    def _packet_bytes(self):
+        if not self._is_bulk:
+            self._set_bulk(True)
+            kernel.sleep(0.01)  # streams that start together see each other
+        hardware = self.process.node.hardware
+        rate = hardware.rates.node_network / max(1, _sending[self.process.node], _receiving[self.peer.process.node])
+        return min(PACKET, int(PACKET_SECONDS * rate / hardware.gb_per_byte) + 1)
 
     def is_readable(self):
         return bool(self._received) or self._ended
@@ -59,9 +85,10 @@ class Stream(_Socket):
         self.changed.notify()
 
     def sendall(self, data):
-        data, peer = bytes(data), self.peer
-        for start in range(0, len(data), PACKET):
-            packet = data[start : start + PACKET]
+        data, peer, start = bytes(data), self.peer, 0
+        while start < len(data):
+            packet = data[start : start + self._packet_bytes()] if len(data) >= PIECE else data
+            start += len(packet)
             if len(data) >= PIECE:
                 wait_for(lambda: len(peer._received) < WINDOW or self._ended, [self.changed])
                 self.process.node.hardware.send(len(packet), peer.process.node.hardware)
@@ -69,6 +96,7 @@ class Stream(_Socket):
                 raise BrokenPipeError(errno.EPIPE, os.strerror(errno.EPIPE))
             self._reset = self._ended  # the first write to a closed connection succeeds
             self.transmit(peer, peer._deliver, packet)
+            self._acknowledged += len(packet) * peer.process.node.powered
         return len(data)
 
     send = sendall
@@ -93,6 +121,7 @@ class Stream(_Socket):
 
     def close(self):
         super().close()
+        self._set_bulk(False)
         self.shutdown(socket.SHUT_RDWR)
 
 
@@ -154,9 +183,28 @@ class Selector(selectors.BaseSelector):
         return wait_for(self._ready, [source.changed for source in self._keys], timeout)
 
 
+def _charge_receivers():
+    """Charge new pages, and one pass for storing and hashing the data while it is in the CPU cache."""
+    from baftd.peers import _mapped, xor
+
+    libc, advise, update, add = ctypes.CDLL(None), _mapped._madvise, _mapped.MappedHasher.update, xor.XorAccumulator.add
+
+    def allocate(address, nbytes, advice):
+        present = ctypes.create_string_buffer(-(-nbytes // mmap.PAGESIZE))
+        assert libc.mincore(ctypes.c_void_p(address), ctypes.c_size_t(nbytes), present) == 0
+        if advice != mmap.MADV_DONTNEED and 0 in present.raw:
+            use_memory(nbytes - nbytes % PIECE, "allocate")
+        advise(address, nbytes, advice)
+
+    replace(_mapped, _madvise=allocate)
+    replace(_mapped.MappedHasher, update=lambda self, piece: (use_memory(len(piece), "digest"), update(self, piece)))
+    replace(xor.XorAccumulator, add=lambda self, piece, at: (use_memory(len(piece), "digest"), add(self, piece, at)))
+
+
 def install():
     from baftd.peers import fetch, server
 
+    _charge_receivers()
     sockets = SimpleNamespace(**vars(socket))
     replace(sockets, socket=Stream, socketpair=_pair, create_server=Listener, create_connection=_connect)
     replace(server, socket=sockets)

@@ -28,7 +28,7 @@ from baftd.daemon.replication.replicator import poll_until_done
 from baftd.daemon.runtime._fanout import gather_all
 from baftd.daemon.runtime.context import DaemonContext, start_optional_task
 from baftd.daemon.slots.fetch import FetchedChunks, ShardTransfer, client_tls_context, run_until_stopped
-from baftd.daemon.slots.parity_store import DECODE_BATCH_BYTES, ScratchBuffer
+from baftd.daemon.slots.parity_store import ScratchBuffer
 from baftd.errors import BaftError, Degraded, Unreachable, VerificationFailed
 from baftd.peers.fetch import Peer, fetch
 from baftd.peers.file_range import FileRange
@@ -103,14 +103,15 @@ class ParityDecoder:
         if found is None or context.bulk is None:
             raise Degraded(f"node {context.node} no longer has parity for rank {rank}, step {message.step}.")
         index, parity = found
-        part = parity.rebuildable_run(rank, message.chunk, DECODE_BATCH_BYTES)
-        if part is None:
+        if parity.rebuildable_run(rank, message.chunk) is None:
             return EMPTY_PORTION
         stop = threading.Event()
 
-        def run() -> ScratchBuffer:
+        def run() -> tuple[ScratchBuffer, ChunkRun]:
+            scratch = store.acquire_scratch(parity, context.streams.count)
+            part = parity.rebuildable_run(rank, message.chunk, scratch.fold.capacity)
+            assert part is not None
             with job.spans.span("rebuild", rank=rank, step=message.step, bytes=part.length):
-                scratch = store.acquire_scratch()
                 try:
                     scratch.fold.clear(view[part.piece_offset : part.piece_offset + part.length])
                     for runs in parity.overlapping_runs(part).values():
@@ -122,11 +123,13 @@ class ParityDecoder:
                 except BaseException:
                     context.call_in_loop(store.release_scratch, scratch)
                     raise
-                return scratch
+                return scratch, part
 
         try:
             with store.reading(index, parity) as view:
-                scratch = await allocate(context, job, lambda: run_until_stopped(context.workers.urgent, run, stop))
+                scratch, part = await allocate(
+                    context, job, lambda: run_until_stopped(context.workers.fetch, run, stop)
+                )
         except OSError as error:
             raise Degraded(f"node {context.node} cannot rebuild rank {rank}: {error.strerror}.") from error
         try:
@@ -148,7 +151,7 @@ class ParityDecoder:
             start=part.start,
             lengths=list(lost[1].lengths[part.first : part.end]),
             digests=lost[1].shard.digests[DIGEST_BYTES * part.first : DIGEST_BYTES * part.end],
-            more=parity.rebuildable_run(rank, part.end, DECODE_BATCH_BYTES) is not None,
+            more=parity.rebuildable_run(rank, part.end) is not None,
             certificate=context.bulk.public,
         )
 
@@ -215,6 +218,7 @@ async def fetch_from_parity(
             Peer(node, portion.address, portion.ticket, description, tls),
             MissingChunks(portion.lengths, portion.digests),
             FileRange(target.fd, target.offset + portion.start, target.length - portion.start),
+            streams=context.streams,
             cancel=lambda: stop.is_set() or context.workers.cancel.is_set(),
             progress=on_progress,
         )
@@ -230,10 +234,10 @@ async def fetch_from_parity(
                 if portion.more:
                     next_portion = start_optional_task(_request_portion(context, job, shard, decode_plan, node, end))
                 try:
-                    await run_until_stopped(context.workers.urgent, partial(fetch_portion, node, portion), stop)
+                    await run_until_stopped(context.workers.fetch, partial(fetch_portion, node, portion), stop)
                 except Unreachable:  # the ticket may have expired while this fetch was queued
                     portion = await _request_portion(context, job, shard, decode_plan, node, portion.chunk)
-                    await run_until_stopped(context.workers.urgent, partial(fetch_portion, node, portion), stop)
+                    await run_until_stopped(context.workers.fetch, partial(fetch_portion, node, portion), stop)
                 portions[portion.chunk] = portion
                 if not portion.more:
                     return
@@ -243,7 +247,7 @@ async def fetch_from_parity(
             next_portion.cancel()
 
     async def fetch_part_limited(node: str) -> None:
-        async with job.parity.fetch_limit:
+        async with context.fetch_limit:
             await fetch_part(node)
 
     await gather_all(map(fetch_part_limited, decode_plan.holders))

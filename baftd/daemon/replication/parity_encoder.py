@@ -5,22 +5,26 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import TypeVar
 
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.checkpoint.model.metadata import ShardMetadata
-from baftd.checkpoint.redundancy.parity import ChunkedShard, ParityBlock
+from baftd.checkpoint.redundancy.parity import ChunkedShard, ChunkRun, ParityBlock
 from baftd.daemon.durable.allocation import allocate
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.replication.receiver import LONG_POLL_TIMEOUT, validate_shards
 from baftd.daemon.runtime.context import DaemonContext, start_optional_task
 from baftd.daemon.runtime.wire_convert import read_token
-from baftd.daemon.slots.fetch import ShardTransfer, run_until_stopped
+from baftd.daemon.slots.fetch import ShardTransfer, run_transfers, run_until_stopped
 from baftd.errors import Degraded, NoRoom, ProtocolError, TryAgain
 from baftd.wire.messages.nodes import EncodeParityRequest, ReplicateReply
 
 __all__ = ["ParityEncoder"]
+
+T = TypeVar("T")
 
 AGREEMENT_TIMEOUT = 10.0
 """Seconds after the first member's request within which all members of the group must send theirs."""
@@ -45,7 +49,10 @@ class _EncodeTask:
     requests: dict[str, _MemberRequest] = field(default_factory=dict)
     agreed: asyncio.Event = field(default_factory=asyncio.Event)
     task: asyncio.Task[None] | None = None
-    fetched: int = 0
+    fetched: dict[int, int] = field(default_factory=dict)
+    """Rank -> bytes received."""
+    allocated: int = 0
+    """Bytes of a new buffer. They are reported as `reused`, which every version counts as progress."""
 
     def check(self, node: str, group: tuple[str, ...]) -> None:
         """Raise `TryAgain` if a member of the group that `node` proposes has proposed a different group."""
@@ -114,7 +121,7 @@ class ParityEncoder:
             if task.cancelled():
                 raise TryAgain(f"node {context.node} was asked for the parity of another step.")
             task.result()
-        return ReplicateReply(complete=task.done(), fetched=work.fetched)
+        return ReplicateReply(complete=task.done(), fetched=sum(work.fetched.values()), reused=work.allocated)
 
     async def _record_request(
         self, job: LocalJob, token: FencingToken, checkpoint: CheckpointId, request: _MemberRequest, node: str
@@ -144,7 +151,8 @@ class ParityEncoder:
 
     async def _encode(self, job: LocalJob, group: tuple[str, ...], work: _EncodeTask) -> None:
         """Fetch the pieces assigned to this node and XOR them into a buffer."""
-        position = group.index(self._context.node)
+        context, started_ns = self._context, time.monotonic_ns()
+        position = group.index(context.node)
         # rotate, so that at equal speeds each member sends to one other at a time
         others = [*group[position + 1 :], *group[:position]]
         shards_by_node = {node: work.requests[node].shards for node in others}
@@ -152,19 +160,41 @@ class ParityEncoder:
         index = job.parity.reserve_buffer()
         parity: ParityBlock | None = None
 
-        def run() -> ParityBlock:
-            started_ns = time.monotonic_ns()
-            found = {
-                node: tuple(_fetch_chunk_list(self._context, job, node, shard, stop) for shard in shards)
-                for node, shards in shards_by_node.items()
-            }
-            encoded = ParityBlock(group, self._context.node, found, work.token.epoch)
-            self._xor_pieces(job, encoded, index, stop, work)
-            job.spans.add("parity", started_ns, step=encoded.checkpoint.step, bytes=work.fetched)
-            return encoded
+        async def run(calls: Iterable[Callable[[], T]]) -> list[T]:
+            pool = context.workers.replicate
+            return await run_transfers(context, [partial(run_until_stopped, pool, call, stop) for call in calls])
+
+        def on_allocated(nbytes: int) -> None:
+            if stop.is_set() or context.workers.cancel.is_set():
+                raise Degraded(f"the parity of step {work.checkpoint.step} was canceled.")
+            work.allocated += nbytes
+
+        def add(node: str, chunks: ChunkRun) -> None:
+            shard = next(one.shard for one in found[node] if one.shard.rank == chunks.rank)
+            transfer = ShardTransfer(context, job.name, node, shard, background=True, stop=stop)
+            transfer.receive(
+                transfer.request_offer(),
+                lambda chunk, start: accumulator.add(chunk, start + chunks.piece_offset - chunks.start),
+                range(chunks.first, chunks.end),
+                progress=lambda done: work.fetched.update({chunks.rank: done}),
+                limiter=context.transfer_throttle(),
+            )
 
         try:
-            parity = await run_until_stopped(self._context.workers.replicate, run, stop)
+            found = {
+                node: tuple(await run(partial(_fetch_chunk_list, context, job, node, shard, stop) for shard in shards))
+                for node, shards in shards_by_node.items()
+            }
+            block = ParityBlock(group, context.node, found, work.token.epoch)
+            threads = context.workers.background_threads
+            (accumulator,) = await run([lambda: job.parity.prepare_buffer(index, block.length, threads, on_allocated)])
+            for node in others:  # The members' pieces overlap in the buffer, but the shards within a piece do not.
+                accumulator.begin(sum(chunks.length for chunks in block.pieces[node]))
+                await run(partial(add, node, chunks) for chunks in block.pieces[node])
+            accumulator.end()
+            await run([partial(job.parity.finish, index, block)])
+            parity = block
+            job.spans.add("parity", started_ns, step=block.checkpoint.step, bytes=sum(work.fetched.values()))
         except NoRoom as error:  # all members see this error, so name the node that is out of memory
             text = f"node {self._context.node} cannot store parity: {error.message}"
             raise NoRoom(text, hint=error.hint, missing=error.missing) from error
@@ -173,30 +203,6 @@ class ParityEncoder:
         finally:
             if not job.closed:
                 job.parity.release_buffer(index, parity)
-
-    def _xor_pieces(
-        self, job: LocalJob, parity: ParityBlock, index: int, stop: threading.Event, work: _EncodeTask
-    ) -> None:
-        """XOR the pieces one by one, in the order of `parity.shards`. Blocks."""
-        accumulator = job.parity.prepare_buffer(index, parity.length)
-        for node in parity.shards:
-            runs = parity.pieces[node]
-            accumulator.begin(sum(run.length for run in runs))
-            for run in runs:
-                held = next(one for one in parity.shards[node] if one.shard.rank == run.rank)
-                before, shift = work.fetched, run.piece_offset - run.start
-
-                def take(chunk: memoryview, start: int, shift: int = shift) -> None:
-                    accumulator.add(chunk, start + shift)
-
-                def progress(done: int, before: int = before) -> None:
-                    work.fetched = before + done
-
-                transfer = ShardTransfer(self._context, job.name, node, held.shard, background=True, stop=stop)
-                wanted, limiter = range(run.first, run.end), self._context.transfer_throttle()
-                transfer.receive(transfer.request_offer(), take, wanted, progress=progress, limiter=limiter)
-        accumulator.end()
-        job.parity.finish(index, parity)
 
 
 def _fetch_chunk_list(

@@ -44,6 +44,10 @@ OFFER_BYTES = 4 << 20
 OFFER_SECONDS = 2.0
 """Seconds of comparing after which an offer is complete."""
 REQUEST_CHUNKS = 1024
+PROBED_CHUNKS = 256
+"""Evenly spaced chunks of a shard that are tried first. The others are tried only next to one that had a patch, since
+examining every chunk of a large, densely updated shard would leave the link idle for seconds.
+"""
 
 
 async def offer_patches(context: DaemonContext, bulk: BulkServer, job: LocalJob, request: FetchRequest) -> FetchOffer:
@@ -180,9 +184,9 @@ class PatchFetcher:
         assert self._base is not None
         checkpoint = self._base.shard.checkpoint
         done: set[int] = set()
-        buffers, remaining = ChunkBuffers(), self.candidates
-        # If the base was removed meanwhile, all chunks are fetched in full.
-        with contextlib.suppress(FileNotFoundError), files.open(self._base) as base_fd:
+        buffers = ChunkBuffers()
+
+        def patch_chunks(remaining: list[int]) -> None:
             while remaining:
                 batch = remaining[:REQUEST_CHUNKS]
                 patches = transfer.for_patches(PatchRequest((checkpoint.epoch, checkpoint.step), batch))
@@ -197,6 +201,14 @@ class PatchFetcher:
                 if not offer.patched and offer.examined < len(batch):  # comparing takes long and saves nothing
                     break
                 remaining = remaining[offer.examined :]
+
+        stride = -(-len(self.candidates) // PROBED_CHUNKS)
+        probes = self.candidates[::stride]
+        # If the base was removed meanwhile, all chunks are fetched in full.
+        with contextlib.suppress(FileNotFoundError), files.open(self._base) as base_fd:
+            patch_chunks(probes)
+            gaps = [gap for gap in range(len(probes)) if done.intersection(probes[gap : gap + 2])]
+            patch_chunks([number for gap in gaps for number in self.candidates[gap * stride + 1 : (gap + 1) * stride]])
         return done
 
     def _apply(self, number: int, patch: bytes, base_fd: int, fd: int, buffers: ChunkBuffers) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 
@@ -18,11 +18,11 @@ from baftd.daemon.replication.patches import PatchFetcher
 from baftd.daemon.runtime.context import DaemonContext, start_optional_task
 from baftd.daemon.runtime.throttle import TransferThrottle
 from baftd.daemon.runtime.wire_convert import read_token
-from baftd.daemon.slots.fetch import ShardTransfer, run_until_stopped
+from baftd.daemon.slots.fetch import ShardTransfer, run_transfers, run_until_stopped
 from baftd.daemon.slots.replica_reuse import ReusableChunks
-from baftd.daemon.slots.replica_store import MAX_AUX_BYTES, LocalShard
+from baftd.daemon.slots.replica_store import MAX_AUX_BYTES, ChunkLocation
 from baftd.errors import BaftError, Degraded, Fenced, ProtocolError, TryAgain
-from baftd.memory.copy_files import StoredReplica, consecutive_runs, list_chunks
+from baftd.memory.copy_files import ChunkKey, StoredReplica, consecutive_runs, list_chunks
 from baftd.peers.file_range import FileRange
 from baftd.wire.messages.nodes import (
     EncodeParityRequest,
@@ -48,8 +48,8 @@ class _ReceiveTask:
     ranks: frozenset[int]
     done: dict[int, int] = field(default_factory=dict)
     """Rank -> bytes received."""
-    reused: int = 0
-    """Bytes taken from earlier replicas."""
+    reused: dict[int, int] = field(default_factory=dict)
+    """Rank -> bytes taken from earlier replicas."""
     task: asyncio.Task[None] | None = None
 
 
@@ -101,7 +101,9 @@ class ReplicaReceiver:
             if work.task.cancelled():
                 raise TryAgain(f"node {self._context.node} was asked for another step of node {message.node}.")
             work.task.result()
-        return ReplicateReply(complete=work.task.done(), fetched=sum(work.done.values()), reused=work.reused)
+        return ReplicateReply(
+            complete=work.task.done(), fetched=sum(work.done.values()), reused=sum(work.reused.values())
+        )
 
     async def _stop(self, key: tuple[str, str, bool], work: _ReceiveTask) -> None:
         """Cancel a transfer and wait until it has stopped."""
@@ -119,19 +121,33 @@ class ReplicaReceiver:
     ) -> None:
         own = [] if message.whole else job.replicas.local_shards(work.checkpoint)
         own = [one for one in own if not job.machine.leftovers.is_duplicate(one.shard)]  # Those may be evicted.
-        for shard in shards:
+        try:
+            known = await self._context.workers.replicate(job.replicas.chunks, own) if own else {}
+        except OSError as error:
+            raise Degraded(f"node {self._context.node} cannot read its own slots: {error.strerror}.") from error
+
+        async def store(shard: ShardMetadata) -> None:
             if job.replicas.find(shard.rank, shard.checkpoint, shard.root_digest, aux=message.light) is None:
-                fetch = partial(self._fetch, job, message, shard, own, work)
+                fetch = partial(self._fetch, job, message, shard, known, work)
                 held = [] if message.light else [one.shard for one in job.replicas if one.buffer not in AUX_BUFFERS]
                 purpose = job.machine.leftovers.replica_purpose(held, self._context.settings.copies * len(shards))
                 await allocate(self._context, job, fetch, purpose)
 
+        await run_transfers(self._context, [partial(store, shard) for shard in shards])
+
     async def _fetch(
-        self, job: LocalJob, message: ReplicateRequest, shard: ShardMetadata, own: list[LocalShard], work: _ReceiveTask
+        self,
+        job: LocalJob,
+        message: ReplicateRequest,
+        shard: ShardMetadata,
+        known: Mapping[ChunkKey, ChunkLocation],
+        work: _ReceiveTask,
     ) -> None:
         """Store one shard in a replica buffer, fetching only the chunks that this node does not have."""
         context, replicas, rank = self._context, job.replicas, shard.rank
         index, old = replicas.reserve_buffer(shard, aux=message.light)
+        has_readers = replicas.has_readers(rank, index)
+        begun: CheckpointId | None = None
         others, path = replicas.of_rank(rank), job.arena.replica_path(rank, index)
         transfer = ShardTransfer(context, job.name, message.node, shard, background=True)
         local_throttle = TransferThrottle(context.workers.priorities, context.clock)
@@ -149,29 +165,32 @@ class ReplicaReceiver:
         def on_chunk(received: int, reused: int) -> None:
             transfer.check_stopped()
             work.done[rank] = work.done.get(rank, 0) + received
-            work.reused += reused
+            work.reused[rank] = work.reused.get(rank, 0) + reused
             local_throttle(reused)
 
         def run() -> StoredReplica:
+            nonlocal begun
             with job.spans.span("keep", rank=rank, step=shard.step):
                 offer = transfer.request_offer()
                 try:
-                    known, offered = replicas.chunks(own), list_chunks(offer.lengths, offer.digests)
+                    offered = list_chunks(offer.lengths, offer.digests)
                     shared = {number: known[chunk].rank for number, (chunk, _) in enumerate(offered) if chunk in known}
                     wanted = [number for number in range(len(offer.lengths)) if number not in shared]
                     stored = consecutive_runs(wanted)
                     if message.light and _nbytes(offer.lengths, stored) > MAX_AUX_BYTES:
                         raise Degraded(f"node {context.node} does not hold the same tensors as rank {rank}.")
-                    # If the chunk layout is unchanged, overwrite the old pages, which is faster than new ones.
+                    # Overwrite the old pages, which is faster than new ones, unless some would be left unused.
                     # The last chunk is auxiliary state, whose length varies.
                     layout = (stored, tuple(offer.lengths[:-1]))
                     reuse = old is not None and (old.stored_runs, old.lengths[:-1]) == layout
+                    reuse |= not shared and not has_readers
                     context.memory.reserve(job.name, path, [path], _nbytes(offer.lengths, stored), replica=True)
                     reusable = ReusableChunks(offer.lengths, offer.digests, wanted, old if reuse else None, others)
                     fd = replicas.files.buffer(rank, index).begin(shard.image_length, reuse=reuse)
                 except (BaftError, OSError):
                     transfer.decline(offer)  # otherwise the sender holds its slot until the ticket expires
                     raise
+                begun = None if message.light else shard.checkpoint
                 try:
                     target = FileRange(fd, 0, shard.image_length)
                     needed = set(wanted) - reusable.numbers
@@ -201,7 +220,7 @@ class ReplicaReceiver:
         finally:
             context.memory.cancel(job.name, path)
             if not job.closed:
-                replicas.release_buffer(rank, index, replica)
+                replicas.release_buffer(rank, index, replica, begun=begun)
                 job.counters.add("copy_bytes_kept", work.done.get(rank, 0))
 
 

@@ -19,6 +19,7 @@ from baftd.errors import BaftError, Unreachable
 from baftd.memory.arena import ArenaRoot
 from baftd.memory.budget import MemoryBudget
 from baftd.memory.journal import FileOps
+from baftd.peers._streams import StreamBudget
 from baftd.peers.server import BulkServer
 from baftd.settings import Settings
 from baftd.storage.base.interface import Tier
@@ -122,6 +123,9 @@ class DaemonContext:
     faults: FaultTable = field(init=False)
     memory: MemoryBudget = field(init=False)
     """Admits every allocation of shared memory."""
+    streams: StreamBudget = field(init=False)
+    fetch_limit: asyncio.Semaphore = field(init=False)
+    """Limits the shards, or parts of lost shards, that restores fetch at a time."""
 
     loop: asyncio.AbstractEventLoop = field(default_factory=asyncio.get_running_loop)
     allocation_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
@@ -151,6 +155,8 @@ class DaemonContext:
         self.tasks = BackgroundTasks(self.counters, self.log)
         self.faults = FaultTable(self.clock)
         self.memory = MemoryBudget(self.root, limit=self.settings.memory_limit, reserve=self.settings.memory_reserve)
+        self.streams = StreamBudget(encrypted=self.settings.bulk_tls)
+        self.fetch_limit = asyncio.Semaphore(self.streams.concurrency())
         rate = self.settings.copies_rate
         self.replication_limit = TokenBucket(rate, rate, self.clock) if rate else None
 

@@ -36,7 +36,9 @@ __all__ = ["STORAGE_TIMEOUT", "WorkerPools"]
 T = TypeVar("T")
 
 CONCURRENT_SHARDS = 16
-"""Shards that can be read, written or received at once even on few cores, because their threads mostly wait."""
+"""Shards that can be read or written at once even on few cores, because their threads mostly wait."""
+MAX_TRANSFERS = 512
+"""`StreamBudget` limits transfers. They must not queue here, because the node that waits for one would see a stall."""
 STORAGE_TIMEOUT = 12.0
 """Seconds without a response after which the durable directory is considered unreadable."""
 DEADLINE_CHECK_INTERVAL = 0.25
@@ -100,7 +102,8 @@ class WorkerPools:
         self._query_pool = self._create_pool("ask", size)
         read_pool = self._create_pool("read", MAX_READ_THREADS)
         self._durable = self._create_pool("durable", size)
-        self._replication_pool = self._create_pool("copy", size)
+        self._replication_pool = self._create_pool("copy", MAX_TRANSFERS)
+        self._fetch_pool = self._create_pool("fetch", MAX_TRANSFERS)
         self._background = self._create_pool("background", size)
         self.storage_reads = StorageReads(
             lambda work: self._submit(read_pool, work),
@@ -198,6 +201,10 @@ class WorkerPools:
         It needs little CPU time. At low priority on a busy host, it would hold the threads that urgent writes need.
         """
         return await self._run(self._durable, self.priorities.restore, work, *args)
+
+    async def fetch(self, work: Callable[[], T]) -> T:
+        """Run `work()`, which receives data from other nodes for a restore, at the daemon's priority."""
+        return await self._submit(self._fetch_pool, work)
 
     async def replicate(self, work: Callable[..., T], *args: Any) -> T:
         """Run `work(*args)`, which receives peer replicas and sets its own priority through `TransferThrottle`."""

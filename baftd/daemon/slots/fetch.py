@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import copy
 import ssl
 import threading
-from collections.abc import Awaitable, Callable, Container, Sequence
+from collections.abc import Awaitable, Callable, Container, Iterable, Sequence
 from concurrent.futures import wait
 from itertools import accumulate
 from typing import NamedTuple, TypeVar
 
 from baftd.checkpoint.model.metadata import ShardMetadata, StoredShard, TierName
 from baftd.checkpoint.serialization.shard import CHUNK, root_digest
-from baftd.daemon.runtime.context import DaemonContext
+from baftd.daemon.runtime.context import DaemonContext, start_optional_task
 from baftd.daemon.slots.replica_reuse import ReusableChunks
 from baftd.daemon.slots.replica_store import ReplicaStore
 from baftd.errors import Degraded, ProtocolError, Unreachable, VerificationFailed
@@ -24,7 +25,14 @@ from baftd.peers.tls import context as tls_context
 from baftd.storage.base.interface import ChunkSelector, ChunkTable
 from baftd.wire.messages.nodes import FetchOffer, FetchRequest, PatchRequest
 
-__all__ = ["FetchedChunks", "ShardTransfer", "client_tls_context", "fetch_from_node", "run_until_stopped"]
+__all__ = [
+    "FetchedChunks",
+    "ShardTransfer",
+    "client_tls_context",
+    "fetch_from_node",
+    "run_transfers",
+    "run_until_stopped",
+]
 
 T = TypeVar("T")
 
@@ -95,7 +103,33 @@ async def fetch_from_node(
             transfer.receive(transfer.request_offer(), target, failed, progress=lambda done: progress(copied + done))
         return chunks
 
-    return await run_until_stopped(context.workers.urgent, run, transfer.stop)
+    async with context.fetch_limit:
+        return await run_until_stopped(context.workers.fetch, run, transfer.stop)
+
+
+async def run_transfers(context: DaemonContext, transfers: Iterable[Callable[[], Awaitable[T]]]) -> list[T]:
+    """Run background transfers concurrently. The first error cancels the others, and none outlives this call."""
+    limit = asyncio.Semaphore(context.streams.concurrency(context.settings.copies_rate))
+
+    async def run(transfer: Callable[[], Awaitable[T]]) -> T:
+        async with limit:
+            return await transfer()
+
+    tasks = [start_optional_task(run(transfer)) for transfer in transfers]
+    try:
+        return await asyncio.gather(*tasks)
+    except BaseException:
+        for task in tasks:
+            task.cancel()
+        await _wait_for_all(tasks)
+        raise
+
+
+async def _wait_for_all(tasks: Sequence[asyncio.Future[T]]) -> None:
+    """Wait for tasks that are stopping, even if the caller, which is about to raise, is canceled again."""
+    while not all(task.done() for task in tasks):
+        with contextlib.suppress(asyncio.CancelledError):
+            await asyncio.wait(tasks)
 
 
 async def run_until_stopped(
@@ -110,7 +144,7 @@ async def run_until_stopped(
         return await asyncio.shield(task)
     except asyncio.CancelledError:
         stop.set()
-        await asyncio.wait({task})
+        await _wait_for_all([task])
         if not task.cancelled():
             task.exception()  # mark it as retrieved
         raise
@@ -245,6 +279,7 @@ class ShardTransfer:
                     Peer(self._node, offer.address, offer.ticket, description, tls),
                     missing,
                     target,
+                    streams=self._context.streams,
                     cancel=self.is_stopped,
                     progress=progress,
                     limiter=limiter,

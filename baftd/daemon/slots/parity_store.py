@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import mmap
 import os
 from collections import Counter, deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 from baftd.checkpoint.model.ids import CheckpointId
 from baftd.checkpoint.model.metadata import ShardAddress, StoredShard
@@ -15,32 +14,39 @@ from baftd.checkpoint.node.leftovers import Buffer
 from baftd.checkpoint.node.machine import NodeStateMachine
 from baftd.checkpoint.redundancy.parity import ParityBlock, relevant_parity
 from baftd.checkpoint.redundancy.replica_buffers import NUM_BUFFERS, choose_buffer
-from baftd.errors import Degraded
+from baftd.errors import Degraded, NoRoom
+from baftd.memory import freeing
+from baftd.memory._memory_file import MemoryFile
 from baftd.memory.arena import JobArena
 from baftd.memory.budget import MemoryBudget
 from baftd.memory.copy_files import BufferFile, open_sized
 from baftd.peers.xor import XorAccumulator
+from baftd.system._threads import ThreadBudget
 
-__all__ = ["DECODE_BATCH_BYTES", "ParityStore", "ScratchBuffer"]
+__all__ = ["ParityStore", "ScratchBuffer"]
 
 BUFFER_ALIGNMENT = 1 << 20
 """Buffer sizes are rounded up to this many bytes, because the auxiliary state changes size at every step."""
 DECODE_BATCH_BYTES = 32 << 20
-"""Bytes reconstructed at a time, unless a single chunk is larger."""
-MAX_CONCURRENT_FETCHES = 4
-"""Number of parts of lost shards that are fetched concurrently."""
+"""Bytes reconstructed at a time for every four streams. Each batch costs several requests with a shard's whole chunk
+table, so a fast link needs larger ones.
+"""
+MIN_BATCHES = 128
+"""A batch grows only while a parity block has this many, which bounds the scratch memory."""
 
 
 class ScratchBuffer:
     """Memory for one batch of a lost shard. `fd` stays open until `close`."""
 
     def __init__(self, fd: int, capacity: int) -> None:
+        os.posix_fallocate(fd, 0, capacity)
         self.fd = fd
         self.fold = XorAccumulator(fd, capacity)
 
     def close(self) -> None:
         """Free the memory."""
         os.close(self.fd)
+        freeing.release(self.fold.close, self.fold.capacity)
 
 
 class ParityStore:
@@ -58,8 +64,6 @@ class ParityStore:
         self._accumulators: dict[int, XorAccumulator] = {}
         self._scratch: deque[ScratchBuffer] = deque()
         self._closed = False
-        self.fetch_limit = asyncio.Semaphore(MAX_CONCURRENT_FETCHES)
-        """Limits concurrent fetches of lost shards' parts, so that parts prepared on other nodes do not wait long."""
 
     def __iter__(self) -> Iterator[ParityBlock]:
         """Iterate over the complete parity blocks."""
@@ -116,10 +120,12 @@ class ParityStore:
             self._accumulators.pop(index, None)
         return index
 
-    def prepare_buffer(self, index: int, length: int) -> XorAccumulator:
+    def prepare_buffer(
+        self, index: int, length: int, threads: ThreadBudget, on_allocated: Callable[[int], None]
+    ) -> XorAccumulator:
         """Return a zeroed XOR accumulator of `length` bytes in a reserved buffer.
 
-        Blocks. Raises `NoRoom`, `OSError`.
+        `on_allocated` is called for each batch of new memory, and may raise. Blocks. Raises `NoRoom`, `OSError`.
         """
         self._files[index].invalidate()
         capacity = -(-max(1, length) // BUFFER_ALIGNMENT) * BUFFER_ALIGNMENT
@@ -129,7 +135,11 @@ class ParityStore:
             fd = self._files[index].begin(capacity)
             try:
                 with self._memory.allocating(self._arena.job, self._arena.parity_path(index), others=capacity):
+                    MemoryFile(self._files[index].path, fd, capacity).prefault(pace=on_allocated, threads=threads)
                     accumulator = XorAccumulator(fd, capacity)
+            except BaseException:
+                self._files[index].remove()
+                raise
             finally:
                 os.close(fd)
         accumulator.clear()
@@ -178,8 +188,12 @@ class ParityStore:
     def remove(self, index: int) -> None:
         """Free a buffer."""
         self._blocks.pop(index, None)
-        self._accumulators.pop(index, None)
+        self._unmap(index)
         self._files[index].remove()
+
+    def _unmap(self, index: int) -> None:
+        if (accumulator := self._accumulators.pop(index, None)) is not None:
+            freeing.release(accumulator.close, accumulator.capacity)
 
     # ------------------------------------------------------------------ decoding
 
@@ -198,18 +212,24 @@ class ParityStore:
         finally:
             self._readers[index] -= 1
 
-    def acquire_scratch(self) -> ScratchBuffer:
-        """Return scratch memory for one batch. Blocks. Raises `NoRoom`, `OSError`."""
-        try:
+    def acquire_scratch(self, parity: ParityBlock, streams: float) -> ScratchBuffer:
+        """Return scratch memory for one batch, whose size it decides. Blocks. Raises `NoRoom`, `OSError`."""
+        with contextlib.suppress(IndexError):
             return self._scratch.pop()
-        except IndexError:
-            self._memory.check_host(DECODE_BATCH_BYTES)  # a node at its `memory_limit` must still rebuild shards
-            fd = open_sized(self._arena.path, os.O_TMPFILE, DECODE_BATCH_BYTES)
-            try:
-                return ScratchBuffer(fd, DECODE_BATCH_BYTES)
-            except BaseException:
-                os.close(fd)
-                raise
+        nbytes = min(int(DECODE_BATCH_BYTES * streams / 4), parity.length // MIN_BATCHES)
+        if nbytes > DECODE_BATCH_BYTES:
+            with contextlib.suppress(NoRoom, OSError):  # small batches are only slower
+                return self._create_scratch(nbytes)
+        return self._create_scratch(DECODE_BATCH_BYTES)
+
+    def _create_scratch(self, nbytes: int) -> ScratchBuffer:
+        self._memory.check_host(nbytes)  # a node at its `memory_limit` must still rebuild shards
+        fd = open_sized(self._arena.path, os.O_TMPFILE, nbytes)
+        try:
+            return ScratchBuffer(fd, nbytes)
+        except BaseException:
+            os.close(fd)
+            raise
 
     def release_scratch(self, scratch: ScratchBuffer) -> None:
         """Return scratch memory to the pool."""
@@ -221,6 +241,9 @@ class ParityStore:
     def close(self) -> None:
         """Free the scratch memory. Parity files are kept."""
         self._closed = True
+        for index in range(NUM_BUFFERS):
+            if index != self._filling:
+                self._unmap(index)
         self._free_scratch()
 
     def _free_scratch(self) -> None:

@@ -6,9 +6,10 @@ retained while the step is being replicated or is the newest replicated one (`Sl
 
 from __future__ import annotations
 
+import os
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 
 from baftd.checkpoint.model.ids import CheckpointId
@@ -67,6 +68,8 @@ class ReplicaStore:
         self._slots = slots
         self._replicas: dict[tuple[int, int], StoredReplica] = {(c.shard.rank, c.buffer): c for c in self.files.load()}
         self._filling: set[tuple[int, int]] = set()
+        self._unfinished: dict[tuple[int, int], tuple[CheckpointId, int]] = {}
+        """The checkpoint and allocated bytes of each buffer whose transfer was interrupted."""
         self._readers: Counter[tuple[int, int]] = Counter()
         self.requested_in: dict[int, int] = {}
         """Rank -> the epoch of the last attempt that asked this node to hold its replica."""
@@ -121,16 +124,31 @@ class ReplicaStore:
         if index is None:
             raise Degraded(f"another replica of rank {rank} is still being received.")
         self._filling.add((rank, index))
+        self._unfinished.pop((rank, index), None)
         old = self._replicas.pop((rank, index), None)
         return index, old if not self._readers[rank, index] else None
 
-    def release_buffer(self, rank: int, index: int, copy: StoredReplica | None) -> None:
-        """End the reservation. `copy` is the finished replica, or None if the transfer failed."""
-        self._filling.discard((rank, index))
+    def has_readers(self, rank: int, index: int) -> bool:
+        """Return True if the file of a buffer is being read, and so must be replaced instead of overwritten."""
+        return self._readers[rank, index] > 0
+
+    def release_buffer(
+        self, rank: int, index: int, copy: StoredReplica | None, *, begun: CheckpointId | None = None
+    ) -> None:
+        """End the reservation. `copy` is the finished replica, or None if the transfer failed.
+
+        If it had `begun` to store a checkpoint, the next transfer reuses its pages. Freeing them could take longer than
+        a transfer, and every allocation would wait for it.
+        """
+        key, file = (rank, index), self.files.buffer(rank, index)
+        self._filling.discard(key)
         if copy is not None:
-            self._replicas[rank, index] = copy
+            self._replicas[key] = copy
+        elif begun is not None:
+            with suppress(FileNotFoundError):  # `shm_dir` was emptied
+                self._unfinished[key] = begun, os.stat(file.path).st_blocks * 512
         else:
-            self.files.buffer(rank, index).remove()
+            file.remove()
 
     def prune(self) -> None:
         """Free obsolete replicas.
@@ -141,6 +159,9 @@ class ReplicaStore:
         for (_, index), copy in list(self._replicas.items()):
             if index in AUX_BUFFERS and not self._is_complete(copy):
                 self.drop(copy)
+        for key, (checkpoint, _) in list(self._unfinished.items()):
+            if view is not None and view.peer is not None and view.peer >= checkpoint:  # it succeeded elsewhere
+                self.remove(*key)
         for rank in {rank for rank, _ in self._replicas}:
             if (
                 view is None
@@ -153,6 +174,8 @@ class ReplicaStore:
 
     def idle_buffers(self) -> Iterator[Buffer]:
         """Iterate over the buffers that are not being read or written."""
+        for (rank, index), (_, nbytes) in self._unfinished.items():
+            yield Buffer("replica", rank, index, nbytes)
         for (rank, index), copy in self._replicas.items():
             if not self._readers[rank, index] and not self._reserved_buffers(rank):  # A transfer reuses their chunks.
                 checkpoint = copy.shard.checkpoint if self._is_complete(copy) else None
@@ -160,6 +183,7 @@ class ReplicaStore:
 
     def remove(self, rank: int, index: int) -> None:
         """Free a buffer."""
+        self._unfinished.pop((rank, index), None)
         self._replicas.pop((rank, index), None)
         self.files.buffer(rank, index).remove()
 

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import random
 import threading
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import MagicMock, Mock
 
 import msgpack
 import pytest
@@ -20,7 +22,7 @@ from baftd.daemon.replication.shard_server import offer_shard
 from baftd.daemon.runtime.wire_convert import wire_token
 from baftd.daemon.slots import replica_store
 from baftd.daemon.slots.replica_store import digests_of
-from baftd.errors import Degraded, NoRoom, TryAgain
+from baftd.errors import Degraded, NoRoom, TryAgain, VerificationFailed
 from baftd.memory.copy_files import StoredReplica
 from baftd.wire.messages.nodes import (
     FetchRequest,
@@ -146,6 +148,31 @@ def test_where_there_is_no_room_the_slot_of_the_other_node_is_free_at_once(
                     return
                 await asyncio.sleep(0.01)
             pytest.fail("the slot is still pinned")
+
+    asyncio.run(body())
+
+
+@pytest.mark.parametrize("retried", [True, False])
+def test_a_failed_transfer_keeps_its_buffer_until_it_is_obsolete(shm_path: Path, retried: bool) -> None:
+    async def body() -> None:
+        slot = make_slot(shm_path, step=9)
+        async with two_nodes(shm_path, slot) as (a, b, _):
+            (held,) = a.job.machine.inventory().shards
+            receiver = await taking(b, held.shard)
+            a.job.files.get(0, 0).pwrite(b"damage", 0)
+            with pytest.raises(VerificationFailed):
+                await receiver.receive(b.job, keep(held.shard, 7))
+            b.job.replicas.prune()
+            assert [(one.checkpoint, one.nbytes > 0) for one in b.job.replicas.idle_buffers()] == [(None, True)]
+            if retried:
+                a.job.files.get(0, 0).pwrite(slot.image, 0)
+                with b.job.replicas.files.buffer(0, 0).open() as kept:
+                    assert (await receiver.receive(b.job, keep(held.shard, 7))).complete
+                    assert os.pread(kept, slot.length, 0) == slot.image
+            view, replicated = b.job.machine.last_view, ReplicatedCheckpoint(slot.checkpoint, 1)
+            b.job.apply(b.job.machine.apply_view(replace(view, version=view.version + 1, replicated=replicated)))
+            b.job.replicas.prune()
+            assert bool(b.job.arena.replicas()) == retried
 
     asyncio.run(body())
 
@@ -385,3 +412,21 @@ def test_a_sparse_table_is_sent_as_patches(shm_path: Path, monkeypatch: pytest.M
             assert sender.file(10).read_bytes() == previous
 
     asyncio.run(body())
+
+
+@pytest.mark.parametrize("sparse", [range(0), range(1001, 2003), range(11_900, 12_000)])
+def test_a_large_shard_is_compared_only_where_probes_find_patches(
+    sparse: range, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fetcher, examined = patches.PatchFetcher(Mock(lengths=[1] * 12_000), (), ()), []
+    fetcher.candidates, fetcher._base = list(range(12_000)), Mock()
+
+    def receive(transfer: object, offer: object, batch: list[int], limiter: object) -> list[tuple[int, bytes]]:
+        examined.extend(batch)
+        return [(number, b"") for number in batch if number in sparse]
+
+    monkeypatch.setattr(patches, "_receive_patches", receive)
+    monkeypatch.setattr(fetcher, "_apply", lambda *_: True)
+    transfer = Mock(for_patches=lambda request: Mock(request_offer=lambda: Mock(examined=len(request.chunks))))
+    assert fetcher.fetch(transfer, MagicMock(), -1, Mock(), Mock()) == set(sparse)
+    assert len(examined) <= patches.PROBED_CHUNKS + len(sparse) + 100

@@ -8,6 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -15,7 +16,9 @@ import pytest
 from baftd.checkpoint.model.metadata import StoredShard
 from baftd.checkpoint.model.slot_state import SlotState
 from baftd.daemon.recovery.shard_loader import fill_slot
+from baftd.daemon.slots.fetch import run_transfers
 from baftd.errors import BaftError, Degraded, ProtocolError, Unreachable, VerificationFailed
+from baftd.peers._streams import StreamBudget
 from baftd.peers.server import BulkServer
 from baftd.wire.messages.nodes import FetchOffer, FetchRequest, NodeReply, NodeRequest
 from tests.support.bulk import SHORT_TIMEOUTS
@@ -138,7 +141,7 @@ def test_a_transfer_that_breaks_goes_on_under_a_new_ticket(shm_path: Path) -> No
 
             def progress(done: int) -> None:
                 told.append(done)
-                if len(told) == 6:  # by the thread that fetches: nothing more comes before it is done
+                if done > 1 << 20 and a.context.bulk is first:  # the fetching thread waits meanwhile
                     first.close()
                     a.context.bulk = BulkServer("127.0.0.1:0")
                     a.context.bulk.start()
@@ -146,7 +149,7 @@ def test_a_transfer_that_breaks_goes_on_under_a_new_ticket(shm_path: Path) -> No
             shard = await fill_slot(b.job, order, held, progress)
             assert shard == held.shard
             assert links.asked == 2
-            assert told == sorted(set(told))
+            assert max(told[:-1]) < told[-1] == slot.length
             await unpinned(a)
 
     asyncio.run(body())
@@ -227,3 +230,28 @@ def test_a_node_that_fetches_with_all_its_threads_still_sends(shm_path: Path) ->
                 await asyncio.gather(*fetching)
 
     asyncio.run(body())
+
+
+def test_a_failed_transfer_stops_the_others_before_it_is_reported() -> None:
+    running = 0
+
+    async def wait() -> None:
+        nonlocal running
+        running += 1
+        try:
+            await asyncio.Event().wait()
+        finally:
+            await asyncio.sleep(0)
+            running -= 1
+
+    async def fail() -> None:
+        await asyncio.sleep(0)
+        raise Degraded(f"{running} others were running")
+
+    async def body() -> None:
+        context = Mock(streams=StreamBudget(cores=2), settings=Mock(copies_rate=0))
+        with pytest.raises(Degraded, match="3 others"):
+            await run_transfers(context, [fail, *[wait] * 7])
+        assert running == 0
+
+    asyncio.run(asyncio.wait_for(body(), 10))
