@@ -48,6 +48,8 @@ class WantDurable:
 
     token: FencingToken
     step: int
+    replace: bool = False
+    """If the step is committed, cancel an unfinished write of an older one. Releases up to 0.3.0 ignore this."""
 
 
 @dataclass(frozen=True)
@@ -93,7 +95,7 @@ def dispatch(machine: JobCoordinator, node: str, call: Call, now: float) -> Effe
     if isinstance(call, Propose):
         return machine.propose(call.token, call.incarnation, call.proposal)
     if isinstance(call, WantDurable):
-        return machine.want_durable(call.token, call.step, now)
+        return machine.want_durable(call.token, call.step, now, replace=call.replace)
     if isinstance(call, ReplicateNow):
         return machine.replicate_now(call.token, call.instead_of, now)
     if isinstance(call, ManifestWritten):

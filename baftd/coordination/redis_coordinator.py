@@ -293,7 +293,7 @@ class RedisCoordinator:
             case WantDurable(token, step):
                 if not self._policy.durable:
                     raise UsageError("no durable tier is configured.", hint="Set durable_dir in baftd.toml.")
-                await self._with_token(job, "want_durable", token, step=step)
+                await self._with_token(job, "want_durable", token, step=step, replace=call.replace)
             case ReplicateNow(token, instead_of):
                 await self._with_token(job, "replicate_now", token, instead_of=instead_of)
             case ManifestWritten(checkpoint):

@@ -2,7 +2,7 @@
 
 Startup takes the lock and the socket first, so that only one daemon runs. It then sets up the arena, the node identity
 and the coordinator, sweeps leftovers, reopens the jobs that have slots here, and only then reads the first message.
-Shutdown waits for running durable writes and keeps the slots.
+Shutdown makes the last step of preempted jobs durable, waits for running writes and keeps the slots.
 
 When the host has changed under the daemon, for example because `shm_dir` was emptied, it restarts its components in the
 same process and keeps its socket. That reuses the recovery that follows any restart.
@@ -26,7 +26,7 @@ from baftd import __version__
 from baftd.checkpoint.model.ids import check_job_name
 from baftd.checkpoint.model.membership import CLUSTER_PROTOCOL, NodeInfo
 from baftd.daemon.durable.crash_flush import CrashFlusher
-from baftd.daemon.durable.drain import drain
+from baftd.daemon.durable.drain import drain, last_steps, until_all_stalled
 from baftd.daemon.gc import GarbageCollector
 from baftd.daemon.handlers._keepalive import Keepalive
 from baftd.daemon.handlers.coordinator import CoordinatorHandler
@@ -53,6 +53,7 @@ from baftd.daemon.replication.aux_replicator import AuxStateReplicator
 from baftd.daemon.replication.parity_group import ParityReplicator
 from baftd.daemon.replication.replicator import Replicator
 from baftd.daemon.replication.shard_server import open_bulk
+from baftd.daemon.runtime._fanout import gather_all
 from baftd.daemon.runtime.clients import Client, ClientTable
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.coordinator_factory import format_policy, make_coordinator
@@ -79,6 +80,7 @@ from baftd.storage.factory import open_tier
 from baftd.storage.filesystem.store_id import StoreGuard
 from baftd.storage.io.file_ops import FileOps as StorageOps
 from baftd.storage.io.file_ops import OsFiles, with_heartbeat
+from baftd.supervision._last_steps import write_last_steps
 from baftd.telemetry import get_logger
 from baftd.wire.codec import error_reply
 from baftd.wire.messages import (
@@ -120,8 +122,6 @@ if TYPE_CHECKING:
 
 __all__ = ["Service", "ServiceHooks", "run_daemon"]
 
-DRAIN_TIMEOUT = 600.0
-"""Seconds that running durable writes get when the daemon is asked to stop."""
 STATE_LOAD_TIMEOUT = 20.0
 SIGNAL_ITERATIONS = 3
 """Event loop iterations within which the handler of a delivered signal has run."""
@@ -163,7 +163,7 @@ class Service:
         self._restart = asyncio.Event()
         """Set to restart the components."""
         self._sigterm_pending = False
-        """Whether SIGTERM arrived during such a restart."""
+        """Whether SIGTERM arrived during startup or such a restart."""
         self._is_open = False
         """Whether the components exist, at least in part, and have not been closed."""
         self._locks = JobLocks(settings.socket)
@@ -190,8 +190,11 @@ class Service:
         with _reporting_fault("run_dir", settings.run_dir):
             server.bind()
         try:
+            self._record_last_steps()
             await self._start_up(server)
             self._systemd.ready(self._describe)
+            if self._sigterm_pending:
+                self._on_sigterm()
             await self._receive()
             while not self._stop.is_set():
                 await self._restart_components(server)
@@ -301,6 +304,9 @@ class Service:
             context.tasks.start(self._sweep_durable(tier), "sweep of the durable tier")
         elif tier is not None:
             await self._sweep_durable(tier)
+        loop = asyncio.get_running_loop()
+        with contextlib.suppress(NotImplementedError, RuntimeError):  # tests run the service outside the main thread
+            loop.add_signal_handler(signal.SIGTERM, self._on_sigterm)  # Reopening large jobs takes a while.
         await self.garbage_collector.sweep()  # before jobs are reopened, which modifies their files
         for name in root.jobs():
             try:
@@ -318,9 +324,7 @@ class Service:
             "started", node=settings.node, incarnation=instance_id, new_memory=fresh, socket=settings.socket,
             shm=settings.shm_dir, durable=settings.durable_place or None, jobs=sorted(self.jobs),
         )  # fmt: skip
-        loop = asyncio.get_running_loop()
-        with contextlib.suppress(NotImplementedError, RuntimeError):  # tests run the service outside the main thread
-            loop.add_signal_handler(signal.SIGTERM, self._on_sigterm)
+        with contextlib.suppress(NotImplementedError, RuntimeError):
             # a second Ctrl-C forces
             loop.add_signal_handler(signal.SIGINT, lambda: self.stop(force=self._stop.is_set()))
         self._ticker.start()
@@ -443,12 +447,19 @@ class Service:
     async def _shut_down(self, server: Server) -> None:
         if self._is_open and self._saves_off_node and not self._forced.is_set():
             await self._drain()
+            self._record_last_steps()
         await self._close_components()
         if self.state is not None:
             self.has_hung_threads |= not await asyncio.to_thread(self.state.close)
         await server.close()
         self._systemd.close()
         self._log.info("stopped")
+
+    def _record_last_steps(self) -> None:
+        try:
+            write_last_steps(self.settings, last_steps(self.jobs.values()))
+        except OSError as error:
+            self._log.warning("last_steps_not_recorded", why=str(error))
 
     async def _close_components(self) -> None:
         if self.http is not None:
@@ -477,21 +488,29 @@ class Service:
             await asyncio.to_thread(context.bulk.close)
         if not all([await asyncio.to_thread(context.workers.close), await asyncio.to_thread(self.host.join)]):
             self.has_hung_threads = True
-            self._log.warning("threads_hang", why="a file system is not responding; continuing without these threads")
+            faults = [fault.message for fault in context.faults.current()] or None
+            self._log.warning(
+                "threads_hang", why="some threads did not stop in time; continuing without them", faults=faults
+            )
         context.root.remove_if_empty()
 
     async def _drain(self) -> None:
-        """Wait for running durable writes, while still answering status queries and forced stops."""
+        """Wait for durable writes for as long as they advance, while still answering queries and forced stops."""
+        jobs = self.jobs.values()
 
         async def finish_writes() -> None:
+            work = [drain(self.context, jobs, terminated=self._termination is not None)]
             if hasattr(self, "crash_flusher"):  # absent if startup failed
-                await self.crash_flusher.flush_before_stop(self.jobs.values())
-            await drain(self.context, self.jobs.values())
+                work.append(self.crash_flusher.flush_before_stop(jobs))
+            await gather_all(work)
+            if any(job.durable.is_busy for job in jobs):  # A flush has begun another write.
+                await drain(self.context, jobs, terminated=False)
 
         receiving = asyncio.ensure_future(self._receive_while_draining())
-        conditions = {asyncio.ensure_future(one) for one in (finish_writes(), self._forced.wait())}
+        waits = (finish_writes(), self._forced.wait(), until_all_stalled(self.context, jobs))
+        conditions = [asyncio.ensure_future(one) for one in waits]
         try:
-            await asyncio.wait(conditions, timeout=DRAIN_TIMEOUT, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait(conditions, return_when=asyncio.FIRST_COMPLETED)
         finally:
             for task in (receiving, *conditions):
                 task.cancel()
@@ -505,7 +524,7 @@ class Service:
         container init processes forward signals even when the whole process group has already received them.
         """
         now = self.hooks.clock()
-        self._sigterm_pending = self._restart.is_set()
+        self._sigterm_pending = self._restart.is_set() or not self._jobs_reopened.is_set()
         if self._sigterm_pending:
             return
         if not self._saves_off_node or (self._termination is not None and now - self._sigterm_at >= NOTICE_GRACE):
@@ -516,10 +535,8 @@ class Service:
 
     async def _terminate(self) -> None:
         self._systemd.stopping("Waiting for trainers to save their last step")
-        await self.trainers.terminations.wait_for_trainers(self.clients)
         try:
-            if self.context.tier is not None:
-                await self.crash_flusher.flush_now(self.jobs.values())
+            await self.trainers.terminations.wait_for_trainers(self.clients)
         finally:
             self.stop()
 

@@ -11,6 +11,7 @@ from baftd.errors import BaftError, NothingRestorable, TryAgain, Unreachable, Us
 from baftd.launch.hang_detection import RemoteRank
 from baftd.launch.liveness import AskFailures, Failures
 from baftd.settings import Settings
+from baftd.supervision._last_steps import read_last_step
 from baftd.supervision.rank_state import RankState
 from baftd.wire.client import Connection
 from baftd.wire.messages import (
@@ -48,14 +49,17 @@ __all__ = [
 SNAPSHOT_TIMEOUT = 3.0
 """Seconds that one save request waits for ranks on other nodes, which cannot commit a step without this node's."""
 RETRY_INTERVAL = 0.2
+STOPPING_INTERVAL = 2.0
+"""Seconds between queries of a daemon that is stopping."""
 QUERY_TIMEOUT = 3.0
 
 
-def _query_job(settings: Settings, job: str) -> JobStatus | None:
-    """Return the status of a job, or None if it is not on this node. Raises `Unreachable` if no daemon responds."""
+def _query_status(settings: Settings, job: str) -> StatusReply:
+    """Return the daemon's status, with only `job`. Raises `Unreachable` if no daemon responds."""
     with Connection(settings.socket) as connection:
         reply = connection.request(StatusRequest(job=job), 10.0)
-    return reply.jobs[0] if isinstance(reply, StatusReply) and reply.jobs else None
+    assert isinstance(reply, StatusReply)
+    return reply
 
 
 def request_prefetch(settings: Settings, job: str) -> None:
@@ -114,7 +118,7 @@ def try_request(settings: Settings, message: Message, timeout: float = QUERY_TIM
 
 def committed_step(settings: Settings, job: str) -> int:
     """Return the newest step that a job has committed in any tier, or 0. Raises `Unreachable` without a daemon."""
-    status = _query_job(settings, job)
+    status = next(iter(_query_status(settings, job).jobs), None)
     return 0 if status is None else max([status.restored or 0, *status.committed.values()])
 
 
@@ -129,7 +133,8 @@ def save_last_step(
 ) -> bool:
     """Make the newest checkpoint of a job durable after its local ranks have exited, and report the result.
 
-    A daemon outage, and ranks that are still exiting on other nodes, are waited for up to `connect_timeout`.
+    A daemon outage, and ranks that are still exiting on other nodes, are waited for up to `connect_timeout`. A daemon
+    that is stopping saves the step by itself, and is waited for until it exits.
 
     Args:
         settings: Selects the daemon.
@@ -151,9 +156,17 @@ def save_last_step(
             report(f"saving the last step of job {job}.")
         check()
 
-    while True:
+    while (last := read_last_step(settings, job, epoch)) is None:
         try:
-            status = _query_job(settings, job)
+            daemon = _query_status(settings, job)
+            if daemon.ending:
+                ask_at = time.monotonic() + STOPPING_INTERVAL
+                deadline = ask_at + settings.connect_timeout
+                while time.monotonic() < ask_at and read_last_step(settings, job, epoch) is None:
+                    on_wait()
+                    time.sleep(RETRY_INTERVAL)
+                continue
+            status = next(iter(daemon.jobs), None)
             if status is not None and _belongs_to_another_run(status, epoch):
                 report(f"job {job} now belongs to another run, and was left alone.")
                 return True
@@ -168,8 +181,12 @@ def save_last_step(
                 on_wait()
                 time.sleep(RETRY_INTERVAL)
                 continue
-            report(f"the last step of job {job} may not be durable: {error} To retry, run `baftd save --job {job}`.")
-            return False
+            if read_last_step(settings, job, epoch) is None:  # The daemon may have exited instead of replying.
+                retry = f"To retry, run `baftd save --job {job}`."
+                report(f"the last step of job {job} may not be durable: {error} {retry}")
+                return False
+    report(_describe(SaveReply(job, last.step, last.epoch, "durable", last.path), reached))
+    return True
 
 
 def _belongs_to_another_run(status: JobStatus, epoch: int | None) -> bool:

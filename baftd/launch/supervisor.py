@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import math
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -49,6 +50,8 @@ HANG_STATUS = 124
 """The status of an attempt that hung or lost a rank, as for timeout(1)."""
 EXIT_MARGIN = 10.0
 """Seconds that a process gets after SIGTERM in addition to `exit_wait`."""
+TORCHRUN_GRACE = 30.0
+"""Seconds after which torchrun kills its terminated workers by default."""
 LAUNCHER_EXIT_TIME = 1.0
 """Seconds by which a launcher may outlive its ranks. A cold launcher takes longer than that to start."""
 ATTACH_NOTICE_DELAY = 30.0
@@ -163,6 +166,8 @@ class Supervisor:
         probes = options.hang_timeout is not None or options.start_timeout is not None
         ranks = RankDirectory(directory / f"attempt-{restarts}", probes=probes, audited=self._record.audited)
         environment = {**self._environment, DIRECTORY_VARIABLE: str(ranks.path), RESTART_VARIABLE: str(restarts)}
+        if self._grace > TORCHRUN_GRACE:
+            environment.setdefault("TORCH_ELASTIC_SHUTDOWN_TIMEOUT", str(math.ceil(self._grace)))
         if self._auto_attach is not None:
             self._auto_attach.use_directory(directory / "auto-attach")
             environment = self._auto_attach.environment(environment)

@@ -260,10 +260,15 @@ class OnDemandSaver:
         message = TerminationRequest(token, self._state.identity.rank, step, exit_wait=self._settings.exit_wait)
         if is_terminating():
             message.exits_within = max(0.0, timeout)
+        began = self._clock()
         try:
             reply = self._link.request(message, max(0.0, timeout), patient=False)
         except BaftError as error:
-            self._log.warning("not_safe", step=step, why=str(error), note="sealed snapshots remain in memory")
+            why, note = str(error), "sealed snapshots remain in memory"
+            if self._link.state is LinkState.UP and self._clock() - began >= timeout:
+                why = f"the save did not finish within exit_wait ({self._settings.exit_wait:g} s)"
+                note = "the daemon continues it, so keep this node running until `baftd status` shows it as durable"
+            self._log.warning("not_safe", step=max(step, self._steps.last_sealed), why=why, note=note)
         else:
             self._secured_step = reply.step if isinstance(reply, Saved) else step
             kept = {"tier": reply.tier, "path": reply.path} if isinstance(reply, Saved) else {"tier": "memory"}

@@ -25,7 +25,7 @@ def test_every_call_and_event_has_a_tag() -> None:
 
 def test_encoding() -> None:
     fields = {"token": {"epoch": 3, "incarnation": "a" * 32}, "step": 7}
-    assert msgpack.unpackb(codec.encode(WantDurable(TOKEN, 7))) == ["want_durable", fields]
+    assert msgpack.unpackb(codec.encode(WantDurable(TOKEN, 7))) == ["want_durable", {**fields, "replace": False}]
     newer = msgpack.packb(["want_durable", {**fields, "added_later": 1}])
     assert codec.decode(newer, Call) == WantDurable(TOKEN, 7)
 

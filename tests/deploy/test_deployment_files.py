@@ -17,8 +17,8 @@ import pytest
 import yaml
 
 from baftd.cli.main import build_parser
+from baftd.daemon.durable.drain import DRAIN_TIMEOUT
 from baftd.daemon.runtime.peer_links import CONTROL_PORT
-from baftd.daemon.service import DRAIN_TIMEOUT
 from baftd.settings import SETTINGS, Settings, load_settings
 from baftd.settings.addresses import parse_address
 from scripts.harness.daemon import ROOT

@@ -13,6 +13,8 @@ from tests.site.kernel import kernel
 from tests.site.system import replace
 
 PIECE = 16 << 10
+DISK_BLOCK = PIECE // 4
+"""Durable writes move less at once, because a canceled write cannot take back the blocks that the disk has queued."""
 
 
 @dataclass(frozen=True)
@@ -86,7 +88,7 @@ def _allocate(fd, offset, nbytes, *, locked=True, fallocate=os.posix_fallocate):
 
 def _use_file(fd, nbytes, operation):
     node = kernel.process.node
-    if nbytes < PIECE or node is None:
+    if nbytes < DISK_BLOCK or node is None:
         return
     path = os.readlink(f"/proc/self/fd/{fd}")
     if path.startswith(os.fspath(node.settings.shm_dir)) and "journal" not in path:
@@ -110,7 +112,7 @@ def _scaled_constants(scale):
         "baftd.peers._streams": {"STREAM_RATE": scale, "LIMITED_TRANSFER_RATE": scale},
         "baftd.peers.fetch": {"BUFFER_BYTES": 2 * PIECE, "BYTES_PER_CONNECTION": PIECE},
         "baftd.peers.server": {"SEND_BYTES": 2 * PIECE},
-        "baftd.storage.io.writer": {"BLOCK": PIECE},
+        "baftd.storage.io.writer": {"BLOCK": DISK_BLOCK},
         "baftd.storage.io.reader": {"MAX_RUN_BYTES": PIECE},
         "baftd.memory._memory_file": {"BATCH_BYTES": PIECE},
         "baftd.checkpoint.redundancy.memory_policy": {"SMALL_POOL_BYTES": 0},

@@ -2,8 +2,8 @@
 
 The coordinator selects the newest step committed in memory, while every rank still holds it. It publishes the choice in
 the same view that lets ranks free older steps, so the step cannot be freed in between. One write runs at a time. It is
-never superseded by a newer step, and is aborted only if one of its shards cannot be written. A write that a new epoch
-fences is repeated in that epoch.
+aborted only if one of its shards cannot be written, and replaced only on request, by the last step of a preempted job.
+A write that a new epoch fences is repeated in that epoch.
 """
 
 from __future__ import annotations
@@ -66,10 +66,17 @@ class DurableCommitTracker:
             return None
         return newest if newest.epoch == self._history.epoch or ranks_own_shards() else None
 
-    def request(self, step: int) -> None:
-        """Request a write of `step` or a later one, unless the pending write already satisfies that."""
-        if self.pending is None or self.pending.checkpoint.step < step:
-            self.requested_step = step if self.requested_step is None else max(step, self.requested_step)
+    def request(self, step: int, replacement: CheckpointId | None = None) -> None:
+        """Request a write of `step` or a later one, unless the pending write already satisfies that.
+
+        A write that still lacks shards is dropped if `replacement`, the newest commit, satisfies all requests.
+        """
+        if self.pending is not None and self.pending.checkpoint.step >= step:
+            return
+        self.requested_step = max(step, self.requested_step or 0)
+        is_ready = replacement is not None and replacement >= CheckpointId(self._history.epoch, self.requested_step)
+        if is_ready and self.pending is not None and not self.pending.complete:
+            self.pending = None
 
     def start_if_due(self, candidate: CheckpointId, now: float) -> bool:
         """Start persisting `candidate` if it is requested or scheduled. Return True if a write was started."""

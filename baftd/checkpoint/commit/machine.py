@@ -843,7 +843,9 @@ class JobCoordinator:
 
     # ------------------------------------------------------------ durable tier
 
-    def want_durable(self, token: FencingToken, step: int, now: float) -> Effects[CoordinatorEvent]:
+    def want_durable(
+        self, token: FencingToken, step: int, now: float, *, replace: bool = False
+    ) -> Effects[CoordinatorEvent]:
         """Request that the newest committed step be persisted as soon as it is at least `step`.
 
         Raises:
@@ -856,7 +858,7 @@ class JobCoordinator:
         head = self.history.head
         if self._durable.latest is not None and head is not None and self._durable.latest >= head.checkpoint_at(step):
             return Effects()
-        self._durable.request(step)
+        self._durable.request(step, replacement=self._committed if replace else None)
         return Effects((), (PublishView(self.view),)) if self._select_for_persist(now) else Effects()
 
     def manifest_written(self, checkpoint: CheckpointId, now: float) -> Effects[CoordinatorEvent]:

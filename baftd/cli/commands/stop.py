@@ -29,6 +29,8 @@ if TYPE_CHECKING:
     from baftd.wire.client import Connection
     from baftd.wire.messages import StatusReply
 
+_IDLE_TIMEOUT = 120.0
+"""Seconds to wait by default for a daemon that reports no durable write. It abandons stalled writes itself."""
 _EXIT_TIMEOUT = 3.0
 """Seconds to wait for the process to exit after the daemon has removed its socket."""
 
@@ -39,9 +41,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--timeout",
         type=duration_argument,
-        default="2 min",
         metavar="DURATION",
-        help="how long to wait for the daemon to exit [2 min]",
+        help="how long to wait for the daemon to exit [until its writes have ended, plus 2 min]",
     )
     add_settings(parser, ["run_dir"])
 
@@ -79,7 +80,7 @@ def run(arguments: argparse.Namespace) -> int:
                 f"job {job.job} is at step {job.highest_step}, but durable only up to step {durable}: later steps "
                 f"exist only in memory and are lost on reboot. {job.durable_failure}"
             )
-    note = "; its process is blocked on a file system and exits when that responds" if is_blocked else ""
+    note = "; its process is still releasing memory, or is blocked on a file system" if is_blocked else ""
     print_line(f"baftd (pid {status.pid}) has stopped{note}.")
     return 0
 
@@ -102,13 +103,17 @@ def _stop_and_wait(
     """
     from baftd.wire.messages import Ack, StatusReply, StatusRequest, StopRequest
 
-    deadline = time.monotonic() + arguments.timeout
+    began = time.monotonic()
+    deadline = began + (_IDLE_TIMEOUT if arguments.timeout is None else arguments.timeout)
     acknowledged, next_poll, socket_removed_at = False, 0.0, 0.0
     announced = ""
 
     def ending() -> str:
+        nonlocal deadline
         with contextlib.suppress(Unreachable):
             statuses.append(request_reply(connection, StatusRequest(), StatusReply, timeout=1.0))
+            if arguments.timeout is None and (statuses[-1].ending or statuses[-1].ending_total):
+                deadline = time.monotonic() + _IDLE_TIMEOUT
         return statuses[-1].ending
 
     # A supervisor may start the next daemon at once, so its files must not be taken for this daemon's.
@@ -129,7 +134,7 @@ def _stop_and_wait(
         if socket_removed_at and now - socket_removed_at > _EXIT_TIMEOUT:
             return True
         if now > deadline:
-            raise _timeout_error(arguments, statuses[0].pid, connection.daemon_pid, ending())
+            raise _timeout_error(arguments, deadline - began, statuses[0].pid, connection.daemon_pid, ending())
         if not acknowledged and not socket_removed_at:
             # The daemon may exit before it sends the reply, which is just as good.
             with contextlib.suppress(Unreachable):
@@ -158,8 +163,8 @@ def _stamp(path: Path) -> tuple[int, int, int] | None:
     return found.st_ino, found.st_mtime_ns, found.st_size
 
 
-def _timeout_error(arguments: argparse.Namespace, pid: int, local_pid: int, ending: str) -> TryAgain:
-    message = f"the daemon (pid {pid}) is still running {arguments.timeout:g} s after the stop request."
+def _timeout_error(arguments: argparse.Namespace, waited: float, pid: int, local_pid: int, ending: str) -> TryAgain:
+    message = f"the daemon (pid {pid}) is still running {waited:g} s after the stop request."
     if ending and not arguments.force:
         return TryAgain(message, hint=f"It exits when {ending} is durable. Wait, or run `baftd stop --force`.")
     kill = f"run `kill -9 {local_pid}`" if local_pid else "kill its container"

@@ -141,6 +141,10 @@ function command.want_durable()
   end
   if not state.pending or select(2, parse(state.pending)) < args.step then
     put('wanted', math.max(args.step, number('wanted')))
+    local is_ready = is_own(state.committed) and select(2, parse(state.committed)) >= number('wanted')
+    if args.replace and is_ready and state.pending and not state.complete then
+      drop_pending()
+    end
   end
   choose_durable()
 end

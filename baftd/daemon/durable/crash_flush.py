@@ -50,13 +50,6 @@ class CrashFlusher:
                 if self.is_due(job) and job.name not in self._tasks:
                     self._start_flush(job)
 
-    async def flush_now(self, jobs: Collection[LocalJob]) -> None:
-        """Flush crashed jobs without delay, because the daemon and possibly the machine are being shut down."""
-        for job in list(jobs):
-            if self._has_crashed(job) and job.name not in self._tasks:
-                self._start_flush(job)
-        await self._wait_for_flushes()
-
     async def flush_before_stop(self, jobs: Collection[LocalJob]) -> None:
         """Persist crashed jobs that have lost a node, whose replicas may exist only in this node's memory."""
         await self._wait_for_flushes()

@@ -1,39 +1,111 @@
-"""Let durable writes and the last replication finish before the daemon stops."""
+"""Make the last steps durable, and let running writes and replications finish, before the daemon stops."""
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Collection
 
+from baftd.daemon.durable.persist import newest_persistable, report_parent
 from baftd.daemon.job._durable_requests import RECHECK_INTERVAL, Reason, Request
 from baftd.daemon.job.local_job import LocalJob
+from baftd.daemon.job.snapshot_requests import committed_step
+from baftd.daemon.runtime._fanout import live_peers, memory_shards, until_stalled
 from baftd.daemon.runtime.context import DaemonContext
+from baftd.errors import BaftError
+from baftd.supervision._last_steps import LastStep
 
-__all__ = ["drain", "format_pending"]
+__all__ = ["DRAIN_TIMEOUT", "drain", "format_pending", "last_steps", "until_all_stalled"]
+
+DRAIN_TIMEOUT = 600.0
+"""Seconds without progress on any node after which a stopping daemon abandons its durable writes."""
 
 
-async def drain(context: DaemonContext, jobs: Collection[LocalJob]) -> None:
+async def until_all_stalled(context: DaemonContext, jobs: Collection[LocalJob]) -> None:
+    """Return once no node has written or replicated any of these jobs for `DRAIN_TIMEOUT`."""
+    waits = (until_stalled(context, job.name, DRAIN_TIMEOUT, ("transfer", "write")) for job in jobs)
+    await asyncio.gather(asyncio.sleep(DRAIN_TIMEOUT), *waits)
+    context.log.warning("not_durable", why=f"no node has written anything for {DRAIN_TIMEOUT:g} s")
+
+
+async def drain(context: DaemonContext, jobs: Collection[LocalJob], *, terminated: bool) -> None:
     """Wait until no write is running and no selected step can still become durable, since this node may finalize it.
 
-    `jobs` must be a live view of the daemon's jobs. The caller sets the deadline.
+    Args:
+        context: The stopping daemon.
+        jobs: Its jobs. The newest step of those whose trainers received SIGTERM is made durable too.
+        terminated: Whether the daemon received SIGTERM. Its memory may be lost, so idle jobs are saved as well.
     """
     context.is_draining = True
-    for each in jobs:
-        each.durable.expedite()
-        each.final_replication.advance()
-    attempts = {each: each.token for each in jobs if each.token and each.machine.participates_in(each.token)}
-    abandoned: set[LocalJob] = set()
+    await asyncio.gather(*(_drain_job(job, terminated) for job in jobs))
 
-    def is_pending(job: LocalJob) -> bool:
-        return job.durable.is_busy or bool(job.view and job.view.persist and not job.closed and job not in abandoned)
 
-    if any(map(is_pending, jobs)):
-        context.log.info("ending", when=f"{format_pending(jobs)} is durable", or_else="baftd stop --force")
-    while job := next(filter(is_pending, jobs), None):
-        if not await _finish_step(job):
-            abandoned.add(job)
-    if context.coordinator.is_multi_node:
-        for each, token in attempts.items():
-            await each.final_replication.wait(token)
+async def _drain_job(job: LocalJob, terminated: bool) -> None:
+    job.durable.expedite()
+    job.final_replication.advance()
+    attempt = job.token if job.token and job.machine.participates_in(job.token) else None
+    requested, is_lost, announced = None, False, ""
+    while True:
+        # A digest on another node can still commit a step, and a restore can still open an epoch.
+        if (state := (job.token, committed_step(job))) != requested and _needs_last_write(job, terminated):
+            requested = state
+            await _request_last_step(job)
+        elif job.durable.is_busy or (_holds_selected_step(job) and not is_lost):
+            if not announced:
+                announced = format_pending([job])
+                job.log.info("ending", when=f"{announced} is durable", or_else="baftd stop --force")
+            is_lost |= not await _finish_step(job)
+        else:
+            break
+    if attempt is not None and job.context.coordinator.is_multi_node:
+        await job.final_replication.wait(attempt)
+
+
+def _holds_selected_step(job: LocalJob) -> bool:
+    selected = job.view.persisting if job.view is not None and not job.closed else ()
+    return any(job.machine.find_slot(rank, checkpoint) for rank in job.machine.tables for checkpoint in selected)
+
+
+def _needs_last_write(job: LocalJob, terminated: bool) -> bool:
+    view = job.view
+    if job.context.tier is None or job.closed or view is None or view.token is None or view.finished:
+        return False
+    if job.signaled_in == view.token:
+        return True
+    is_idle = not job.orphans and not any(client.is_training for client in job.clients.of_job(job.name))
+    was_restoring = view.committed is None and view.restored not in (None, view.durable)
+    return terminated and is_idle and (was_restoring or job.machine.participates_in(view.token))
+
+
+async def _request_last_step(job: LocalJob) -> None:
+    """Request the newest commit, then wait for other nodes' digests that could complete a newer one."""
+    context = job.context
+    try:
+        await job.verifier.flush()
+        if _is_saved(job):
+            return
+        await context.coordinator.require(job.name)
+        await job.flush(salvage=False)
+        await report_parent(context, job)
+        if job.token is not None and (newest := newest_persistable(job)) is not None:
+            await job.durable.request_last(job.token, newest.step)
+        if _newest_sealed(job) > committed_step(job):
+            await memory_shards(context, await live_peers(context), job.name)
+        await job.durable.refresh_view()
+    except BaftError as error:
+        job.log.warning("not_durable", why=str(error))
+
+
+def _newest_sealed(job: LocalJob) -> int:
+    """Return the newest step that a local rank holds and that is not aborted, or 0."""
+    token, tables = job.token, job.machine.tables.values()
+    return max((step for table in tables if token for step in table.live_steps(token)), default=0)
+
+
+def _is_saved(job: LocalJob) -> bool:
+    view = job.view
+    return bool(
+        view and view.durable == (view.committed or view.restored) and _newest_sealed(job) <= committed_step(job)
+    )
 
 
 async def _finish_step(job: LocalJob) -> bool:
@@ -46,6 +118,18 @@ async def _finish_step(job: LocalJob) -> bool:
     if outcome.status == "unreachable":
         job.log.warning("not_durable", why=str(outcome.error))
     return outcome.status not in ("lost", "unreachable")
+
+
+def last_steps(jobs: Collection[LocalJob]) -> dict[str, LastStep]:
+    """Return the preempted jobs whose newest step is durable, for a `baftd run` that outlives the daemon."""
+    steps = {}
+    for job in jobs:
+        view = job.view
+        if view is not None and view.token is not None and job.signaled_in == view.token:
+            newest = view.committed or view.restored
+            if newest is not None and newest == view.durable:
+                steps[job.name] = LastStep(view.token.epoch, newest.step, job.durable.path_of(newest))
+    return steps
 
 
 def format_pending(jobs: Collection[LocalJob]) -> str:

@@ -7,13 +7,21 @@ import asyncio
 from baftd.checkpoint.model.ids import CheckpointId
 from baftd.daemon.job._durable_requests import RECHECK_INTERVAL, Reason, Request
 from baftd.daemon.job.local_job import LocalJob
-from baftd.daemon.runtime._fanout import REQUEST_TIMEOUT, ask_node, expedite_writes, live_peers, memory_shards
+from baftd.daemon.runtime._fanout import (
+    REQUEST_TIMEOUT,
+    ask_node,
+    expedite_writes,
+    live_peers,
+    memory_shards,
+    until_stalled,
+)
+from baftd.daemon.runtime._progress import WRITES
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.wire_convert import wire_token
 from baftd.errors import Degraded, UsageError
 from baftd.wire.messages.nodes import InventoryReply, InventoryRequest
 
-__all__ = ["newest_persistable", "persist_newest", "persist_parent"]
+__all__ = ["newest_persistable", "persist_newest", "persist_parent", "report_parent"]
 
 
 def newest_persistable(job: LocalJob) -> CheckpointId | None:
@@ -30,12 +38,12 @@ def newest_persistable(job: LocalJob) -> CheckpointId | None:
 
 
 async def persist_newest(
-    context: DaemonContext, job: LocalJob, *, timeout: float = 600.0, hold: bool = False
+    context: DaemonContext, job: LocalJob, *, timeout: float | None = None, hold: bool = False
 ) -> CheckpointId | None:
     """Make the newest checkpoint committed in memory durable, and wait for the write.
 
     Args:
-        timeout: Seconds to wait.
+        timeout: Seconds without progress on any node after which the wait ends. Defaults to `durable_timeout`.
         hold: Keep renewing the hold that a restore in progress has placed on other nodes' slots.
 
     Returns:
@@ -51,27 +59,28 @@ async def persist_newest(
         return None
     await context.coordinator.require(job.name)
     await job.flush()
-    await _report_parent(context, job)
+    await report_parent(context, job)
     token, newest = job.token, newest_persistable(job)
     if token is None or newest is None:
         return None
-    deadline = context.clock() + timeout
     await job.durable.refresh_view()
     pending = await job.durable.begin_wait(Request(Reason.PERSIST, token, newest.step))
+    timeout = context.settings.durable_timeout if timeout is None else timeout
+    cause = f"the write made no progress for {timeout:g} s"
+    expiry = asyncio.ensure_future(until_stalled(context, job.name, timeout, WRITES))
     try:
-        while not pending.done() and context.clock() < deadline:  # The effect on other nodes expires unless renewed.
+        while not pending.done() and not expiry.done():  # The effect on other nodes expires unless renewed.
             answers = await expedite_writes(context, [context.node, *await live_peers(context)], job.name, hold=hold)
             answers.log_errors(context, job.name)
-            await asyncio.wait([pending], timeout=min(RECHECK_INTERVAL, deadline - context.clock()))
+            await asyncio.wait([pending, expiry], timeout=RECHECK_INTERVAL, return_when=asyncio.FIRST_COMPLETED)
     finally:
         pending.cancel()
-    if pending.cancelled():
-        cause = f"the write did not finish within {timeout:g} s"
-    elif (outcome := pending.result()).status == "durable":
-        return outcome.checkpoint
-    elif outcome.status == "unreachable" and outcome.error is not None:
-        raise outcome.error
-    else:
+        expiry.cancel()
+    if not pending.cancelled():
+        if (outcome := pending.result()).status == "durable":
+            return outcome.checkpoint
+        if outcome.status == "unreachable" and outcome.error is not None:
+            raise outcome.error
         cause = "a node that held part of it is gone" if outcome.status == "lost" else "the write failed"
     raise Degraded(
         f"step {newest.step} of job {job.name} could not be made durable: {cause}.",
@@ -90,7 +99,7 @@ async def persist_parent(context: DaemonContext, job: LocalJob, parent: Checkpoi
     if stored is None or stored.state != "complete":
         # Other nodes may still be reporting that they loaded it.
         await job.wait_until(lambda: newest_persistable(job), REQUEST_TIMEOUT)
-        await persist_newest(context, job, timeout=context.settings.durable_timeout)
+        await persist_newest(context, job)
         stored = await context.workers.query_storage(context.tier.describe, job.name, parent)
     if stored is None or stored.state != "complete":
         raise Degraded(
@@ -100,7 +109,7 @@ async def persist_parent(context: DaemonContext, job: LocalJob, parent: Checkpoi
     return stored.path
 
 
-async def _report_parent(context: DaemonContext, job: LocalJob) -> None:
+async def report_parent(context: DaemonContext, job: LocalJob) -> None:
     """Commit the checkpoint that the epoch starts from if no process is going to load it.
 
     That is the state after `baftd restore` or a failed load. Only a committed checkpoint can be made durable.

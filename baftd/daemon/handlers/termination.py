@@ -5,7 +5,7 @@ Only one rank may have been signaled, so all ranks are asked for a snapshot of t
 If a rank has died, the others are being terminated for a restart, and the checkpoint in memory is enough. Otherwise the
 job is being preempted, by an operator or because the node and its memory are being reclaimed, and the newest complete
 step is made durable regardless of the schedule. A node that shuts down signals its daemon at the same time, and the
-daemon keeps running until its trainers' state is safe.
+daemon keeps running until that step is durable, even if the trainers cannot wait that long.
 
 If `baftd run` announces a restart, the trainers exit once the write has begun, and the next attempt starts meanwhile.
 Its resume waits for the write for as long as they would have.
@@ -17,6 +17,7 @@ import asyncio
 from math import inf
 
 from baftd.checkpoint.model.ids import FencingToken
+from baftd.checkpoint.model.slot_state import SlotState
 from baftd.daemon.durable.persist import newest_persistable
 from baftd.daemon.handlers.snapshot import SnapshotHandler
 from baftd.daemon.job._durable_requests import Outcome, Reason, Request
@@ -26,20 +27,29 @@ from baftd.daemon.recovery.rank_failures import RankFailureNotifier
 from baftd.daemon.runtime._fanout import expedite_writes, live_peers
 from baftd.daemon.runtime.clients import Client, ClientState, ClientTable
 from baftd.daemon.runtime.context import DaemonContext
+from baftd.errors import BaftError, Unreachable
 from baftd.wire.messages import Ack, TerminationNotice, TerminationRequest
 
 __all__ = ["NOTICE_GRACE", "TerminationHandler"]
 
 COMMIT_TIMEOUT = 3.0
-"""Seconds to wait for the other ranks to complete the step that a rank finished last. After that, the newest committed
-step is persisted. A trainer that takes snapshots on demand then waits on, for up to half of `exit_wait` in total.
+"""Seconds without progress of the last snapshot after which the newest committed step is persisted. A step's time
+is added, up to the same amount. A trainer that takes snapshots on demand then waits on, until half of `exit_wait`.
 """
 NOTICE_GRACE = 2.0
 """Seconds within which trainers that were signaled together with the daemon must report it. Launchers forward the
 signal a few tenths of a second later.
 """
+PROGRESS_INTERVAL = 0.25
+"""Seconds between checks of the last snapshot's progress."""
 POLL_INTERVAL = 0.05
 """Seconds between checks whether the trainers' state is safe."""
+
+
+def _snapshot_progress(job: LocalJob, step: int) -> set[tuple[int, SlotState]]:
+    """Return the stages that local ranks have reached with a snapshot of `step` or a later one."""
+    tables = job.machine.tables.items()
+    return {(rank, slot.state) for rank, table in tables for slot in table if (slot.step or 0) >= step}
 
 
 class TerminationHandler:
@@ -67,6 +77,8 @@ class TerminationHandler:
 
     def request_snapshot(self, job: LocalJob, client: Client, sealed: int = 0) -> int:
         """Ask all ranks for the trainer's newest finished step or a later one, and return the step to wait for."""
+        if client.token == job.token:
+            job.signaled_in = job.token
         if not client.accepts_snapshot_requests or client.token is None or client.token != job.token:
             return sealed
         step = max(sealed, finished_step(job, client))
@@ -74,15 +86,15 @@ class TerminationHandler:
         return step
 
     async def wait_for_trainers(self, clients: ClientTable) -> None:
-        """Wait until the state of all terminating trainers is safe. Called when the daemon itself is signaled.
+        """Wait until all terminating trainers are safe or gone. Called when the daemon itself is signaled.
 
         Trainers that report nothing within `NOTICE_GRACE` seconds were not signaled, and continue without the daemon.
         """
         clock, started = self._context.clock, self._context.clock()
         while True:
-            training = [client for client in clients if client.is_training]
-            timeout = max([NOTICE_GRACE, *(client.exit_wait for client in training if client.terminating)])
-            if not training or clock() - started >= timeout:
+            running = [client for client in clients if client.alive and not client.has_ended]
+            timeout = NOTICE_GRACE + max((client.exit_wait for client in running if client.terminating), default=0.0)
+            if not running or clock() - started >= timeout:
                 return
             await asyncio.sleep(POLL_INTERVAL)
 
@@ -121,21 +133,47 @@ class TerminationHandler:
         """Wait for the other ranks to complete `step` or a later one. The trainer keeps running meanwhile."""
         context, began = self._context, self._context.clock()
         self._rank_failures.request_flush(job)
+        job.durable.expedite()  # A running write holds slots that the last step may need.
         await job.flush()
+        timeout = COMMIT_TIMEOUT + min(COMMIT_TIMEOUT, job.progress.interval_seconds(1))
+        reached, progress_at, fallback = _snapshot_progress(job, step), context.clock(), 0
 
         def is_pending() -> bool:
             return job.token == token and not job.closed and committed_step(job) < step
 
-        await job.wait_until(lambda: not is_pending(), COMMIT_TIMEOUT)
-        if not is_pending() or not client.accepts_snapshot_requests:
-            return
-        fallback = self._persistable_step(job, client)
-        if fallback > 0 and context.tier is not None:  # the node may be reclaimed before the newer step is complete
-            await job.durable.request(token, fallback)
-        left = began + client.exit_wait / 2 - context.clock()
-        await job.wait_until(lambda: not is_pending() or job.rank_lost_in == token, left)
-        if is_pending():
+        while is_pending() and not await self._has_lost_node(job):
+            now, stages = context.clock(), _snapshot_progress(job, step)
+            # Only a rank's first snapshot counts, because ranks that never find a common step keep taking more.
+            is_digesting = any(
+                state is SlotState.SEALED and (rank, SlotState.VERIFIED) not in reached for rank, state in stages
+            )
+            if stages - reached or (is_digesting and job.verifier.is_busy):
+                reached, progress_at = reached | stages, now
+            if now - progress_at >= timeout:
+                is_hopeless = job.rank_lost_in == token or not client.accepts_snapshot_requests
+                if is_hopeless or now - began >= client.exit_wait / 2:
+                    break
+                fallback = await self._request_newest(job, client, after=fallback)
+            await job.wait_until(lambda: not is_pending(), PROGRESS_INTERVAL)
+        if is_pending() and client.accepts_snapshot_requests:
             job.log.warning("last_step_not_committed", rank=client.rank, step=step, committed=committed_step(job))
+
+    async def _has_lost_node(self, job: LocalJob) -> bool:
+        """Return True if a node of the attempt was declared lost, and has not returned."""
+        coordinator = self._context.coordinator
+        if job.withdrawn_in != job.token or not coordinator.health().reachable:
+            return False
+        try:
+            return not all(lease.alive for lease in await coordinator.nodes())
+        except Unreachable:  # unknown, so the wait runs its course
+            return False
+
+    async def _request_newest(self, job: LocalJob, client: Client, *, after: int) -> int:
+        """Have the newest committed step written at once if it is newer than `after`, and return it."""
+        step = self._persistable_step(job, client)
+        if step > after and client.token is not None and self._context.tier is not None:
+            await job.durable.request_last(client.token, step)
+        return step
 
     async def _wait_for_write(
         self, job: LocalJob, client: Client, pending: asyncio.Future[Outcome], exits_at: float | None
@@ -146,7 +184,22 @@ class TerminationHandler:
         def may_exit() -> bool:
             return exits_at is not None and job.restart_expected_in == client.token
 
-        await job.wait_until(lambda: pending.done() or not client.alive or may_exit(), inf)  # The trainer times out.
+        def is_over() -> bool:
+            return pending.done() or not client.alive or may_exit()  # The trainer times out by itself.
+
+        def is_superseded() -> bool:  # A trainer with its own handler may train on, and no write would ever finish.
+            return exits_at is not None and self._persistable_step(job, client) > requested
+
+        requested = 0
+        while not pending.done():
+            try:
+                requested = await self._request_newest(job, client, after=requested)
+            except BaftError as error:  # `pending` reports it if it lasts.
+                requested = self._persistable_step(job, client)
+                job.log.debug("coordinator_unclear", why=str(error))
+            await job.wait_until(lambda: is_over() or is_superseded(), inf)
+            if is_over():
+                break
         if pending.done():
             return True
         if exits_at is not None and may_exit():

@@ -102,7 +102,7 @@ class DirectoryCheck:
         probe_write(self._guard.root)
 
     async def _persist(self, job: LocalJob) -> None:
-        await persist_newest(self._context, job, timeout=self._context.settings.durable_timeout)
+        await persist_newest(self._context, job)
 
     async def _read_nodes(self) -> None:
         """Update the list of the nodes that have this `durable_dir`."""

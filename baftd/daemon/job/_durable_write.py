@@ -28,6 +28,7 @@ from baftd.checkpoint.node.commands import CancelPersist, SendPersistFailed, Sta
 from baftd.coordination.calls import Finish, ManifestWritten, Submission
 from baftd.coordination.interface import OUTAGE_TIMEOUT
 from baftd.daemon.job._durable_requests import Answer, Check, DurableRequests, Outcome, Reason, Repeat, Request
+from baftd.daemon.job._write_meter import WriteMeter
 from baftd.daemon.job.finalize import CheckpointFinalizer, spans_directories
 from baftd.daemon.job.journal import JobJournal
 from baftd.daemon.job.recorder import ActivityRecorder
@@ -53,6 +54,8 @@ RETRY_DELAY = 1.0
 """Seconds before a call that the coordinator has not accepted is sent again."""
 EXPEDITE_DURATION = 60.0
 """Seconds for which writes are unthrottled after another node reports that its trainers are waiting."""
+NEARLY_DONE = 0.1
+"""The remaining fraction at which a write is finished first, although it delays a preempted job's last step."""
 
 
 class WritingJob(SalvagingJob, Protocol):
@@ -65,6 +68,7 @@ class WritingJob(SalvagingJob, Protocol):
     spans: Spans
     arena: JobArena
     changed: asyncio.Event
+    withdrawn_in: FencingToken | None
 
     async def flush(self) -> None:
         """Wait until all sealed slots are reported."""
@@ -116,6 +120,7 @@ class DurableWriter:
         self._expedited_until = -inf
         self._active_finalizations = 0
         self._full_write_reason = ""
+        self.meter = WriteMeter()
 
     @property
     def _tier(self) -> Tier:
@@ -128,10 +133,16 @@ class DurableWriter:
         return bool(self.writes or self._active_finalizations)
 
     @property
+    def _idle_seconds(self) -> float:
+        """Return the time since the tier last accepted data of this job."""
+        return self._context.workers.progress.idle(self._job.name).get("write", inf)
+
+    @property
     def stall(self) -> str:
         """Describe a write that makes no progress, or return ""."""
         writes = [(write.work.stalled_seconds, checkpoint.step) for (checkpoint, _), write in self.writes.items()]
         stalled, step = max(writes, default=(0.0, 0))
+        stalled = min(stalled, self._idle_seconds)  # A shard may be waiting for the others, or being read back.
         if stalled <= STALL_TIMEOUT:
             return ""
         reason = f"{self._context.settings.durable_place} has accepted no data for {stalled:.0f} s"
@@ -142,6 +153,22 @@ class DurableWriter:
     async def request(self, token: FencingToken, step: int) -> None:
         """Request that `step` or a later one be made durable, without waiting. Raises as `Coordinator.submit`."""
         await self._submit(self.requests.want(token, step))
+
+    async def request_last(self, token: FencingToken, step: int) -> None:
+        """Request a committed step of a job that is ending, at full speed and in place of an older write."""
+        self.expedite()
+        call = self.requests.want(token, step)
+        await self._submit(call and replace(call, replace=self._may_replace(token, step)))
+
+    def _may_replace(self, token: FencingToken, step: int) -> bool:
+        """Return True if this node has much of an older step left to write, and no caller has asked for that one."""
+        job = self._job
+        done, total = self._context.workers.write_progress.totals(job.name)
+        return (
+            total - done > max(NEARLY_DONE * total, UNTHROTTLED_BYTES)
+            and job.withdrawn_in != token  # A lost node may have written its part of the older step.
+            and not any(one.reason is Reason.SAVE and one.step < step for one in self.requests.waiting)
+        )
 
     async def begin_wait(self, request: Request) -> asyncio.Future[Outcome]:
         """Send a request and return its future outcome. Cancel that to stop waiting. Raises as `Coordinator.submit`."""
@@ -260,6 +287,9 @@ class DurableWriter:
         is_awaited = self.requests.is_urgent or context.is_draining or context.clock() < self._expedited_until
         if is_awaited or shard.image_length <= UNTHROTTLED_BYTES:
             work.expedite()
+        if all(checkpoint != shard.checkpoint for checkpoint, _ in self.writes):
+            self.meter.begin(shard.checkpoint, context.clock())
+        self.meter.add_shard(shard.image_length)
         write = self.writes[key] = _ActiveWrite(threading.Event(), work, frozenset(job.machine.history.quarantined))
         context.tasks.start(self._write(command, write), f"durable write of {job.name} rank {command.rank}")
 
@@ -301,6 +331,9 @@ class DurableWriter:
         if job.closed:
             return
         job.counters.add("durable_bytes", record.nbytes if record.written is None else record.written)
+        self.meter.on_written(
+            shard.checkpoint, write.work.throttled_seconds, self._context.clock() - self._idle_seconds
+        )
         job.planner.governor.add_durable_write(record.nbytes)
         job.journal.open_manifest().write_hints()
         job.apply(job.machine.persisted(command.rank, shard.checkpoint, record.to_fields()))
@@ -433,7 +466,7 @@ class DurableWriter:
             self._finalized = None
         self.requests.on_written(checkpoint)
         self._job.counters.add("durable_written")
-        self._job.log.info("durable", step=checkpoint.step, epoch=checkpoint.epoch, path=self._path(checkpoint))
+        self._job.log.info("durable", step=checkpoint.step, epoch=checkpoint.epoch, path=self.path_of(checkpoint))
 
     def retain(self, event: ApplyRetention) -> None:
         """Delete expired checkpoints. If nodes share the directory, only the one that has finalized does."""
@@ -495,7 +528,7 @@ class DurableWriter:
         """Handle the end of the job, and explain a last step that is only in memory."""
         job, step = self._job, event.checkpoint.step if event.checkpoint is not None else 0
         if event.tier == "durable":
-            job.log.info("finished", step=step, tier="durable", path=self._path(event.checkpoint))
+            job.log.info("finished", step=step, tier="durable", path=self.path_of(event.checkpoint))
             self.requests.on_finished(Outcome("durable", event.checkpoint, note=job.divergence.problem))
         else:
             if event.checkpoint is None:
@@ -525,9 +558,10 @@ class DurableWriter:
             return error_reply(outcome.error, id=id)
         step = outcome.checkpoint.step if outcome.checkpoint is not None else 0
         if outcome.status == "durable":
-            return Saved(id=id, step=step, tier="durable", path=self._path(outcome.checkpoint), note=outcome.note)
+            return Saved(id=id, step=step, tier="durable", path=self.path_of(outcome.checkpoint), note=outcome.note)
         return Saved(id=id, step=step, tier="memory", note=outcome.note) if outcome.status == "memory" else Ack(id=id)
 
-    def _path(self, checkpoint: CheckpointId | None) -> str:
+    def path_of(self, checkpoint: CheckpointId | None) -> str:
+        """Return where a checkpoint is stored, or ""."""
         place = self._context.settings.durable_place
         return f"{place}/{self._job.name}/{checkpoint}" if place and checkpoint else ""

@@ -132,6 +132,8 @@ class LocalJob:
         """The strongest evidence, from any node, that an attempt cannot continue."""
         self.restart_expected_in: FencingToken | None = None
         """The attempt, if any, after which `baftd run` stays on this node."""
+        self.signaled_in: FencingToken | None = None
+        """The latest attempt in which a trainer on this node received SIGTERM."""
         self.final_writes: dict[asyncio.Future[Outcome], float] = {}
         """Waits for the durable write of an ended attempt, which a new epoch would fence -> their deadlines."""
         self.withdrawn_in: FencingToken | None = None

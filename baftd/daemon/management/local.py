@@ -172,7 +172,7 @@ class LocalOperations:
         job.apply(job.machine.apply_view(await self._context.coordinator.view(job.name)))
         newest = () if job.view is None else (newest_persistable(job), job.view.restored, *job.view.persisting)
         if isinstance(request, PersistNewest) or CheckpointId(*request.checkpoint) in newest:
-            await persist_newest(self._context, job, timeout=self._context.settings.durable_timeout)
+            await persist_newest(self._context, job)
 
     def _copy_shard(self, request: CopyShard) -> ShardCopied:
         settings = self._context.settings

@@ -150,7 +150,7 @@ class ReplicaFlusher:
             return job.token == token
 
         try:
-            if await is_current() and not await persist_newest(context, job, timeout=context.settings.durable_timeout):
+            if await is_current() and not await persist_newest(context, job):
                 raise Degraded("its shards could not all be loaded into slots.")
         except BaftError:
             if await is_current():

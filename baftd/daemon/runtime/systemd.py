@@ -18,6 +18,8 @@ STATUS_INTERVAL = 5.0
 """Longest time between notifications, in seconds."""
 PINGS_PER_TIMEOUT = 4
 """Watchdog notifications per watchdog timeout."""
+STOP_EXTENSION = 60
+"""Seconds by which each notification of a stopping daemon defers its SIGKILL. It abandons stalled writes itself."""
 
 
 class SystemdNotifier:
@@ -31,7 +33,7 @@ class SystemdNotifier:
         """State changes that have not been delivered yet."""
         self._describe: Callable[[], str] = str
         self._timer: asyncio.TimerHandle | None = None
-        self._failing = False
+        self._failing = self._is_stopping = False
 
     @classmethod
     def from_environment(cls, environ: MutableMapping[str, str]) -> SystemdNotifier:
@@ -54,6 +56,7 @@ class SystemdNotifier:
     def stopping(self, status: str) -> None:
         """Report that shutdown has begun, and what it is waiting for."""
         self._states.append("STOPPING=1")
+        self._is_stopping = True
         self._describe = lambda: status
         self._notify()
 
@@ -67,6 +70,8 @@ class SystemdNotifier:
             return
         self.close()
         lines = [*self._states, f"STATUS={' '.join(self._describe().split())}"]
+        if self._is_stopping:
+            lines.append(f"EXTEND_TIMEOUT_USEC={STOP_EXTENSION * 1_000_000}")
         interval = STATUS_INTERVAL
         if self._watchdog_timeout:
             lines.append("WATCHDOG=1")

@@ -154,7 +154,7 @@ class IncrementalWrite:
         if self.readback:
             data = ShardData(ops, directory.path, manifest)
             try:
-                data.read(ShardRead(manifest, TransferControl(self.bounds.clock), data.label))
+                data.read(ShardRead(manifest, self.bounds.for_readback(self.shard.length), data.label))
             except VerificationFailed as error:
                 if base is None:
                     raise

@@ -196,7 +196,8 @@ class DirectoryTier:
             try:
                 self._ops.fsync(fd)
                 if self._readback:
-                    read_file(self._ops, fd, ShardRead(manifest, TransferControl(self._clock), f"{label} read back"))
+                    control = bounds.for_readback(shard.length)
+                    read_file(self._ops, fd, ShardRead(manifest, control, f"{label} read back"))
             finally:
                 self._ops.close(fd)
             writing.finalize(temporary, path)

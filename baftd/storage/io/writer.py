@@ -63,6 +63,11 @@ class TransferControl:
         (self.cancel if self.cancel is not None else threading.Event()).wait(delay)
         self._check(what)
 
+    def for_readback(self, written: int) -> TransferControl:
+        """Return the control for reading back this transfer's `written` bytes, which counts as its progress."""
+        report = self.progress
+        return TransferControl(self.clock, cancel=self.cancel, progress=report and (lambda _: report(written)))
+
     def _check(self, what: str) -> None:
         if self.cancel is not None and self.cancel.is_set():
             raise Degraded(f"{what} was canceled. No partial data was left behind.")

@@ -84,8 +84,10 @@ def signaled_trainer(monkeypatch: pytest.MonkeyPatch) -> tuple[TerminationHandle
 )
 def test_the_trainer_sets_the_deadline(monkeypatch: pytest.MonkeyPatch, fields: dict[str, Any], seconds: int) -> None:
     handler, job, client = signaled_trainer(monkeypatch)
+    job.progress.interval_seconds.return_value = 0
+    job.context.clock = lambda: sum(call.args[1] for call in job.wait_until.call_args_list)
     asyncio.run(handler.on_ending(job, client, TerminationRequest(TOKEN, 0, 5, **fields)))
-    assert job.wait_until.call_args.args[1] == seconds / 2  # the wait for a common step
+    assert job.context.clock() == seconds / 2  # the wait for a common step
     job.context.clock = count(seconds + TERMINATION_TIMEOUT).__next__
     assert [job.recorder.was_terminated(client, rank_lost=True) for _ in range(2)] == [True, False]
 
@@ -98,4 +100,4 @@ def test_a_signaled_daemon_stays_for_as_long_as_its_trainer_waits(
     handler.on_notice(client, TerminationNotice(TOKEN, 0, exit_wait))
     job.context.clock = count().__next__
     asyncio.run(handler.wait_for_trainers(cast("Any", [client])))
-    assert job.context.clock() == seconds + 1
+    assert job.context.clock() == seconds + termination.NOTICE_GRACE + 1

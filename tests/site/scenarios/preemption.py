@@ -1,0 +1,91 @@
+"""SIGTERM to every process of a job whose final save takes longer than its trainers wait."""
+
+from signal import SIGKILL, SIGTERM
+
+from tests.site.hardware import Rates
+from tests.site.kernel import kernel
+from tests.site.registry import scenario
+from tests.site.spec import REFERENCE
+
+GOAL_SECONDS = 50
+SLOW_DISK = {"ranks_per_node": 1, "rates": Rates(disk=0.05)}
+"""A write takes 40 s."""
+
+
+def _preempt(site, within, *, save_last_step=True):
+    """Signal everything, check that the newest step is durable in time, and continue on new nodes."""
+    nodes, step, began = list(site.nodes), site.step, site.log.elapsed
+    site.send(SIGTERM, *(process for node in nodes for process in node.processes))
+    site.wait_until(lambda: not any(node.daemon.alive for node in nodes), "the exit of the daemons", within + 30)
+    assert site.committed["durable"] == site.committed["memory"] >= step * save_last_step, site.committed
+    seconds = max((event.time - began for event in site.log.find("durable")), default=0)
+    site.log.add("final_save", seconds=round(seconds, 1), signaled_at=step, step=site.committed["durable"])
+    assert seconds <= within, f"the final save took {seconds:.1f} s"
+    assert not site.log.find("threads_hang") + site.log.find("durable_write_failed")
+    assert not [event for event in site.log.find("not_safe") if "baftd start" in str(event)]
+    if save_last_step:
+        site.wait_until(lambda: not any(node.processes for node in nodes), "the exit of baftd run", 5)
+        assert sum("is durable" in event.fields["text"] for event in site.log.find("run")) == len(nodes)
+    for node in nodes:
+        site.lose(node)
+        site.boot()
+    assert site.wait_for_resume().step == site.committed["durable"]
+
+
+@scenario(nodes=[1, 2, 4], **REFERENCE, full=True)
+def preemption_at_any_time(site):
+    site.sleep(150 + kernel.random.uniform(0, 40))
+    _preempt(site, GOAL_SECONDS)
+
+
+@scenario(nodes=[1, 2], **REFERENCE, settings={"durable_every": "150 s"}, full=True)
+def preemption_during_a_large_write(site):
+    site.sleep(155 + kernel.random.uniform(0, 60))
+    _preempt(site, GOAL_SECONDS)
+
+
+@scenario(nodes=[1, 2], **REFERENCE, full=True)
+def preemption_during_startup(site):
+    site.sleep(kernel.random.uniform(5, 100))
+    _preempt(site, GOAL_SECONDS + 20, save_last_step=False)
+
+
+@scenario(**SLOW_DISK, settings={"durable_every": "20 steps"})
+def last_step_replaces_a_write(site):
+    site.wait_until(lambda: site.committed["memory"] >= 21, "a scheduled write")
+    _preempt(site, 52)
+    assert len({event.fields["step"] for event in site.log.find("durable")}) == 1
+
+
+@scenario(ranks_per_node=1, full=True)
+def daemons_wait_for_the_slowest_disk(site):
+    """The write outlasts every fixed timeout. The node that finalizes has long written its own shard."""
+    site.wait_until(lambda: site.committed["memory"] >= 5, "commits")
+    site.nodes[1].hardware.rates = Rates(disk=0.0033)
+    _preempt(site, 900)
+
+
+@scenario(ranks_per_node=1, full=True)
+def last_digest_outlasts_the_trainers(site):
+    site.wait_until(lambda: site.committed["memory"] >= 5, "commits")
+    site.nodes[1].hardware.rates = Rates(digest=0.03)
+    _preempt(site, 300, save_last_step=False)
+
+
+@scenario(nodes=[1, 2], ranks_per_node=1, rates=Rates(copy=0.5))
+def preemption_during_a_restore(site):
+    site.wait_until(lambda: site.committed["memory"] >= 5, "commits")
+    site.send(SIGKILL, site.ranks[0])
+    assert site.log.wait_for_next("hello", 60)
+    site.sleep(kernel.random.uniform(0, 2))
+    _preempt(site, 30, save_last_step=False)
+
+
+@scenario(ranks_per_node=1, trainer_settings={"exit_wait": "200 s"})
+def no_wait_for_a_step_of_a_lost_node(site):
+    site.wait_until(lambda: site.step > site.committed["memory"] >= 5, "an uncommitted step")
+    site.lose(site.nodes[1])
+    rank = site.ranks[0]
+    site.send(SIGTERM, rank)
+    site.wait_until(lambda: not rank.alive, "the rank's exit", site.nodes[0].settings.node_lease + 10)
+    site.boot()
