@@ -467,6 +467,9 @@ class Checkpointer(LoopCheckpointer):
         self._offloaded = 0
         return found
 
+    def _restored_sources(self) -> Sequence[Source]:
+        return () if self._state.accelerator is None else self._state.refresh()
+
     def _collect(self) -> Sequence[Source]:
         wait_if_blocking(self._state.accelerator)
         sources = self._state.refresh()

@@ -9,13 +9,24 @@ from __future__ import annotations
 import contextlib
 import os
 import threading
-from collections.abc import Container, Hashable, Iterable, Iterator
+from collections.abc import Callable, Container, Hashable, Iterable, Iterator
 from dataclasses import dataclass, replace
 
+from baftd.display import format_bytes
+from baftd.errors import NoRoom
 from baftd.memory import preflight
 from baftd.memory.arena import ArenaRoot
 
-__all__ = ["MemoryBudget"]
+__all__ = ["MemoryBudget", "PrivateMemory"]
+
+
+@dataclass(frozen=True)
+class PrivateMemory:
+    """A trainer's buffers outside the file system, in bytes. They count for as long as `is_held` returns True."""
+
+    allocated: int
+    requested: int
+    is_held: Callable[[], bool]
 
 
 @dataclass(frozen=True)
@@ -48,6 +59,7 @@ class MemoryBudget:
         self._limit = limit
         self._reserve = reserve
         self._reservations: dict[tuple[str, Hashable], _Reservation] = {}
+        self._private: dict[Hashable, PrivateMemory] = {}
         self._lock = threading.Lock()
 
     def check(self, *, own: int = 0, others: int = 0, held: int = 0, fetched: int = 0) -> preflight.Headroom:
@@ -133,6 +145,22 @@ class MemoryBudget:
         finally:
             self.cancel(job, growth)
 
+    def reserve_private(self, key: Hashable, memory: PrivateMemory, *, margin: int = 0) -> None:
+        """Replace the private memory under `key`. Raise `NoRoom` unless its requested part and `margin` fit."""
+        with self._lock:
+            others = {name: other for name, other in self._private.items() if other.is_held()}
+            self._private = others | {key: replace(memory, requested=0)}
+            if memory.requested:
+                # Neither the file system nor the daemon's cgroup is charged for it.
+                readings = replace(self._read(self._reservations.copy().values()), fs_free=1 << 62, cgroups=())
+                if (left := preflight.available(readings, self._reserve) - margin) < memory.requested:
+                    raise NoRoom(
+                        f"a buffer of {format_bytes(memory.requested)} does not fit: host memory and memory_limit "
+                        f"leave {format_bytes(max(0, left))} besides the slots and replicas.",
+                        hint="Free host memory, raise memory_limit or use fewer slots.",
+                    )
+                self._private = others | {key: memory}
+
     def cancel(self, job: str, key: Hashable) -> None:
         """Drop a reservation, if it exists. Memory that its files occupy stays in use."""
         self._reservations.pop((job, key), None)
@@ -158,6 +186,9 @@ class MemoryBudget:
     def _read(self, reservations: Iterable[_Reservation]) -> preflight.MemoryLimits:
         # Reservations are read first: memory that is allocated meanwhile then counts twice instead of not at all.
         reserved = sum(reservation.unused() for reservation in reservations)
+        private = [memory for memory in self._private.values() if memory.is_held()]
+        requested = sum(memory.requested for memory in private)
         readings = preflight.read(self._root.shm_dir)
-        used = self._root.usage() if self._limit else 0
+        used = self._root.usage() + requested + sum(memory.allocated for memory in private) if self._limit else 0
+        readings = replace(readings, memory_available=readings.memory_available - requested)
         return replace(readings, reserved=reserved, memory_limit=self._limit, arena_used=used)

@@ -45,6 +45,7 @@ _NEEDS_HELLO = (
     messages.Resume,
     messages.Restored,
     messages.Declare,
+    messages.ReserveBuffers,
     messages.Begin,
     messages.Seal,
     messages.Skip,

@@ -124,7 +124,7 @@ class StepRunner:
         self.check_gate()
         if state.steps.snapshot is not None:
             snapshots.guard(state.steps.current, snapshots.seal, None)  # no barrier ran in this step
-        if waited := snapshots.wait_for_audit():  # belongs to the audited period, which is atypical
+        if waited := snapshots.wait_for_audit(force):  # belongs to the audited period, which is atypical
             self.counters.held_seconds += waited
             began, began_ns = began + waited, began_ns + int(waited * 1e9)
         granted = snapshots.close_period(step)

@@ -22,7 +22,10 @@ from baft_client.adapter.accumulation import AccumulationTracker
 from baft_client.connection.auto_attach_report import is_auto_attached, record_problem
 from baft_client.device import script_errors
 from baft_client.process.exit_reason import current_error, describe_error
+from baft_client.restore.dedup_reader import DedupShardReader
+from baft_client.restore.shard_reader import ShardReader
 from baft_client.session import Session, check_pin
+from baft_client.snapshot import device_shard
 from baft_client.snapshot.aux_state import AuxState
 from baft_client.snapshot.controller import ScheduleInfo
 from baft_client.snapshot.standby_budget import Stopwatch
@@ -218,6 +221,10 @@ class LoopCheckpointer(LegacyHooks, ABC):
         """Return whether the loop has left an epoch that a resumed run would enter again to repeat its closing work."""
         return False
 
+    def _restored_sources(self) -> Sequence[Source]:
+        """Return the tensors right after a restore, if their devices are known by then. Must not run user code."""
+        return ()
+
     def _after_save(self) -> None:
         """Run adapter-specific work after a successful `save()`."""
 
@@ -266,7 +273,22 @@ class LoopCheckpointer(LegacyHooks, ABC):
         self._step = resumed.step
         self._hooks.resumed(resumed.updates)
         self._updates_at_boundary = self._hooks.updates
+        if resumed.image is not None:
+            self._prepare_slots(resumed.image)
         return resumed.step
+
+    def _prepare_slots(self, image: ShardReader | DedupShardReader) -> None:
+        """Start on the slots now if the tensors match the checkpoint's, so that the first step will add none."""
+        saved = {entry.name: entry.nbytes for entry in image.entries.values()}
+        if sum(saved.values()) <= device_shard.SMALL_BYTES:
+            return
+        try:
+            sources = self._restored_sources()
+        except BaftError as error:  # such as offloaded state. The first step reports it if it lasts
+            self._log.debug("not_prepared", why=str(error))
+            return
+        if {source.entry.name: source.entry.nbytes for source in sources} == saved:
+            self._session.prepare(sources, image.small)
 
     def step(self) -> None:
         """Mark the end of a training step and start its snapshot if one is due.
@@ -472,6 +494,7 @@ class LoopCheckpointer(LegacyHooks, ABC):
         build(schedule, stages, micro, 1)
         if not 0 <= stage < stages:
             raise UsageError(f"invalid pipeline stage: expected 0 <= stage < {stages}, got {stage}.")
+        self._session._state.must_register |= self._session._snapshots.is_registered and not self._since_resume
         self._session.stages = (stage,)
         self._session.schedule = ScheduleInfo(
             name=schedule, ranks=stages, place=stage, stages=stages, own=[stage], micro=micro

@@ -49,6 +49,7 @@ from baft_client.process.run_reporter import RunReporter
 from baft_client.saving import SAVE_TIMEOUT, StepSaver
 from baft_client.snapshot.clock_windows import ClockWindows
 from baft_client.snapshot.controller import SnapshotController
+from baft_client.snapshot.device_shard import is_large
 from baft_client.snapshot.records import Capture
 from baft_client.snapshot.registrar import RankDescription
 from baft_client.snapshot.registration import RegisteredLayout
@@ -347,6 +348,16 @@ class Session:
         self._handshake.restored(ok, reason)
         if ok:
             self._start_training()
+
+    def prepare(self, sources: Sequence[Source], small: object) -> None:
+        """Have the slots of a large state on a device allocated and pinned while the first step runs. Optional.
+
+        Call this after `restored`, if the first `boundary` is expected to get the same tensors and a `small` of about
+        the same size. Set `stages`, `coordinates` and `schedule` first.
+        """
+        if self.undeclared and is_large(sources):
+            with self.run_reporter.waiting():
+                self._snapshots.registrar.register_early(self._state.steps.current, sources, small)
 
     # ------------------------------------------------------------------------------------ every step
 

@@ -126,6 +126,9 @@ def _scaled_constants(scale):
         "baftd.daemon.slots.parity_store": {"BUFFER_ALIGNMENT": 4096, "DECODE_BATCH_BYTES": 2 * PIECE},
         "baftd.daemon.handlers.provision": {"SMALL_POOL_BYTES": 0},
         "baft_client.device.streams": {"MIN_POLL_INTERVAL": 0.02, "MAX_POLL_INTERVAL": 0.05},  # to save real time
+        "baft_client._parallel": {"PIECE_BYTES": PIECE},
+        "baft_client.device.host_memory": {"PIN_BYTES": PIECE},
+        "baft_client.snapshot.device_shard": {"SMALL_BYTES": scale},
         "baft_client.snapshot.pending": {"MIN_POLL_INTERVAL": 0.02, "MAX_POLL_INTERVAL": 0.05},
     }
 
@@ -139,6 +142,7 @@ def install(spec):
         replace(module, **{key: scale(vars(module)[key]) if new is scale else new for key, new in constants.items()})
 
     from baft_client.engine import fallback
+    from baft_client.snapshot import device_shard
     from baftd.memory import _memory_file, arena, preflight
     from baftd.peers.timeouts import TransferTimeouts
 
@@ -152,6 +156,14 @@ def install(spec):
     replace(os, pwrite=charged(os.pwrite, lambda fd, data, offset: _use_file(fd, len(data), "copy")))
     replace(os, posix_fallocate=_allocate)
     replace(os, fsync=lambda fd: kernel.sleep(kernel.delay(0.002)))
+    digest_chunks, overwrite = fallback.digest_chunks, device_shard._overwrite
+
+    def charged_overwrite(address, nbytes, *, sparse):  # a sparse pass reads and writes one cache line in 64
+        kernel.sleep(kernel.process.node.hardware.reserve_memory(nbytes / 32 if sparse else nbytes, "copy"))
+        overwrite(address, nbytes, sparse=sparse)
+
+    replace(device_shard, _overwrite=charged_overwrite)
+    replace(fallback.PythonEngine, digest=staticmethod(charged(digest_chunks, lambda _, n: use_memory(n, "digest"))))
     replace(fallback, digest_chunks=charged(fallback.digest_chunks, lambda address, nbytes: use_memory(nbytes, "copy")))
     file = _memory_file.MemoryFile
     replace(file, _populate=lambda self, address, offset, nbytes: _allocate(self.fd, offset, nbytes, locked=False))

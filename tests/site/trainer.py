@@ -73,6 +73,8 @@ def _train(site, group, rank, session):
     session.restored()
     site.oracle.on_restored(group.attempt, resumed, origin)
 
+    if step:  # a new job has no optimizer state yet
+        session.prepare(sources, {"attempt": origin})
     kernel.sleep(spec.compile_seconds if step else 0)
     lag = spec.skew * rank / spec.world
     while step < spec.steps:

@@ -124,6 +124,13 @@ class SlotAllocator:
             self._pools[rank].retry()
         return self.reconcile(EffectsBuilder())
 
+    def set_unpinned(self, rank: int, slots: Collection[int]) -> Effects[NodeCommand] | None:
+        """Record the slots that the rank's trainer has yet to pin. Return None if nothing changes."""
+        if rank not in self._state.trainers or self._pool(rank).unpinned == frozenset(slots):
+            return None
+        self._pool(rank).unpinned, self._state.trainers[rank].new_slot = frozenset(slots), True
+        return self.reconcile(EffectsBuilder())
+
     def released(self, rank: int, slot: int, generation: int) -> Effects[NodeCommand]:
         """Record that a slot's memory is free."""
         self._pool(rank).finish(slot, generation, Backing.RELEASING)
@@ -415,7 +422,7 @@ class SlotAllocator:
             return
         if granted and pool.is_shrinking:  # A slot must stay free long enough for a `tick` to release it.
             return
-        slot = self._choose(table, trainer.writer)
+        slot = self._choose(table, trainer.writer, table.slots.keys() - pool.unpinned)
         spare = (DispositionReason.EMPTY, DispositionReason.LIGHT)
         if slot is not None and granted and self._reason(table, slot) not in spare:
             slot = None

@@ -116,6 +116,8 @@ class SlotPool:
         """Why the last slot could not be backed. Cleared once one is backed or none has been missing for a while."""
         self.is_short = False
         """The trainer has lacked a slot since the denial."""
+        self.unpinned: frozenset[int] = frozenset()
+        """The slots that the trainer has yet to pin. They are not granted."""
         self._table = table
         self.target = max(minimum, self.backed)
         """The number of slots that should be backed."""
@@ -135,7 +137,9 @@ class SlotPool:
 
     @property
     def is_growing(self) -> bool:
-        """True if a slot is about to get memory. Retries after a denial do not count."""
+        """True if a slot is about to get memory, or is being pinned. Retries after a denial do not count."""
+        if self.unpinned and any(slot.is_backed and slot.index in self.unpinned for slot in self._table):
+            return True
         return not self.denial and self.backed < self.target
 
     @property

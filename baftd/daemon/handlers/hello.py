@@ -77,6 +77,7 @@ class HelloHandler:
             fenced=fenced,
             lock_path=client.lock_path,
             lock_file_id=file_id(client.lock_path),
+            reserves_buffers=True,
             fixed_interval=self._context.settings.interval is not None,
             overhead_budget=self._context.settings.overhead_budget,
         )

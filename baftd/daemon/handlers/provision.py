@@ -18,13 +18,15 @@ from baftd.daemon.durable.allocation import allocate
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.runtime.clients import Client
 from baftd.daemon.runtime.context import DaemonContext
+from baftd.daemon.slots.margin import slot_margin
 from baftd.errors import BaftError, NoRoom
+from baftd.memory.budget import PrivateMemory
 from baftd.memory.control import ControlPage
 from baftd.memory.slot_file import IMAGE_OFFSET, SlotFile, file_size
-from baftd.wire.messages import Declare
+from baftd.wire.messages import Ack, Declare, ReserveBuffers
 from baftd.wire.messages.training import MAX_SPARE_SLOTS
 
-__all__ = ["RankSlots", "SlotProvisioner"]
+__all__ = ["RankSlots", "SlotProvisioner", "reserve_buffers"]
 
 SMALL_POOL_BYTES = 64 << 20
 """Total size up to which a rank's slots are backed before `Declared` is sent, so that it snapshots its first step."""
@@ -47,6 +49,17 @@ class RankSlots:
     unbacked: list[int]
     minimum: int
     pinned: bool
+
+
+async def reserve_buffers(job: LocalJob, client: Client, message: ReserveBuffers) -> None:
+    """Count a rank's bounce buffers. Raises `NoRoom` if another would take the memory of slots or replicas."""
+    context = job.context
+    buffers = PrivateMemory(message.allocated, message.requested, lambda: client.alive and not client.has_ended)
+    async with context.allocation_lock:  # also keeps a rank's messages in order
+        margin = slot_margin(job, client.rank, context.required_slots * message.requested)
+        key = (job.name, client.rank, client.writer)
+        await context.workers.urgent(lambda: context.memory.reserve_private(key, buffers, margin=margin))
+    context.server.send(client.peer, Ack(id=message.id))
 
 
 class SlotProvisioner:
@@ -226,6 +239,8 @@ class SlotProvisioner:
         small = total <= SMALL_POOL_BYTES and total <= SMALL_POOL_SHARE * context.available_memory(self._job.name)
         if self._on_device:  # Pinned slots are never released, so a passing need must not claim many.
             files = (files if small else self._required + 1) + min(message.spare_slots, MAX_SPARE_SLOTS)
+            if context.replicates:  # Replication needs them all, and one that is added later is slow to pin.
+                return files, files
         # A strict trainer would raise at a snapshot that is skipped for lack of a slot.
         fixed = small or self._client.strict or message.spare_slots or not message.sparse_slots
         return files if fixed else self._required, files

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from baftd.daemon.handlers.hello import HelloHandler
+from baftd.daemon.handlers.provision import reserve_buffers
 from baftd.daemon.handlers.rendezvous import RendezvousClient
 from baftd.daemon.handlers.resume_shards import ResumeShards
 from baftd.daemon.handlers.snapshot import SnapshotHandler
@@ -22,6 +23,7 @@ from baftd.wire.messages import (
     Hello,
     Leave,
     Request,
+    ReserveBuffers,
     Restored,
     Resume,
     Save,
@@ -76,6 +78,8 @@ class TrainerHandler:
             self.shards.stop_reading(job, client)
             await self._snapshots.register(job, client, message)
             self._rendezvous.mark_loaded(job, client)
+        elif isinstance(message, ReserveBuffers):
+            await reserve_buffers(job, client, message)
         elif isinstance(message, Begin):
             self._snapshots.begin(job, client, message)
             self._requester.on_begin(job, client)

@@ -41,7 +41,7 @@ TIERS: tuple[TierName, ...] = get_args(TierName)
 """From the least to the most durable."""
 SKIP_REASONS = (
     "no_slot", "no_room", "no_daemon", "not_divided", "late", "torn", "cadence", "paused", "asked", "cancelled",
-    "other",
+    "pinning", "other",
 )  # fmt: skip
 """The kinds of skipped snapshots that are counted separately. A trainer can send any text."""
 STALL_BUCKETS = (0.0003, 0.001, 0.003, 0.01, 0.03, 0.1, 0.3, 1.0, 3.0, 10.0)

@@ -72,6 +72,8 @@ class QueryHandler:
         if aborted is not None and aborted[0].epoch == client.token.epoch:
             pong.aborted = (aborted[0].step, aborted[1][:4000])
         try:
+            if (effects := job.machine.allocator.set_unpinned(client.rank, ping.unpinned)) is not None:
+                job.apply(effects)
             pong.problems += job_problems(job)
         except Exception:  # an error here would end the daemon's receive loop
             self._context.counters.add("internal_errors")

@@ -115,6 +115,7 @@ from baftd.wire.messages.training import (
     Leave,
     Ping,
     Pong,
+    ReserveBuffers,
     Restored,
     Resume,
     Save,
@@ -185,6 +186,7 @@ __all__ = [
     "RemovedPin",
     "Reply",
     "Request",
+    "ReserveBuffers",
     "RestoreReply",
     "RestoreRequest",
     "RestoreSource",
@@ -232,7 +234,7 @@ ManagementRequest: TypeAlias = PinRequest | UnpinRequest | ForkRequest | RemoveR
 SupervisorRequest: TypeAlias = HangReport | AttemptEnded | RestartNotice | FailuresRequest | HeadRequest
 
 Request: TypeAlias = (
-    Hello | Resume | FetchChunks | Restored | Declare | Begin | Seal | Skip | Save | Finish
+    Hello | Resume | FetchChunks | Restored | Declare | ReserveBuffers | Begin | Seal | Skip | Save | Finish
     | TerminationNotice | TerminationRequest | SaveSignalNotice | Leave | Ping | Pong
     | Timings | StatusRequest | ListRequest | LayoutRequest | BubblesRequest | TraceRequest | VerifyRequest
     | RestoreRequest | GcRequest | SupervisorRequest | PrefetchRequest | StopRequest | ManagementRequest

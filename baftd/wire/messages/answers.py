@@ -82,6 +82,8 @@ class Welcome(Message, tag="welcome"):
     """The daemon's setting, or 0 if it is not reported."""
     lock_file_id: Text = ""
     """Device and inode of `lock_path`, with which the trainer checks that it shares the daemon's memory."""
+    reserves_buffers: bool = False
+    """The daemon accepts `ReserveBuffers`."""
 
 
 class ResumeProgress(Message, tag="resume_progress"):

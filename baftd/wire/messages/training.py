@@ -21,6 +21,7 @@ __all__ = [
     "Ping",
     "Pong",
     "Problem",
+    "ReserveBuffers",
     "Restored",
     "Resume",
     "Save",
@@ -145,9 +146,20 @@ class Declare(Message, tag="declare"):
     are allocated only if the `slots` setting is auto and they fit, and at most `MAX_SPARE_SLOTS` of them.
     """
     sparse_slots: bool = False
-    """The trainer accesses or pins a slot only once it is granted, and pins none unless `uncut` is set. The daemon may
-    then back slots in the background, so `Declared` may carry no grant, and release those that are not pinned.
+    """The trainer accesses a slot only once it is granted, and pins one only if it has memory and `uncut` is set. The
+    daemon may then back slots in the background, so `Declared` may carry no grant, and release unpinned ones.
     """
+
+
+class ReserveBuffers(Message, tag="reserve_buffers"):
+    """Replace the rank's reservation for bounce buffers. Reply: `Ack` or `ErrorReply` (no_room).
+
+    Send it only if `Welcome.reserves_buffers` is set. The reservation ends with the session.
+    """
+
+    allocated: Count
+    requested: Count = 0
+    """Additional bytes that the rank is about to allocate."""
 
 
 # ---------------------------------------------------------------- snapshots and shutdown
@@ -298,6 +310,8 @@ class Ping(Message, tag="ping"):
     """The trainer is paused, or in a call that waits for the daemon."""
     cpu_seconds: float | None = None
     """The CPU time of the trainer's process, which tells an evaluation from a hang."""
+    unpinned: Annotated[list[Count], Meta(max_length=4096)] = []
+    """The slots that the trainer has yet to pin. It would skip snapshots if one of them were granted."""
 
 
 class Pong(Message, tag="pong"):

@@ -45,6 +45,7 @@ from baftd.wire.messages import (
     Pong,
     RankLost,
     Reply,
+    ReserveBuffers,
     Restored,
     Resume,
     ResumePlan,
@@ -123,6 +124,12 @@ class SessionState(ConnectionHandler):
         """The number of open `paused()` blocks."""
         self.is_waiting: Callable[[], bool] = bool
         """Returns `Ping.waiting`."""
+        self.unpinned_slots: Callable[[], list[int]] = list
+        """Returns `Ping.unpinned`."""
+        self.buffer_bytes = 0
+        """The size of this rank's bounce buffers."""
+        self.reserves_buffers = False
+        """See `Welcome`."""
         self.progress = StallDetector()
         """Guarded by `changed`."""
         self.aborted: tuple[int, str] | None = None
@@ -365,7 +372,13 @@ class SessionState(ConnectionHandler):
 
     def make_ping(self) -> Ping:
         paused, waiting = self.pause_depth > 0, self.is_waiting()
-        return Ping(stall=self.progress.stall, paused=paused, waiting=waiting, cpu_seconds=time.process_time())
+        return Ping(
+            stall=self.progress.stall,
+            paused=paused,
+            waiting=waiting,
+            cpu_seconds=time.process_time(),
+            unpinned=self.unpinned_slots(),
+        )
 
     def on_pong(self, pong: Pong) -> None:
         problems = self._faults.report_host_faults(pong.problems, time.monotonic())
@@ -385,12 +398,20 @@ class SessionState(ConnectionHandler):
             self._plan_generation = 0
             self._drop_unused_grants()
             self.changed.notify_all()
+        self.reserves_buffers = welcome.reserves_buffers
+        if self.buffer_bytes:
+            self.report_buffers()
         if again:
             self._log.info("daemon_back", node=welcome.node, daemon=welcome.daemon_version)
         if welcome.fenced:
             self._fence("a newer run of the job has taken over")
         elif self.started_without_daemon and self.token is None:
             self._join_late()
+
+    def report_buffers(self) -> None:
+        """Send `buffer_bytes` to the daemon, without waiting. Any thread."""
+        if self.reserves_buffers and self.link is not None and self.phase == "training":
+            self.link.send_best_effort(lambda: ReserveBuffers(self.buffer_bytes), now=True)
 
     def _drop_unused_grants(self) -> None:
         """Drop the grants that the daemon repeats after a handshake, except the one that holds a standby snapshot."""

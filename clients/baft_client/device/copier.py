@@ -145,7 +145,8 @@ class StreamLayoutCopier:
                 sample = self._sample_buffer(slot, number)
                 with tensors.streams.runtime.current():
                     tensors.refresh(SourceTable.of(sources))
-                    transfers.append(Transfer(tensors, base, sample, options._replace(staged=staged)))
+                    own = options._replace(staged=staged)
+                    transfers.append(Transfer(tensors, base, sample, own, split=self.memory.has_pieces))
                 staged = max(0, staged - transfers[-1].staged)
         except BaseException:
             self.memory.release(base)

@@ -8,6 +8,7 @@ import time
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
+from baft_client._parallel import map_parallel, split_range
 from baft_client.device.host_memory import HostMemory
 from baft_client.device.interface import CopyOptions, SlotMemory
 from baft_client.device.streams import DeviceWarnings, poll_until
@@ -103,6 +104,8 @@ class StreamCopy:
         self._windows_open = False
         if self._fenced or self.abandoned or self._idle:
             return
+        if not poll_until(self.options.is_writable, timeout):
+            raise Degraded(f"the audit did not hash its reference copy within {timeout:.3g} s.")
         began = time.monotonic_ns()
         with self._lock:
             self._fenced = True
@@ -135,15 +138,17 @@ class StreamCopy:
     def _unload(self, runs: Iterable[range]) -> None:
         """Copy from the bounce buffer, if there is one, into the slot."""
         if self._base != self._slot.address:
-            for run in runs:
-                ctypes.memmove(self._slot.address + run.start, self._base + run.start, len(run))
+            slot, base = self._slot.address, self._base
+            pieces = [(run.start + at, nbytes) for run in runs for at, nbytes in split_range(len(run))]
+            total = sum(nbytes for _, nbytes in pieces)
+            map_parallel(lambda piece: ctypes.memmove(slot + piece[0], base + piece[0], piece[1]), pieces, total)
 
     def rescue(self, timeout: float) -> bool:
         """See `DeviceCopy`."""
         self._windows_open = False
         until, grace = time.monotonic() + timeout, min(MAX_GRACE, timeout / 8)
         # A device that has not finished the step has nothing to save. Leave time for the snapshots before this one.
-        if not poll_until(self.poll_boundary, timeout / 2):
+        if not poll_until(lambda: self.options.is_writable() and self.poll_boundary(), timeout / 2):
             return False
         # A training thread that is blocked in a window's launch only adds copies of the same bytes.
         if not all(transfer.rescue(grace, until) for transfer in self.transfers):
@@ -163,7 +168,7 @@ class StreamCopy:
 
     def is_idle(self) -> bool:
         """See `DeviceCopy`."""
-        if not self._idle and self._lock.acquire(blocking=False):
+        if not self._idle and self.options.is_writable() and self._lock.acquire(blocking=False):
             try:
                 if not self._idle and all(transfer.is_idle() for transfer in self.transfers):
                     self._idle = True

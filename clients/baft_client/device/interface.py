@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import NamedTuple, Protocol
 
 from baft_client.engine.base import DeviceGate
@@ -39,6 +39,8 @@ class CopyOptions(NamedTuple):
     """Indices of the sources that the slot already holds."""
     refreshed: Sequence[Piece] = ()
     """Parts of the skipped sources to copy anyway."""
+    is_writable: Callable[[], bool] = lambda: True
+    """Returns False while an audit works on the slot's stable tensors. Such a copy is gated, and gets no windows."""
 
 
 class DeviceCopy(DeviceGate, Protocol):

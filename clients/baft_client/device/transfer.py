@@ -15,6 +15,7 @@ from __future__ import annotations
 import time
 from typing import NamedTuple
 
+from baft_client.device.host_memory import split_at_pieces
 from baft_client.device.interface import CopyOptions
 from baft_client.device.runtime import Copies, Direction, Stream
 from baft_client.device.streams import Marker, poll_until
@@ -38,8 +39,12 @@ class Interval(NamedTuple):
 class Transfer:
     """One snapshot on one device. Not thread-safe. Device errors raise `Degraded`."""
 
-    def __init__(self, tensors: DeviceTensors, base: int, sample: int, options: CopyOptions) -> None:
-        """Prepare copies to the offsets from the host address `base`, and of the samples to the address `sample`."""
+    def __init__(self, tensors: DeviceTensors, base: int, sample: int, options: CopyOptions, *, split: bool) -> None:
+        """Prepare copies to the offsets from the host address `base`, and of the samples to the address `sample`.
+
+        `split` says that the memory at `base` may be pinned in several pieces.
+        """
+        self._base, self._split = base, split
         self.streams = tensors.streams
         self.tensors = tensors
         self.sample = sample
@@ -105,7 +110,7 @@ class Transfer:
             entered = streams.mark(stream)
             self._tails["compute"] = stream, None
             if self._volatile:
-                runtime.enqueue(self._volatile, Direction.TO_HOST, stream)
+                self._submit(self._volatile, Direction.TO_HOST, stream)
             if self.tensors.sample is not None:
                 self.tensors.sample(self.sample, stream)
             boundary = self._mark_tail("compute", stream)
@@ -146,11 +151,16 @@ class Transfer:
         began = self.streams.mark(stream)
         self._tails["copy"] = stream, None
         self._resample(splits[0], stream)
-        self._runtime.enqueue(copies, Direction.TO_HOST, stream)
+        self._submit(copies, Direction.TO_HOST, stream)
         self._resample(splits[1], stream)
         ended = self._mark_tail("copy", stream)
         self.copies.append(Interval(began, ended, nbytes))
         return ended
+
+    def _submit(self, copies: Copies, direction: Direction, stream: Stream) -> None:
+        if self._split and direction is Direction.TO_HOST:
+            copies = split_at_pieces(copies, self._base)
+        self._runtime.enqueue(copies, direction, stream)
 
     def _resample(self, position: int, stream: Stream) -> None:
         if (source := self.selection.split_at(position)) is not None:
@@ -159,7 +169,7 @@ class Transfer:
 
     def _copy(self, key: str, stream: Stream, copies: Copies, direction: Direction) -> Marker:
         self._tails[key] = stream, None
-        self._runtime.enqueue(copies, direction, stream)
+        self._submit(copies, direction, stream)
         return self._mark_tail(key, stream)
 
     def _mark_tail(self, key: str, stream: Stream) -> Marker:

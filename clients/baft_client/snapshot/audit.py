@@ -71,7 +71,7 @@ class AuditPolicy:
     def should_audit(self, step: int, now: float, *, forced: bool) -> bool:
         """Record a new snapshot and return whether to audit it.
 
-        `forced` rules out an automatic audit: no user code runs during this snapshot.
+        `forced` rules out an automatic audit: no user code runs during this snapshot, or another audit is pending.
         """
         index, self._snapshots = self._snapshots, self._snapshots + 1
         if not self.automatic:

@@ -114,8 +114,6 @@ class SnapshotController:
             layout=layout, state=state, skips=skips, counters=counters, audit=self._audit, clock=clock
         )
         self._pending = PendingSnapshots(state.outbox, self.results.report_pending, lambda: state.fenced)
-        self._awaits_audit = False
-        """Whether the latest snapshot is an automatic audit of device tensors."""
         self.registrar = LayoutRegistrar(
             settings, rank_info, layout=layout, state=state, link=link, skips=skips, clock=clock,
             wait_idle=lambda: layout.writer is None or self._pending.wait_idle(_flush_timeout(layout.writer.nbytes)),
@@ -223,12 +221,13 @@ class SnapshotController:
         self._attempts += 1
         if force:  # the device may be several long steps behind, and frees no slot until it has caught up
             self._pending.wait(_flush_timeout(writer.nbytes), lambda: self._state.granted > 0)
-        grant = self._grant = self._state.take_grant(FORCE_WAIT if force else 0.0)
+        grant, waits = self._state.next_grant, force or self._identity.strict
+        if grant is not None and not (waits or writer.is_ready(grant.slot, grant.generation)):
+            return self._skip_unprepared(step, "pinning", "memory for the snapshot is being pinned for the device")
+        if grant is not None or force:  # a grant that has arrived since may not be ready
+            grant = self._grant = self._state.take_grant(FORCE_WAIT if force else 0.0)
         if grant is None and self._state.allocating and not force:
-            if not self._counters.began:
-                with self._state.changed:
-                    self._state.progress.record_allocation()
-            return skip(step, "no_slot", self._state.no_grant_reason, retryable=True, expected=True, warn=False)
+            return self._skip_unprepared(step, "no_slot", self._state.no_grant_reason)
         if grant is None:
             committed = self._state.committed.get("memory", 0)
             if (
@@ -265,7 +264,7 @@ class SnapshotController:
                 writer=(self._identity.pid, self._identity.pid_start),
                 now=began,
                 pace=pace,
-                audit=self._audit.should_audit(step, began, forced=force),
+                audit=self._audit.should_audit(step, began, forced=force or self._pending.has_audit),
                 salvageable=self._audit.allows_salvage,
             )
             self._grant = None
@@ -304,6 +303,12 @@ class SnapshotController:
             max_stride=self._state.boundaries.max_stride,
         )  # fmt: skip
 
+    def _skip_unprepared(self, step: int, kind: str, why: str) -> Outcome:
+        if not self._counters.began:
+            with self._state.changed:
+                self._state.progress.record_allocation()
+        return self._skips.skip(step, kind, why, retryable=True, expected=True, warn=False)
+
     def _start_promoted(self, standby: Standby, until: float) -> None:
         """Make a standby snapshot the one in progress, and copy its device tensors by `until`. Requires `_lock`."""
         writer, snapshot, aux_state = self._layout.writer, standby.snapshot, standby.aux_state
@@ -333,7 +338,7 @@ class SnapshotController:
         audited, timeout = snapshot.audited is not None, _flush_timeout(writer.nbytes)
         windows = bool(self._windows.sources)
         # An automatic audit looks for writes by the script. A requested one checks the copy as it normally runs.
-        snapshot.deferred = self._awaits_audit = audited and self._audit.automatic
+        snapshot.deferred = audited and self._audit.automatic
         if snapshot.deferred:
             options = CopyOptions(gated=True, audited=True)
         else:
@@ -353,15 +358,17 @@ class SnapshotController:
         if self._timeline is not None and isinstance(copy, StreamCopy):
             self._timeline.copy = copy
 
-    def wait_for_audit(self) -> float:
+    def wait_for_audit(self, force: bool) -> float:
         """Wait for a pending automatic audit, whose result decides how the next snapshot is copied.
+
+        With a large state, only a forced snapshot waits. Others are dropped if the audit fails.
 
         Returns:
             The seconds that this took.
         """
-        if not self._awaits_audit:
+        if not self._pending.has_audit or (self._layout.is_large_on_device and not force):
             return 0.0
-        self._awaits_audit, began = False, self._clock()
+        began = self._clock()
         self.wait_for_copies()
         return self._clock() - began
 
@@ -565,6 +572,8 @@ class SnapshotController:
         snapshot, self.steps.snapshot = self.steps.snapshot, None
         if snapshot is not None:
             self._pending.discard(snapshot)
+        if (pinner := self._layout.pinner) is not None:
+            pinner.stop()
         self._order_update(CLOSE_TIMEOUT)
         idle = self._pending.wait_idle(0.0 if self._pending.stopped else CLOSE_TIMEOUT)
         self._pending.stop()

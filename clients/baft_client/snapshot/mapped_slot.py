@@ -6,12 +6,13 @@ import contextlib
 import ctypes
 import mmap
 import threading
+from collections.abc import Callable
 
 from baftd.checkpoint.model.slot_state import SlotState
 from baftd.errors import FormatError
 from baftd.memory.slot_file import SlotFile
 
-__all__ = ["MappedSlot"]
+__all__ = ["MappedSlot", "populate_pages"]
 
 POPULATE_STEP = 8 << 20
 """Bytes mapped per system call. Other threads' `mmap` and `munmap` calls wait for it, for under a millisecond."""
@@ -79,11 +80,17 @@ class MappedSlot:
 
 def _populate(file: SlotFile, address: int, generation: int) -> None:
     """Map a slot's pages while its grant lasts. The memory is not accessed, so the slot may be closed meanwhile."""
-    end = address + file.capacity
-    for start in range(address - address % mmap.PAGESIZE, end, POPULATE_STEP):
-        if not _is_granted(file, generation):
-            return  # mapping a released slot would allocate its memory again
-        if _libc.madvise(start, min(POPULATE_STEP, end - start), _MADV_POPULATE_READ):
+    # Mapping a released slot would allocate its memory again.
+    pages = range(address - address % mmap.PAGESIZE, address + file.capacity)
+    populate_pages(pages, lambda: _is_granted(file, generation))
+
+
+def populate_pages(pages: range, proceed: Callable[[], bool] = lambda: True) -> None:
+    """Enter a range of addresses into the page tables, for as long as `proceed` returns True."""
+    for start in pages[::POPULATE_STEP]:
+        if not proceed():
+            return
+        if _libc.madvise(start, min(POPULATE_STEP, pages.stop - start), _MADV_POPULATE_READ):
             return  # an older kernel, or the slot has been unmapped
 
 

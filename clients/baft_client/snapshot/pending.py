@@ -34,6 +34,8 @@ class _Pending:
     phase: Literal["open", "checked", "dropped"] = "open"
     """"open" until the staging barrier, then "checked" if the mutation checks on the host passed."""
     awaits_boundary: bool = True
+    suspect: bool = False
+    """Whether it started before an automatic audit found that the script writes to the state during copies."""
 
 
 class PendingSnapshots:
@@ -61,6 +63,11 @@ class PendingSnapshots:
 
     def __len__(self) -> int:
         return len(self._items)
+
+    @property
+    def has_audit(self) -> bool:
+        """Whether an automatic audit has no result yet."""
+        return bool(self._items) and any(one.snapshot.deferred and one.phase != "dropped" for one in tuple(self._items))
 
     def add(self, snapshot: Snapshot, writer: ShardWriter) -> None:
         """Track a snapshot whose device copy has been started."""
@@ -143,9 +150,16 @@ class PendingSnapshots:
                 self._remove(item)
 
     def _seal(self, item: _Pending) -> None:
+        if item.suspect:
+            detail = "the audit of an earlier step found a write during its copy"
+            self._fail(item, Torn("audit", "", detail, intact=True))
+            return
         result = item.writer.seal_arrived(item.snapshot)
         if isinstance(result, Torn):
-            self._fail(item, result)
+            self._report(item.snapshot, result)  # from here on, new snapshots follow the audit's result
+            for later in tuple(self._items):
+                later.suspect |= item.snapshot.deferred and result.check == "audit"
+            self._drop(item)
             return
         busy = not item.copy.is_idle()
         if busy:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterable, Sequence
+from concurrent.futures import Future
 from dataclasses import dataclass, field
 
 from baft_client.device.interface import DeviceCopy
@@ -60,7 +61,7 @@ class Snapshot:
     """The copy of the tensors in accelerator memory, if there are any."""
     skip_plan: SkipPlan | None = None
     """The frozen ones that it does not transfer."""
-    device_reference: Sequence[bytes] = ()
+    device_reference: Future[list[bytes]] | None = None
     """Digests of the stable ones at the step boundary, if this snapshot is audited."""
     deferred: bool = False
     """Whether an audit left them all for the staging barrier, to catch a write at any time before it."""

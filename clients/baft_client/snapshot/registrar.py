@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 
 from baft_client.connection.handshake import request_reply
 from baft_client.connection.io_thread import IoThread, LinkState
@@ -15,11 +16,11 @@ from baft_client.snapshot.registration import RegisteredLayout
 from baft_client.snapshot.skips import SkipReporter
 from baft_client.snapshot.spare_slots import SpareSlots
 from baft_client.source import Source
-from baftd.errors import BaftError, Degraded, StateTreeError, TryAgain
+from baftd.errors import BaftError, Degraded, StateTreeError, TryAgain, Unreachable
 from baftd.settings import Settings
 from baftd.settings._explicit import is_explicit
 from baftd.telemetry import get_logger
-from baftd.wire.messages import Declared, ScheduleInfo, WireToken
+from baftd.wire.messages import Declared, ReserveBuffers, ScheduleInfo, WireToken
 
 __all__ = ["LayoutRegistrar", "RankDescription"]
 
@@ -153,4 +154,26 @@ class LayoutRegistrar:
         self._layout.publish(step=self._state.steps.entered)
         self._state.end_registration(reply)
         self._on_registered()
+        self._state.unpinned_slots = list
+        if (pinner := self._layout.pinner) is not None:
+            if self._layout.is_large_on_device and not self._state.identity.strict:  # others wait for their slot
+                self._state.unpinned_slots = lambda: pinner.unpinned
+            report = partial(self._link.send_best_effort, self._state.make_ping, now=True)
+            report()
+            pinner.start(report, self._reserve_buffers)
         return None
+
+    def _reserve_buffers(self, allocated: int, requested: int) -> bool:
+        """See `HostMemory.reserve`. Only a request waits, and raises `Degraded` if it is refused. Any thread."""
+        state = self._state
+        state.buffer_bytes = allocated
+        if requested and state.reserves_buffers:
+            try:
+                self._link.request(ReserveBuffers(allocated, requested), self._settings.declare_timeout, patient=False)
+            except Unreachable:
+                return False
+            except BaftError as error:
+                raise Degraded(error.message, hint=error.hint) from error
+        else:
+            state.report_buffers()
+        return state.reserves_buffers

@@ -12,6 +12,7 @@ from baft_client.device.copier import StreamCopier
 from baft_client.device.interface import LayoutCopier
 from baft_client.engine.base import CopyEngine, EngineHooks
 from baft_client.engine.factory import load_engine
+from baft_client.snapshot._pinner import SlotPinner
 from baft_client.snapshot.dedup import DedupFilter, Recheck
 from baft_client.snapshot.shard_writer import ShardWriter
 from baft_client.source import Source, SourceTable
@@ -67,6 +68,17 @@ class RegisteredLayout:
     def device_copier(self) -> LayoutCopier | None:
         """The copier that is bound to the current slots, if any."""
         return None if self.writer is None or self.writer.device is None else self.writer.device.copier
+
+    @property
+    def pinner(self) -> SlotPinner | None:
+        """The pinner of the current slots, if any. Any thread."""
+        writer = self.writer
+        return None if writer is None or writer.device is None else writer.device.pinner
+
+    @property
+    def is_large_on_device(self) -> bool:
+        """Whether the device tensors are too large for training to wait while they are pinned or hashed."""
+        return self.writer is not None and self.writer.device is not None and self.writer.device.is_large
 
     def select_saved(self, sources: Sequence[Source], recheck: Recheck | None) -> tuple[SourceTable, Recheck | None]:
         """Return the sources that this rank saves and the matching `Recheck` function."""

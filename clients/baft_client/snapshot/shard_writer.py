@@ -18,7 +18,6 @@ import numpy.typing as npt
 
 from baft_client.device.blocking import DeviceCopier
 from baft_client.device.copier import StreamCopier
-from baft_client.device.interface import SlotMemory
 from baft_client.engine.base import CopyEngine, Segment, first_difference
 from baft_client.snapshot.audit import digest_segments, find_difference
 from baft_client.snapshot.device_shard import DeviceShard
@@ -102,10 +101,9 @@ class ShardWriter:
         self._unchanged = UnchangedChunks(engine, [placements[i].nbytes for i in self._stable])
         self._digests = engine.digests and on_device is None
         self._fixed_digests = bytes(layout.digest_table(0))
-        memory = {number: SlotMemory(slot.address, slot.file.capacity) for number, slot in self._slots.items()}
         self.device: DeviceShard | None = None
         if device is not None:
-            self.device = DeviceShard(device, layout, sources, memory, engine, staging_bytes, skip_frozen=skip_frozen)
+            self.device = DeviceShard(device, layout, sources, slots, engine, staging_bytes, skip_frozen=skip_frozen)
 
     @property
     def nbytes(self) -> int:
@@ -119,8 +117,15 @@ class ShardWriter:
     def start_prefault(self, slot: int, generation: int) -> None:
         """Start populating the page tables of a slot that has just been granted. Any thread."""
         target = self._slots.get(slot)
-        if target is not None:
-            target.prefault(generation)
+        if target is None:
+            return
+        target.prefault(generation)
+        if self.device is not None and self.device.pinner is not None:
+            self.device.pinner.on_grant(slot, generation)
+
+    def is_ready(self, slot: int, generation: int) -> bool:
+        """Return False if a snapshot would have to wait until this granted slot is pinned. Raises `Degraded`."""
+        return self.device is None or not self.owns(slot) or self.device.is_ready(slot, generation)
 
     def _claim(self, slot: int, generation: int) -> MappedSlot:
         """Mark a granted slot FILLING. Forget what is known about it if anything else has touched it."""
@@ -129,7 +134,7 @@ class ShardWriter:
         if not intact:
             self._unchanged.forget(slot)
         if self.device is not None:
-            self.device.claim(slot, intact=intact)
+            self.device.claim(slot, generation, intact=intact)
         return target
 
     def begin(

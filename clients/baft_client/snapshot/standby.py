@@ -170,8 +170,10 @@ class StandbyStager:
         with self._lock:
             grant = self._state.next_grant
             if self._writer.has_device_tensors:
-                # Without a grant, a promotion would have to pin a slot, which can wait for a stuck stream.
-                if grant is None or not self._collectives_ok():
+                # Otherwise a promotion would have to pin a slot, which can wait for a stuck stream.
+                if grant is None or not (
+                    self._collectives_ok() and self._writer.is_ready(grant.slot, grant.generation)
+                ):
                     return
                 standby.boundary = self._device.stage(self._write(standby, grant))
                 if standby.boundary is None:
@@ -230,6 +232,8 @@ class StandbyStager:
         """
         standby, state = self._steps.standby, self._state
         if standby is None or self._steps.phase(standby.step) is not StepPhase.STAGED:
+            return
+        if standby.boundary is not None and self._audit.blocking:  # an audit has failed since the step was staged
             return
         if standby.snapshot is None:
             if (grant := state.wait_for_grant(timeout if state.expects_grant else min(MAX_SLOT_WAIT, timeout))) is None:

@@ -22,6 +22,7 @@ from torch.utils.data import DataLoader
 
 import baft_torch
 from baft_client.device.runtime import SAMPLE_WIDTH, Sample
+from baft_client.snapshot import device_shard
 from baft_torch._device import cuda as _cuda
 from baft_torch._device import devices as _devices
 from baft_torch._state import rng as _rng
@@ -508,6 +509,22 @@ def bounce_buffers(flavor: str) -> None:
         assert simulator.is_pinned(address, model.weight.nbytes)
         assert not simulator.is_pinned(address, len(memory._extent) + 4096)
     assert simulator.state().host_allocations == before
+
+
+def pinned_at_resume(flavor: str) -> None:
+    """Register a large state in `resume()` after a restart, and keep those slots."""
+    device_shard.SMALL_BYTES = 0
+    for restarted in (0, 1):
+        model = nn.Sequential(nn.Linear(8, 8), nn.BatchNorm1d(8)).to(flavor)
+        optimizer = torch.optim.Adam(model.parameters())
+        ckpt = baft_torch.attach(model, optimizer, job="early")
+        assert ckpt.resume() == ckpt.counters.declares == restarted
+        model(torch.ones(2, 8).to(flavor)).sum().backward()
+        optimizer.step()
+        ckpt.step()
+        ckpt.save(durable=False)
+        assert ckpt.counters.declares == 1
+        ckpt.close()
 
 
 def main() -> None:

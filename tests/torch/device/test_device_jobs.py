@@ -162,7 +162,7 @@ def test_only_waits_of_the_compute_stream_open_windows(jobs: Jobs) -> None:
         *((name, flavor) for name in ("moved_after_attach", "dcp_round_trip") for flavor in FLAVORS),
         *((name, "cuda") for name in ("modes", "unannounced_write", "released_format", "wide_samples")),
         ("private_format", "npu"),
-        *((name, "cuda") for name in ("private_streams", "bounce_buffers")),
+        *((name, "cuda") for name in ("private_streams", "bounce_buffers", "pinned_at_resume")),
         *(pytest.param(name, "npu", marks=pytest.mark.full) for name in ("private_streams", "bounce_buffers")),
     ],
 )
