@@ -26,7 +26,7 @@ WARMUP_TRANSFERS = 3
 """Unmeasured transfers that fault in the replica buffers; later ones reuse the pages."""
 POLL_INTERVAL = 0.25
 """Seconds between polls for a replica. Each poll takes CPU from the daemon that is copying."""
-SETTLE = 40
+SETTLE = 25
 """Unmeasured initial steps, in which the daemon learns the bubbles and faults in slots and replica buffers."""
 PROBE = "4 steps"
 """On average one step in this many has no snapshot; the daemon picks them at random."""
@@ -107,6 +107,7 @@ def bench_replication_overhead(report: Report, disk: Path, *, seconds: float, st
     parts = effects(taken, [snapshots, overlap(steps, copied)])
     pacing = record.pacing[-1] if record.pacing else None
     how = f"{state / 1e6:.0f} MB per rank, steps of {statistics.median(taken) * 1e3:.0f} ms, n={len(steps)}"
+    how += f", {len(copied) // len(record.ranks)} replications"
     for name, (value, error), goal, what in (
         ("overhead_with_peers_percent", parts[2], 1.0, how),
         (
@@ -118,6 +119,11 @@ def bench_replication_overhead(report: Report, disk: Path, *, seconds: float, st
         ("overhead_of_copies_percent", parts[1], None, "share due to replication, relative to steps without it"),
     ):
         report.add(name, (100 * value, 100 * error), unit="%", goal=goal, better="lower", how=what)
+    if pacing:
+        report.note(
+            f"the daemon expects {pacing.expected:.2%}, of which {pacing.replication_overhead:.2%} is replication and "
+            f"{pacing.base_overhead:.2%} is a stall of every step, which this comparison cannot see"
+        )
     interval = f"snapshot interval {pacing.interval}: {pacing.why}" if pacing else "no planner status"
     every = len(steps) / (len(copied) / len(record.ranks))
     report.add("interval_peers_steps", (every, 0.0), unit="steps", goal=None, better="lower", how=interval)

@@ -13,6 +13,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from _overhead_rank import Rank
+from _workloads import StateUpdatingSGD
 
 import baft_torch
 
@@ -23,6 +24,8 @@ class ReplicatedRank(Rank):
     def run(self, directory: Path) -> None:
         """Warm up, then measure until the time limit."""
         spec = self.spec
+        # Change every block, as training does, or replication would send only small patches.
+        self.optimizer = StateUpdatingSGD(self.modules, stride=256)
         self.ckpt = baft_torch.attach(self.modules, self.optimizer, job=spec["job"], schedule=self.schedule)
         self.ckpt.resume()
         self.warm_up()

@@ -28,7 +28,7 @@ from baftd.system.processes import Process, descendants, find_process
 from baftd.system.procfs import stat_fields
 from scripts.harness.redis_server import RedisServer
 
-__all__ = ["LAUNCHES", "NODE_LEASE", "RestartingJob", "Setup", "exit_on_sigterm", "restarting_job"]
+__all__ = ["LAUNCHES", "NODE_LEASE", "Node", "RestartingJob", "Setup", "exit_on_sigterm", "restarting_job"]
 
 LAUNCHES = {"python": 1, "torchrun": 2, "nodes": 2}
 """The number of ranks of each launch command. "nodes" is one torchrun with one rank on each of two nodes."""
@@ -63,7 +63,7 @@ class Setup:
         return self.warm or self.method == "baftd"
 
 
-class _Node:
+class Node:
     """The launch command on one node, and the daemon or agent that it needs."""
 
     def __init__(self, command: list[str], environ: dict[str, str], service: Service | None, log: Path) -> None:
@@ -120,7 +120,7 @@ class RestartingJob:
             redis = stack.enter_context(RedisServer())
             self._settings |= {"redis": redis.url, "durable_dir": str(directory / "durable")}
             (directory / "durable").mkdir()
-        self._nodes: list[tuple[_Node, contextlib.ExitStack]] = []
+        self._nodes: list[tuple[Node, contextlib.ExitStack]] = []
         self._lost: list[contextlib.ExitStack] = []
         self._started_nodes = self._relaunches = 0
         self._failures: list[Failure] = []
@@ -227,7 +227,7 @@ class RestartingJob:
         logs = [f"{path.name}:\n{path.read_text(errors='replace')[-3000:]}" for path in self._directory.glob("*.log")]
         return RuntimeError("\n".join([f"{self._setup.method} under {self._setup.launch}: {text}", *logs]))
 
-    def _start_node(self, node_rank: int) -> tuple[_Node, contextlib.ExitStack]:
+    def _start_node(self, node_rank: int) -> tuple[Node, contextlib.ExitStack]:
         setup, name = self._setup, f"node{self._started_nodes}"
         self._started_nodes += 1
         stack = self._stack.enter_context(contextlib.ExitStack())
@@ -239,7 +239,7 @@ class RestartingJob:
         }  # fmt: skip
         if setup.launch == "python":
             environ |= {"RANK": "0", "WORLD_SIZE": "1", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(self._port)}
-        node = _Node(self._command(node_rank), environ, service, self._directory / f"{name}.log")
+        node = Node(self._command(node_rank), environ, service, self._directory / f"{name}.log")
         stack.callback(node.kill)
         return node, stack
 

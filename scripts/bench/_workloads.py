@@ -115,18 +115,19 @@ def state_of(modules: Sequence[nn.Module]) -> dict[str, torch.Tensor]:
 
 
 class StateUpdatingSGD(torch.optim.SGD):
-    """SGD that also modifies a few elements of every extra state tensor in place."""
+    """SGD that also modifies one in `stride` elements of every extra state tensor in place."""
 
-    def __init__(self, modules: Sequence[nn.Module]) -> None:
+    def __init__(self, modules: Sequence[nn.Module], stride: int = 1 << 20) -> None:
         super().__init__([p for module in modules for p in module.parameters() if p.requires_grad], lr=1e-3)
         self._extra_state = list(state_of(modules).values())
+        self._stride = stride
 
     @torch.no_grad()
     def step(self, closure: Any = None) -> Any:
         """Run one update."""
         loss = super().step(closure)
         for tensor in self._extra_state:
-            tensor[:: 1 << 20] += 1.0
+            tensor[:: self._stride] += 1.0
         return loss
 
 

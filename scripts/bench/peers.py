@@ -192,7 +192,7 @@ def _copies(report: Report, options: Options) -> None:
 
 
 def _overhead(report: Report, options: Options) -> None:
-    seconds = 15.0 if options.quick else options.seconds or 8 * 60.0
+    seconds = 15.0 if options.quick else options.seconds or 3.5 * 60.0
     state = (4 if options.quick else 300) * 10**6
     bench_replication_overhead(report, Path("/var/tmp"), seconds=seconds, state=state, quick=options.quick)
 
@@ -209,7 +209,7 @@ def main() -> None:
     parser.add_argument(
         "--minutes",
         type=parse_minutes,
-        help="time to spend on the --only part, or else on the overhead part (default: 8)",
+        help="time to spend on the --only part, or else on the overhead part (default: 3.5)",
     )
     args = parser.parse_args()
     report = Report("peers")
