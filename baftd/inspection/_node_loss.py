@@ -12,6 +12,9 @@ if TYPE_CHECKING:
 
 __all__ = ["node_loss_line"]
 
+_LONG_CYCLE = 10.0
+"""Seconds of replication and pause from which the cost of the moment says too little about the usual one."""
+
 
 def node_loss_line(loss: NodeLossStatus, unreachable: Sequence[str] = ()) -> str:
     """Format the steps that a node failure would lose, the step to resume from, and what delays replication.
@@ -57,4 +60,12 @@ def _format_cause(loss: NodeLossStatus) -> str:
         return f"; no {newer}replicas for {format_age(loss.waited)}: {loss.why}"
     if loss.late:
         return f"; replication is still running after {format_age(loss.waited)}"
-    return "" if loss.tier == "peer" else "; the first replication is in progress"
+    if loss.tier != "peer":
+        return "; the first replication is in progress"
+    seconds, period = loss.replication_seconds, loss.replication_period
+    if period < _LONG_CYCLE:
+        return ""
+    return (
+        f"; a replication takes {format_age(max(1.0, seconds))} and starts every {format_age(period)}, "
+        f"so the cost rises to {format_age(seconds + period)} or more"
+    )

@@ -11,6 +11,7 @@ slowdown during a round.
 from __future__ import annotations
 
 from collections import deque
+from itertools import pairwise
 from math import exp, fsum, inf, log, sqrt
 from statistics import median
 
@@ -111,6 +112,11 @@ class ReplicationCostEstimator:
         """Return the seconds of training that a round costs. See `round_seconds` for `now`."""
         seconds = self.round_seconds(now)
         return Measurement(self.slowdown.value * seconds, self.slowdown.error * seconds)
+
+    def period(self) -> float:
+        """Return the seconds between the starts of recent rounds, or 0 before the second one."""
+        starts = [start for start, _ in self._rounds] + ([] if self._started_at is None else [self._started_at])
+        return median([later - earlier for earlier, later in pairwise(starts)] or [0.0])
 
     def progress(self, now: float) -> float:
         """Return the running round's time as a fraction of the usual one, or infinity if that is unknown."""

@@ -114,6 +114,8 @@ def node_loss_status(context: DaemonContext, job: LocalJob, nodes: Sequence[Node
         waited=waited,
         why=why[:4000],
         late=cost.late,
+        replication_seconds=job.planner.governor.replication.round_seconds(),
+        replication_period=job.planner.governor.replication.period(),
     )
 
 

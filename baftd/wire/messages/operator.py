@@ -161,6 +161,10 @@ class NodeLossStatus(Struct):
     """The attempt has already lost ranks, so the figures describe losing another node before the next attempt."""
     goes_on: Count = 0
     """With `gone`: the step from which the job resumes if no further node is lost, or 0 if nothing is left."""
+    replication_seconds: float = 0.0
+    """The usual duration of a replication, or 0 until one has ended."""
+    replication_period: float = 0.0
+    """The usual seconds from the start of one replication to the next, or 0 until two have started."""
 
 
 class IncompleteStatus(Struct):
