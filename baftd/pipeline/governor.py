@@ -22,6 +22,7 @@ from math import hypot
 
 from baftd.pipeline._cost.job import JobCosts
 from baftd.pipeline._cost.replication import replication_spacing
+from baftd.pipeline._cost.rounds import ReplicationCostEstimator
 from baftd.pipeline._cost.slowdown import MIN_PAIRS_TO_LOWER
 from baftd.pipeline.device_planner import DeviceRankPlanner
 from baftd.pipeline.events import unpack_events
@@ -34,7 +35,6 @@ from baftd.pipeline.profile import Profile
 from baftd.pipeline.rank_planner import RankPlanner
 from baftd.pipeline.reasons import job_reason
 from baftd.pipeline.records import Decision, OverheadBreakdown, RankSetup, RankSummary, StepRecord
-from baftd.pipeline.replication_cost import ReplicationCostEstimator
 from baftd.pipeline.steady import Hysteresis
 from baftd.pipeline.strides import Strides
 from baftd.pipeline.timeline import Step

@@ -25,7 +25,7 @@ class ReplicatedRank(Rank):
         """Warm up, then measure until the time limit."""
         spec = self.spec
         # Change every block, as training does, or replication would send only small patches.
-        self.optimizer = StateUpdatingSGD(self.modules, stride=256)
+        self.optimizer = StateUpdatingSGD(self.modules, stride=64)
         self.ckpt = baft_torch.attach(self.modules, self.optimizer, job=spec["job"], schedule=self.schedule)
         self.ckpt.resume()
         self.warm_up()

@@ -9,19 +9,23 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import Counter
-from collections.abc import Mapping
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Mapping
+from typing import Protocol
 
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
+from baftd.checkpoint.model.records import Effects
+from baftd.checkpoint.model.view import JobView
+from baftd.checkpoint.node.commands import NodeCommand
+from baftd.checkpoint.node.machine import NodeStateMachine
 from baftd.coordination.calls import ReplicateNow
-from baftd.daemon.runtime._fanout import ask_nodes, live_peers
-from baftd.daemon.runtime.clients import ClientState
+from baftd.daemon.runtime._fanout import ask_nodes, live_peers, until_stalled
+from baftd.daemon.runtime.clients import ClientState, ClientTable
+from baftd.daemon.runtime.context import DaemonContext, start_optional_task
 from baftd.daemon.runtime.wire_convert import wire_token
-from baftd.errors import BaftError
+from baftd.daemon.scheduling.planner import SnapshotPlanner
+from baftd.errors import BaftError, Degraded
+from baftd.telemetry import Logger
 from baftd.wire.messages.nodes import ReplicaProbeReply, ReplicaProbeRequest
-
-if TYPE_CHECKING:
-    from baftd.daemon.job.local_job import LocalJob
 
 __all__ = ["FinalReplication"]
 
@@ -31,12 +35,38 @@ MAX_REPLACEMENTS = 3
 """Rounds replaced per attempt. A few steps commit after a notice, but rounds must complete even if training goes on."""
 SURVIVOR_CHECK_INTERVAL = 1.0
 """Seconds between a stopping daemon's checks that another node will keep the replicas."""
+STALL_TIMEOUT = 15.0
+"""Seconds without progress on any node after which it stops waiting. A round never ends while a daemon is down."""
+
+
+class _Job(Protocol):
+    """The part of `LocalJob` that `FinalReplication` needs."""
+
+    name: str
+    context: DaemonContext
+    clients: ClientTable
+    machine: NodeStateMachine
+    planner: SnapshotPlanner
+    log: Logger
+    closed: bool
+    rank_lost_in: FencingToken | None
+    withdrawn_in: FencingToken | None
+
+    @property
+    def token(self) -> FencingToken | None: ...
+
+    @property
+    def view(self) -> JobView | None: ...
+
+    def apply(self, ready: Effects[NodeCommand]) -> None: ...
+
+    async def wait_until(self, condition: Callable[[], object], timeout: float) -> None: ...
 
 
 class FinalReplication:
     """Requests the replication of one job's last step, and lets a stopping daemon wait for it."""
 
-    def __init__(self, job: LocalJob) -> None:
+    def __init__(self, job: _Job) -> None:
         self._job = job
         self._requested: tuple[str, CheckpointId] | None = None
         """The coordinator instance and the step of the latest request."""
@@ -86,11 +116,16 @@ class FinalReplication:
         A restart ends the round and fetches this node's shards itself, so the wait then continues until it has loaded.
         """
         job = self._job
+        stalled = start_optional_task(until_stalled(job.context, job.name, STALL_TIMEOUT, ("transfer",)))
         try:
             while self._is_pending(token) and await self._has_survivor(token):
+                if stalled.done():
+                    raise Degraded(f"no node has made progress for {STALL_TIMEOUT:g} s.")
                 await job.wait_until(lambda: not self._is_pending(token), SURVIVOR_CHECK_INTERVAL)
         except BaftError as error:
             job.log.warning("last_step_not_replicated", why=error.message)
+        finally:
+            stalled.cancel()
 
     def _is_pending(self, token: FencingToken) -> bool:
         job, view = self._job, self._job.view

@@ -6,12 +6,12 @@ from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from statistics import fmean
 
+from baftd.pipeline._cost.rounds import ReplicationCostEstimator
 from baftd.pipeline._cost.slowdown import DEVICE_FACTORS, PAIRS, SlowdownEstimator, host_factors
 from baftd.pipeline.events import EventKind
 from baftd.pipeline.ladder import Option, SecondCosts, job_step
 from baftd.pipeline.overhead import OverheadEstimator
 from baftd.pipeline.rank_planner import RankPlanner, TimedStep
-from baftd.pipeline.replication_cost import ReplicationCostEstimator
 
 __all__ = ["MAX_PAIRED_STALL", "JobCosts", "copy_seconds"]
 

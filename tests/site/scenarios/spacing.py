@@ -95,3 +95,15 @@ def dead_rank_starts_a_replication(site):
     step = site.committed["memory"]
     site.send(signal.SIGKILL, site.ranks[1])
     site.wait_until(lambda: site.committed["peer"] >= step, "a replica of the last step", within=5)
+
+
+@scenario(nodes=[3], ranks_per_node=1, settings=SPACED | {"node_lease": "2 min"}, full=True)
+def stopping_daemon_abandons_a_round_that_cannot_end(site):
+    wait_for_round(site)
+    site.wait_for_commit("memory")
+    _, stopping, down = site.nodes
+    site.send(signal.SIGKILL, down.daemon)
+    site.send(signal.SIGTERM, stopping.daemon)
+    site.wait_until(lambda: not stopping.daemon.alive, "the daemon's exit", within=50)
+    stopping.start_daemon()
+    down.start_daemon()
