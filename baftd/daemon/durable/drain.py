@@ -22,7 +22,7 @@ DRAIN_TIMEOUT = 600.0
 
 async def until_all_stalled(context: DaemonContext, jobs: Collection[LocalJob]) -> None:
     """Return once no node has written or replicated any of these jobs for `DRAIN_TIMEOUT`."""
-    waits = (until_stalled(context, job.name, DRAIN_TIMEOUT, ("transfer", "write")) for job in jobs)
+    waits = (until_stalled(context, job.name, DRAIN_TIMEOUT, ("replication", "transfer", "write")) for job in jobs)
     await asyncio.gather(asyncio.sleep(DRAIN_TIMEOUT), *waits)
     context.log.warning("not_durable", why=f"no node has written anything for {DRAIN_TIMEOUT:g} s")
 

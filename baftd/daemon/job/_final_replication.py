@@ -116,7 +116,7 @@ class FinalReplication:
         A restart ends the round and fetches this node's shards itself, so the wait then continues until it has loaded.
         """
         job = self._job
-        stalled = start_optional_task(until_stalled(job.context, job.name, STALL_TIMEOUT, ("transfer",)))
+        stalled = start_optional_task(until_stalled(job.context, job.name, STALL_TIMEOUT, ("replication", "transfer")))
         try:
             while self._is_pending(token) and await self._has_survivor(token):
                 if stalled.done():

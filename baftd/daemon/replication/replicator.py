@@ -241,6 +241,7 @@ async def poll_until_done(
             raise ProtocolError(f"node {node} answered {kinds}.", field="type")
         if reply.fetched + reply.reused > fetched + reused:
             moved, fetched, reused = context.clock(), reply.fetched, reply.reused
+            context.workers.progress.record(message.job, "replication")
         if reply.complete or reply.away:
             return replace_fields(reply, fetched=fetched, reused=reused)  # the final reply may carry no byte count
         if context.clock() - moved >= STALL_TIMEOUT:

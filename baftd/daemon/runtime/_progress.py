@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Literal
+from typing import Literal, get_args
 
-Kind = Literal["memory", "transfer", "write"]
-"""A pass over local memory, a fetch from a node or the durable tier, or a durable write."""
+Kind = Literal["memory", "transfer", "write", "replication"]
+"""A pass over local memory, a fetch from a node or the durable tier, a durable write, or a replication."""
 Kinds = tuple[Kind, ...]
 
 # A wait follows only the work that it needs. Otherwise the digests of a running job would hide a hung write.
@@ -58,7 +58,7 @@ class DataProgress:
 
     def idle(self, job: str) -> dict[str, float]:
         """Return the seconds since each kind of work last made progress, for the kinds that ever have."""
-        times = [(kind, self._moved_at[job, kind]) for kind in ALL_WORK if (job, kind) in self._moved_at]
+        times = [(kind, self._moved_at[job, kind]) for kind in get_args(Kind) if (job, kind) in self._moved_at]
         times += [("memory", overdue_at) for name, overdue_at in self._passes if name == job]
         now = self._clock()
         return {kind: max(0.0, now - at) for kind, at in sorted(times)}  # the latest of each kind wins

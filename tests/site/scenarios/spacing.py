@@ -61,12 +61,12 @@ def lose_with_notice(site, seconds):
     assert site.wait_for_resume().step >= step
 
 
-@scenario(nodes=[2], **SLOW_LINK, settings=SPACED)
+@scenario(nodes=[2], **SLOW_LINK | {"shard_gb": 8, "rates": Rates(node_network=0.25, pin=0.1)}, settings=SPACED)
 def announced_loss_between_rounds(site):
-    """The durable write ends first, and the daemon stays for the replication."""
+    """The durable write ends first, and the daemon stays for a replication of 32 s."""
     wait_for_round(site)
     site.sleep(20)
-    lose_with_notice(site, 25)
+    lose_with_notice(site, 45)
 
 
 @scenario(nodes=[2], **SLOW_LINK | {"rates": Rates(node_network=0.25, disk=0.05)}, full=True)
@@ -77,7 +77,7 @@ def announced_loss_replaces_a_young_round(site):
     lose_with_notice(site, 22)
 
 
-@scenario(nodes=[2], **SLOW_LINK, settings=SPACED)
+@scenario(nodes=[2], **SLOW_LINK, settings=SPACED, full=True)
 def no_daemon_waits_for_replicas_without_a_survivor(site):
     wait_for_round(site)
     site.wait_for_commit("memory")
