@@ -68,6 +68,7 @@ from baftd.daemon.runtime.workers import STORAGE_TIMEOUT, WorkerPools
 from baftd.daemon.status.queries import QueryHandler
 from baftd.deadline import call_with_deadline, check_responsive, probe_write
 from baftd.errors import BaftError, Degraded, TryAgain, Unreachable, UsageError
+from baftd.memory import freeing
 from baftd.memory.arena import ArenaRoot
 from baftd.memory.journal import FileOps
 from baftd.memory.manifest import node_identity
@@ -492,6 +493,7 @@ class Service:
             self._log.warning(
                 "threads_hang", why="some threads did not stop in time; continuing without them", faults=faults
             )
+        await asyncio.to_thread(freeing.wait_until_freed)  # exiting would unmap the slots in a single thread
         context.root.remove_if_empty()
 
     async def _drain(self) -> None:

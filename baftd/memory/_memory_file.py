@@ -1,4 +1,4 @@
-"""Allocate and digest a tmpfs file through a mapping, in several threads.
+"""Allocate and read a tmpfs file through a mapping, in several threads.
 
 Linux holds a file's inode lock during `fallocate` and `write`, but not during page faults, so only a mapping lets
 several threads allocate one file. A mapping also saves digests a copy.
@@ -18,12 +18,15 @@ import mmap
 import os
 import threading
 from array import array
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+from typing import TypeVar
 
 import xxhash
 
 from baftd.errors import FormatError
 from baftd.memory import freeing
+from baftd.system._cgroups import usable_cores
 from baftd.system._threads import CALLING_THREAD, ThreadBudget
 
 try:
@@ -34,6 +37,8 @@ else:
     NATIVE = True
 
 __all__ = ["MemoryFile"]
+
+T = TypeVar("T")
 
 BATCH_BYTES = 32 << 20
 """Bytes that a thread handles without taking the GIL or checking for cancellation."""
@@ -135,26 +140,53 @@ class MemoryFile:
 
         Raises `FormatError` if the file is truncated.
         """
+        found = self._read_batches(chunks, _digest_mapped, self._read_and_digest, cancel, pace, threads)
+        return b"".join(found)
 
-        def digest(batch: Sequence[tuple[int, int]]) -> bytes:
+    def find_full_fields(
+        self, spans: Iterable[tuple[int, int]], fields: int, pace: Callable[[int], object] | None, threads: ThreadBudget
+    ) -> list[tuple[int, int]]:
+        """Return the spans in which a 64-bit word may have all bits set of one of the runs of bits in `fields`.
+
+        Spans that cannot be read through the mapping are returned unread.
+        """
+        found = self._read_batches(spans, partial(_find_mapped, fields), lambda batch: batch, None, pace, threads)
+        return list(itertools.chain.from_iterable(found))
+
+    def _read_batches(
+        self,
+        spans: Iterable[tuple[int, int]],
+        read_mapped: Callable[[int, list[tuple[int, int]]], T],
+        fallback: Callable[[list[tuple[int, int]]], T],
+        cancel: Callable[[], bool] | None,
+        pace: Callable[[int], object] | None,
+        threads: ThreadBudget,
+    ) -> Iterator[T]:
+        """Yield the result for each batch of spans, up to the first one that was canceled."""
+
+        def read(batch: list[tuple[int, int]]) -> T | None:
             if not _may_proceed(sum(length for _, length in batch), cancel, pace):
-                return b""
+                return None
             start, end = self.data_offset + min(batch)[0], self.data_offset + max(map(sum, batch))
-            found = b""
             if mapping is not None and 0 <= start <= end <= self.size and self._is_complete():
-                with contextlib.suppress(OSError):  # `preadv` reports the cause
-                    found = _digest_mapped(mapping.address + self.data_offset, batch)
-                if mapping is not self._kept:
-                    mapping.drop_pages(start, end)
-            return found or self._read_and_digest(batch)
+                with contextlib.suppress(OSError):  # reading the file reports the cause
+                    found = read_mapped(mapping.address + self.data_offset, batch)
+                    if mapping is not self._kept:
+                        mapping.drop_pages(start, end)
+                    return found
+            return fallback(batch)
 
         with self._lock:
-            mapping = self._kept.share() if self._kept is not None else self._map_for_digests()
+            mapping = self._kept.share() if self._kept is not None else self._map_for_reading()
         try:
-            return b"".join(itertools.takewhile(bool, threads.map(digest, list(_batches(chunks)))))
+            results = threads.map(read, list(_batches(spans)))
         finally:
             if mapping is not None:
                 mapping.close()
+        for result in results:
+            if result is None:
+                return
+            yield result
 
     def keep_mapped(self) -> None:
         """Keep the pages that digests read mapped until `close`, because mapping a page takes longer than hashing it.
@@ -162,7 +194,7 @@ class MemoryFile:
         They then count as shared memory in this process's RSS, and their page tables take 0.2% of their size.
         """
         with self._lock:
-            self._kept = self._kept or self._map_for_digests()
+            self._kept = self._kept or self._map_for_reading()
 
     def close(self) -> None:
         """Close the descriptor without blocking. Passes that are still running fail with `OSError`."""
@@ -171,9 +203,9 @@ class MemoryFile:
         if fd >= 0:
             os.close(fd)
         if kept is not None:
-            freeing.release(kept.close, self.size)
+            freeing.release(lambda: kept.close(ThreadBudget(max(1, usable_cores() // 2))), self.size)
 
-    def _map_for_digests(self) -> _Mapping | None:
+    def _map_for_reading(self) -> _Mapping | None:
         try:
             return _Mapping(self, mmap.PROT_READ) if NATIVE else None
         except OSError:  # `preadv` works under an address space limit, and reports any other cause
@@ -222,19 +254,24 @@ class _Mapping:
         start -= start % mmap.PAGESIZE
         _libc.madvise(self.address + start, min(end, self._size) - start, mmap.MADV_DONTNEED)
 
-    def close(self) -> None:
+    def close(self, threads: ThreadBudget = CALLING_THREAD) -> None:
         with self._lock:
             self._users -= 1
             if self._users:
                 return
-        for start in range(0, self._size, BATCH_BYTES):  # one long call would block every `mmap` in the process
-            self.drop_pages(start, start + BATCH_BYTES)
+        # One long call would block every `mmap` in the process.
+        threads.map(lambda start: self.drop_pages(start, start + BATCH_BYTES), range(0, self._size, BATCH_BYTES))
         _libc.munmap(self.address, self._size)
 
 
 def _digest_mapped(address: int, chunks: Iterable[tuple[int, int]]) -> bytes:
     """Return the digests of chunks at offsets from `address`. Raises `OSError` in place of SIGBUS."""
     return _digest.digest_mapped(address, array("Q", itertools.chain.from_iterable(chunks)).tobytes())
+
+
+def _find_mapped(fields: int, address: int, spans: Iterable[tuple[int, int]]) -> list[tuple[int, int]]:
+    state = _digest.new_state()
+    return [(offset, length) for offset, length in spans if _digest.update(state, address + offset, length, fields)]
 
 
 def _batches(chunks: Iterable[tuple[int, int]]) -> Iterator[list[tuple[int, int]]]:

@@ -92,7 +92,8 @@ def _use_file(fd, nbytes, operation):
         return
     path = os.readlink(f"/proc/self/fd/{fd}")
     if path.startswith(os.fspath(node.settings.shm_dir)) and "journal" not in path:
-        use_memory(nbytes, operation)
+        seconds = node.hardware.reserve_memory(nbytes, operation)
+        kernel.sleep(node.hardware.lock_inode(os.fstat(fd).st_ino, seconds) if operation == "copy" else seconds)
     elif "rank" in os.path.basename(path):
         node.hardware.use_disk(nbytes)
 
@@ -121,8 +122,8 @@ def _scaled_constants(scale):
         "baftd.daemon.runtime._progress": {"MIN_MEMORY_RATE": scale},
         "baftd.daemon.runtime.throttle": {"UNTHROTTLED_BYTES": PIECE, "THROTTLE_QUANTUM": PIECE},
         "baftd.daemon.slots.backing": {"MIN_BACKING_RATE": scale},
-        "baftd.daemon.slots.nonfinite": {"SAMPLE_BYTES": 256},
         "baftd.daemon.slots.replica_store": {"MAX_AUX_BYTES": PIECE // 2},
+        "baftd.daemon.slots.nonfinite": {"SAMPLE_BYTES": 256, "SUSPECT_BYTES": PIECE},
         "baftd.daemon.slots.parity_store": {"BUFFER_ALIGNMENT": 4096, "DECODE_BATCH_BYTES": 2 * PIECE},
         "baftd.daemon.handlers.provision": {"SMALL_POOL_BYTES": 0},
         "baft_client.device.streams": {"MIN_POLL_INTERVAL": 0.02, "MAX_POLL_INTERVAL": 0.05},  # to save real time
@@ -167,8 +168,9 @@ def install(spec):
     replace(fallback, digest_chunks=charged(fallback.digest_chunks, lambda address, nbytes: use_memory(nbytes, "copy")))
     file = _memory_file.MemoryFile
     replace(file, _populate=lambda self, address, offset, nbytes: _allocate(self.fd, offset, nbytes, locked=False))
-    digest = charged(_memory_file._digest_mapped, lambda _, chunks: use_memory(sum(n for _, n in chunks), "digest"))
-    replace(_memory_file, _digest_mapped=digest)
+    for name in ("_digest_mapped", "_find_mapped"):
+        read = charged(vars(_memory_file)[name], lambda *args: use_memory(sum(n for _, n in args[-1]), "digest"))
+        replace(_memory_file, **{name: read})
     # What else runs on this machine must not matter. Only `memory_limit` makes memory scarce.
     replace(arena, _allocated_bytes=_shard_bytes)
     plenty = os.statvfs_result((4096, 4096, *[1 << 28] * 6, 0, 255))

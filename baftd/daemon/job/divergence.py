@@ -22,7 +22,15 @@ from baftd.checkpoint.node.commands import NodeCommand
 from baftd.checkpoint.node.machine import NodeStateMachine
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.slots.files import SlotFiles
-from baftd.daemon.slots.nonfinite import Findings, Region, StreamScanner, float_regions, sample_regions, scan
+from baftd.daemon.slots.nonfinite import (
+    Findings,
+    Region,
+    StreamScanner,
+    float_regions,
+    sample_regions,
+    scan,
+    suspect_regions,
+)
 from baftd.errors import BaftError, Degraded
 from baftd.storage.base.interface import HasherFactory, plain_hasher
 
@@ -299,4 +307,5 @@ class DivergenceMonitor:
             if self._context.workers.cancel.is_set():
                 raise Degraded("the scan for non-finite values was canceled because the daemon is stopping.")
 
-        return scan(self._files.get(rank, slot), regions, pace)
+        file = self._files.get(rank, slot)
+        return scan(file, suspect_regions(file, regions, pace, self._context.workers.threads), pace)

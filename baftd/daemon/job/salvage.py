@@ -172,7 +172,7 @@ class _SalvageTask:
         job, command = self._job, self._command
         partial = await self._copy(read_partial, job.files.get(command.rank, command.slot))
         if partial.stable_bytes == command.copied:
-            shard = await self._copy(complete_in_place, partial)
+            shard = await self._copy(complete_in_place, partial, job.context.workers.threads)
             job.salvager.digested[command.rank] = shard, job.context.clock()
             return shard
         self.needs_replica = True

@@ -10,13 +10,25 @@ from typing import NamedTuple, TypeAlias
 from baftd.checkpoint.serialization.shard import NATIVE_DTYPES, ShardMap
 from baftd.memory.slot_file import IMAGE_OFFSET, SlotFile
 from baftd.storage.base.hasher import ChunkHasher, FiniteCheck, FloatFormat
+from baftd.system._threads import ThreadBudget
 
-__all__ = ["SAMPLE_BYTES", "Findings", "Region", "StreamScanner", "float_regions", "sample_regions", "scan"]
+__all__ = [
+    "SAMPLE_BYTES",
+    "Findings",
+    "Region",
+    "StreamScanner",
+    "float_regions",
+    "sample_regions",
+    "scan",
+    "suspect_regions",
+]
 
 SAMPLE_BYTES = 256 << 10
 """Bytes of a shard that are read for every snapshot, shared equally among its tensors."""
 MIN_SAMPLE = 64
 BLOCK = 512 << 10
+SUSPECT_BYTES = 32 << 20
+"""Size of the parts that `suspect_regions` rules out."""
 
 _NONFINITE = {"F64": 0x7FF << 52, "F32": 0xFF << 23, "BF16": 0xFF << 7, "F16": 0x7C00, "F8_E5M2": 0x7C, "F8_E4M3": 0x7F}
 """Smallest non-finite bit pattern without the sign: infinity, or NaN for F8_E4M3, which has no infinity."""
@@ -61,6 +73,23 @@ def sample_regions(regions: list[Region]) -> list[Region]:
         else region
         for region in regions
     ]
+
+
+def suspect_regions(
+    slot: SlotFile, regions: list[Region], pace: Callable[[int], object] | None, threads: ThreadBudget
+) -> list[Region]:
+    """Return the parts of `regions` that are left to `scan` after a much faster pass. Raises `OSError`."""
+    parts = {
+        (offset, length): Region(tensor, dtype, offset, length)
+        for tensor, dtype, start, nbytes in regions
+        for offset in range(start, start + nbytes, SUSPECT_BYTES)
+        for length in [min(SUSPECT_BYTES, start + nbytes - offset)]
+    }
+    found: set[tuple[int, int]] = set()
+    for dtype, encoding in _FORMATS.items():
+        if spans := [span for span, part in parts.items() if part.dtype == dtype]:
+            found.update(slot.find_full_fields(spans, encoding.fields, pace, threads))
+    return [part for span, part in parts.items() if span in found]
 
 
 def scan(slot: SlotFile, regions: Iterable[Region], pace: Callable[[int], object] | None = None) -> Findings:

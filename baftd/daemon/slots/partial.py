@@ -21,6 +21,7 @@ from baftd.daemon.slots.verify import read_sealed, shard_metadata
 from baftd.errors import VerificationFailed
 from baftd.memory.header import SlotHeader
 from baftd.memory.slot_file import SlotFile
+from baftd.system._threads import ThreadBudget
 
 __all__ = ["PartialSnapshot", "complete_after_fetch", "complete_from_slots", "complete_in_place", "read_partial"]
 
@@ -79,10 +80,10 @@ def read_partial(slot: SlotFile) -> PartialSnapshot:
     return partial
 
 
-def complete_in_place(partial: PartialSnapshot) -> ShardMetadata:
+def complete_in_place(partial: PartialSnapshot, threads: ThreadBudget) -> ShardMetadata:
     """Compute the missing digests of a snapshot whose copy had finished. Raises `FormatError`."""
     rest = partial.missing
-    partial.put_digests(rest, partial.slot.digest_chunks([partial.chunks[number] for number in rest]))
+    partial.put_digests(rest, partial.slot.digest_chunks([partial.chunks[number] for number in rest], threads=threads))
     return partial.mark_verified()
 
 

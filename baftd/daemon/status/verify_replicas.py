@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import os
-import threading
 from collections.abc import Sequence
-
-import xxhash
 
 from baftd.checkpoint.model.ids import CheckpointId
 from baftd.checkpoint.node.commands import StartReplication
 from baftd.checkpoint.redundancy.replica_buffers import AUX_BUFFERS
+from baftd.checkpoint.serialization.shard import DIGEST_BYTES
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.replication.replicator import replication_request
 from baftd.daemon.runtime.context import DaemonContext
@@ -19,6 +17,7 @@ from baftd.damage import is_damage
 from baftd.errors import BaftError, Degraded, Unreachable
 from baftd.inspection.locations import CheckpointLocations
 from baftd.inspection.verify import Finding
+from baftd.memory._memory_file import MemoryFile
 from baftd.memory.copy_files import StoredReplica
 from baftd.wire.messages.nodes import ReplicateReply
 
@@ -38,7 +37,7 @@ async def verify_replicas(
         own, workers = job.replicas.local_shards(checkpoint), context.workers
         try:
             with job.replicas.reading(replica):
-                nbytes, problem = await workers.urgent(_verify_chunks, job, replica, own, workers.cancel)
+                nbytes, problem = await workers.urgent(_verify_chunks, job, replica, own)
         except Degraded:
             raise
         except (BaftError, OSError) as error:
@@ -55,27 +54,25 @@ async def verify_replicas(
     return findings
 
 
-def _verify_chunks(
-    job: LocalJob, replica: StoredReplica, own: Sequence[LocalShard], cancel: threading.Event
-) -> tuple[int, str]:
+def _verify_chunks(job: LocalJob, replica: StoredReplica, own: Sequence[LocalShard]) -> tuple[int, str]:
     """Return the bytes read and a description of any problem. Chunks in the local slots `own` are not reread.
 
-    Blocks. Raises `OSError`, `FormatError`, or `Degraded` if `cancel` is set.
+    Blocks. Raises `OSError`, `FormatError`, or `Degraded` if the daemon stops.
     """
-    slots = job.replicas.chunks(own)
-    done = 0
+    slots, workers, chunks = job.replicas.chunks(own), job.context.workers, list(replica.chunks())
+    if not all(is_stored or chunk in slots for chunk, _, is_stored in chunks):
+        return 0, "depends on slots that no longer exist"
+    spans = {number: (offset, length) for number, ((_, length), offset, is_stored) in enumerate(chunks) if is_stored}
     with job.replicas.files.open(replica) as fd:
-        for number, ((digest, length), offset, is_stored) in enumerate(replica.chunks()):
-            if cancel.is_set():
-                raise Degraded("the daemon is shutting down.")
-            if not is_stored:
-                if (digest, length) not in slots:
-                    return done, "depends on slots that no longer exist"
-                continue
-            if xxhash.xxh3_128_digest(os.pread(fd, length, offset)) != digest:
-                return done, f"chunk {number} does not match its digest"
-            done += length
-    return done, ""
+        file = MemoryFile("the replica", fd, os.fstat(fd).st_size)
+        found = file.digest_chunks(spans.values(), workers.cancel.is_set, threads=workers.threads)
+    if workers.cancel.is_set():
+        raise Degraded("the daemon is shutting down.")
+    for index, number in enumerate(spans):
+        (digest, _), _, _ = chunks[number]
+        if not found.startswith(digest, DIGEST_BYTES * index):
+            return 0, f"chunk {number} does not match its digest"
+    return sum(length for _, length in spans.values()), ""
 
 
 async def _refetch(

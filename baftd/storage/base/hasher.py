@@ -25,6 +25,11 @@ class FloatFormat(NamedTuple):
     nonfinite: int
     """The bits that are all set in NaN and infinity, and in no other value. They directly follow the sign bit."""
 
+    @property
+    def fields(self) -> int:
+        """`nonfinite` for each element in 64 bits."""
+        return sum(self.nonfinite << bit for bit in range(0, 64, 8 * self.itemsize))
+
     def largest_magnitude(self, data: memoryview) -> int:
         """Return the largest bit pattern in `data`, without its sign."""
         import numpy as np
@@ -49,10 +54,7 @@ class ChunkHasher:
     def __init__(self, check: FiniteCheck | None = None) -> None:
         self._check = check
         self._state = _digest.new_state() if NATIVE else xxhash.xxh3_128()
-        self._fields = 0
-        """`FloatFormat.nonfinite` for each element in 64 bits."""
-        if check is not None:
-            self._fields = sum(check.format.nonfinite << bit for bit in range(0, 64, 8 * check.format.itemsize))
+        self._fields = 0 if check is None else check.format.fields
 
     def update(self, piece: memoryview) -> None:
         """Add a piece, which must be writable and not empty."""

@@ -94,6 +94,7 @@ spec:
               drop: [ALL]
           resources:
             # The slots are charged to this container, not to the trainers: memory_limit, plus 1 GiB for the daemon.
+            # Do not add a CPU limit: every commit of device ranks waits for a short burst on many cores.
             requests: {cpu: 500m, memory: 17Gi}
             limits: {memory: 17Gi}
           volumeMounts:

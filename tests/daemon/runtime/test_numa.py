@@ -36,7 +36,7 @@ def test_thread_is_restricted_only_to_cpus_that_it_may_use(tmp_path: Path) -> No
 
 def test_eight_ranks_are_digested_at_once_at_normal_priority(monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as patch:
-        patch.setattr(os, "sched_getaffinity", lambda pid: set(range(16)))
+        patch.setattr("baftd.daemon.runtime.workers.usable_cores", lambda: 16)
         workers = WorkerPools()
     barrier = threading.Barrier(8)
 

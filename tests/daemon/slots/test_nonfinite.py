@@ -8,9 +8,10 @@ import numpy as np
 import pytest
 import xxhash
 
-from baftd.daemon.slots.nonfinite import SAMPLE_BYTES, Region, StreamScanner, sample_regions, scan
-from baftd.memory.slot_file import IMAGE_OFFSET
+from baftd.daemon.slots.nonfinite import SAMPLE_BYTES, Region, StreamScanner, sample_regions, scan, suspect_regions
+from baftd.memory.slot_file import IMAGE_OFFSET, SlotFile
 from baftd.storage.base import hasher
+from baftd.system._threads import ThreadBudget
 
 DTYPES = {
     "F64": "float64", "F32": "float32", "F16": "float16", "BF16": "bfloat16", "F8_E5M2": "float8_e5m2",
@@ -111,3 +112,21 @@ def test_samples_cover_every_tensor_within_the_budget():
     for sample, region in zip(samples, regions, strict=True):
         assert region.offset <= sample.offset < sample.offset + sample.nbytes <= region.offset + region.nbytes
         assert sample.offset % 8 == sample.nbytes % 8 == 0
+
+
+@pytest.mark.parametrize("native", sorted({False, hasher.NATIVE}))
+def test_only_parts_with_nonfinite_values_are_suspect(shm_path, monkeypatch, native):
+    monkeypatch.setattr("baftd.memory._memory_file.NATIVE", native)
+    monkeypatch.setattr("baftd.memory._memory_file.BATCH_BYTES", 1024)
+    monkeypatch.setattr("baftd.daemon.slots.nonfinite.SUSPECT_BYTES", 512)
+    regions = []
+    with SlotFile.create(shm_path / "slot", 3 * 8192) as slot:
+        slot.pwrite(b"\xff" * slot.capacity, 0)
+        for index, tag in enumerate(["F16", "F64", "F32"]):
+            values = np.full(1001, np.finfo(DTYPES[tag]).min, DTYPES[tag])
+            values[300], values[-1] = np.nan, -np.inf
+            regions.append(Region(tag, tag, 8192 * index, values.nbytes))
+            slot.pwrite(values.tobytes(), 8192 * index)
+        suspects = suspect_regions(slot, regions, None, ThreadBudget(3))
+        assert len(suspects) == (6 if native else 28)
+        assert list(scan(slot, suspects).items()) == list(scan(slot, regions).items())
