@@ -45,7 +45,7 @@ BATCH_BYTES = 32 << 20
 READ_BYTES = 256 << 10
 """Bytes that are read and hashed at a time without a mapping, few enough to stay in the CPU cache."""
 MIN_FAULTING_THREADS = 4
-"""Fewer threads do not beat `fallocate`, which neither clears nor maps the pages."""
+"""Fewer threads allocate with `fallocate`, which takes less CPU time than page faults."""
 _MADV_POPULATE_WRITE = 23  # Linux 5.14
 
 _libc = ctypes.CDLL(None, use_errno=True)
@@ -100,6 +100,8 @@ class MemoryFile:
             length = min(BATCH_BYTES, self.size - offset)
             if not _may_proceed(length, cancel, pace):
                 return 0
+            if threads.per_pass < MIN_FAULTING_THREADS:
+                self._allocate(offset, length)
             self._populate(mapping.address + offset, offset, length)
             mapping.drop_pages(offset, offset + length)
             return length
@@ -111,11 +113,14 @@ class MemoryFile:
         if _libc.madvise(address, length, _MADV_POPULATE_WRITE) == 0:
             return
         is_old_kernel = ctypes.get_errno() == errno.EINVAL
+        self._allocate(offset, length)
+        if is_old_kernel and NATIVE:  # Reading the pages clears them, which their first writer would otherwise do.
+            _digest_mapped(address, [(0, length)])
+
+    def _allocate(self, offset: int, length: int) -> None:
         if (size := os.fstat(self.fd).st_size) < self.size:
             raise self._truncation_error(size, self.size)
         os.posix_fallocate(self.fd, offset, length)
-        if is_old_kernel and NATIVE:  # Reading the pages clears them, which their first writer would otherwise do.
-            _digest_mapped(address, [(0, length)])
 
     # ------------------------------------------------------------------------------------ reading
 
@@ -148,7 +153,7 @@ class MemoryFile:
     ) -> list[tuple[int, int]]:
         """Return the spans in which a 64-bit word may have all bits set of one of the runs of bits in `fields`.
 
-        Spans that cannot be read through the mapping are returned unread.
+        Spans that are not read through a mapping are returned unread.
         """
         found = self._read_batches(spans, partial(_find_mapped, fields), lambda batch: batch, None, pace, threads)
         return list(itertools.chain.from_iterable(found))
@@ -176,10 +181,13 @@ class MemoryFile:
                     return found
             return fallback(batch)
 
+        batches = list(_batches(spans))
         with self._lock:
-            mapping = self._kept.share() if self._kept is not None else self._map_for_reading()
+            mapping = self._kept.share() if self._kept is not None else None
+        if mapping is None and len(batches) > 1:  # reading a little is cheaper than mapping it
+            mapping = self._map_for_reading()
         try:
-            results = threads.map(read, list(_batches(spans)))
+            results = threads.map(read, batches)
         finally:
             if mapping is not None:
                 mapping.close()

@@ -63,6 +63,7 @@ def test_a_canceled_digest_ends_after_its_batch(slot):
 
 
 def test_a_chunk_beyond_the_file_is_an_error(slot):
+    slot.keep_mapped()
     with pytest.raises(FormatError, match="truncated"):
         slot.digest_chunks([(len(DATA) - 1, 2)])
 
@@ -99,7 +100,7 @@ def test_any_other_sigbus_still_ends_the_process(slot):
     script = (
         "import mmap, os, resource, sys; from baftd.memory.slot_file import SlotFile;"
         "resource.setrlimit(resource.RLIMIT_CORE, (0, 0));"
-        "s = SlotFile.open_rw(sys.argv[1]); s.digest_chunks([(0, 9)]);"
+        "s = SlotFile.open_rw(sys.argv[1]); s.keep_mapped(); s.digest_chunks([(0, 9)]);"
         "m = mmap.mmap(s.fd, 0); os.ftruncate(s.fd, 0); m[0]"
     )
     assert (

@@ -372,6 +372,16 @@ def test_no_memory_while_backing_is_no_room(shm: Path, monkeypatch: pytest.Monke
         assert os.fstat(slot.fd).st_blocks * 512 < MIB
 
 
+def test_page_faults_on_a_full_tmpfs_are_no_room(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(_memory_file, "BATCH_BYTES", MIB)
+    with small_tmpfs(tmp_path / "tiny", "4m") as tiny, SlotFile.create(tiny / "a", 8 * MIB, sparse=True) as slot:
+        with pytest.raises(NoRoom):
+            slot.back(threads=ThreadBudget(4))
+        with pytest.raises(NoRoom):
+            SlotFile.create(tiny / "b", 8 * MIB, threads=ThreadBudget(4))
+        SlotFile.create(tiny / "b", 3 * MIB, threads=ThreadBudget(4)).close()
+
+
 def test_a_numa_node_is_a_hint(shm: Path) -> None:
     for node in (0, 63, 64, 10**6):
         with SlotFile.create(shm / f"slot-{node}", MIB, sparse=True) as slot:
