@@ -95,8 +95,8 @@ def test_step_on_a_stopped_node_is_not_abandoned(node_zygote):
         wait_until(lambda: cluster.committed("node-a", tier="peer") >= 1, "a replicated step")
         step = cluster.committed("node-a", tier="peer")
         attempt.wait_committed(step + 3)
+        assert cluster["node-b"].baftd("stop", "--force").code == 0  # It would otherwise replicate its last step.
         attempt.kill()
-        assert cluster["node-b"].baftd("stop").code == 0
         output = node.baftd("stop").output
         assert "exist only in memory" in output, output
         assert f"`baftd restore --job job` and then `baftd pin {step} --job job`" in output
