@@ -49,15 +49,13 @@ class _Rank:
 
 
 class Turnaround:
-    """Measures the turnaround of one attempt on one node. Times are monotonic seconds."""
+    """Measures the turnaround of one attempt on one node."""
 
     def __init__(self, *, automatic: bool) -> None:
         """Unless the interval is `automatic`, it is lengthened only while nothing would commit otherwise."""
         self._automatic = automatic
         self._ranks: defaultdict[int, _Rank] = defaultdict(_Rank)
         self._commit_seconds: deque[float] = deque(maxlen=SAMPLES)
-        self._replication_seconds: deque[float] = deque(maxlen=SAMPLES)
-        self._committed_at: dict[int, float] = {}
         self._commits = 0
         self._measured = 1
         """The interval that the measured times need, in step boundaries."""
@@ -84,33 +82,30 @@ class Turnaround:
             needed = 2 * stride  # there is no slot for overlapping snapshots
         self._after_misses.to(max(needed, self._after_misses.level), self._commits)
 
-    def on_commit(self, step: int, sealed_at: float, now: float) -> None:
-        """Record the commit in memory of a step whose first local shard was sealed at `sealed_at`."""
+    def on_commit(self, seconds: float) -> None:
+        """Record a commit in memory, `seconds` after the first local shard of its step was sealed."""
         self._commits += 1
-        self._commit_seconds.append(now - sealed_at)
-        self._committed_at = {step: now}
+        self._commit_seconds.append(seconds)
         for state in self._ranks.values():
             state.futile_waits.clear()
         if not self._after_misses.wait(self._commits):
             self._after_misses.to(1, self._commits)
 
-    def on_replicated(self, step: int, now: float) -> None:
-        """Record that a step has been replicated. That counts only if no other step could commit meanwhile."""
-        if step in self._committed_at:
-            self._replication_seconds.append(now - self._committed_at[step])
-
-    def interval(self, step_seconds: float, stride: int = 1, paced: float | None = None) -> tuple[int, str]:
+    def interval(
+        self, step_seconds: float, stride: int = 1, replication: float = 0.0, spacing: float = 0.0
+    ) -> tuple[int, str]:
         """Return the shortest interval in steps, and the reason for it.
 
         Args:
-            paced: If each snapshot waits for the previous one's replication, the least seconds between replications.
+            replication: The seconds that a replication takes, if each snapshot has to wait for one.
+            spacing: In that case, the least seconds between the starts of replications.
         """
         period, seconds = step_seconds * stride, median_low(self._commit_seconds or [0.0])
         why = f"a sealed snapshot takes {seconds:.3g} s to commit"
-        if paced is not None and self._replication_seconds:
-            seconds += median_low(self._replication_seconds)
+        if replication:
+            seconds += replication
             why = f"with two slots per rank, each snapshot is replicated before the next, which takes {seconds:.3g} s"
-            seconds = max(PACED_MARGIN * seconds, paced - period)
+            seconds = max(PACED_MARGIN * seconds, spacing - period)
         if self._automatic and period > 0:
             needed = min(steps_to_commit(seconds, period), MAX_GROWTH ** min(self._commits, 16))
             self._measured = max(needed, min(self._measured, steps_to_commit(SHRINK_MARGIN * seconds, period)))

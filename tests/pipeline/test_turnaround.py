@@ -10,7 +10,7 @@ from baftd.pipeline._turnaround import Turnaround
 def after_commits(turnaround, durations, step_seconds=3.0, **options):
     intervals = []
     for seconds in durations:
-        turnaround.on_commit(1, 0.0, seconds)
+        turnaround.on_commit(seconds)
         intervals.append(turnaround.interval(step_seconds, **options)[0])
     return intervals
 
@@ -40,13 +40,9 @@ def test_a_configured_interval_is_kept_while_steps_commit():
         assert after_commits(turnaround, [12]) == [1]
 
 
-@pytest.mark.parametrize(("spacing", "steps"), [(None, 3), (2.0, 10), (300.0, 100)])
+@pytest.mark.parametrize(("spacing", "steps"), [(2.0, 10), (300.0, 100)])
 def test_a_paced_job_waits_for_its_replications(spacing, steps):
-    turnaround = Turnaround(automatic=True)
-    for step in range(4):
-        turnaround.on_commit(step, 0.0, 4.0)
-        turnaround.on_replicated(step, 22.0)
-    assert turnaround.interval(3.0, paced=spacing)[0] == steps
+    assert after_commits(Turnaround(automatic=True), [4] * 4, replication=18.0, spacing=spacing)[-1] == steps
 
 
 def test_snapshots_stop_overlapping_for_a_while_if_slots_run_out():
@@ -77,6 +73,6 @@ def test_ranks_whose_grants_take_many_steps_come_to_share_them(ranks, automatic)
                 turnaround.on_miss(rank)
         if complete:
             commits += 1
-            turnaround.on_commit(step, 0.0, 0.0)
+            turnaround.on_commit(0.0)
         every = turnaround.interval(1e-4)[0]
     assert commits > 50

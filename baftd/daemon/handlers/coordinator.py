@@ -117,11 +117,10 @@ class CoordinatorHandler:
             sealed_at = job.stats.record_commit(event.checkpoint.step)
             if sealed_at is not None:
                 job.spans.add("commit", sealed_at, step=event.checkpoint.step)
-                job.planner.turnaround.on_commit(event.checkpoint.step, sealed_at * 1e-9, time.monotonic())
+                job.planner.turnaround.on_commit(time.monotonic() - sealed_at * 1e-9)
             job.log.debug("committed", step=event.checkpoint.step, epoch=event.checkpoint.epoch, tier=event.tier)
         elif event.tier == "peer":
             job.counters.add("copied")
-            job.planner.turnaround.on_replicated(event.checkpoint.step, time.monotonic())
             job.log.debug("committed", step=event.checkpoint.step, epoch=event.checkpoint.epoch, tier=event.tier)
         elif self._context.tier is not None:
             job.planner.failures.on_durable(event.checkpoint.step, self._context.clock())

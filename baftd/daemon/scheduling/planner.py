@@ -528,10 +528,11 @@ class SnapshotPlanner:
     def _update_minimum_interval(self) -> None:
         if (decision := self.governor.decision) is None:
             return
-        paced = None
+        replication = spacing = 0.0
         if self._job.machine.allocator.is_paced:
-            paced = max(self._min_replication_period, self.governor.breakdown(decision.interval).replication_spacing)
-        self.governor.set_minimum(*self.turnaround.interval(decision.step_seconds, self.stride, paced))
+            replication = self.governor.replication.round_seconds(time.monotonic())
+            spacing = max(self._min_replication_period, self.governor.breakdown(decision.interval).replication_spacing)
+        self.governor.set_minimum(*self.turnaround.interval(decision.step_seconds, self.stride, replication, spacing))
 
     def _update_plan(self, rank_id: int, decision: Decision) -> None:
         plan, rank = decision.plans.get(rank_id), self._ranks.get(rank_id)
