@@ -1,7 +1,9 @@
 """Random sites, and random faults that overlap each other and the recovery from earlier ones."""
 
 import signal
+from dataclasses import replace
 
+from tests.site.hardware import Rates
 from tests.site.kernel import Thread, kernel
 from tests.site.spec import Spec
 
@@ -19,7 +21,7 @@ def random_spec(random):
     spec = Spec(
         nodes=nodes,
         ranks_per_node=random.choice([1, 2]),
-        shard_gb=step_seconds * random.choice([0.3, 1, 2]),  # see `slow_digests` for a digest that outlasts the step
+        shard_gb=step_seconds * random.choice([0.3, 1, 2]),
         device=random.random() < 0.6,
         data_parallel=random.random() < 0.3,
         step_seconds=step_seconds,
@@ -28,8 +30,11 @@ def random_spec(random):
         hang_timeout=random.choice([None, 60.0]),
         settings=settings,
     )
-    if random.random() < 0.3:  # three slots and two replicas per rank are required
-        settings["memory_limit"] = f"{6 * spec.ranks_per_node * (spec.shard_bytes // 1024 + 12)} KiB"
+    if spec.device and random.random() < 0.3:  # a digest outlasts the step
+        spec = replace(spec, rates=Rates(digest=spec.shard_gb / step_seconds / 6))
+    if random.random() < 0.4:  # two slots and two replicas per rank are required
+        shards = random.choice([4.1, 6]) * spec.ranks_per_node
+        settings["memory_limit"] = f"{shards * (spec.shard_bytes // 1024 + 12):.0f} KiB"
     return spec
 
 

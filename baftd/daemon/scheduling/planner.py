@@ -530,7 +530,7 @@ class SnapshotPlanner:
             return
         replication = spacing = 0.0
         if self._job.machine.allocator.is_paced:
-            replication = self.governor.replication.round_seconds(time.monotonic())
+            replication = self.governor.replication.round_seconds()
             spacing = max(self._min_replication_period, self.governor.breakdown(decision.interval).replication_spacing)
         self.governor.set_minimum(*self.turnaround.interval(decision.step_seconds, self.stride, replication, spacing))
 

@@ -1,0 +1,68 @@
+"""Jobs whose memory holds two slots and two replicas per rank, so that each snapshot waits for a replication."""
+
+from signal import SIGKILL, SIGTERM
+
+from tests.site.hardware import Rates
+from tests.site.measurement import FILE_OVERHEAD
+from tests.site.registry import scenario
+from tests.site.spec import Spec
+
+SIZE = {"shard_gb": 8, "rates": Rates(node_network=1)}
+LIMIT = 4.1 * Spec().ranks_per_node * (Spec(**SIZE).shard_bytes + FILE_OVERHEAD)
+PACED = SIZE | {"settings": {"memory_limit": f"{LIMIT:.0f} B"}}
+"""A replication takes 16 s."""
+
+
+def _replicate(site, rounds):
+    for _ in range(rounds):
+        site.wait_for_commit("peer", within=90)
+
+
+@scenario(nodes=[3], **PACED)
+def paced_job_survives_faults(site):
+    _replicate(site, 4)
+    assert {event.fields["slots"] for event in site.log.find("declared")} == {2}
+    skipped = len(site.log.find("skipped"))
+    _replicate(site, 2)
+    assert len(site.log.find("skipped")) == skipped, "the interval is shorter than a replication"
+
+    site.wait_for_commit("memory")
+    site.send(SIGKILL, site.ranks[0])
+    assert site.wait_for_resume().tier == "memory"
+    _replicate(site, 1)
+
+    site.wait_for_commit("memory")  # both slots and both replicas are in use
+    site.sleep(5)
+    replicated = site.committed["peer"]
+    site.lose(site.nodes[0])  # the other nodes' ranks shift
+    site.boot()
+    assert site.wait_for_resume().step == replicated
+
+
+@scenario(**PACED, save_at=12, steps=13)
+def paced_job_saves_and_finishes(site):
+    """Forced snapshots wait for the replication that frees their slot."""
+    site.wait_until(lambda: site.committed["durable"] == 13, "the last step", 200)
+    assert not site.log.find("rank_failed")
+
+
+@scenario(**PACED, full=True)
+def paced_job_survives_a_daemon_restart(site):
+    _replicate(site, 2)
+    for number in (SIGKILL, SIGTERM):
+        site.wait_for_commit("memory")
+        site.sleep(5)
+        site.send(number, daemon := site.nodes[1].daemon)
+        site.wait_until(lambda daemon=daemon: not daemon.alive, "the daemon's exit")
+        site.nodes[1].start_daemon()
+        _replicate(site, 2)
+
+
+@scenario(**PACED)
+def paced_job_commits_while_replication_fails(site):
+    _replicate(site, 1)
+    site.nodes[0].bulk_blocked = True
+    for _ in range(3):
+        site.wait_for_commit("memory", within=120)
+    assert site.committed["peer"] < site.committed["durable"] < site.committed["memory"]
+    site.nodes[0].bulk_blocked = False
