@@ -27,6 +27,8 @@ SHRINK_MARGIN = 1.15
 """Safety factor on the turnaround that a shorter interval must accommodate."""
 PACED_MARGIN = 1.1
 """Safety factor on a turnaround that includes a replication. There is no spare slot to absorb a slow one."""
+ASSUMED_PIN_RATE = 1.6e9
+"""Bytes per second at which a rank pins its slots for a device: 2 GB/s, less its pauses."""
 MISSES, WINDOW = 3, 8
 """A rank is short of slots if it had to wait for this many of that many snapshots."""
 
@@ -61,6 +63,25 @@ class Turnaround:
         """The interval that the measured times need, in step boundaries."""
         self._after_misses = Hysteresis(1)
         """The interval that the ranks' misses call for. Its delay counts commits."""
+        self._pinning: dict[int, tuple[int, float]] = {}
+
+    @property
+    def while_pinning(self) -> tuple[int, float]:
+        """The shortest interval in steps while ranks are pinning the slots that they need, and their step time."""
+        return max(self._pinning.values(), default=(1, 0.0))
+
+    def on_step(self, rank: int, seconds: float, pinning_bytes: int) -> None:
+        """Record a step's duration, and the size of the rank's slots if it is still pinning them.
+
+        Ranks finish each slot at slightly different times, and a snapshot that is due in between splits them. With one
+        snapshot per new slot that is rare, and they have recovered by the next.
+        """
+        if self._automatic and pinning_bytes and seconds > 0:
+            steps = min(LONGEST, round(pinning_bytes / ASSUMED_PIN_RATE / seconds))
+            if steps >= 2 * self._pinning.get(rank, (1,))[0]:  # the first steps can be slow, but noise must not count
+                self._pinning[rank] = (steps, seconds)
+        else:
+            self._pinning.pop(rank, None)
 
     def on_miss(self, rank: int) -> None:
         """Record that the rank had no slot for a snapshot that was due, although none is being allocated."""

@@ -269,7 +269,7 @@ class Governor:
         if max(1, every) != self._every:
             self._costs.record_interval_change(self._strides.number(from_step))
         self._every = max(1, every)
-        if self._fixed.auto and not any(rank.profile.taken for rank in self._ranks.values()):
+        if self._fixed.auto and not self._latest_steps:
             self._interval = Hysteresis(round(self._strides.periods(self._every)))
 
     def set_minimum(self, steps: int, why: str) -> None:

@@ -20,19 +20,19 @@ from tests.site.measurement import Measurement
 from tests.site.runner import measure
 
 FIGURES = {
-    "commit_gap_steps": (3, "the most steps between two commits, once all slots exist"),
+    "commit_gap_steps": (3, "the most steps between two commits, once all slots are pinned"),
     "wasted_snapshots_percent": (2, "the ranks' snapshots that never committed, from the first step on"),
     "startup_stall_s": (10, "all training time lost from resume() to the middle of the run"),
     "first_commit_s": (90, "from the end of the first step to the first commit"),
     "preempt_durable_s": (50, "from SIGTERM until the last step is durable"),
     "replication_s": (20, "mean from start to peer commit, after the two rounds that allocate"),
     "at_risk_s": (45, "mean age of the newest replicated or durable step, once there is one"),
-    "commit_gap_mean_steps": (None, "mean steps between two commits, once all slots exist"),
+    "commit_gap_mean_steps": (None, "mean steps between two commits, once all slots are pinned"),
     "commit_gap_startup_steps": (None, "the most steps without a commit before that"),
-    "slots_ready_s": (None, "from the first step until all slots exist, at most half of the run"),
+    "slots_ready_s": (None, "from the first step until all slots are pinned, at most half of the run"),
     "longest_stall_s": (None, "the most time lost in one step"),
     "replication_max_s": (None, "the longest replication, including the first two"),
-    "interval_steps": (None, "mean steps between two snapshots, once all slots exist"),
+    "interval_steps": (None, "mean steps between two snapshots, once all slots are pinned"),
     "overhead_percent": (None, "training time lost in the second half of the run"),
     "peak_memory_ratio": (None, "slots, replicas and parity of the fullest node, divided by its state"),
 }

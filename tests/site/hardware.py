@@ -117,6 +117,7 @@ def _scaled_constants(scale):
         "baftd.storage.io.reader": {"MAX_RUN_BYTES": PIECE},
         "baftd.memory._memory_file": {"BATCH_BYTES": PIECE},
         "baftd.checkpoint.redundancy.memory_policy": {"SMALL_POOL_BYTES": 0},
+        "baftd.pipeline._turnaround": {"ASSUMED_PIN_RATE": scale},
         "baftd.pipeline.pacing": {"ASSUMED_LINK_RATE": scale},
         "baft_client.connection.health": {"MIN_COMMIT_RATE": scale},
         "baftd.daemon.runtime._progress": {"MIN_MEMORY_RATE": scale},

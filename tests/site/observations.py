@@ -13,6 +13,7 @@ from statistics import fmean
 
 def install(record):
     """Call `record(name, **fields)` for each resume, step, snapshot and start of a replication in this interpreter."""
+    from baft_client.device.host_memory import HostMemory
     from baft_client.session import Session
     from baft_client.source import OutcomeKind
     from baftd.daemon.replication.replicator import Replicator
@@ -22,6 +23,10 @@ def install(record):
     def resume(session, **options):
         record("step_ended", step=0)
         return real_resume(session, **options)
+
+    def pin(memory, *args, real=HostMemory.pin, **options):
+        real(memory, *args, **options)
+        record("slot_pinned")
 
     def observed(method):
         def end_step(session, step, *args, **options):
@@ -39,7 +44,7 @@ def install(record):
         real_start(replicator, command)
 
     Session.resume, Session.boundary, Session.pass_by = resume, observed(Session.boundary), observed(Session.pass_by)
-    Replicator.start = start
+    Replicator.start, HostMemory.pin = start, pin
 
 
 def memory(directories, shard_bytes, ranks_per_node):
@@ -90,6 +95,7 @@ def figures(events, world, step_seconds):
     middle = (last + 1) // 2
     # A slot that is added late must not shorten the period that is judged.
     settled = max((one for one in samples if one[0] <= ended[middle]), key=lambda one: one[1]["slots"])[0]
+    settled = max([settled, *(at for at in times["slot_pinned"][None] if at <= ended[middle])])
 
     gaps = {before: after - before for before, after in pairwise([0, *committed])}
     steady_gaps = [gap for step, gap in gaps.items() if ended[step] >= settled]

@@ -77,6 +77,13 @@ class SlotAllocator:
             self._state.tables[rank], self._state.history, self._state.view
         )
 
+    def is_pinning(self, rank: int, needed: int) -> bool:
+        """Return True if the rank's trainer is still pinning its first `needed` slots."""
+        pool = self._pools.get(rank)
+        if pool is None or not (pool.unpinned and pool.is_growing):
+            return False
+        return sum(not slot.retired for slot in self._state.tables[rank]) - len(pool.unpinned) < needed
+
     def is_growing(self, rank: int) -> bool:
         """Return True if the rank's trainer is about to get another slot, or has not used its new one yet."""
         return rank in self._state.trainers and (self._pools[rank].is_growing or self._state.trainers[rank].new_slot)

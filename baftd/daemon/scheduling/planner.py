@@ -407,6 +407,8 @@ class SnapshotPlanner:
             )
         )
         self._update_counters(message)
+        pinning = message.device_timed and job.machine.allocator.is_pinning(client.rank, job.context.required_slots)
+        self.turnaround.on_step(client.rank, message.period * 1e-9 / message.stride, rank.setup.device_bytes * pinning)
         client.step = max(client.step, reached)
         if self._latest_step > before:
             job.progress.record_boundary(self._latest_step + 1, now)
@@ -578,6 +580,9 @@ class SnapshotPlanner:
     def _propose(self) -> None:
         """Propose this node's snapshot interval to the coordinator if it has changed."""
         wanted, view = self.governor.decision, self._view
+        steps, step_seconds = self.turnaround.while_pinning
+        if view is not None and steps > (view.cadence.every if wanted is None else wanted.interval):
+            wanted = Decision("", steps, 0, {}, -1, step_seconds, 0.0, "the ranks are pinning their slots", ())
         if wanted is None or view is None or self._token is None or self._token != view.token or self._proposing:
             return
         if not wanted.step_seconds:

@@ -33,6 +33,7 @@ from baft_client.snapshot.standby import Standby, StandbyStager
 from baft_client.source import Counters, DeviceCounters, Outcome, OutcomeKind, SourceTable
 from baft_client.windows.step_timings import StepTimings
 from baft_client.windows.tracker import NO_LIMIT, Windows
+from baftd.checkpoint.model.cadence import crosses
 from baftd.checkpoint.model.ids import FencingToken
 from baftd.errors import BaftError, Degraded, Fenced, ProtocolError, TryAgain, Unreachable
 from baftd.settings import Settings
@@ -45,6 +46,8 @@ P = ParamSpec("P")
 
 FLUSH_TIMEOUT = 60.0
 """Seconds that the staging barrier waits for the rest of a copy, plus one second per 200 MB."""
+QUEUED_STEPS = 4
+"""Steps of computation that a device's copy may have to wait for in addition."""
 STARTUP_SNAPSHOTS = 32
 """Number of snapshots at the start of a run during which a late slot is expected and causes no warning."""
 MISS_REPORTS, MISS_REPORT_SECONDS = 4, 0.5
@@ -53,10 +56,6 @@ FORCE_WAIT = 5.0
 """Seconds that a forced snapshot waits for other ranks to register, and then again for a slot."""
 CLOSE_TIMEOUT = 2.0
 """Seconds that a closing session waits for abandoned device copies."""
-
-
-def _flush_timeout(nbytes: int) -> float:
-    return FLUSH_TIMEOUT + nbytes / 200e6
 
 
 class SnapshotController:
@@ -108,6 +107,7 @@ class SnapshotController:
         """Whether windows opened in the previous period. Also True right after the sources change."""
         self._reported_misses: deque[float] = deque(maxlen=MISS_REPORTS)
         """When the latest missed slots were reported."""
+        self._longest_period = 0.0
         self._attempts = 0
         """Number of snapshots that were due or forced while a layout was registered."""
         self.results = ResultReporter(
@@ -116,7 +116,7 @@ class SnapshotController:
         self._pending = PendingSnapshots(state.outbox, self.results.report_pending, lambda: state.fenced)
         self.registrar = LayoutRegistrar(
             settings, rank_info, layout=layout, state=state, link=link, skips=skips, clock=clock,
-            wait_idle=lambda: layout.writer is None or self._pending.wait_idle(_flush_timeout(layout.writer.nbytes)),
+            wait_idle=lambda: layout.writer is None or self._pending.wait_idle(self._flush_timeout()),
             on_registered=self._on_registered,
         )  # fmt: skip
         self._timeline: DeviceTimeline | None = None
@@ -160,6 +160,10 @@ class SnapshotController:
         """Whether a device is still copying a snapshot, which `hurry` would treat as stuck."""
         return bool(self._pending)
 
+    def _flush_timeout(self) -> float:
+        writer, queued = self._layout.writer, QUEUED_STEPS * self._longest_period * self.has_device_tensors
+        return FLUSH_TIMEOUT + queued + (0 if writer is None else writer.nbytes) / 200e6
+
     # ------------------------------------------------------------ periods
 
     def close_period(self, step: int) -> Sequence[int]:
@@ -173,6 +177,7 @@ class SnapshotController:
         self._windows_seen, self._window_sources = bool(granted) or sources != self._window_sources, sources
         if 0 <= self._timings.step != step:  # a forced snapshot of the same step continues the period
             length = (time.monotonic_ns() - self._timings.started_at) * 1e-9
+            self._longest_period = max(length, 0.9 * self._longest_period)
             self.standby.record_step(length)
             self._link.set_step_time(length)
         if self._armed:
@@ -220,9 +225,9 @@ class SnapshotController:
         saved, recheck = self._layout.select_saved(sources, capture.recheck)
         self._attempts += 1
         if force:  # the device may be several long steps behind, and frees no slot until it has caught up
-            self._pending.wait(_flush_timeout(writer.nbytes), lambda: self._state.granted > 0)
+            self._pending.wait(self._flush_timeout(), lambda: self._state.granted > 0)
         grant, waits = self._state.next_grant, force or self._identity.strict
-        if grant is not None and not (waits or writer.is_ready(grant.slot, grant.generation)):
+        if grant is not None and not (waits or self._is_ready(writer, grant, step)):
             return self._skip_unprepared(step, "pinning", "memory for the snapshot is being pinned for the device")
         if grant is not None or force:  # a grant that has arrived since may not be ready
             grant = self._grant = self._state.take_grant(FORCE_WAIT if force else 0.0)
@@ -271,7 +276,7 @@ class SnapshotController:
             if writer.has_device_tensors:
                 snapshot.deferred_aux = None if aux_state.deferred is None else aux_state
                 self._start_device_copy(snapshot, writer)
-            copied = not self._audit.blocking or writer.flush(_flush_timeout(writer.nbytes))
+            copied = not self._audit.blocking or writer.flush(self._flush_timeout())
             if self._state.fenced:  # the I/O thread may have handled the fencing before the engine was armed
                 self.drop()
                 return skip(step, "fenced", self._state.fenced, Fenced)
@@ -302,6 +307,15 @@ class SnapshotController:
             token=token, rank=rank, step=step, slot=snapshot.slot, generation=snapshot.generation,
             max_stride=self._state.boundaries.max_stride,
         )  # fmt: skip
+
+    def _is_ready(self, writer: ShardWriter, grant: Grant, step: int) -> bool:
+        """Return whether a scheduled snapshot should use the grant, or be skipped because of pinning."""
+        if not self._counters.began and self._layout.is_large_on_device:
+            # The interval that keeps the ranks together while they pin may be announced, but not yet in effect.
+            from_step, every, _ = self._state.cadence
+            if step < from_step and not crosses(self._state.boundaries.before(step), step, every):
+                return False
+        return writer.is_ready(grant.slot, grant.generation)
 
     def _skip_unprepared(self, step: int, kind: str, why: str) -> Outcome:
         if not self._counters.began:
@@ -335,7 +349,7 @@ class SnapshotController:
 
     def _start_device_copy(self, snapshot: Snapshot, writer: ShardWriter) -> None:
         assert writer.device is not None
-        audited, timeout = snapshot.audited is not None, _flush_timeout(writer.nbytes)
+        audited, timeout = snapshot.audited is not None, self._flush_timeout()
         windows = bool(self._windows.sources)
         # An automatic audit looks for writes by the script. A requested one checks the copy as it normally runs.
         snapshot.deferred = audited and self._audit.automatic
@@ -480,7 +494,7 @@ class SnapshotController:
     def wait_for_copies(self, timeout: float | None = None) -> bool:
         """Wait until no snapshot is pending. Return False after `timeout` seconds, by default that of a copy."""
         writer = self._layout.writer
-        return writer is None or self._pending.wait(_flush_timeout(writer.nbytes) if timeout is None else timeout)
+        return writer is None or self._pending.wait(self._flush_timeout() if timeout is None else timeout)
 
     def _seal(
         self, snapshot: Snapshot, updates: int | None, began: float, time_limit: float | None, *, hurried: bool = False
@@ -494,7 +508,7 @@ class SnapshotController:
         if self._state.fenced or self._state.token is None:
             self.drop()
             return self._skips.skip(snapshot.step, "fenced", self._state.fenced, Fenced)
-        timeout = _flush_timeout(writer.nbytes)
+        timeout = self._flush_timeout()
         deadline = timeout if time_limit is None else min(timeout, time_limit)
         result: Result | None
         if copy is None:
