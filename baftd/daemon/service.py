@@ -690,6 +690,8 @@ class Service:
             await asyncio.sleep(0)
         self.context.server.send(peer, Ack(id=message.id))
         self._log.info("stop_asked", pid=peer.pid, force=message.force)
+        if self._termination is None and not message.force and any(client.terminating for client in self.clients):
+            self._on_sigterm()
         if message.force or self._termination is None:  # otherwise the daemon stops once the trainers' state is safe
             self.stop(force=message.force)
 

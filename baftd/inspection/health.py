@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from baftd.display import format_age, join_limited, pluralize
+from baftd.inspection._final_save import final_save_warning
 from baftd.inspection._node_loss import node_loss_line
 
 if TYPE_CHECKING:
@@ -87,6 +88,8 @@ def job_issues(status: StatusReply, name: str) -> Iterator[Issue]:
         yield Issue("warning", job.copies_problem, "reduced redundancy")
     if job.durable_failure:
         yield Issue("warning", job.durable_failure, "not durable")
+    if job.final_save is not None and (warning := final_save_warning(job.final_save)):
+        yield Issue("warning", warning)
 
 
 def node_loss_issue(status: StatusReply, job: JobStatus) -> Issue | None:

@@ -83,6 +83,11 @@ class Turnaround:
         else:
             self._pinning.pop(rank, None)
 
+    @property
+    def commit_seconds(self) -> float:
+        """The typical time from a seal to its commit, or 0 before the first."""
+        return median_low(self._commit_seconds or [0.0])
+
     def on_miss(self, rank: int) -> None:
         """Record that the rank had no slot for a snapshot that was due, although none is being allocated."""
         self._ranks[rank].missed = True
@@ -121,7 +126,7 @@ class Turnaround:
             replication: The seconds that a replication takes, if each snapshot has to wait for one.
             spacing: In that case, the least seconds between the starts of replications.
         """
-        period, seconds = step_seconds * stride, median_low(self._commit_seconds or [0.0])
+        period, seconds = step_seconds * stride, self.commit_seconds
         why = f"a sealed snapshot takes {seconds:.3g} s to commit"
         if replication:
             seconds += replication

@@ -269,6 +269,7 @@ class Session:
             pid_start=start_time(os.getpid()) or 0,
             framework=framework,
             strict=strict,
+            exit_wait=settings.exit_wait,
         )
         session = cls(
             identity,

@@ -325,6 +325,27 @@ def test_a_step_that_is_waited_for_is_taken_when_an_older_one_is_given_up(stage:
     run(story())
 
 
+def test_only_a_committed_step_replaces_a_write_and_only_an_unfinished_one(stage: Stage) -> None:
+    stage.policy = CommitPolicy(durable=True, durable_steps=3)
+
+    async def story() -> None:
+        coordinator = await stage.open()
+        token = await begin(coordinator, "a" * 32, 1)
+        await say(coordinator, report(stage, token, 0, 3, 1))
+        await coordinator.submit("gpt", WantDurable(token, 4, replace=True))
+        await say(coordinator, report(stage, token, 0, 4, 1))
+        assert stage.view.persist == (3,)
+        await coordinator.submit("gpt", WantDurable(token, 4, replace=True))
+        assert stage.view.persist == (4,)
+        await say(coordinator, report(stage, token, 0, 4, 1, "durable"))
+        await say(coordinator, report(stage, token, 0, 5, 1))
+        await coordinator.submit("gpt", WantDurable(token, 5, replace=True))
+        assert stage.view.persist == (4,)
+        await coordinator.close()
+
+    run(story())
+
+
 def test_durable_by_time(stage: Stage) -> None:
     stage.policy = CommitPolicy(durable=True, durable_seconds=60.0)
 

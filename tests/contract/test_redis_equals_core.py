@@ -371,7 +371,7 @@ class Both:
 
     async def _want(self, a: int, b: int, c: int) -> None:
         step = self.passed.get(a % 4, 0) - b % 3
-        await self._submit(WantDurable(self._token(c), step))
+        await self._submit(WantDurable(self._token(c), step, replace=b % 2 == 1))
 
     async def _write(self, a: int, b: int, c: int) -> None:
         """Ranks write what is wanted; sometimes all of them, and the manifest."""

@@ -49,7 +49,7 @@ def test_a_daemon_that_fails_to_start_is_never_ready(run_dirs: RunDirs) -> None:
     with listen(address) as manager:
         daemon = Daemon(run_dirs, shm_dir=str(run_dirs.base / "missing")).spawn(env={"NOTIFY_SOCKET": address})
         assert daemon.process.wait(60) == 2
-        assert receive(manager).keys() == {"STOPPING", "STATUS"}
+        assert receive(manager).keys() == {"STOPPING", "STATUS", "EXTEND_TIMEOUT_USEC"}
 
 
 @pytest.mark.slow

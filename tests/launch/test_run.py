@@ -42,6 +42,11 @@ def is_gone(pid: int) -> bool:
 # ---------------------------------------------------------------- restarts and the final save
 
 
+def test_torchrun_is_told_to_allow_for_exit_wait(launch: Launch) -> None:
+    command = ["sh", "-c", "exit $TORCH_ELASTIC_SHUTDOWN_TIMEOUT"]
+    assert launch(command, "--max-restarts=0", env={"BAFTD_EXIT_WAIT": "59.5 s"}).wait() == 70
+
+
 @pytest.mark.smoke
 def test_a_killed_job_is_restarted_and_ends_with_the_right_weights(launch: Launch, run_dirs: RunDirs) -> None:
     command = trainer(steps=12, faults=[["kill", 4, 0], ["raise", 8, 0]])

@@ -88,7 +88,7 @@ def _allocate(fd, offset, nbytes, *, locked=True, fallocate=os.posix_fallocate):
 
 def _use_file(fd, nbytes, operation):
     node = kernel.process.node
-    if nbytes < DISK_BLOCK or node is None:
+    if nbytes < PIECE or node is None:
         return
     path = os.readlink(f"/proc/self/fd/{fd}")
     if path.startswith(os.fspath(node.settings.shm_dir)) and "journal" not in path:
@@ -96,6 +96,14 @@ def _use_file(fd, nbytes, operation):
         kernel.sleep(node.hardware.lock_inode(os.fstat(fd).st_ino, seconds) if operation == "copy" else seconds)
     elif "rank" in os.path.basename(path):
         node.hardware.use_disk(nbytes)
+
+
+def _write_file(fd, data, offset):
+    path = os.readlink(f"/proc/self/fd/{fd}") if len(data) == DISK_BLOCK else ""
+    if "/durable/" not in path:
+        _use_file(fd, len(data), "copy")
+    elif 0 < offset < os.fstat(fd).st_size - DISK_BLOCK:  # The header comes first, and the auxiliary state last.
+        kernel.process.node.hardware.use_disk(DISK_BLOCK)
 
 
 def _shard_bytes(entry):
@@ -108,6 +116,7 @@ def _scaled_constants(scale):
     """Return the sizes and rates in baftd that must shrink with the shards, in the order of import."""
     return {
         "baftd.checkpoint.serialization.shard": {"aux_capacity_for": lambda nbytes: 1024},
+        "baftd.pipeline._final_save": {"ASSUMED_SHARD_RATE": scale},
         "baftd.pipeline.profile": {"ASSUMED_RATE": scale},
         "baftd.peers.missing": {"RUN_BYTES": PIECE * 3 // 2},
         "baftd.peers._streams": {"STREAM_RATE": scale, "LIMITED_TRANSFER_RATE": scale},
@@ -155,7 +164,7 @@ def install(spec):
         return lambda *args: (charge(*args), function(*args))[1]
 
     replace(os, preadv=charged(os.preadv, lambda fd, buffers, offset: _use_file(fd, len(buffers[0]), "digest")))
-    replace(os, pwrite=charged(os.pwrite, lambda fd, data, offset: _use_file(fd, len(data), "copy")))
+    replace(os, pwrite=charged(os.pwrite, _write_file))
     replace(os, posix_fallocate=_allocate)
     replace(os, fsync=lambda fd: kernel.sleep(kernel.delay(0.002)))
     digest_chunks, overwrite = fallback.digest_chunks, device_shard._overwrite

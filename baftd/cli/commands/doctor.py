@@ -17,6 +17,7 @@ from baftd.cli.common.render import print_table
 from baftd.cli.doctor.finding import Finding
 from baftd.display import format_age, join_limited
 from baftd.errors import BaftError, Degraded, Unreachable
+from baftd.inspection._final_save import final_save_line, final_save_warning
 from baftd.inspection.health import peer_faults
 from baftd.settings import SETTINGS, Settings
 
@@ -181,6 +182,9 @@ def _check_daemon(settings: Settings, status: StatusReply) -> list[Finding]:
         advice = "If these machines are still up, run `baftd start` on them to recover their in-memory checkpoints."
         findings.append(Finding("nodes", "warn", f"no heartbeat: {', '.join(lost)}", advice))
     for job in status.jobs:
+        if job.final_save is not None:
+            text, advice = f"job {job.job}: {final_save_line(job.final_save)}", final_save_warning(job.final_save)
+            findings.append(Finding("final save", "warn" if advice else "ok", text, advice))
         if job.durable_failure:
             why = _DOCTOR_SUGGESTION.sub(".", job.durable_failure)
             advice = (

@@ -33,6 +33,7 @@ from baftd.cli.common.scheduling import device_lines, pacing_lines, pacing_summa
 from baftd.display import format_age, format_bytes, join_limited, pluralize
 from baftd.errors import BaftError, Degraded
 from baftd.inspection import health
+from baftd.inspection._final_save import final_save_line
 
 if TYPE_CHECKING:
     from baftd.wire.messages import ClientStatus, JobStatus, NodeStatus, StatusReply
@@ -188,6 +189,8 @@ def _print_job(job: JobStatus, reply: StatusReply, *, verbose: bool) -> None:
         lines += device_lines(job.pacing)
     if versions := sorted({one.version for one in job.clients if one.state not in _EXITED} - {"", reply.version}):
         lines.append(f"trainers run baftd {', '.join(versions)}")
+    if job.final_save is not None:
+        lines.append(f"final save: {final_save_line(job.final_save)}")
     if job.adaptation:
         lines.append(job.adaptation)
     lines += map(str, health.job_issues(reply, job.job))

@@ -87,6 +87,7 @@ class HelloHandler:
             self._reattach(job, client)
         elif token is None:
             self._rendezvous.update(job, client.attempt_id)
+        client.exit_wait = message.exit_wait or client.exit_wait
         client.accepts_snapshot_requests = message.accepts_snapshot_requests
         return client
 

@@ -20,6 +20,7 @@ from baftd.daemon.replication.replicator import Replicator
 from baftd.daemon.runtime.clients import Client
 from baftd.daemon.runtime.context import DaemonContext, start_optional_task
 from baftd.daemon.runtime.versions import list_mismatches
+from baftd.daemon.status._final_save import final_save_status
 from baftd.daemon.status.bubbles import pacing_status
 from baftd.daemon.status.health import job_problems
 from baftd.daemon.status.node_loss import incomplete_status, node_loss_status, probe_nodes, recoverable_state
@@ -322,4 +323,5 @@ class StatusReporter:
             adaptation=recorded_adaptation(job),
             problems=[problem.message for problem in job_problems(job)],
             outcome=job.recorder.outcome or "",
+            final_save=final_save_status(job, pacing),
         )

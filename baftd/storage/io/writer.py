@@ -21,7 +21,7 @@ import mmap
 import os
 import threading
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TypeVar
 
 from baftd.errors import BaftError, Degraded, VerificationFailed
@@ -66,7 +66,7 @@ class TransferControl:
     def for_readback(self, written: int) -> TransferControl:
         """Return the control for reading back this transfer's `written` bytes, which counts as its progress."""
         report = self.progress
-        return TransferControl(self.clock, cancel=self.cancel, progress=report and (lambda _: report(written)))
+        return replace(self, limiter=None, progress=report and (lambda _: report(written)))
 
     def _check(self, what: str) -> None:
         if self.cancel is not None and self.cancel.is_set():

@@ -177,7 +177,7 @@ class ObjectTier:
                     f"{found.nbytes} bytes (ETag {found.e_tag})."
                 )
             if self._readback:
-                read = ShardRead(manifest, replace(bounds, limiter=None, progress=None), f"{label} read back")
+                read = ShardRead(manifest, bounds.for_readback(length), f"{label} read back")
                 download(store, name, read, self._stall_timeout)
             fence.check(writer)
             # A newer epoch may have stored and committed this shard since the fence check, so keep its manifest.

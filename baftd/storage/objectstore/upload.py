@@ -11,6 +11,7 @@ cancellation between parts) the uploaded parts are deleted. If the store is unre
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import Callable
 from dataclasses import dataclass
 
@@ -26,6 +27,9 @@ PART_BYTES = 8 << 20
 """Default part size. Stores accept at most 10,000 parts, equal in size except the last. S3 requires at least 5 MiB."""
 MAX_CONCURRENT_PARTS = 8
 """Maximum number of parts in flight."""
+MAX_CONCURRENT_UPLOADS = 8
+"""Maximum number of shards in flight in one process, which bounds the buffers at 640 MiB with the default part size."""
+_upload_slots = threading.BoundedSemaphore(MAX_CONCURRENT_UPLOADS)
 STALL_TIMEOUT = 60.0
 """Seconds without a completed part after which a transfer is aborted."""
 _MAX_PARTS = 9000
@@ -120,6 +124,10 @@ class Upload:
         Raises `VerificationFailed` if a chunk does not match its digest, `Degraded` or `NoRoom`. Errors from
         `before_complete` propagate.
         """
+        with _upload_slots:
+            return self._upload(name)
+
+    def _upload(self, name: str) -> str:
         import obstore
 
         self._part = part_size(self.shard.length)

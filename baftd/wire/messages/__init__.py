@@ -56,6 +56,7 @@ from baftd.wire.messages.management import (
 from baftd.wire.messages.operator import (
     CheckpointRow,
     ClientStatus,
+    FinalSaveStatus,
     GcReply,
     GcRequest,
     HangReport,
@@ -146,6 +147,7 @@ __all__ = [
     "ErrorReply",
     "Fence",
     "FetchChunks",
+    "FinalSaveStatus",
     "Finish",
     "ForkReply",
     "ForkRequest",

@@ -13,6 +13,7 @@ from baftd.wire.messages.progress import JobProgress
 __all__ = [
     "CheckpointRow",
     "ClientStatus",
+    "FinalSaveStatus",
     "GcReply",
     "GcRequest",
     "HangReport",
@@ -176,6 +177,19 @@ class IncompleteStatus(Struct):
     late: bool
 
 
+class FinalSaveStatus(Struct, frozen=True):
+    """The expected time from SIGTERM until this node's shards of the last step are durable."""
+
+    seconds: float
+    bytes: Count
+    rate: float
+    """Bytes per second of the write."""
+    measured: bool
+    """False if the rate is assumed, because the job has had no write at full speed."""
+    exit_wait: float
+    """The seconds for which the trainers wait."""
+
+
 class JobStatus(Struct):
     """One job on this node."""
 
@@ -217,6 +231,8 @@ class JobStatus(Struct):
     """Why the job is not protected. `baftd status` exits with 5 if there is any."""
     outcome: Text = ""
     """How the last attempt ended on this node: "failed", "stopped" or "finished". Empty if it has not, or unknown."""
+    final_save: FinalSaveStatus | None = None
+    """None unless the job trains on this node, has a commit and has a durable tier."""
 
 
 class NodeStatus(Struct):

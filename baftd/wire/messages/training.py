@@ -55,6 +55,8 @@ class Hello(Message, tag="hello"):
     """The trainer decodes `SnapshotRequest`. Release 0.1.0 disconnects on a message type that it does not know."""
     pid_namespace: Count = 0
     """Inode of the process's PID namespace, or 0 if unknown. It distinguishes containers that use the same PIDs."""
+    exit_wait: Annotated[float, Meta(ge=0)] = 0.0
+    """The trainer's setting, or 0 from a release that does not send it."""
 
 
 class Resume(Message, tag="resume"):

@@ -77,6 +77,7 @@ class Identity:
     pid_start: int
     framework: str = ""
     strict: bool = False
+    exit_wait: float = 0.0
 
 
 class SessionState(ConnectionHandler):
@@ -363,6 +364,7 @@ class SessionState(ConnectionHandler):
             strict=identity.strict,
             accepts_snapshot_requests=True,
             pid_namespace=pid_namespace(),
+            exit_wait=identity.exit_wait,
         )
 
     def localize(self, reply: Reply) -> Reply:

@@ -27,7 +27,7 @@ spec:
         - {key: nvidia.com/gpu, operator: Exists, effect: NoSchedule}
       # When a node shuts down, the kubelet stops critical pods after the trainers.
       priorityClassName: system-node-critical
-      # exit_wait (20 s) for the trainers, and up to 10 minutes for running durable writes
+      # Keep this above the time of a final save, which `baftd status` shows.
       terminationGracePeriodSeconds: 660
       automountServiceAccountToken: false
       # A Service named baftd-something would add BAFTD_* variables, which baftd rejects as unknown settings.

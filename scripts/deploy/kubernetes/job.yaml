@@ -42,8 +42,8 @@ spec:
               labelSelector:
                 matchLabels:
                   batch.kubernetes.io/job-name: train
-      # exit_wait (20 s), plus the time to write one checkpoint to the durable tier
-      terminationGracePeriodSeconds: 120
+      # Keep this above the time of a final save, which `baftd status` shows. The pod exits as soon as that is done.
+      terminationGracePeriodSeconds: 600
       automountServiceAccountToken: false
       enableServiceLinks: false
       securityContext:

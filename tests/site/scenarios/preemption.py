@@ -5,7 +5,7 @@ from signal import SIGKILL, SIGTERM
 from tests.site.hardware import Rates
 from tests.site.kernel import kernel
 from tests.site.registry import scenario
-from tests.site.spec import REFERENCE
+from tests.site.spec import JOB, REFERENCE
 
 GOAL_SECONDS = 50
 SLOW_DISK = {"ranks_per_node": 1, "rates": Rates(disk=0.05)}
@@ -30,6 +30,7 @@ def _preempt(site, within, *, save_last_step=True):
         site.lose(node)
         site.boot()
     assert site.wait_for_resume().step == site.committed["durable"]
+    return seconds
 
 
 @scenario(nodes=[1, 2, 4], **REFERENCE, full=True)
@@ -50,9 +51,42 @@ def preemption_during_startup(site):
     _preempt(site, GOAL_SECONDS + 20, save_last_step=False)
 
 
-@scenario(**SLOW_DISK, settings={"durable_every": "20 steps"})
+@scenario(nodes=[1, 2], **REFERENCE, settings={"slots": "2", "durable_every": "150 s"}, full=True)
+def preemption_with_two_slots(site):
+    """A write or a replication can hold the only other slot for longer than the trainers wait."""
+    site.sleep(120 + kernel.random.uniform(0, 90))
+    _preempt(site, GOAL_SECONDS + 20, save_last_step=False)
+
+
+@scenario(nodes=[1], **SLOW_DISK, trainer_settings={"exit_wait": "30 s"})
+def status_predicts_the_final_save(site):
+    from baftd.inspection.health import job_issues  # only after the site has replaced the system
+    from baftd.wire.messages import StatusRequest
+
+    node = site.nodes[0]
+    site.wait_until(lambda: site.committed["memory"] >= 5, "commits")
+    status = node.request(StatusRequest())
+    assert not status.jobs[0].final_save.measured
+    assert not list(job_issues(status, JOB))
+    node.save()
+    status = node.request(StatusRequest())
+    assert any("exit_wait (30 s) is shorter" in issue.text for issue in job_issues(status, JOB))
+    assert abs(_preempt(site, 52) / status.jobs[0].final_save.seconds - 1) < 0.15
+
+
+@scenario(nodes=[1], ranks_per_node=1, rates=Rates(digest=0.2))
+def sigterm_while_the_daemon_reopens_a_job(site):
+    node = site.nodes[0]
+    site.wait_until(lambda: site.committed["memory"], "a commit")
+    site.send(SIGKILL, *node.processes)
+    node.start_daemon()
+    site.sleep(1)
+    _preempt(site, 60, save_last_step=False)
+
+
+@scenario(**SLOW_DISK, settings={"durable_every": "8 steps"})
 def last_step_replaces_a_write(site):
-    site.wait_until(lambda: site.committed["memory"] >= 21, "a scheduled write")
+    site.wait_until(lambda: site.committed["memory"] >= 9, "a scheduled write")
     _preempt(site, 52)
     assert len({event.fields["step"] for event in site.log.find("durable")}) == 1
 
