@@ -458,7 +458,7 @@ class Service:
 
     def _record_last_steps(self) -> None:
         try:
-            write_last_steps(self.settings, last_steps(self.jobs.values()))
+            write_last_steps(self.settings, last_steps(self.jobs.values(), terminated=self._termination is not None))
         except OSError as error:
             self._log.warning("last_steps_not_recorded", why=str(error))
 

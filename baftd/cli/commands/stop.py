@@ -29,10 +29,21 @@ if TYPE_CHECKING:
     from baftd.wire.client import Connection
     from baftd.wire.messages import StatusReply
 
-_IDLE_TIMEOUT = 120.0
-"""Seconds to wait by default for a daemon that reports no durable write. It abandons stalled writes itself."""
 _EXIT_TIMEOUT = 3.0
 """Seconds to wait for the process to exit after the daemon has removed its socket."""
+
+
+class _FixedTimeout(argparse.Action):
+    """An explicit --timeout counts from the request, even while the daemon is writing."""
+
+    def __call__(
+        self,
+        parser: argparse.ArgumentParser,
+        namespace: argparse.Namespace,
+        values: object,
+        option_string: str | None = None,
+    ) -> None:
+        namespace.timeout, namespace.follows_writes = values, False
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -40,10 +51,13 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--force", action="store_true", help="do not wait for durable writes in progress")
     parser.add_argument(
         "--timeout",
+        action=_FixedTimeout,
         type=duration_argument,
+        default="2 min",
         metavar="DURATION",
         help="how long to wait for the daemon to exit [until its writes have ended, plus 2 min]",
     )
+    parser.set_defaults(follows_writes=True)  # The daemon abandons stalled writes itself.
     add_settings(parser, ["run_dir"])
 
 
@@ -104,7 +118,7 @@ def _stop_and_wait(
     from baftd.wire.messages import Ack, StatusReply, StatusRequest, StopRequest
 
     began = time.monotonic()
-    deadline = began + (_IDLE_TIMEOUT if arguments.timeout is None else arguments.timeout)
+    deadline = began + arguments.timeout
     acknowledged, next_poll, socket_removed_at = False, 0.0, 0.0
     announced = ""
 
@@ -112,8 +126,8 @@ def _stop_and_wait(
         nonlocal deadline
         with contextlib.suppress(Unreachable):
             statuses.append(request_reply(connection, StatusRequest(), StatusReply, timeout=1.0))
-            if arguments.timeout is None and (statuses[-1].ending or statuses[-1].ending_total):
-                deadline = time.monotonic() + _IDLE_TIMEOUT
+            if arguments.follows_writes and (statuses[-1].ending or statuses[-1].ending_total):
+                deadline = time.monotonic() + arguments.timeout
         return statuses[-1].ending
 
     # A supervisor may start the next daemon at once, so its files must not be taken for this daemon's.

@@ -120,12 +120,12 @@ async def _finish_step(job: LocalJob) -> bool:
     return outcome.status not in ("lost", "unreachable")
 
 
-def last_steps(jobs: Collection[LocalJob]) -> dict[str, LastStep]:
+def last_steps(jobs: Collection[LocalJob], *, terminated: bool) -> dict[str, LastStep]:
     """Return the preempted jobs whose newest step is durable, for a `baftd run` that outlives the daemon."""
     steps = {}
     for job in jobs:
         view = job.view
-        if view is not None and view.token is not None and job.signaled_in == view.token:
+        if view is not None and view.token is not None and _needs_last_write(job, terminated):
             newest = view.committed or view.restored
             if newest is not None and newest == view.durable:
                 steps[job.name] = LastStep(view.token.epoch, newest.step, job.durable.path_of(newest))

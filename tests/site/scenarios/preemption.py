@@ -75,7 +75,7 @@ def status_predicts_the_final_save(site):
 
 
 @scenario(nodes=[1], ranks_per_node=1, rates=Rates(digest=0.2))
-def sigterm_while_the_daemon_reopens_a_job(site):
+def preemption_while_a_new_daemon_digests(site):
     node = site.nodes[0]
     site.wait_until(lambda: site.committed["memory"], "a commit")
     site.send(SIGKILL, *node.processes)
