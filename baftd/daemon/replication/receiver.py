@@ -200,7 +200,13 @@ class ReplicaReceiver:
                     missing = set(patcher.candidates)
                     if missing:
                         missing -= patcher.fetch(transfer, replicas.files, fd, context.transfer_throttle(), on_chunk)
-                    missing |= reusable.fill(replicas.files, fd, partial(on_chunk, 0))
+                    missing |= reusable.fill(
+                        replicas.files,
+                        fd,
+                        partial(on_chunk, 0),
+                        threads=context.workers.background_threads,
+                        pace=local_throttle,
+                    )
                     if missing:
                         receive(transfer.request_offer(), target, missing)
                 finally:
