@@ -38,6 +38,7 @@ def test_what_a_start_began_from_is_soon_tried_again(before: bool) -> None:
         machine=SimpleNamespace(apply_view=lambda view: None),
         copy_watch=SimpleNamespace(observe=lambda view, now: None),
         planner=SimpleNamespace(sync_view=lambda: None),
+        final_replication=SimpleNamespace(advance=lambda: None),
         apply=lambda ready: None,
         view=None,
         name="job",
