@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from baftd.convert.mindspore.strategy_files import find_strategy, read_file
+from baftd.display import format_bytes, pluralize
 from baftd.errors import BaftError, UsageError
 from baftd.text import decode_text, parse_json, syntax_hint
 
@@ -27,6 +29,7 @@ __all__ = [
     "source_from_job",
     "source_from_mindspore",
     "source_from_model",
+    "source_from_size",
 ]
 
 
@@ -138,6 +141,16 @@ def layout_file(path: Path) -> LayoutSource:
             ) from None
         kind = "layout"
     return LayoutSource(layout, f"{kind} {path.name}, {layout.world} ranks", nodes_of(layout))
+
+
+def source_from_size(rank_bytes: int, world: int) -> LayoutSource:
+    """Build the layout of `world` ranks that each hold `rank_bytes` and have no tensors in common."""
+    from baftd.formats.declared_layout import layout_from_declaration
+
+    state = {"name": "state", "shape": [world, rank_bytes], "dtype": "U8", "split": {"0": "rank"}}
+    declaration = {"world": world, "order": ["rank"], "axes": {"rank": world}, "tensors": [state]}
+    layout = layout_from_declaration(json.dumps(declaration), "--rank-bytes", "json")
+    return LayoutSource(layout, f"{pluralize(world, 'rank')} of {format_bytes(rank_bytes)}")
 
 
 def nodes_of(layout: Layout) -> tuple[str, ...] | None:

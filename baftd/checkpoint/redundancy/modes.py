@@ -187,7 +187,7 @@ def compare_modes(
                 network_fill=0.0 if network_bytes is None or not sent else _ratio(sent, network_bytes),
                 problem=_mode_problem(mode, tolerance, need, memory, sent, network_bytes),
                 deduplicating=deduplicating,
-                slots=counts,
+                slots=slot_counts(mode, nodes=len(ranks_on), durable=durable, configured=slots, device=device),
             )
         )
     return ModeComparison(next(estimate for estimate in estimates if estimate.mode == wanted), tuple(estimates))

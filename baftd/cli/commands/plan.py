@@ -1,10 +1,10 @@
 """Estimate the cost of checkpointing a job, and the node failures that it survives.
 
     baftd plan --job gpt
-    baftd plan --layout job.toml --ranks-per-node 8
     baftd plan --preset gpt-175b --tp 8 --pp 16 --dp 16 --micro 64 --forward-ms 40
+    baftd plan --rank-bytes 48GB --world 32 --step-ms 3000 --accelerator --durable
 
-With timings, it also estimates pipeline bubbles, the snapshot interval and the overhead.
+With timings, it also predicts the interval, the time at risk and the final save.
 Exits with 5 if the slots do not fit into a node's memory.
 """
 
@@ -12,9 +12,11 @@ from __future__ import annotations
 
 import argparse
 import gc
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from baftd.capacity._forecast import bytes_per_node, forecast
 from baftd.capacity.plan import CapacityPlan, available_slot_memory, default_nodes, failure_domains
 from baftd.capacity.reshard import estimate_reshard
 from baftd.capacity.sources import JobPacing, LayoutSource, layout_file
@@ -22,6 +24,7 @@ from baftd.cli.common.help import mark_advanced
 from baftd.cli.common.options import add_json, add_settings, print_json, resolve_settings, size_argument
 from baftd.cli.common.output_file import write_output
 from baftd.cli.common.render import print_line, print_stderr, print_table
+from baftd.cli.plan._forecast import add_forecast_arguments, forecast_document, print_forecast, read_hardware
 from baftd.cli.plan.bubbles import add_bubble_arguments, bubbles_document, print_bubbles, read_bubbles
 from baftd.cli.plan.sources import add_source_arguments, count_argument, read_source
 from baftd.errors import NoRoom, UsageError
@@ -38,7 +41,7 @@ _ADVANCED = """
     --shapes --layers --hidden --heads --kv-heads --ffn --vocab --seq --experts --style --dtype --optimizer --cp --ep
     --etp --vpp --order --world --stage-layers --nodes-per-domain --window-bytes --network-bytes --durable
     --backward-ms --chunks --schedules --copy-rate --redundancy --copies --group --lose --onto --show-ranks --rank
-    --save-layout
+    --save-layout --rank-bytes --exit-wait --network-rate --disk-rate --memory-rate --cores --bounce-buffers
 """
 
 
@@ -82,6 +85,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         help="assume a durable tier [with --job: as configured; else off]",
     )
     add_bubble_arguments(parser)
+    add_forecast_arguments(parser)
     redundancy = parser.add_argument_group("redundancy")
     redundancy.add_argument(
         "--redundancy",
@@ -105,8 +109,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     output.add_argument("--rank", type=count_argument, metavar="R", help="list the tensor ranges that this rank saves")
     output.add_argument("--save-layout", metavar="FILE", help="save the layout for later use with --layout")
     add_json(output)
+    add_settings(
+        parser, ["run_dir", "shm_dir", "interval", "overhead_budget", "memory_limit", "deduplicate", "exit_wait"]
+    )
     mark_advanced(parser, _ADVANCED.split())
-    add_settings(parser, ["run_dir", "shm_dir", "interval", "overhead_budget", "memory_limit", "deduplicate"])
 
 
 def rank_range(text: str) -> tuple[int, int]:
@@ -136,6 +142,7 @@ def _plan(arguments: argparse.Namespace) -> int:
     source = read_source(arguments)
     layout = source.layout
     _check_arguments(arguments, layout)
+    settings, hardware, bounce = resolve_settings(arguments), read_hardware(arguments), arguments.bounce_buffers
     if arguments.save_layout is not None:
         _save_layout(layout, arguments.save_layout)
     nodes = _nodes(arguments, source)
@@ -147,40 +154,50 @@ def _plan(arguments: argparse.Namespace) -> int:
             f"--copies {copies}: each replica needs a different node, but the number of other nodes is {others} (see "
             "--ranks-per-node)."
         )
-    plan = CapacityPlan.of(
+    make_plan = partial(
+        CapacityPlan.of,
         source,
         nodes,
         requested_mode=arguments.redundancy,
         window_bytes=arguments.window_bytes,
         network_bytes=arguments.network_bytes,
-        node_memory=_node_memory(arguments, source),
         durable=bool(source.durable if arguments.durable is None else arguments.durable),
         copies=copies,
         group=arguments.group or 4,
         max_lost_nodes=arguments.lose,
         domains={} if arguments.nodes_per_domain is None else failure_domains(nodes, arguments.nodes_per_domain),
         slots=source.slots,
-        deduplicate=resolve_settings(arguments).deduplicate,
         device=bool(arguments.accelerator),
         nodes_note=""
         if nodes_are_known
         else f" of up to {_DEFAULT_RANKS_PER_NODE} ranks (assumed; set --ranks-per-node)",
     )
+    buffers = max(bytes_per_node(nodes, layout.bytes_of).values()) if bounce else 0
+    plan = make_plan(node_memory=_node_memory(arguments, source, buffers), deduplicate=settings.deduplicate)
+    if bounce and plan.offer.deduplicating == set(nodes):  # the bounce buffers shrink with the shards
+        buffers = max(bytes_per_node(nodes, plan.offer.assignment.bytes_of).values())
+        plan = make_plan(node_memory=_node_memory(arguments, source, buffers), deduplicate="always")
     memory_error = plan.memory_error()
     first, last = arguments.show_ranks or (0, 0)
     ranks = range(first, layout.world if last == -1 else last)
     restore = None if arguments.onto is None else estimate_reshard(plan.offer.assignment, layout_file(arguments.onto))
     bubbles = read_bubbles(arguments, layout, plan.offer.assignment, _pacing(arguments, source))
+    predicted = None if bubbles is None or memory_error else forecast(plan, bubbles, hardware, settings, bounce=bounce)
     if arguments.json:
         fields = plan_document(plan, ranks, arguments.rank, memory_error)
         if bubbles is not None:
             fields["bubbles"] = bubbles_document(bubbles)
+        if predicted is not None:
+            fields["forecast"] = forecast_document(predicted)
         print_json("plan", fields if restore is None else {**fields, "restore": restore_document(restore)})
     else:
         print_plan(plan, ranks, arguments.rank, bubbles=bubbles is not None)
         if bubbles is not None:
             print()
             print_bubbles(bubbles)
+        if predicted is not None:
+            print()
+            print_forecast(predicted)
         if restore is not None:
             print()
             print_restore(restore)
@@ -220,13 +237,15 @@ def _nodes(arguments: argparse.Namespace, source: LayoutSource) -> tuple[str, ..
     return default_nodes(source.layout.world, arguments.ranks_per_node or _DEFAULT_RANKS_PER_NODE)
 
 
-def _node_memory(arguments: argparse.Namespace, source: LayoutSource) -> int | None:
+def _node_memory(arguments: argparse.Namespace, source: LayoutSource, bounce_bytes: int) -> int | None:
     """Return the bytes of shared memory that the job's slots may use on a node, or None for no limit."""
     settings = resolve_settings(arguments)
     available: int | None = arguments.node_memory
     if available is None and arguments.job is not None:
         available = available_slot_memory(settings.shm_dir, in_use=source.slot_bytes, reserve=settings.memory_reserve)
     limit = settings.memory_limit or source.memory_limit or None
+    if limit is not None:  # bounce buffers count toward it, but are not shared memory
+        limit = max(0, limit - bounce_bytes)
     return min((each for each in (available, limit) if each is not None), default=None)
 
 

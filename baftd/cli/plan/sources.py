@@ -9,8 +9,15 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from baftd.capacity.sources import LayoutSource, layout_file, source_from_job, source_from_mindspore, source_from_model
-from baftd.cli.common.options import ask_daemon, integer_argument, job_name, resolve_settings
+from baftd.capacity.sources import (
+    LayoutSource,
+    layout_file,
+    source_from_job,
+    source_from_mindspore,
+    source_from_model,
+    source_from_size,
+)
+from baftd.cli.common.options import ask_daemon, integer_argument, job_name, resolve_settings, size_argument
 from baftd.errors import UsageError
 
 if TYPE_CHECKING:
@@ -62,6 +69,9 @@ def add_source_arguments(parser: argparse.ArgumentParser) -> None:
     choice.add_argument(
         "--preset", metavar="NAME", help="a published model, such as gpt-175b; `--preset list` lists them"
     )
+    choice.add_argument(
+        "--rank-bytes", type=size_argument, metavar="SIZE", help="state of each of --world ranks that share no tensors"
+    )
     group.add_argument(
         "--shapes", type=Path, metavar="FILE", help="with --mindspore: JSON file with each weight's global shape"
     )
@@ -108,11 +118,12 @@ def read_source(arguments: argparse.Namespace) -> LayoutSource:
     parallel = [
         name for name in (*_PARALLEL_FLAGS, *_OTHER_MODEL_FLAGS, "world") if getattr(arguments, name) is not None
     ]
-    given = [f"--{name}" for name in ("job", "layout", "mindspore") if getattr(arguments, name) is not None]
+    sources = ("job", "layout", "mindspore", "rank_bytes")
+    given = [f"--{name.replace('_', '-')}" for name in sources if getattr(arguments, name) is not None]
     if arguments.shapes is not None and given != ["--mindspore"]:
         raise UsageError("--shapes requires --mindspore.")
     if given:
-        allowed = {"pp", "world", "dtype"} if given == ["--mindspore"] else set()
+        allowed = {"--mindspore": ["pp", "world", "dtype"], "--rank-bytes": ["world"]}.get(given[0], [])
         conflicting = [name for name in (*model, *parallel) if name not in allowed]
         if conflicting:
             flag = f"--{conflicting[0].replace('_', '-')}"
@@ -121,6 +132,10 @@ def read_source(arguments: argparse.Namespace) -> LayoutSource:
             return _from_job(arguments)
         if arguments.layout is not None:
             return layout_file(arguments.layout)
+        if arguments.rank_bytes is not None:
+            if not (arguments.rank_bytes and arguments.world):
+                raise UsageError("--rank-bytes requires --world, and both must be greater than 0.")
+            return source_from_size(arguments.rank_bytes, arguments.world)
         return source_from_mindspore(
             arguments.mindspore,
             shapes_file=arguments.shapes,
@@ -131,7 +146,7 @@ def read_source(arguments: argparse.Namespace) -> LayoutSource:
     if arguments.preset is None and not model:
         raise UsageError(
             "nothing to plan for.",
-            hint="Pass --job, --layout, --mindspore, --preset, or model dimensions such as --layers.",
+            hint="Pass --job, --layout, --mindspore, --preset, --rank-bytes, or model dimensions such as --layers.",
         )
     return _from_dimensions(arguments)
 
