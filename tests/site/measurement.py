@@ -1,7 +1,10 @@
 """A measured run on a variant of the reference site: the job trains without faults, and is then preempted."""
 
 import json
+import os
 import signal
+import subprocess
+import sys
 from dataclasses import dataclass, field, replace
 
 from tests.site import observations
@@ -23,8 +26,8 @@ class Measurement:
     shard_gb: float = REFERENCE["shard_gb"]
     step_seconds: float = REFERENCE["step_seconds"]
     network_gbit: float = REFERENCE_RATES.node_network * 8
-    seconds: float = 600.0
-    """The time from the first step to SIGTERM."""
+    seconds: float = 900.0
+    """The time from the first step to SIGTERM. The default includes a scheduled durable write."""
     memory_ratio: float = 0.0
     """`memory_limit` as a multiple of a node's state, or 0 for no limit."""
     devices_share_memory: bool = False
@@ -41,11 +44,44 @@ class Measurement:
         limit = self.memory_ratio * spec.ranks_per_node * (spec.shard_bytes + FILE_OVERHEAD)
         return replace(spec, settings=({"memory_limit": f"{limit:.0f} B"} if limit else {}) | self.settings)
 
+    def seconds_until_signal(self, random):
+        """Let the seed decide in which phase of a snapshot the signal falls."""
+        return max(self.seconds, MIN_STEPS * self.step_seconds) + random.uniform(0, 3 * self.step_seconds)
+
+    def plan_ratios(self, figures):
+        """Return the predictions of `baftd plan`, divided by the measured figures, or nothing if it refuses the job."""
+        rates, state = self.spec.rates, self.ranks_per_node * self.shard_gb * 1e9
+        flags = {
+            "rank-bytes": f"{self.shard_gb}GB", "world": self.spec.world, "ranks-per-node": self.ranks_per_node,
+            "step-ms": self.step_seconds * 1e3, "copy-rate": f"{rates.device_link}GB",
+            "network-rate": f"{rates.node_network}GB", "disk-rate": f"{rates.node_disk}GB",
+            "memory-rate": f"{rates.node_memory}GB", "redundancy": self.settings.get("redundancy", "auto"),
+        }  # fmt: skip
+        if self.memory_ratio:
+            flags["memory-limit"] = f"{self.memory_ratio * state:.0f}B"
+        command = [sys.executable, "-m", "baftd.cli.main", "plan", "--json", "--accelerator", "--durable"]
+        environment = {name: value for name, value in os.environ.items() if not name.startswith("BAFTD_")}
+        result = subprocess.run(
+            [*command, *(f"--{name}={value}" for name, value in flags.items())],
+            env=environment | {f"BAFTD_{name.upper()}": value for name, value in self.settings.items()},
+            stdout=subprocess.PIPE, timeout=60, check=False,
+        )  # fmt: skip
+        if "refused" in (plan := json.loads(result.stdout)):
+            return {}
+        forecast = plan["forecast"]
+        pairs = {
+            "plan_interval_ratio": (forecast["interval_steps"], figures["interval_steps"]),
+            "plan_at_risk_ratio": (forecast["at_risk_seconds"], figures["at_risk_s"]),
+            "plan_final_save_ratio": (forecast["final_save_seconds"], figures["preempt_durable_s"]),
+            "plan_memory_ratio": (forecast["peak_memory_bytes"] / state, figures["peak_memory_ratio"]),
+        }
+        return {name: predicted / measured for name, (predicted, measured) in pairs.items() if predicted and measured}
+
     def run(self, site):
         spec, nodes, events = site.spec, list(site.nodes), []
 
         def record(name, **fields):
-            if name in ("replication_began", "preempted"):  # the others would flood the log
+            if name not in observations.FREQUENT:
                 site.log.add(name, **fields)
             else:
                 events.append((site.log.elapsed, name, fields))
@@ -58,7 +94,7 @@ class Measurement:
 
         observations.install(record)
         site.wait_until(lambda: site.step, "the first step")
-        watch(self.seconds + kernel.random.uniform(0, 3 * spec.step_seconds))  # the seed decides where the signal falls
+        watch(self.seconds_until_signal(kernel.random))
         site.wait_until(lambda: site.step > MIN_STEPS, "enough steps to measure")
         assert len(site.oracle.resumes) == 1, "the job restarted without a fault"
         record("preempted")

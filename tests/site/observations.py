@@ -10,6 +10,9 @@ from collections import defaultdict
 from itertools import pairwise
 from statistics import fmean
 
+FREQUENT = ("step_ended", "snapshot_began", "memory")
+"""Observations that would flood a log."""
+
 
 def install(record):
     """Call `record(name, **fields)` for each resume, step, snapshot and start of a replication in this interpreter."""
@@ -105,10 +108,12 @@ def figures(events, world, step_seconds):
     horizon = max([*committed, *(step for step, at in ended.items() if at < signaled - latency)])
     begun = {step: len(at) for step, at in times["snapshot_began"].items() if step <= horizon}
     wasted = sum(count for step, count in begun.items() if step not in times["in_memory"])
-    intervals = [after - before for before, after in pairwise(sorted(begun)) if ended[before] >= settled]
+    intervals = [after - before for before, after in pairwise(sorted(begun)) if after > middle]
     rounds = [at - min(times["replication_began"][step]) for step, at in replicated.items()]
     safe = [(at, step) for tier in (replicated, durable) for step, at in tier.items()]
     saved = max(durable, default=0)
+    writes = [(step, at) for step, at in durable.items() if at <= signaled]
+    write_gaps = [gap for step, gap in gaps.items() if any(first <= step and ended[step] < at for first, at in writes)]
     return {
         "commit_gap_steps": max(open_gap, *steady_gaps or [math.inf]),
         "wasted_snapshots_percent": 100 * wasted / sum(begun.values()) if begun else math.inf,
@@ -119,6 +124,7 @@ def figures(events, world, step_seconds):
         "at_risk_s": _mean_age(safe, ended, signaled),
         "commit_gap_mean_steps": _mean(steady_gaps),
         "commit_gap_startup_steps": max((gap for step, gap in gaps.items() if ended[step] < settled), default=open_gap),
+        "commit_gap_durable_steps": max(write_gaps, default=0),
         "slots_ready_s": settled - ended[1],
         "longest_stall_s": max(ended[step + 1] - ended[step] for step in range(last)) - step_seconds,
         "replication_max_s": max(rounds, default=math.inf),

@@ -12,21 +12,22 @@ ROOT = Path(__file__).parents[2]
 TIMEOUT = 600
 
 
-def run(scenario, seed, redis_server):
+def run(scenario, seed, redis_server, module="worker", timeout=TIMEOUT):
     """Return the completed process. Its output is the log, then any violation, then the log's fingerprint."""
     redis_server.empty()
     path = os.pathsep.join(str(ROOT / part) for part in ("", "clients", "adapters"))
     with tempfile.TemporaryDirectory(prefix=f"baftd-test-{os.getpid()}-", dir="/dev/shm") as directory:
         return subprocess.run(
-            [sys.executable, "-m", "tests.site.worker", scenario, str(seed), directory, redis_server.socket],
+            [sys.executable, "-m", f"tests.site.{module}", scenario, str(seed), directory, redis_server.socket],
             env={**os.environ, "PYTHONHASHSEED": str(seed), "PYTHONPATH": path, "OMP_NUM_THREADS": "1"},
-            stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=TIMEOUT, check=False,
+            stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=timeout, check=False,
         )  # fmt: skip
 
 
-def measure(measurement, seed, redis_server, log=None):
+def measure(measurement, seed, redis_server, log=None, *, processes=False):
     """Run a `Measurement` and return its figures by name. `log` is a path at which to keep the log."""
-    result = run(json.dumps(asdict(measurement)), seed, redis_server)
+    how = {"module": "processes", "timeout": TIMEOUT + measurement.seconds} if processes else {}
+    result = run(json.dumps(asdict(measurement)), seed, redis_server, **how)
     if log:
         log.write_text(result.stdout)
     lines = result.stdout.splitlines()

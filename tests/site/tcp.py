@@ -183,7 +183,7 @@ class Selector(selectors.BaseSelector):
         return wait_for(self._ready, [source.changed for source in self._keys], timeout)
 
 
-def _charge_receivers():
+def charge_receivers():
     """Charge new pages, and one pass for storing and hashing the data while it is in the CPU cache."""
     from baftd.peers import _mapped, xor
 
@@ -204,7 +204,7 @@ def _charge_receivers():
 def install():
     from baftd.peers import fetch, server
 
-    _charge_receivers()
+    charge_receivers()
     sockets = SimpleNamespace(**vars(socket))
     replace(sockets, socket=Stream, socketpair=_pair, create_server=Listener, create_connection=_connect)
     replace(server, socket=sockets)

@@ -5,7 +5,8 @@ import math
 import pytest
 
 from tests.site import observations
-from tests.site.runner import TIMEOUT
+from tests.site.measurement import Measurement
+from tests.site.runner import TIMEOUT, measure
 from tests.support import bench
 
 pytestmark = pytest.mark.timeout(TIMEOUT + 10)
@@ -13,10 +14,37 @@ pytestmark = pytest.mark.timeout(TIMEOUT + 10)
 
 @pytest.mark.full
 def test_the_reference_site_meets_its_goals():
-    site = ["--nodes=4", "--ranks-per-node=8", "--shard-gb=48", "--seconds=600"]
-    goals = [one for one in bench.quick("real_size", *site, timeout=TIMEOUT)["figures"] if one["goal"] is not None]
+    site = ["--nodes=4", "--ranks-per-node=8", "--shard-gb=48", "--seconds=900"]
+    figures = bench.quick("real_size", *site, timeout=TIMEOUT)["figures"]
+    goals = [one for one in figures if one["goal"] is not None]
     assert len(goals) == 7
     assert {one["name"]: one["value"] for one in goals if not one["met"]} == {}
+    assert [one["value"] for one in figures if one["name"].startswith("plan_")] == pytest.approx([1] * 4, abs=0.25)
+
+
+SITES = {
+    "few_ranks": Measurement(nodes=2, ranks_per_node=2, shard_gb=24, step_seconds=10, seconds=300),
+    "slow_link": Measurement(nodes=2, shard_gb=24, network_gbit=25, seconds=500),
+    "small_state": Measurement(nodes=2, shard_gb=2, step_seconds=1, seconds=60),
+    "long_steps": Measurement(nodes=2, step_seconds=60),
+    "two_slots": Measurement(nodes=2, memory_ratio=4.1, seconds=500),
+    "three_slots": Measurement(nodes=2, memory_ratio=5.1, seconds=500),
+}
+
+
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=pytest.mark.slow if name == "few_ranks" else pytest.mark.full) for name in SITES]
+)
+def test_the_plan_predicts_the_site(name, redis_server):
+    figures = measure(SITES[name], 0, redis_server)
+    ratios = SITES[name].plan_ratios(figures)
+    assert list(ratios.values()) == pytest.approx([1] * 4, abs=0.25), (ratios, figures)
+
+
+@pytest.mark.full
+def test_real_processes_commit_and_save():
+    figures = bench.quick("real_size", "--processes", "--seconds=30", timeout=TIMEOUT)["figures"]
+    assert [math.isfinite(one["value"]) for one in figures if one["goal"] is not None] == [True] * 7
 
 
 def figures_of(commits, *more):
@@ -40,7 +68,7 @@ def test_the_figures_of_a_known_run():
         "commit_gap_steps": 4, "wasted_snapshots_percent": 100 / 3, "startup_stall_s": 5, "first_commit_s": 6.5,
         "preempt_durable_s": 15, "replication_s": 4, "at_risk_s": 10, "commit_gap_mean_steps": 2.4,
         "commit_gap_startup_steps": 6, "slots_ready_s": 4, "longest_stall_s": 5, "replication_max_s": 4,
-        "interval_steps": 2, "overhead_percent": 0, "peak_memory_ratio": 4,
+        "interval_steps": 2, "overhead_percent": 0, "peak_memory_ratio": 4, "commit_gap_durable_steps": 0,
     })  # fmt: skip
 
 
