@@ -24,7 +24,7 @@ SWEEP_INTERVAL = 600.0
 EXPIRY_GRACE = 3600.0
 """Seconds for which persisting an expired job's checkpoint is retried before the checkpoint is discarded."""
 GC_PERSIST_TIMEOUT = 90.0
-"""Seconds that `baftd gc` waits for durable writes. Below the command's own timeout."""
+"""Seconds that `baftd gc` waits for a durable write without progress. Below the command's own timeout."""
 
 
 class GarbageCollector:
@@ -106,7 +106,7 @@ class GarbageCollector:
         self._expired_at = {swept.job: self._expired_at.get(swept.job, clock()) for swept, _ in expired}
         for swept, token in expired:
             name = swept.job
-            lost = await self._reclaimer.reason_to_keep(name, persist_until=clock() + SWEEP_INTERVAL)
+            lost = await self._reclaimer.reason_to_keep(name, persist_timeout=SWEEP_INTERVAL)
             if self._reclaimer.in_use(name) or self._token(name) != token:
                 continue
             if lost and self._context.tier is not None and clock() - self._expired_at[name] < EXPIRY_GRACE:
@@ -120,12 +120,12 @@ class GarbageCollector:
         found = {swept.job: swept.reason for swept in self._candidates() if message.job in (None, swept.job)}
         if message.job is not None and message.job in root.jobs():
             found.setdefault(message.job, f"{self.classify(message.job).value}; requested by name")
-        deadline = None if message.dry_run or message.force else self._context.clock() + GC_PERSIST_TIMEOUT
+        timeout = None if message.dry_run or message.force else GC_PERSIST_TIMEOUT
         lines: list[str] = []
         total = 0
         for name, why in found.items():
             arena = root.job(name)
-            lost = "" if reclaimer.is_active(name) else await reclaimer.reason_to_keep(name, persist_until=deadline)
+            lost = "" if reclaimer.is_active(name) else await reclaimer.reason_to_keep(name, persist_timeout=timeout)
             if reclaimer.is_active(name):
                 lines.append(f"{arena.path}: kept, processes of job {name} are alive")
             elif reclaimer.in_use(name):

@@ -559,7 +559,7 @@ class Settings:
     )  # fmt: skip
     durable_timeout: float = _setting(
         _durable_timeout, "30 min", "time limit for uploading a shard to `durable_url`, "
-"after which its step is aborted",
+        "after which its step is aborted; unless this is set, only an upload that stalls is aborted",
         kind="duration", show=format_duration,
     )  # fmt: skip
     durable_every: Every = _setting(parse_every, "10 min", "steps or time between durable checkpoints", kind="interval")
@@ -609,7 +609,8 @@ class Settings:
         kind="duration", show=format_duration,
     )  # fmt: skip
     declare_timeout: float = _setting(
-        parse_duration, "5 min", "how long a trainer waits for its slots to be allocated",
+        parse_duration, "5 min",
+        "how long a trainer waits for its slots to be allocated; unless this is set, progress extends the wait",
         kind="duration", reader="trainer", show=format_duration,
     )  # fmt: skip
     exit_wait: float = _setting(

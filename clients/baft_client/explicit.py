@@ -113,7 +113,7 @@ class ExplicitSession(Session):
             step: The step to save. It must be later than every step that was sealed, aborted or resumed from.
             entries: The tensors of this rank.
             aux_bytes: Size of the encoded auxiliary state, if known. The slot has room for at least 1 MiB.
-            timeout: Seconds to wait for a free slot.
+            timeout: Seconds to wait for a free slot. The default is extended while the daemon works to free one.
 
         Returns:
             A writable view of the bytes of each entry, valid until `seal`, `abort` or the next `reserve`.
@@ -149,7 +149,10 @@ class ExplicitSession(Session):
                         f"job {self.job}: this version of the daemon deduplicates every job under redundancy = none.",
                         hint="Restart the daemon after upgrading it, or choose another redundancy.",
                     )
-            self._grant = self._grant or self._state.take_grant(_POLL_INTERVAL)
+            if self._grant is None and timeout == SAVE_TIMEOUT:
+                self._grant = self._state.take_grant(_POLL_INTERVAL)
+            elif self._grant is None and self._state.wait_for(lambda: self._state.granted > 0, _POLL_INTERVAL):
+                self._grant = self._state.take_grant()
             if self._grant is not None:
                 return self._writer.open_slot(self._grant.slot, self._grant.generation)
             if self._clock() >= deadline:

@@ -58,7 +58,7 @@ class Node:
     def processes(self):
         return [process for process in kernel.processes.values() if process.node is self and process.alive]
 
-    def request(self, message, within=RECOVERY_SECONDS):
+    def request(self, message):
         """Send a request as a command on this node. Return the reply, the error, or None if it was killed."""
         results = [None]
 
@@ -71,11 +71,11 @@ class Node:
                 results.append(error)
 
         command = Process("command", self, ask)
-        self.site.wait_until(lambda: not command.alive, f"an answer to {type(message).__name__}", within)
+        self.site.wait_until(lambda: not command.alive, f"an answer to {type(message).__name__}")
         return results[-1]
 
-    def save(self, within=RECOVERY_SECONDS):
-        return self.request(SaveRequest(JOB), within)
+    def save(self):
+        return self.request(SaveRequest(JOB))
 
 
 class Site:

@@ -154,8 +154,13 @@ def install(spec):
 
     from baft_client.engine import fallback
     from baft_client.snapshot import device_shard
+    from baftd.daemon.runtime import workers
     from baftd.memory import _memory_file, arena, preflight
     from baftd.peers.timeouts import TransferTimeouts
+
+    # A real read returns after 8 MiB. Here it moves a whole piece, and waits behind two pieces of each local rank.
+    queued_gb = 2 * spec.ranks_per_node * spec.shard_gb * PIECE / spec.shard_bytes
+    replace(workers, STORAGE_TIMEOUT=max(workers.STORAGE_TIMEOUT, queued_gb / spec.rates.node_disk))
 
     *timeouts, minimum_rate = TransferTimeouts.__init__.__defaults__
     TransferTimeouts.__init__.__defaults__ = (*timeouts, scale(minimum_rate))

@@ -101,19 +101,20 @@ class SlotProvisioner:
         try:
             return await allocate(self._context, self._job, self._try_provision, Purpose.SNAPSHOT)
         except NoRoom:
-            if not self._can_defer():
+            if not await self._can_defer():
                 raise
         self._deferring = True
         return await allocate(self._context, self._job, self._try_provision, Purpose.SNAPSHOT)
 
-    def _can_defer(self) -> bool:
+    async def _can_defer(self) -> bool:
         """Return True if the required slots fit once the first commit has freed the resume checkpoint."""
         context, job = self._context, self._job
         if not self._message.sparse_slots or not job.restored_slots():
             return False
         others = (rank for rank in self._local_ranks() - {self._rank} if job.is_registered(rank))
         sizes = [job.files.find(rank).get(job.layouts[rank]["slots"][0], 0) for rank in others]
-        return self._required * (self._size + sum(sizes)) <= context.available_memory(job.name)
+        available = await context.workers.urgent(context.available_memory, job.name)
+        return self._required * (self._size + sum(sizes)) <= available
 
     async def _try_provision(self) -> RankSlots:
         try:
@@ -201,7 +202,7 @@ class SlotProvisioner:
         required = self._required
         fewest = min(required, job.machine.leftovers.slots_for_first_commit(rank, reusable))
         deferring = tight and self._deferring
-        has_to = deferring or (tight and (required - len(inherited) <= fewest or not self._can_defer()))
+        has_to = deferring or (tight and (required - len(inherited) <= fewest or not await self._can_defer()))
         floor = 0 if has_to else self._size * len(self._unregistered_ranks())
 
         def run() -> RankSlots:

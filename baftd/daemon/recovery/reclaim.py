@@ -19,7 +19,7 @@ from baftd.errors import BaftError
 __all__ = ["MemoryReclaimer"]
 
 PERSIST_TIMEOUT = 240.0
-"""Seconds that an allocation waits for durable writes. Below the default `declare_timeout`."""
+"""Seconds that an allocation waits for a durable write without progress. Below the default `declare_timeout`."""
 MAX_REASON_LENGTH = 400
 
 
@@ -39,7 +39,7 @@ class MemoryReclaimer:
         self._release = release
         self._restorer = Restorer(context)
         self._slow: set[str] = set()
-        """Jobs whose durable write has already outlasted one wait. Later callers do not wait for it again."""
+        """Jobs whose durable write has already stalled during one wait. Later callers do not wait for it again."""
 
     def is_active(self, name: str) -> bool:
         """Return True if a trainer or a restore is using the job on this node."""
@@ -78,11 +78,12 @@ class MemoryReclaimer:
             for name in idle:
                 if freed < need:
                     freed += self._remove_free_slots(name)
-            for deadline in (None, self._context.clock() + PERSIST_TIMEOUT):
+            for timeout in (None, PERSIST_TIMEOUT):
                 for name in idle:
                     if freed >= need:
                         return freed, []
-                    reasons[name] = await self.reason_to_keep(name, persist_until=deadline)
+                    with self._context.workers.progress.memory_pass(requester, root.job(name).usage()):
+                        reasons[name] = await self.reason_to_keep(name, persist_timeout=timeout)
                     if not reasons[name]:
                         freed += self.remove(name, f"job {requester} needs the memory; no checkpoint is lost")
         usage = sorted(((root.job(name).usage(), name) for name in others), reverse=True)
@@ -94,11 +95,11 @@ class MemoryReclaimer:
         """Try to free `need` bytes that the job itself holds, and return whether to retry the allocation."""
         return name in self._jobs and await evict_leftovers(self._jobs[name], need, purpose)
 
-    async def reason_to_keep(self, name: str, *, persist_until: float | None = None) -> str:
+    async def reason_to_keep(self, name: str, *, persist_timeout: float | None = None) -> str:
         """Return why the job's memory must stay, or "" if the caller may `remove` it before its next `await`.
 
         Args:
-            persist_until: If set, persist a checkpoint that exists only in memory, and wait until this clock time.
+            persist_timeout: If set, persist a checkpoint that is only in memory, unless that stalls for this long.
         """
         job = self._jobs.get(name)
         if job is None:
@@ -109,8 +110,8 @@ class MemoryReclaimer:
         reason = ""
         try:
             reason = await self._describe_risk(job)
-            if reason and persist_until is not None and self._context.tier is not None and not self.is_active(name):
-                await self._persist(job, persist_until)
+            if reason and persist_timeout is not None and self._context.tier is not None and not self.is_active(name):
+                await self._persist(job, persist_timeout)
                 reason = await self._describe_risk(job)
         except BaftError as error:
             reason = f"{reason or 'its newest checkpoint may exist only in memory'}; {error.message.rstrip('.')}"
@@ -146,12 +147,11 @@ class MemoryReclaimer:
             job.log.info("spare_slots_freed", bytes=freed)
         return freed
 
-    async def _persist(self, job: LocalJob, deadline: float) -> None:
+    async def _persist(self, job: LocalJob, timeout: float) -> None:
         if job.view is None or not job.view.persist:
             self._slow.discard(job.name)
-        timeout = 0 if job.name in self._slow else max(0, round(deadline - self._context.clock()))
         try:
-            await persist_newest(self._context, job, timeout=timeout)
+            await persist_newest(self._context, job, timeout=0 if job.name in self._slow else timeout)
         except BaftError:
             self._slow.add(job.name)
             raise

@@ -242,7 +242,7 @@ def test_requests_are_answered_or_refused_or_given_up(peer: Peer, link: IoThread
     assert isinstance(link.request(save(), 5), Ack)
     with pytest.raises(Degraded, match="no durable tier"):
         link.request(Finish(token=TOKEN, rank=0, step=1), 5)
-    with pytest.raises(Unreachable, match=r"no answer to skip within 0\.3 s from the daemon at"):
+    with pytest.raises(Unreachable, match=r"no answer to skip within 0\.3 s from the daemon at .*It is running"):
         link.request(skip(1), 0.3)
 
 

@@ -217,6 +217,18 @@ def test_ranks_that_come_back_to_a_new_leader_are_waited_for() -> None:
     assert rendezvous.phase(A, 100.0).kind == "waiting"
 
 
+def test_ranks_that_still_receive_data_keep_loading() -> None:
+    rendezvous = machine()
+    loading = [RankPresence(rank=rank, pid=100 + rank, state="loads") for rank in (0, 1)]
+    rendezvous.report_ranks(A, 2, "n", loading, 0.0)
+    rendezvous.record_load_progress(100.0)
+    for now, kind in [(LOAD_TIMEOUT + 99, "ready"), (LOAD_TIMEOUT + 100, "failed")]:
+        rendezvous.report_ranks(A, 2, "n", loading, now)
+        assert rendezvous.loading_seconds(now) == now - 100
+        rendezvous.check(now, None)
+        assert rendezvous.phase(A, now).kind == kind
+
+
 def test_ranks_that_never_finish_loading_are_named() -> None:
     rendezvous = machine()
     rendezvous.report_ranks(A, 2, "n", members((0, 1)), 0.0)

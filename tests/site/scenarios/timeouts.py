@@ -61,10 +61,11 @@ def finish_behind_slow_disk(site):
     assert site.committed["durable"] == 3
 
 
-@scenario(nodes=[1], **SMALL, steps=4, save_at=3)
+@scenario(nodes=[1], **SMALL, steps=4, save_at=3, settings={"durable_readback": "true"})
 def save_behind_slow_disk(site):
+    """The write and its check each take more than ten minutes."""
     _slow_down(site.nodes[0], node_disk=0.006)
-    site.wait_until(lambda: site.step == 4, "the step after save()")
+    site.wait_until(lambda: site.step == 4, "the step after save()", 1500)
     assert not site.log.find("rank_failed")
 
 
@@ -131,7 +132,17 @@ def save_command_behind_slow_digests(site):
     _slow_down(node)
 
 
-def _recoveries(site):
+def _replace_node(site):
+    step = site.wait_until(lambda: site.committed["peer"], "a replication", 3600)
+    site.lose(site.nodes[-1])
+    site.boot()
+    assert _resume(site, "lost_node").step >= step
+    for node in site.nodes:  # the final checks have a fixed time limit
+        node.hardware.rates = REFERENCE["rates"]
+
+
+@scenario(nodes=[2, 4], **REFERENCE, full=True)
+def reference_recoveries(site):
     site.wait_for_commit("peer", within=3600)
     site.send(SIGKILL, site.ranks[1])
     assert _resume(site, "killed_rank").tier == "memory"
@@ -148,30 +159,33 @@ def _recoveries(site):
     assert _resume(site, "lost_node").step >= step
 
     site.wait_for_commit("memory")
-    began, step = kernel.now, site.nodes[0].save(within=3600).step
+    began, step = kernel.now, site.nodes[0].save().step
     site.log.add("SAVED", seconds=round(kernel.now - began))
     for node in list(site.nodes):
         site.lose(node)
         site.boot()
     resumed = _resume(site, "lost_site")
     assert (resumed.tier, resumed.step >= step) == ("durable", True)
-    for node in site.nodes:  # the final checks have a fixed time limit
-        node.hardware.rates = REFERENCE["rates"]
-
-
-@scenario(nodes=[2, 4], **REFERENCE, full=True)
-def reference_recoveries(site):
-    _recoveries(site)
 
 
 SLOW_SITE = {"ranks_per_node": 8, "shard_gb": 80, "step_seconds": 60, "rates": Rates(node_network=1.25, node_disk=1)}
 
 
+@scenario(nodes=[1], **SLOW_SITE, save_at=2, steps=3, full=True)
+def slow_site_save_restore_and_finish(site):
+    site.wait_until(lambda: site.committed["durable"], "save()", 1800)
+    site.lose(site.nodes[0])
+    site.boot()
+    assert _resume(site, "lost_site").tier == "durable"
+    site.wait_until(lambda: site.committed["durable"] == 3, "finish()", 1800)
+    assert not site.log.find("finish_failed")
+
+
 @scenario(**SLOW_SITE, full=True)
-def slow_site_recoveries(site):
-    _recoveries(site)
+def slow_site_lost_node(site):
+    _replace_node(site)
 
 
 @scenario(nodes=[3], **SLOW_SITE, settings={"redundancy": "parity"}, full=True)
-def slow_site_recoveries_with_parity(site):
-    _recoveries(site)
+def slow_site_lost_node_with_parity(site):
+    _replace_node(site)
