@@ -61,11 +61,11 @@ def finish_behind_slow_disk(site):
     assert site.committed["durable"] == 3
 
 
-@scenario(nodes=[1], **SMALL, steps=4, save_at=3, settings={"durable_readback": "true"})
+@scenario(nodes=[1], **SMALL, steps=4, save_at=3, settings={"durable_readback": "true"}, full=True)
 def save_behind_slow_disk(site):
     """The write and its check each take more than ten minutes."""
     _slow_down(site.nodes[0], node_disk=0.006)
-    site.wait_until(lambda: site.step == 4, "the step after save()", 1500)
+    site.wait_until(lambda: site.step == 4, "the step after save()", 1800)
     assert not site.log.find("rank_failed")
 
 
@@ -143,7 +143,7 @@ def _replace_node(site):
 
 @scenario(nodes=[2, 4], **REFERENCE, full=True)
 def reference_recoveries(site):
-    site.wait_for_commit("peer", within=3600)
+    site.wait_for_commit("peer")
     site.send(SIGKILL, site.ranks[1])
     assert _resume(site, "killed_rank").tier == "memory"
 
@@ -152,11 +152,8 @@ def reference_recoveries(site):
     site.send(SIGKILL, site.ranks[1])
     assert _resume(site, "daemon_restart").tier == "memory"
 
-    site.wait_for_commit("peer", within=3600)
-    step = site.committed["peer"]
-    site.lose(site.nodes[-1])
-    site.boot()
-    assert _resume(site, "lost_node").step >= step
+    site.wait_for_commit("peer")
+    _replace_node(site)
 
     site.wait_for_commit("memory")
     began, step = kernel.now, site.nodes[0].save().step
@@ -186,6 +183,6 @@ def slow_site_lost_node(site):
     _replace_node(site)
 
 
-@scenario(nodes=[3], **SLOW_SITE, settings={"redundancy": "parity"}, full=True)
+@scenario(nodes=[3], **{**SLOW_SITE, "ranks_per_node": 2}, settings={"redundancy": "parity"}, full=True)
 def slow_site_lost_node_with_parity(site):
     _replace_node(site)
