@@ -13,6 +13,7 @@ from baftd import __version__
 from baftd.cli.common.scheduling import percent, seconds
 from baftd.wire.messages import (
     ClientStatus,
+    FinalSaveStatus,
     IncompleteStatus,
     NodeLossStatus,
     NodeStatus,
@@ -53,6 +54,17 @@ def test_default_layout(cli: Cli, serve: Serve) -> None:
         f"baftd {__version__} on node-a, pid 4321, up 4.2 min, coordinator in-process",
         "durable tier in /ckpt",
     ]
+
+
+@pytest.mark.parametrize("exit_wait", [20, 60])
+def test_final_save_is_compared_with_exit_wait(cli: Cli, serve: Serve, exit_wait: int) -> None:
+    serve({StatusRequest: with_job(final_save=FinalSaveStatus(40, 384 << 30, 12 << 30, True, exit_wait))})
+    code, out = run_status(cli)
+    assert code == 0
+    assert "final save: about 40 s after SIGTERM (384 GiB at 12.0 GiB/s, measured)" in out
+    assert ("Set exit_wait to 50 s" in out) == (exit_wait == 20)
+    if exit_wait == 20:
+        assert re.search(r"warn +final save +job gpt: about 40 s", cli("doctor")[1])
 
 
 def test_verbose_only_adds_lines(cli: Cli, serve: Serve) -> None:

@@ -106,7 +106,7 @@ def last_digest_outlasts_the_trainers(site):
     _preempt(site, 300, save_last_step=False)
 
 
-@scenario(nodes=[1, 2], ranks_per_node=1, rates=Rates(copy=0.5))
+@scenario(ranks_per_node=1, rates=Rates(copy=0.5))
 def preemption_during_a_restore(site):
     site.wait_until(lambda: site.committed["memory"] >= 5, "commits")
     site.send(SIGKILL, site.ranks[0])
@@ -115,7 +115,7 @@ def preemption_during_a_restore(site):
     _preempt(site, 30, save_last_step=False)
 
 
-@scenario(ranks_per_node=1, trainer_settings={"exit_wait": "200 s"})
+@scenario(ranks_per_node=1, trainer_settings={"exit_wait": "200 s"}, full=True)
 def no_wait_for_a_step_of_a_lost_node(site):
     site.wait_until(lambda: site.step > site.committed["memory"] >= 5, "an uncommitted step")
     site.lose(site.nodes[1])
