@@ -25,7 +25,7 @@ def _gaps(site, commits):
 @scenario(**SLOW_DIGESTS)
 def slow_digests(site):
     """If each rank took a snapshot whenever it had a slot, they would rarely share a step."""
-    site.sleep(250)
+    site.sleep(300)
     aborted = len(site.log.find("dead"))
     assert set(_gaps(site, 5)) <= {5, 6}
     assert len(site.log.find("dead")) == aborted

@@ -18,7 +18,7 @@ def pinning_neither_stalls_nor_splits_ranks(site):
     assert sealed - {max(sealed)} <= committed
 
 
-@scenario(nodes=[1], **FEW_RANKS, compile_seconds=70)
+@scenario(nodes=[1], **FEW_RANKS, compile_seconds=70, full=True)
 def restarted_ranks_pin_before_their_first_step(site):
     site.wait_for_commit("memory")
     site.send(signal.SIGKILL, site.ranks[0])
@@ -28,6 +28,6 @@ def restarted_ranks_pin_before_their_first_step(site):
     assert len(site.log.find("skipped", kind="pinning")) == skipped
 
 
-@scenario(nodes=[1], **FEW_RANKS, save_at=2)
+@scenario(nodes=[1], **FEW_RANKS, save_at=2, full=True)
 def save_waits_for_pinning(site):
     site.wait_until(lambda: site.log.find("durable", step=2), "the saved step", within=120)
