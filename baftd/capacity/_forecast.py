@@ -92,8 +92,9 @@ def forecast(
         intervals["commit"] = steps_to_commit(digest, step)
     replication = at_risk = final_save = delayed_save = None
     slot_wait = 0.0
-    if offer.survives_one_failure:
+    if offer.survives_one_failure and offer.network_fill < inf:
         replication = _replication_seconds(offer.network_bytes, shards, hardware, settings)
+        replication = max(replication, offer.network_fill * step)
         overhead = schedule.overhead * schedule.interval / max(intervals.values())
         spacing = max(settings.copies_every, _spacing(replication, offer.network_bytes, overhead, bubbles, hardware))
         period = max(replication, spacing)

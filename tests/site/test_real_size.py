@@ -23,9 +23,9 @@ def test_the_reference_site_meets_its_goals():
 
 
 SITES = {
-    "few_ranks": Measurement(nodes=2, ranks_per_node=2, shard_gb=24, step_seconds=10, seconds=300),
+    "few_ranks": Measurement(nodes=2, ranks_per_node=2, shard_gb=8, step_seconds=10, network_gbit=25, seconds=200),
     "slow_link": Measurement(nodes=2, shard_gb=24, network_gbit=25, seconds=500),
-    "small_state": Measurement(nodes=2, shard_gb=2, step_seconds=1, seconds=60),
+    "small_state": Measurement(nodes=2, shard_gb=2, step_seconds=1, seconds=150),
     "long_steps": Measurement(nodes=2, step_seconds=60),
     "two_slots": Measurement(nodes=2, memory_ratio=4.1, seconds=500),
     "three_slots": Measurement(nodes=2, memory_ratio=5.1, seconds=500),

@@ -50,6 +50,11 @@ def test_a_short_exit_wait_is_reported(cli):
     assert forecast(cli, *JOB, "--durable", "--disk-rate=4GB/s", "--exit-wait=2min")["warnings"] == []
 
 
+def test_the_bytes_per_step_also_limit_replication(cli):
+    assert forecast(cli, *JOB, "--network-bytes=3GB")["replication_seconds"] == pytest.approx(384)
+    assert forecast(cli, *JOB, "--network-bytes=0")["replication_seconds"] is None
+
+
 def test_without_replicas_the_durable_tier_bounds_the_loss(cli):
     found = forecast(cli, *JOB, "--redundancy=none")
     assert found["at_risk_seconds"] is found["final_save_seconds"] is found["replication_seconds"] is None
