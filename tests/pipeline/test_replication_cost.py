@@ -20,6 +20,16 @@ def test_first_round_is_priced_by_its_cpu_time(cpu: float, load: float, spacing:
     assert replication_spacing(estimator.round_cost(131.0).value, 0.008, 0.004) == pytest.approx(spacing, rel=0.01)
 
 
+def test_rounds_that_allocate_buffers_are_forgotten() -> None:
+    estimator = ReplicationCostEstimator()
+    for start, seconds in ((0.0, 5.0), (10.0, 5.0), (20.0, 1.0)):
+        assert not estimator.is_warm
+        estimator.start_round(start, 0.0)
+        estimator.end_round(start + seconds, 0.1 * seconds**2)
+    estimator.update(on_device=False, load=0.0)
+    assert (estimator.is_warm, estimator.round_cost().value) == (True, pytest.approx(0.01, rel=0.01))
+
+
 def test_pauses_reveal_a_cost_that_uses_no_cpu() -> None:
     estimator, now, step, pauses = ReplicationCostEstimator(), 0.0, 0, 0
     for _ in range(50):

@@ -313,6 +313,8 @@ class SnapshotPlanner:
         decision = self.governor.decision
         if decision is None or self._view is None or self._job.machine.allocator.is_paced:
             return {}  # the interval of a paced job includes the spacing
+        if not self.governor.replication.is_warm:
+            return {}
         interval = max(self._view.cadence.every, self.stride)
         probe = self.governor.replication.probe_spacing(decision.step_seconds * self.stride) if self._probe else 0.0
         return {

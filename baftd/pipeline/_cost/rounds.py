@@ -22,6 +22,8 @@ __all__ = ["ReplicationCostEstimator"]
 
 _UNKNOWN_CPU_SHARE = 0.125
 """The fraction of the cores that a round is assumed to use until that is reported."""
+_COLD_ROUNDS = 2
+"""The first rounds also allocate the replica buffers, so they are forgotten once another one has ended."""
 _MIN_PRIOR_ERROR = 0.002
 _PROBE_ROUNDS, _PROBE_STEPS = 8, 2
 """After this many rounds without steps to compare, replication pauses for this many steps."""
@@ -46,6 +48,8 @@ class ReplicationCostEstimator:
         self._cpu_shares: deque[float] = deque(maxlen=9)
         """The fraction of the cores that each round used, including the running one once it is measured."""
         self._is_cpu_measured = False
+        self.is_warm = False
+        """Whether the estimate is free of the one-time costs of the first rounds."""
         self._rounds_since_sample = 0
         self._previous_copied = False
         self._latest: dict[tuple[bool, bool], tuple[int, float, float]] = {}
@@ -73,6 +77,12 @@ class ReplicationCostEstimator:
         self.add_cpu(now, cpu)
         if self._started_at is not None:
             self._rounds.append((self._started_at, now))
+            if not self.is_warm and len(self._rounds) > _COLD_ROUNDS:
+                self.is_warm = True
+                for recent in (self._rounds, self._cpu_shares):
+                    while len(recent) > 1:
+                        recent.popleft()
+                self._samples.clear()
         self._started_at = None
 
     def add(self, step: int, begun: float, seconds: float, copied: bool) -> float:
