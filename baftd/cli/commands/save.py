@@ -9,17 +9,16 @@ from __future__ import annotations
 import argparse
 
 from baftd.cli.common.management import send
-from baftd.cli.common.options import add_json, add_settings, duration_argument, job_name, print_json, reply_fields
+from baftd.cli.common.options import (
+    FixedTimeout,
+    add_json,
+    add_settings,
+    duration_argument,
+    job_name,
+    print_json,
+    reply_fields,
+)
 from baftd.cli.common.render import print_line
-
-
-class _FixedTimeout(argparse.Action):
-    """Stores a timeout that progress does not extend, unlike the default."""
-
-    def __call__(
-        self, parser: object, namespace: argparse.Namespace, values: object, option_string: object = None
-    ) -> None:
-        namespace.timeout, namespace.follows_progress = values, False
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -28,7 +27,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--timeout",
         type=_timeout,
-        action=_FixedTimeout,
+        action=FixedTimeout,
         default="2 min",
         metavar="DURATION",
         help="how long to wait for a snapshot of all ranks, excluding the durable write [2 min without progress]",

@@ -12,6 +12,7 @@ import time
 from typing import TYPE_CHECKING
 
 from baftd.cli.common.options import (
+    FixedTimeout,
     add_settings,
     connect,
     duration_argument,
@@ -33,31 +34,18 @@ _EXIT_TIMEOUT = 3.0
 """Seconds to wait for the process to exit after the daemon has removed its socket."""
 
 
-class _FixedTimeout(argparse.Action):
-    """An explicit --timeout counts from the request, even while the daemon is writing."""
-
-    def __call__(
-        self,
-        parser: argparse.ArgumentParser,
-        namespace: argparse.Namespace,
-        values: object,
-        option_string: str | None = None,
-    ) -> None:
-        namespace.timeout, namespace.follows_writes = values, False
-
-
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `baftd stop`."""
     parser.add_argument("--force", action="store_true", help="do not wait for durable writes in progress")
     parser.add_argument(
         "--timeout",
-        action=_FixedTimeout,
+        action=FixedTimeout,
         type=duration_argument,
         default="2 min",
         metavar="DURATION",
         help="how long to wait for the daemon to exit [until its writes have ended, plus 2 min]",
     )
-    parser.set_defaults(follows_writes=True)  # The daemon abandons stalled writes itself.
+    parser.set_defaults(follows_progress=True)  # The daemon abandons stalled writes itself.
     add_settings(parser, ["run_dir"])
 
 
@@ -126,7 +114,7 @@ def _stop_and_wait(
         nonlocal deadline
         with contextlib.suppress(Unreachable):
             statuses.append(request_reply(connection, StatusRequest(), StatusReply, timeout=1.0))
-            if arguments.follows_writes and (statuses[-1].ending or statuses[-1].ending_total):
+            if arguments.follows_progress and (statuses[-1].ending or statuses[-1].ending_total):
                 deadline = time.monotonic() + arguments.timeout
         return statuses[-1].ending
 

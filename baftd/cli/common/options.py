@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 __all__ = [
     "JSON_VERSION",
     "MAX_STEP",
+    "FixedTimeout",
     "add_json",
     "add_settings",
     "ask_daemon",
@@ -155,6 +156,15 @@ def parse_argument(parse: Callable[[str], R], text: str) -> R:
 
 
 # ---------------------------------------------------------------- the daemon
+
+
+class FixedTimeout(argparse.Action):
+    """Stores a timeout that progress does not extend, unlike the default."""
+
+    def __call__(
+        self, parser: object, namespace: argparse.Namespace, values: object, option_string: object = None
+    ) -> None:
+        namespace.timeout, namespace.follows_progress = values, False
 
 
 def connect(settings: Settings, *, timeout: float = 5.0) -> Connection:

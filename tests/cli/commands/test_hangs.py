@@ -135,7 +135,7 @@ def test_who_stops_a_daemon_hears_what_lies_in_memory_alone(run_dirs: RunDirs, c
             code, out, err = cli("stop")
         ended.result(20)
     assert "job gpt is at step 1, but durable only up to step 0: later steps exist only in memory" in err
-    assert (code, "has stopped; its process is blocked" in out) == (0, True)  # its process is the test's
+    assert (code, "has stopped; its process is still" in out) == (0, True)  # its process is the test's
 
 
 def test_threads_that_hang_keep_no_daemon(disk: HangingDisk) -> None:

@@ -43,14 +43,15 @@ def resume_behind_slow_digests(site):
     site.wait_for_commit("memory")
     _kill_job(site)
     step = site.committed["memory"]
-    _slow_down(site.nodes[1], digest=0.02)
-    _restart_daemon(site, site.nodes[1])
-    for node in site.nodes:  # the fast node leads
+    leader = site.log.find("restore_plan")[0].process
+    (slow,) = (node for node in site.nodes if f"{node.name}/daemon" != leader)
+    _slow_down(slow, digest=0.02)
+    _restart_daemon(site, slow)
+    for node in site.nodes:
         node.start_job()
-        site.sleep(3)
     assert _resume(site, "daemon_restart").step >= step
     assert not site.log.find("node_does_not_answer")
-    _slow_down(site.nodes[1])
+    _slow_down(slow)
 
 
 @scenario(**SMALL, steps=3, settings=LOCAL, full=True)
