@@ -34,6 +34,8 @@ MIN_REQUEST_STEPS = 3
 """A request expires after `exit_wait` and at least this many step boundaries."""
 COMMIT_WAIT = 3.0
 """Seconds that a rank waits for a requested snapshot to be committed or aborted before it takes another."""
+FINAL_COMMIT_WAIT = 10.0
+"""Seconds after SIGTERM until which a device rank waits for a digest, since another snapshot would delay the save."""
 COPY_TIMEOUT = 600.0
 """Upper limit in seconds for the copy of a snapshot that was requested without a deadline."""
 POLL_INTERVAL = 0.05
@@ -161,12 +163,23 @@ class OnDemandSaver:
         state, step, target = self._state, self._steps.last_started, self._target()
         if target is None or step < target or step == self._awaited_step:
             return
-        self._awaited_step, until = step, self._clock() + COMMIT_WAIT
-        while self._target() is not None and self._can_commit() and self._clock() < until:
+        self._awaited_step, began = step, self._clock()
+        while (target := self._target()) is not None and self._can_commit():
+            if self._clock() - began >= COMMIT_WAIT and not self._expects_final_commit(step, target):
+                return
             if (state.aborted is not None and state.aborted[0] >= step) or self._steps.last_started != step:
                 return
             self._link.send_best_effort(state.make_ping, now=True)
             state.wait_for(lambda: self._target() is None, POLL_INTERVAL)
+
+    def _expects_final_commit(self, step: int, target: int) -> bool:
+        """Return whether all ranks should have a snapshot of `step`, with time left for another step if one has not."""
+        request, exit_wait = self._sigterm_request, self._settings.exit_wait
+        if request is None or not is_terminating() or not self._snapshots.has_device_tensors:
+            return False
+        is_common = step > target or (step == target and self._state.due(step, ended=True))
+        signaled_at = request.expires_at - exit_wait
+        return is_common and self._clock() - signaled_at < min(FINAL_COMMIT_WAIT, exit_wait / 2)
 
     def _can_commit(self) -> bool:
         """Return whether further steps of this rank can be expected to lead to a commit."""

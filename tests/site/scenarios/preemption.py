@@ -84,6 +84,13 @@ def preemption_while_a_new_daemon_digests(site):
     _preempt(site, 60, save_last_step=False)
 
 
+@scenario(nodes=[1], ranks_per_node=1, rates=Rates(digest=0.075), settings={"interval": "8 steps", "slots": "3"})
+def no_further_step_during_the_last_digest(site):
+    site.wait_until(lambda: site.step == 16, "a scheduled snapshot")
+    _preempt(site, 60)
+    assert site.committed["durable"] == 16
+
+
 @scenario(**SLOW_DISK, settings={"durable_every": "8 steps"})
 def last_step_replaces_a_write(site):
     site.wait_until(lambda: site.committed["memory"] >= 9, "a scheduled write")
