@@ -98,7 +98,7 @@ class CheckpointLister:
                 self._context.log.warning("nodes_not_known", why=str(error))
         job = self._jobs.get(name)
         if job is not None and (job.view is None or job.view.committed is None):
-            await job.verifier.flush()  # a restarted daemon lists a slot only when it has digested it again
+            await job.verifier.flush()  # a sealed slot is listed only once it is digested
         return [job.inventory()] if job is not None else []
 
     async def _rows(self, name: str, durable_errors: list[str], unreachable: dict[str, None]) -> list[CheckpointRow]:

@@ -41,11 +41,12 @@ def _resume(site, label):
 @scenario(**SMALL, settings=LOCAL)
 def resume_behind_slow_digests(site):
     site.wait_for_commit("memory")
-    _kill_job(site)
-    step = site.committed["memory"]
     leader = site.log.find("restore_plan")[0].process
     (slow,) = (node for node in site.nodes if f"{node.name}/daemon" != leader)
     _slow_down(slow, digest=0.02)
+    site.sleep(12)  # until it has sealed another step
+    _kill_job(site)
+    step = site.committed["memory"] + 1
     _restart_daemon(site, slow)
     for node in site.nodes:
         node.start_job()
