@@ -52,10 +52,6 @@ def _snapshot_progress(job: LocalJob, step: int) -> set[tuple[int, SlotState]]:
     return {(rank, slot.state) for rank, table in tables for slot in table if (slot.step or 0) >= step}
 
 
-def _has_grant(job: LocalJob, client: Client) -> bool:
-    return any(slot.state is SlotState.FILLING for slot in job.machine.tables.get(client.rank) or ())
-
-
 class TerminationHandler:
     """Handles `TerminationRequest`, and tracks which trainers are about to send it."""
 
@@ -158,7 +154,11 @@ class TerminationHandler:
                 if is_hopeless or now - began >= client.exit_wait / 2:
                     break
                 fallback = await self._request_newest(job, client, after=fallback)
-            elif job.durable.writes and not (stages or job.verifier.is_busy or _has_grant(job, client)):
+            elif (
+                job.durable.writes
+                and job.machine.allocator.lacks_slot(client.rank)
+                and not (stages or job.verifier.is_busy)
+            ):
                 fallback = await self._request_newest(job, client, after=fallback)  # frees the older write's slots
             await job.wait_until(lambda: not is_pending(), PROGRESS_INTERVAL)
         if is_pending() and client.accepts_snapshot_requests:
