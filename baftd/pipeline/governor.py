@@ -94,6 +94,7 @@ class Governor:
         self._snapshots_at_interval = 0
         self._every = 1
         """The interval that the coordinator published, in steps."""
+        self._has_cadence = False
         self._minimum = (1, "")
         self._decision: Decision | None = None
         self._step_seconds = 0.0
@@ -264,13 +265,14 @@ class Governor:
     def cadence(self, every: int, probe: int, from_step: int) -> None:
         """Set the interval published by the coordinator: this governor's own, or a longer one from another node.
 
-        If nothing has been measured yet, the interval came from an earlier governor and becomes the starting point.
+        If nothing has been measured yet, the first one came from an earlier governor and becomes the starting point.
         """
         if max(1, every) != self._every:
             self._costs.record_interval_change(self._strides.number(from_step))
         self._every = max(1, every)
-        if self._fixed.auto and not self._latest_steps:
+        if self._fixed.auto and not (self._has_cadence or any(rank.profile.taken for rank in self._ranks.values())):
             self._interval = Hysteresis(round(self._strides.periods(self._every)))
+        self._has_cadence = True
 
     def set_minimum(self, steps: int, why: str) -> None:
         """Keep the interval at `steps` or more, whatever the budget allows. See `baftd.pipeline._turnaround`."""
