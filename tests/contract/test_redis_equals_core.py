@@ -59,6 +59,7 @@ POLICIES = (
     CommitPolicy(interval=1, interval_fixed=False, durable=True, durable_seconds=5.0),
     CommitPolicy(copies=True, durable=True, durable_steps=3),
     CommitPolicy(copies=True, copies_seconds=6.0),
+    CommitPolicy(copies=True, durable=True, durable_seconds=4.25),
 )
 Event: TypeAlias = tuple[str, int, int, int]
 _jobs = itertools.count(1)
@@ -481,7 +482,7 @@ def running_loop() -> Iterator[asyncio.AbstractEventLoop]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "policy", POLICIES, ids=["free cadence", "durable by steps", "durable by time", "copies", "copies, seldom"]
+    "policy", POLICIES, ids=["free cadence", "durable by steps", "durable by time", "copies", "copies, seldom", "early"]
 )
 def test_both_decide_the_same(policy: CommitPolicy, redis_server: RedisServer, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("hypothesis.internal.conjecture.engine.MAX_SHRINKING_SECONDS", SHRINK_WITHIN)

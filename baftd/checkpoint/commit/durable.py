@@ -19,6 +19,9 @@ from baftd.checkpoint.model.reports import ShardReport
 
 __all__ = ["DurableCommitTracker", "DurableWrite"]
 
+EARLY_SHARE = 0.9
+"""After this share of its period, a timed write starts together with a replication, so that both hold the same slot."""
+
 
 @dataclass
 class DurableWrite:
@@ -78,14 +81,18 @@ class DurableCommitTracker:
         if is_ready and self.pending is not None and not self.pending.complete:
             self.pending = None
 
-    def start_if_due(self, candidate: CheckpointId, now: float) -> bool:
+    def start_if_due(self, candidate: CheckpointId, now: float, *, early: bool = False) -> bool:
         """Start persisting `candidate` if it is requested or scheduled. Return True if a write was started."""
         requested = self.requested_step is not None and candidate.step >= self.requested_step
-        if not (requested or self._is_scheduled(candidate.step, now)):
+        seconds = self._policy.durable_seconds
+        if requested or self._is_scheduled(candidate.step, now):
+            self._selected_at = now
+        elif early and seconds is not None and now - self._selected_at >= EARLY_SHARE * seconds:
+            self._selected_at += seconds  # The following writes are no earlier.
+        else:
             return False
         self.pending = DurableWrite(candidate)
         self.selected_step = candidate.step
-        self._selected_at = now
         if requested:
             self.requested_step = None
         return True

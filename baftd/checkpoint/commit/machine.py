@@ -816,6 +816,8 @@ class JobCoordinator:
         if self._replication_due_in(now) != 0:
             return False
         self._peer.start(self._committed, now)
+        if self._committed.epoch == self.history.epoch:
+            self._select_for_persist(now, early=True)
         self._invalidate_view()
         return True
 
@@ -901,13 +903,13 @@ class JobCoordinator:
         pins = {self.view.restored, self._durable.latest, pending.checkpoint if pending else None}
         return tuple(sorted(pin for pin in pins if pin is not None))
 
-    def _select_for_persist(self, now: float) -> bool:
+    def _select_for_persist(self, now: float, *, early: bool = False) -> bool:
         """Select the newest committed step for a durable write if it is due.
 
         If True, the caller must publish the view.
         """
         candidate = self._durable.candidate(self._committed, self._ranks_own_shards)
-        if candidate is None or not self._durable.start_if_due(candidate, now):
+        if candidate is None or not self._durable.start_if_due(candidate, now, early=early):
             return False
         self._invalidate_view()
         return True

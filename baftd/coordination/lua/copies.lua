@@ -1,5 +1,7 @@
 -- Choose the committed step to replicate to peers, and track its progress. Mirrors baftd/checkpoint/commit/peer.py.
 
+local choose_durable -- Defined in durable.lua.
+
 -- Return true if this checkpoint, replicated in epoch `start`, is newer than the last known replicated one.
 local function is_newer_replica(checkpoint, start)
   local known_epoch, known_step = parse(state.safe)
@@ -68,7 +70,9 @@ local function choose_replication()
   put('copy_idle', nil)
   call('UNLINK', key('copied'))
   touch()
-  publish()
+  if not (is_own(state.committed) and choose_durable(true)) then
+    publish()
+  end
   return true
 end
 

@@ -1,7 +1,9 @@
 -- Choose the steps to make durable, and finish the job. Mirrors baftd/checkpoint/commit/durable.py.
 
+local EARLY_SHARE = 0.9
+
 -- Start making the newest committed step durable if it is due, and publish that. Return true if it started.
-local function choose_durable()
+function choose_durable(early)
   if not caller.durable or state.pending or not state.committed or state.committed == state.durable then
     return false
   end
@@ -9,13 +11,14 @@ local function choose_durable()
   local wanted = state.wanted and step >= number('wanted')
   local due = caller.steps and math.floor(step / caller.steps) > math.floor(number('decided_step') / caller.steps)
   due = due or (caller.seconds and now() - number('decided_at') >= caller.seconds)
-  if not (wanted or due) or not (is_own(state.committed) or ranks_hold_own_shards()) then
+  early = early and caller.seconds and now() - number('decided_at') >= EARLY_SHARE * caller.seconds
+  if not (wanted or due or early) or not (is_own(state.committed) or ranks_hold_own_shards()) then
     return false
   end
   put('pending', state.committed)
   put('decided_step', step)
   put('decided_before', state.decided_at) -- Read by the scripts of releases 0.1.0 and 0.2.0.
-  put('decided_at', now())
+  put('decided_at', (wanted or due) and now() or number('decided_at') + caller.seconds)
   if wanted then
     put('wanted', nil)
   end

@@ -285,6 +285,8 @@ class DurableWriter:
             self._aborted = None
         work = context.workers.create_work("durable", shard.image_length, within=self._durable_period())
         is_awaited = self.requests.is_urgent or context.is_draining or context.clock() < self._expedited_until
+        # A device rank has no slot for the write, so it should end while the step is still held for its replication.
+        is_awaited |= context.replicates and job.has_device(command.rank)
         if is_awaited or shard.image_length <= UNTHROTTLED_BYTES:
             work.expedite()
         if all(checkpoint != shard.checkpoint for checkpoint, _ in self.writes):

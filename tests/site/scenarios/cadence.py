@@ -4,6 +4,7 @@ from itertools import pairwise
 
 from tests.site.hardware import Rates
 from tests.site.registry import scenario
+from tests.site.spec import REFERENCE
 
 SLOW_DIGESTS = {
     "shard_gb": 48,
@@ -37,3 +38,11 @@ def slow_digests_with_a_configured_interval(site):
     site.wait_for_commit("memory")
     assert max(_gaps(site, 10)) <= 15
     assert site.log.find("digest_canceled")
+
+
+@scenario(**REFERENCE, settings={"durable_every": "4 min"}, full=True)
+def scheduled_writes_cost_no_snapshot(site):
+    """Four slots suffice only if a write takes the step that is being replicated."""
+    site.sleep(190)
+    assert set(_gaps(site, 38)) == {3}
+    assert len({event.fields["step"] for event in site.log.find("durable")}) == 2
