@@ -45,6 +45,8 @@ def steps_to_commit(seconds: float, step_seconds: float) -> int:
 class _Rank:
     began: int | None = None
     missed: bool = False
+    short: bool = False
+    """It missed a snapshot although it had all its slots."""
     waited: deque[bool] = field(default_factory=lambda: deque(maxlen=WINDOW))
     futile_waits: list[int] = field(default_factory=list)
     """For each wait since the last commit, the steps between the snapshots around it."""
@@ -88,9 +90,10 @@ class Turnaround:
         """The typical time from a seal to its commit, or 0 before the first."""
         return median_low(self._commit_seconds or [0.0])
 
-    def on_miss(self, rank: int) -> None:
-        """Record that the rank had no slot for a snapshot that was due, although none is being allocated."""
+    def on_miss(self, rank: int, *, growing: bool = False) -> None:
+        """Record that the rank had no slot for a snapshot that was due. If `growing`, it is about to get one more."""
         self._ranks[rank].missed = True
+        self._ranks[rank].short |= not growing
 
     def on_begin(self, rank: int, step: int, stride: int = 1) -> None:
         """Record that the rank began a snapshot. Its boundaries are typically `stride` steps apart."""
@@ -98,10 +101,10 @@ class Turnaround:
         if state.began is not None and step <= state.began:
             return  # resent after a reconnect
         if state.began is not None:
-            state.waited.append(state.missed)
+            state.waited.append(state.short)
             if state.missed:
                 state.futile_waits.append(step - state.began)
-        state.began, state.missed = step, False
+        state.began, state.missed, state.short = step, False, False
         if len(state.futile_waits) >= MISSES:
             needed, state.futile_waits = min(LONGEST, 2 * min(state.futile_waits)), []
         elif self._automatic and sum(state.waited) >= MISSES:

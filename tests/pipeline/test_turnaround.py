@@ -76,3 +76,13 @@ def test_ranks_whose_grants_take_many_steps_come_to_share_them(ranks, automatic)
             turnaround.on_commit(0.0)
         every = turnaround.interval(1e-4)[0]
     assert commits > 50
+
+
+@pytest.mark.parametrize(("commits", "steps"), [(True, 1), (False, 10)])
+def test_waits_for_new_slots_count_only_while_nothing_commits(commits, steps):
+    turnaround = Turnaround(automatic=True)
+    for step in (5, 10, 15, 20):
+        turnaround.on_miss(0, growing=True)
+        turnaround.on_begin(0, step)
+        after_commits(turnaround, [0.1] * commits)
+    assert turnaround.interval(3.0)[0] == steps

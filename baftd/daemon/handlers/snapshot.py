@@ -392,8 +392,8 @@ class SnapshotHandler:
             )
         )  # fmt: skip
         self.authorize(job, client, message.token, message.rank)
-        if no_slot and not job.machine.allocator.is_growing(client.rank):
-            job.planner.turnaround.on_miss(client.rank)
+        if no_slot:
+            job.planner.turnaround.on_miss(client.rank, growing=job.machine.allocator.is_growing(client.rank))
 
     def timings(self, job: LocalJob, client: Client, message: Timings) -> None:
         """Record a rank's timings between two step boundaries."""
