@@ -6,6 +6,7 @@ import os
 import tempfile
 import threading
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from copy import copy
 from dataclasses import replace
 from pathlib import Path
@@ -229,7 +230,8 @@ def test_a_sweep_spares_what_a_later_start_writes(tier: Tier, shm: Path) -> None
     swept: list[str] = []
 
     def sweep(done: int = 0) -> None:
-        swept.extend(other.sweep("gpt").lines)
+        with ThreadPoolExecutor(1) as pool:  # progress can be reported from within the store's event loop
+            swept.extend(pool.submit(other.sweep, "gpt").result(60).lines)
 
     records = []
     for slot in slots:

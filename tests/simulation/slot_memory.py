@@ -38,7 +38,15 @@ class SlotMemory:
             return
         running = {process.rank for process in node.cluster.processes.values() if process.node is node}
         idle = [rank for rank in core.allocator.unregistered_ranks() if rank not in running]
-        node.execute(core.allocator.release_unused(idle) if self.rng.random() < 0.05 else core.allocator.tick(idle))
+        replicated, oracle = core.last_view and core.last_view.peer, node.cluster.oracle
+        holders = [rank for rank in core.tables if replicated and core.find_slot(rank, replicated)]
+        effects = core.allocator.release_unused(idle) if self.rng.random() < 0.05 else core.allocator.tick(idle)
+        if self.minimum == 2 and not all(core.find_slot(rank, replicated) for rank in holders):
+            oracle.relaid.add(core.token)  # a paced rank may give up its replicated step, but never the newest one
+            with oracle.evicting(core.token, unaware=False):
+                node.execute(effects)
+        else:
+            node.execute(effects)
         node.cluster.sched.at(TICK_SECONDS, self.tick, node, life)
 
     def back(self, node: SimNode, command: BackSlot) -> None:

@@ -22,7 +22,8 @@ from baftd.errors import Degraded
 __all__ = ["DeviceNumber", "DeviceReads", "PinnedBuffers", "state_dict_of"]
 
 PLACEHOLDER = "baft.pending"
-WAIT_TIMEOUT = 60.0
+WAIT_TIMEOUT = 600.0
+"""Seconds to wait for the copies, which can be queued behind several long steps."""
 
 
 @dataclass(frozen=True)

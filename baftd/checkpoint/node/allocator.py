@@ -17,6 +17,7 @@ from baftd.checkpoint.model.view import JobView
 from baftd.checkpoint.node.commands import (
     BackSlot,
     CancelVerify,
+    DropShard,
     EffectsBuilder,
     GrantSlot,
     NodeCommand,
@@ -40,6 +41,9 @@ from baftd.checkpoint.node.slots import (
 from baftd.checkpoint.node.state import NodeState, RegisteredTrainer
 
 __all__ = ["SlotAllocator"]
+
+MAX_FAILED_REPLICATIONS, MAX_UNREPLICATED_MISSES = 3, 4
+"""Failed rounds, and then missed snapshots, after which a paced rank stops keeping its replicated step."""
 
 
 class SlotAllocator:
@@ -155,6 +159,7 @@ class SlotAllocator:
             trainer.starved_ticks = trainer.starved_ticks + 1 if starved else 0
             if trainer.starved_ticks > 1:  # A caller of `save` waits for a slot without reporting a skip.
                 trainer.missed_slot = True
+                self._evict_duplicates(rank, out)
                 self._evict_last_finite(rank, out)
                 self._evict_replicated(rank, out)
         for pool in self._shrinkable_pools(idle):
@@ -266,6 +271,7 @@ class SlotAllocator:
             # A reader, such as the divergence scan after a resume, frees its slot sooner than another can be backed.
             being_read = any(held.sending for held in self._state.table(rank))
             trainer.missed_slot = not (trainer.new_slot or being_read or self._pool(rank).is_growing)
+            trainer.unreplicated_misses += self._state.failed_replications >= MAX_FAILED_REPLICATIONS
 
     def grant_to_daemon(
         self, rank: int, fitting: Collection[int] | None, created: Collection[int]
@@ -362,6 +368,13 @@ class SlotAllocator:
             slot.retired and reason is DispositionReason.LEFT
         )
 
+    def _evict_duplicates(self, rank: int, out: EffectsBuilder) -> None:
+        """Free the second copy of a shard, which a restore fetches while a restarted daemon digests the first."""
+        for slot in self._state.table(rank).verified_slots():
+            first = slot.shard and self._state.find_slot(rank, slot.shard.checkpoint)
+            if first and first is not slot and not (first.suspect or slot.persisting or slot.sending):
+                self._state.clear(rank, slot, out)
+
     def _evict_last_finite(self, rank: int, out: EffectsBuilder) -> None:
         """Free the last finite checkpoint if it is durable and its slot is the only one that the rank can ever get."""
         table, view = self._state.table(rank), self._state.view
@@ -375,13 +388,21 @@ class SlotAllocator:
             self._state.clear(rank, slot, out)
 
     def _evict_replicated(self, rank: int, out: EffectsBuilder) -> None:
-        """Free the replicated step of a paced rank once a newer step is durable, since replication may keep failing."""
-        view = self._state.view
-        if view is None or view.peer is None or view.durable is None or view.durable <= view.peer or not self.is_paced:
+        """Free the replicated step of a rank with two slots, if a newer step is durable or none is going to be.
+
+        A restore needs it after a node loss, but then the rank would not reach further snapshots to miss.
+        """
+        view, table = self._state.view, self._state.table(rank)
+        if view is None or view.peer is None or self._pool(rank).backed > MIN_SLOTS or self._pool(rank).is_growing:
             return
-        table, slot = self._state.table(rank), self._state.find_slot(rank, view.peer)
-        if slot is not None and not slot.sending and self._reason(table, slot) is DispositionReason.COPIED:
+        slot = self._state.find_slot(rank, view.peer)
+        if slot is None or slot.sending or self._reason(table, slot) is not DispositionReason.COPIED:
+            return
+        if view.durable is not None and view.durable > view.peer:
             self._state.clear(rank, slot, out)
+        elif not view.persist and self._state.trainers[rank].unreplicated_misses >= MAX_UNREPLICATED_MISSES:
+            self._state.clear(rank, slot, out)
+            out.actions.append(DropShard(rank, view.peer, "replication keeps failing, and snapshots need its slot"))
 
     def _drop_unused(self, rank: int, table: SlotTable, writer: WriterId, out: EffectsBuilder) -> None:
         """Free the writer's grants in retired slots. A trainer that changes its layout is not filling any slot."""
@@ -436,7 +457,7 @@ class SlotAllocator:
         if slot is not None:
             self._grant(rank, slot, trainer.writer, trainer.token, out, reserve=trainer.device)
             out.actions.append(GrantSlot(rank, trainer.writer, trainer.token, slot.index, slot.generation))
-            trainer.refusal, trainer.starved_ticks = None, 0
+            trainer.refusal, trainer.starved_ticks, trainer.unreplicated_misses = None, 0, 0
         elif not granted or pool.is_growing:
             reason = f"a slot of rank {rank} is being allocated" if pool.is_growing else self._explain_no_slot(rank)
             pending = is_busy(table, self._state.view)

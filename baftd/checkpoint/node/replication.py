@@ -80,6 +80,10 @@ class NodeReplication:
         """Start or stop replication as the view requests, and report a failure if a local shard is missing."""
         wanted = view.replicating
         if wanted != self.in_progress and view.token is not None:
+            if self.in_progress is not None:
+                self._state.failed_replications = (
+                    0 if self.in_progress == view.peer else self._state.failed_replications + 1
+                )
             self.in_progress, self._failure = wanted, None
             self._reports.clear()
             self._acked.clear()

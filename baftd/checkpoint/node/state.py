@@ -40,6 +40,8 @@ class RegisteredTrainer:
     """It has just lacked a slot. The next `SlotAllocator.reconcile` adds one."""
     new_slot: bool = False
     """A slot was backed since its last `begin`, which may explain a skip that is reported late."""
+    unreplicated_misses: int = 0
+    """The snapshots that it has missed since replication began to fail repeatedly."""
     starved_ticks: int = 0
     """The number of ticks since it last had a slot to fill."""
 
@@ -56,6 +58,8 @@ class NodeState:
         self.tables: dict[int, SlotTable] = {}
         self.trainers: dict[int, RegisteredTrainer] = {}
         """`SlotAllocator` adds and removes them."""
+        self.failed_replications = 0
+        """The rounds that have ended without success since the last one that succeeded."""
         self.redundant: set[tuple[FencingToken, CheckpointId | None, int]] = set()
         """(attempt, resume checkpoint, rank). See `LeftoverPolicy.mark_redundant`."""
         self._table_class = table_class

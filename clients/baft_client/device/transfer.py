@@ -24,8 +24,8 @@ from baftd.errors import Degraded
 
 __all__ = ["Interval", "Transfer"]
 
-BOUNDARY_TIMEOUT = 60.0
-"""Seconds that the host waits for the volatile tensors if there is no compute stream."""
+BOUNDARY_TIMEOUT = 600.0
+"""Seconds that the host waits for the volatile tensors if there is no compute stream. Steps may be queued first."""
 
 
 class Interval(NamedTuple):
