@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import random
 from collections import Counter
+from copy import deepcopy
 from functools import cache
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
@@ -53,11 +54,14 @@ class Capacity:
         self.worlds = [world, rng.choice([world, nodes, 2 * nodes, max(2, nodes - 1)])]
         mode: Redundancy = "parity" if cluster.group else "peer" if cluster.copies else "none"
         self._settings = (nodes, mode, cluster.copies or 1, cluster.group or 4)
-        least = max(_estimate(size, *self._settings, 1).node_memory for size in self.worlds)
+        smallest = [_estimate(size, *self._settings, 1) for size in self.worlds]
+        paced = mode == "peer" and deepcopy(rng).random() < 0.3  # leaves the other draws of a seed unchanged
+        third = mode == "peer" and not paced
+        least = max(node.total + third * node.slots // 2 for plan in smallest for node in plan.memory.values())
         self.limit = int(least * rng.choice([1, 1, 1.1, 1.25]))
         plans = [_estimate(size, *self._settings, self.limit) for size in self.worlds]
         assert not any(describe_shortfall(plan.memory, self.limit) for plan in plans)
-        self.slots = plans[0].slots
+        self.slots = plans[0].slots._replace(minimum=plans[0].slots.minimum + third)
         self.disk = (DURABLE_KEEP + 1) * STATE_BYTES
         self.evicted: Counter[Loss] = Counter()
         self.full_disks = 0
@@ -189,8 +193,11 @@ class Capacity:
             count = min(required, core.leftovers.slots_for_first_commit(rank, reusable())) if node.core is core else 0
             if not count or not fits(count, 0):
                 return None
-        indices = reusable()
-        while len(indices) < self._cluster.slots:
+        indices, total = reusable(), self._cluster.slots
+        if required == 2 and self._cluster.copies:  # paced: the slots that hold something come first
+            indices.sort(key=lambda index: core.tables[rank].slots[index].state is SlotState.FREE)
+            indices, total = indices[:2], 2
+        while len(indices) < total:
             indices.append(
                 node.machine.new_slot(rank, Bytes(backed=len(indices) < count, nbytes=size, tree=process.tree))
             )

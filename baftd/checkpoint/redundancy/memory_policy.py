@@ -47,7 +47,8 @@ def slot_counts(
     """
     if configured is not None:
         return SlotCounts(configured, configured, configured)
-    minimum, unpaced = 2, 3 if nodes > 1 and mode != "none" else 2
+    unpaced = 3 if nodes > 1 and mode != "none" else 2
+    minimum = unpaced if mode == "parity" else 2  # A restore could not evict enough parity to fetch other ranks.
     files = 5 if nodes > 1 and mode in ("auto", "peer", "parity") else 4 if nodes > 1 or durable else 3
     if 0 < files * slot_bytes <= SMALL_POOL_BYTES:
         return SlotCounts(minimum, files, files)
@@ -101,7 +102,7 @@ class MemoryPolicy:
     @property
     def unpaced_slots(self) -> int:
         """The fewest slots per rank with which snapshots continue while the last one awaits its replication."""
-        replicates = self.nodes > 1 and self.mode != "none"
+        replicates = self.nodes > 1 and self.mode not in ("none", "parity")
         return min(self.slots.minimum + replicates, self.slots.peak)
 
     def should_deduplicate(self, available: int, shards: int, unique: int, deduplicated: int) -> bool:
