@@ -29,6 +29,8 @@ PACED_MARGIN = 1.1
 """Safety factor on a turnaround that includes a replication. There is no spare slot to absorb a slow one."""
 ASSUMED_PIN_RATE = 1.6e9
 """Bytes per second at which a rank pins its slots for a device: 2 GB/s, less its pauses."""
+LASTING_PATIENCE = 256
+"""Commits between attempts to overlap snapshots despite a lasting shortage. Each attempt wastes a few snapshots."""
 MISSES, WINDOW = 3, 8
 """A rank is short of slots if it had to wait for this many of that many snapshots."""
 
@@ -63,8 +65,8 @@ class Turnaround:
         self._commits = 0
         self._measured = 1
         """The interval that the measured times need, in step boundaries."""
-        self._after_misses = Hysteresis(1)
-        """The interval that the ranks' misses call for. Its delay counts commits."""
+        self._passing, self._lasting = Hysteresis(1), Hysteresis(1, LASTING_PATIENCE)
+        """The intervals that the ranks' misses call for. Their delays count commits."""
         self._pinning: dict[int, tuple[int, float]] = {}
 
     @property
@@ -95,9 +97,12 @@ class Turnaround:
         self._ranks[rank].missed = True
         self._ranks[rank].short |= not growing
 
-    def on_begin(self, rank: int, step: int, stride: int = 1) -> None:
-        """Record that the rank began a snapshot. Its boundaries are typically `stride` steps apart."""
-        state, needed = self._ranks[rank], 1
+    def on_begin(self, rank: int, step: int, stride: int = 1, *, lasting: bool = False) -> None:
+        """Record that the rank began a snapshot. Its boundaries are typically `stride` steps apart.
+
+        `lasting` says that a shortage would recur, because replication holds some of a fixed number of slots.
+        """
+        state, needed, floor = self._ranks[rank], 1, self._passing
         if state.began is not None and step <= state.began:
             return  # resent after a reconnect
         if state.began is not None:
@@ -109,7 +114,8 @@ class Turnaround:
             needed, state.futile_waits = min(LONGEST, 2 * min(state.futile_waits)), []
         elif self._automatic and sum(state.waited) >= MISSES:
             needed = 2 * stride  # there is no slot for overlapping snapshots
-        self._after_misses.to(max(needed, self._after_misses.level), self._commits)
+            floor = self._lasting if lasting else floor
+        floor.to(max(needed, floor.level), self._commits)
 
     def on_commit(self, seconds: float) -> None:
         """Record a commit in memory, `seconds` after the first local shard of its step was sealed."""
@@ -117,8 +123,9 @@ class Turnaround:
         self._commit_seconds.append(seconds)
         for state in self._ranks.values():
             state.futile_waits.clear()
-        if not self._after_misses.wait(self._commits):
-            self._after_misses.to(1, self._commits)
+        for floor in (self._passing, self._lasting):
+            if not floor.wait(self._commits):
+                floor.to(1, self._commits)
 
     def interval(
         self, step_seconds: float, stride: int = 1, replication: float = 0.0, spacing: float = 0.0
@@ -138,6 +145,7 @@ class Turnaround:
         if self._automatic and period > 0:
             needed = min(steps_to_commit(seconds, period), MAX_GROWTH ** min(self._commits, 16))
             self._measured = max(needed, min(self._measured, steps_to_commit(SHRINK_MARGIN * seconds, period)))
-        if self._measured > 1 and self._measured * stride >= self._after_misses.level:
+        after_misses = max(self._passing.level, self._lasting.level)
+        if self._measured > 1 and self._measured * stride >= after_misses:
             return self._measured * stride, why
-        return self._after_misses.level, "at a shorter interval, ranks had no free slot for the same steps"
+        return after_misses, "at a shorter interval, ranks had no free slot for the same steps"

@@ -18,10 +18,10 @@ RELAPSE = 8
 class Hysteresis:
     """A level that rises immediately and falls only after a delay. Higher is worse."""
 
-    def __init__(self, level: int) -> None:
+    def __init__(self, level: int, patience: int = PATIENCE) -> None:
         self.level = level
         self._since = 0
-        self._delay = PATIENCE
+        self._delay = patience
         self._fell_at = -MOST_PATIENCE
 
     def wait(self, step: int) -> bool:

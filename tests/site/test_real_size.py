@@ -30,15 +30,17 @@ SITES = {
     "two_slots": Measurement(nodes=2, memory_ratio=4.1, seconds=500),
     "three_slots": Measurement(nodes=2, memory_ratio=5.1, seconds=500),
 }
-UNSTEADY = pytest.mark.xfail(raises=AssertionError, reason="the daemon alternates between intervals of 1 and 2 steps")
-MARKS = {"few_ranks": pytest.mark.slow, "small_state": [pytest.mark.full, UNSTEADY]}
+MARKS = {"few_ranks": pytest.mark.slow}
 
 
 @pytest.mark.parametrize("name", [pytest.param(name, marks=MARKS.get(name, pytest.mark.full)) for name in SITES])
 def test_the_plan_predicts_the_site(name, redis_server):
     figures = measure(SITES[name], 0, redis_server)
     ratios = SITES[name].plan_ratios(figures)
-    assert list(ratios.values()) == pytest.approx([1] * 4, abs=0.25), (ratios, figures)
+    # The plan gives the mean final save, and one signal can fall up to half a step from the mean.
+    phase = SITES[name].step_seconds / 2 / figures["preempt_durable_s"]
+    assert ratios.pop("plan_final_save_ratio") == pytest.approx(1, abs=0.25 + phase), figures
+    assert list(ratios.values()) == pytest.approx([1] * 3, abs=0.25), (ratios, figures)
 
 
 @pytest.mark.full

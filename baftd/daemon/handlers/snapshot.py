@@ -323,7 +323,8 @@ class SnapshotHandler:
         check_step(job, client, message, "begin")
         self._record_step(job, client, message.step)
         writer = client.writer
-        job.planner.turnaround.on_begin(client.rank, message.step, job.planner.stride)
+        lasting = self._context.replicates and job.has_device(client.rank)
+        job.planner.turnaround.on_begin(client.rank, message.step, job.planner.stride, lasting=lasting)
         job.apply(job.machine.begin(client.rank, writer, token, message.step, message.slot, message.generation))
 
     def seal(self, job: LocalJob, client: Client, message: Seal) -> None:
