@@ -149,6 +149,10 @@ class DeviceJob(DeviceTrainer):
             self.next_step()
         self._wait_until_idle()
 
+    def wait_for_pinning(self) -> None:
+        """Wait until the pinner makes no more calls, which would take the errors that a test injects."""
+        wait_until(lambda: not self.session._layout.pinner.unpinned, "the pinning of all slots", timeout=TIMEOUT)
+
     def wait_for_seal(self, step: int) -> None:
         """Wait until the background thread has sealed `step`."""
         wait_until(lambda: step in self.sealed, lambda: f"the seal of step {step}: {self.messages}", timeout=TIMEOUT)

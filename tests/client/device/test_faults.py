@@ -43,6 +43,7 @@ def test_a_failed_call_costs_at_most_one_snapshot(new_job: NewJob, mode: str) ->
     job = create(new_job, mode, seed=2).start()
     job.set_plan(**PLAN)
     job.train(3)
+    job.wait_for_pinning()
     job.sim.clear_trace()
     job.train(1)
     for function, count in Counter(job.sim.calls()).items():

@@ -156,6 +156,7 @@ def test_the_synchronization_raises_the_error_of_a_failed_launch(
 def test_a_failed_measurement_does_not_reach_the_script(new_job: Callable[..., DeviceJob], calls: int) -> None:
     run = SynchronizingJob(new_job)
     run.begin()
+    run.job.wait_for_pinning()
     run.sim.fail(calls)
     run.synchronize()
     run.sim.fail(-1)
