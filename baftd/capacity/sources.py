@@ -114,7 +114,10 @@ def _missing_ranks_hint(reply: LayoutReply) -> str:
     if not reply.missing:
         return ""
     ranks = ", ".join(str(rank) for rank in reply.missing[:8])
-    return f"Ranks that have not registered here: {ranks}{' ...' if len(reply.missing) > 8 else ''}."
+    return (
+        f"Ranks that have not registered here: {ranks}{' ...' if len(reply.missing) > 8 else ''}. "
+        "For a job on several nodes, pass --rank-bytes and --world instead."
+    )
 
 
 def layout_file(path: Path) -> LayoutSource:

@@ -60,7 +60,7 @@ def _format_cause(loss: NodeLossStatus) -> str:
         return f"; no {newer}replicas for {format_age(loss.waited)}: {loss.why}"
     if loss.late:
         return f"; replication is still running after {format_age(loss.waited)}"
-    if loss.tier != "peer":
+    if loss.tier != "peer" and not loss.replication_seconds:
         return "; the first replication is in progress"
     seconds, period = loss.replication_seconds, loss.replication_period
     if period < _LONG_CYCLE:

@@ -162,7 +162,7 @@ class DaemonWatch:
     def _recover(self) -> None:
         """Wait until a daemon is running again, and start one if nobody else does."""
         crashed = os.path.exists(self._settings.socket)  # a daemon that stops removes its socket
-        plan = "a new one will be started" if self._can_replace else "waiting for it to return"
+        plan = "a new one will be started if the job continues" if self._can_replace else "waiting for it to return"
         self._report(f"the daemon has {'died' if crashed else 'stopped'}; {plan}. No snapshots are taken until then.")
         lost_at, retry_at, delay = time.monotonic(), 0.0, 1.0
         while not self._sleep():

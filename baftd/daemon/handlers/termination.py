@@ -52,6 +52,12 @@ def _snapshot_progress(job: LocalJob, step: int) -> set[tuple[int, SlotState]]:
     return {(rank, slot.state) for rank, table in tables for slot in table if (slot.step or 0) >= step}
 
 
+def _waits_for_write(job: LocalJob, client: Client, step: int) -> bool:
+    """Return True if a durable write holds the slot that the rank needs for `step`."""
+    is_blocked = job.machine.allocator.lacks_slot(client.rank) and not _snapshot_progress(job, step)
+    return is_blocked and bool(job.durable.writes) and not job.verifier.is_busy
+
+
 class TerminationHandler:
     """Handles `TerminationRequest`, and tracks which trainers are about to send it."""
 
@@ -83,6 +89,8 @@ class TerminationHandler:
             return sealed
         step = max(sealed, finished_step(job, client))
         self._requester.request_once(job, client.token, step)
+        if _waits_for_write(job, client, step):  # The rank sends no `TerminationRequest` until it has that slot.
+            self._context.tasks.start(self._request_newest(job, client, after=0), f"last write of {job.name}")
         return step
 
     async def wait_for_trainers(self, clients: ClientTable) -> None:
@@ -154,11 +162,7 @@ class TerminationHandler:
                 if is_hopeless or now - began >= client.exit_wait / 2:
                     break
                 fallback = await self._request_newest(job, client, after=fallback)
-            elif (
-                job.durable.writes
-                and job.machine.allocator.lacks_slot(client.rank)
-                and not (stages or job.verifier.is_busy)
-            ):
+            elif _waits_for_write(job, client, step):
                 fallback = await self._request_newest(job, client, after=fallback)  # frees the older write's slots
             await job.wait_until(lambda: not is_pending(), PROGRESS_INTERVAL)
         if is_pending() and client.accepts_snapshot_requests:

@@ -282,6 +282,8 @@ class LocalJob:
             self._notifier.notify(command)
             if isinstance(command, RefuseGrant) and self.machine.allocator.lacks_slot(command.rank):
                 self.backer.expedite(command.rank)
+                if not (command.allocating or self.machine.allocator.is_settling(command.rank)):
+                    self.durable.expedite(0.0)
         elif isinstance(command, FreeSlot):
             try:
                 self.files.free(command.rank, command.slot, command.generation)

@@ -66,3 +66,9 @@ def paced_job_commits_while_replication_fails(site):
         site.wait_for_commit("memory", within=120)
     assert site.committed["peer"] < site.committed["durable"] < site.committed["memory"]
     site.nodes[0].bulk_blocked = False
+
+
+@scenario(nodes=[1], ranks_per_node=1, shard_gb=8, settings={"slots": "2", "durable_every": "30 steps"})
+def write_is_not_throttled_while_it_blocks_snapshots(site):
+    site.wait_until(lambda: site.committed["memory"] >= 30, "a scheduled write")
+    site.wait_until(lambda: site.committed["memory"] >= 35, "a slot", within=24)

@@ -130,3 +130,12 @@ def no_wait_for_a_step_of_a_lost_node(site):
     site.send(SIGTERM, rank)
     site.wait_until(lambda: not rank.alive, "the rank's exit", site.nodes[0].settings.node_lease + 10)
     site.boot()
+
+
+@scenario(
+    nodes=[1], **SLOW_DISK, device=False, settings={"slots": "2", "durable_every": "8 steps", "exit_wait": "60 s"}
+)
+def write_gives_its_slot_to_the_last_step(site):
+    """A host rank waits for that slot before it asks the daemon to secure anything."""
+    site.wait_until(lambda: site.step >= 11, "a scheduled write")
+    _preempt(site, 50)
