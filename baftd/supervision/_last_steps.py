@@ -7,6 +7,7 @@ removes it.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import Literal
 
 import msgspec
 
@@ -21,6 +22,7 @@ class LastStep(msgspec.Struct):
     epoch: int
     step: int
     path: str
+    version: Literal[1] = 1
 
 
 def write_last_steps(settings: Settings, steps: Mapping[str, LastStep]) -> None:
