@@ -6,19 +6,16 @@ The job trains with default settings, and then every process receives SIGTERM. A
 from __future__ import annotations
 
 import argparse
+import json
 import math
+import os
+import subprocess
 import sys
-from dataclasses import fields, replace
 from pathlib import Path
 
 from _report import Report, make_parser
 
-sys.path.append(str(Path(__file__).resolve().parents[2]))
-
-from scripts.harness.redis_server import RedisServer
-from tests.site.measurement import Measurement
-from tests.site.runner import measure
-
+ROOT = Path(__file__).resolve().parents[2]
 FIGURES = {
     "commit_gap_steps": (3, "the most steps between two commits, once all slots are pinned"),
     "wasted_snapshots_percent": (2, "the ranks' snapshots that never committed, from the first step on"),
@@ -43,8 +40,8 @@ FIGURES = {
 }
 """The goal on the reference site, and the definition."""
 UNITS = {"steps": "steps", "percent": "%", "s": "s", "ratio": ""}
-QUICK = Measurement(nodes=2, ranks_per_node=2, shard_gb=4, seconds=60)
-PROCESSES = Measurement(nodes=2, seconds=270)
+QUICK = {"nodes": 2, "ranks_per_node": 2, "shard_gb": 4, "seconds": 60}
+PROCESSES = {"nodes": 2, "seconds": 270}
 
 
 def positive(text: str) -> float:
@@ -81,7 +78,7 @@ def parse_options() -> argparse.Namespace:
     add("--devices-share-memory", action="store_true", help="charge the devices' copies to the node's memory bandwidth")
     add("--set", type=setting, action="append", default=[], metavar="NAME=VALUE", help="change a setting of baftd")
     add("--seed", type=int, default=0, help="seed of the simulation (default: 0)")
-    add("--log", type=Path, help="keep the log of all processes in this file")
+    add("--log", type=os.path.abspath, help="keep the log of all processes in this file")
     options = parser.parse_args()
     if options.processes and options.devices_share_memory:
         parser.error("--devices-share-memory cannot be used with --processes, whose devices have their own clocks")
@@ -91,20 +88,19 @@ def parse_options() -> argparse.Namespace:
 def main() -> None:
     """Run the benchmark and print the report."""
     options, report = parse_options(), Report("real_size")
-    given = {one.name: value for one in fields(Measurement) if (value := getattr(options, one.name, None))}
-    default = QUICK if options.quick else PROCESSES if options.processes else Measurement()
-    site = replace(default, **given, settings=dict(options.set))
-    with RedisServer(append_only=False) as server:
-        results = measure(site, options.seed, server, options.log, processes=options.processes)
-    for name, value in (results | site.plan_ratios(results)).items():
+    given = {name: value for name, value in vars(options).items() if value and name not in ("json", "quick", "set")}
+    site = (QUICK if options.quick else PROCESSES if options.processes else {}) | given
+    command = [sys.executable, "-m", "tests.site.measure", json.dumps(site | {"settings": dict(options.set)})]
+    run = json.loads(subprocess.check_output(command, cwd=ROOT, timeout=1000 + site.get("seconds", 0)))
+    for name, value in run["figures"].items():
         (goal, how), unit = FIGURES[name], UNITS[name.rpartition("_")[2]]
         report.add(name, (value, 0.0), unit=unit, goal=goal, better="lower", how=f"simulated: {how}")
-    report.note(f"Simulated at assumed rates, in one run with seed {options.seed}: {site}.")
+    report.note(f"Simulated at assumed rates, in one run with seed {options.seed}: {run['site']}.")
     if options.processes:
         report.note("Real processes slept for the time of each pass. Other load on this machine counts as stalls.")
-    if site != Measurement():
+    if not run["is_reference"]:
         report.note("The goals are those of the reference site, from which this run differs.")
-    if math.inf in results.values():
+    if math.inf in run["figures"].values():
         report.note("An infinite value means that the event did not happen during the run.")
     report.print(as_json=options.json)
 
