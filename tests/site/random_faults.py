@@ -32,8 +32,8 @@ def random_spec(random):
     )
     if spec.device and random.random() < 0.3:  # a digest outlasts the step
         spec = replace(spec, rates=Rates(digest=spec.shard_gb / step_seconds / 6))
-    if random.random() < 0.4:  # two slots and two replicas per rank are required
-        shards = random.choice([4.1, 6]) * spec.ranks_per_node
+    if random.random() < 0.4:  # with replicas, 4.1 times the state is the least
+        shards = random.choice([6 if settings["redundancy"] == "parity" else 4.1, 6]) * spec.ranks_per_node
         settings["memory_limit"] = f"{shards * (spec.shard_bytes // 1024 + 12):.0f} KiB"
     return spec
 

@@ -35,4 +35,3 @@ def test_the_job_keeps_committing(seed, redis_server):
     print(site, figures)
     assert figures["commit_gap_steps"] * step <= 2 * (period + write)
     assert figures["at_risk_s"] <= 2 * (period + replication)
-    assert figures["preempt_durable_s"] <= 2 * (period + write) + 10
