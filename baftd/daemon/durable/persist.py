@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from typing import Any
 
 from baftd.checkpoint.model.ids import CheckpointId
 from baftd.daemon.job._durable_requests import RECHECK_INTERVAL, Reason, Request
@@ -67,7 +68,7 @@ async def persist_newest(
     pending = await job.durable.begin_wait(Request(Reason.PERSIST, token, newest.step))
     timeout = context.settings.durable_timeout if timeout is None else timeout
     cause = f"the write made no progress for {timeout:g} s"
-    expiry = asyncio.ensure_future(until_stalled(context, job.name, timeout, WRITES))
+    expiry: asyncio.Future[Any] = asyncio.ensure_future(until_stalled(context, job.name, timeout, WRITES))
     try:
         while not pending.done() and not expiry.done():  # The effect on other nodes expires unless renewed.
             answers = await expedite_writes(context, [context.node, *await live_peers(context)], job.name, hold=hold)

@@ -70,6 +70,10 @@ class WritingJob(SalvagingJob, Protocol):
     changed: asyncio.Event
     withdrawn_in: FencingToken | None
 
+    def has_device(self, rank: int) -> bool:
+        """Return True if the rank's state is on an accelerator."""
+        ...
+
     async def flush(self) -> None:
         """Wait until all sealed slots are reported."""
         ...

@@ -66,7 +66,7 @@ class BackgroundTasks:
         self._counters = counters
         self._log = log
 
-    def start(self, work: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
+    def start(self, work: Coroutine[Any, Any, object], name: str) -> asyncio.Task[None]:
         """Run a coroutine as a task. An exception that escapes is logged and does not affect other tasks."""
         task = asyncio.get_running_loop().create_task(self._guard(work, name), name=name)
         self._tasks.add(task)
@@ -74,7 +74,7 @@ class BackgroundTasks:
         task.add_done_callback(lambda _: work.close())  # it never runs if the task is cancelled before it starts
         return task
 
-    async def _guard(self, work: Coroutine[Any, Any, None], name: str) -> None:
+    async def _guard(self, work: Coroutine[Any, Any, object], name: str) -> None:
         try:
             await work
         except asyncio.CancelledError:

@@ -106,8 +106,9 @@ def daemons_wait_for_the_slowest_disk(site):
     _preempt(site, 900)
 
 
-@scenario(ranks_per_node=1, full=True)
+@scenario(ranks_per_node=1, settings={"redundancy": "none"}, full=True)
 def last_digest_outlasts_the_trainers(site):
+    """There are no replicas, because a transfer would look hung while it hashes one of the site's huge pieces."""
     site.wait_until(lambda: site.committed["memory"] >= 5, "commits")
     site.nodes[1].hardware.rates = Rates(digest=0.03)
     _preempt(site, 300, save_last_step=False)
