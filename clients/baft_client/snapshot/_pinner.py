@@ -134,7 +134,7 @@ class SlotPinner:
             if generations is None:
                 self._memory.add_buffer()
             else:
-                self._memory.pin(self._slots[slot], replaced=True, pace=self._pace)
+                self._pin(slot)
         except _Stopped:
             return True
         except Exception as error:  # noqa: BLE001 - raised by `is_ready`
@@ -148,6 +148,13 @@ class SlotPinner:
                 self._valid[slot] = generations
         self._on_change()
         return True
+
+    def _pin(self, slot: int) -> None:
+        pin = partial(self._memory.pin, self._slots[slot], replaced=True, pace=self._pace)
+        try:
+            pin()
+        except Degraded:  # a passing error must not cost a snapshot that may be due much later
+            pin()
 
     def _choose(self) -> tuple[int | None, range | None]:
         """Return the slot that will be needed first, and its entry for `_valid`."""

@@ -19,7 +19,6 @@ from baft_mindspore._launch.gate import LaunchAwareStream, LaunchGate
 from baft_mindspore._launch.native import Report, Watcher
 from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.wire.messages import CopyPlan
-from scripts.harness.daemon import wait_until
 from scripts.harness.device.simulator import Kind, SimulatedCompute, Simulator
 from tests.support.engines import soon
 from tests.support.fakes.launch_runtime import KernelLauncher, Role, build_launcher
@@ -205,7 +204,6 @@ def test_a_kernel_that_cannot_be_inspected_counts_as_a_write(stage: Stage) -> No
 
 def test_a_device_error_inside_the_launch_never_seals_wrong_bytes(stage: Stage) -> None:
     stage.plan(SIZE, SIZE)
-    wait_until(lambda: not stage.session._layout.pinner.unpinned, "the pinner, which must not get the errors")
     side, saved = stage.sim.create_stream(), 2
     for call in range(200):
         sealed, injected = stage.session.counters.sealed, stage.sim.state().injected
