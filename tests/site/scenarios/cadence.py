@@ -35,8 +35,10 @@ def slow_digests(site):
 @scenario(**SLOW_DIGESTS | {"skew": 2.5, "settings": {"redundancy": "none", "interval": "1 steps"}})
 def slow_digests_with_a_configured_interval(site):
     """Slots become free between the ranks' boundaries. The resulting aborts must not hold them for a whole digest."""
-    site.wait_for_commit("memory")
-    assert max(_gaps(site, 10)) <= 15
+    for _ in range(2):  # the ranks split over their second slot, until a longer interval takes effect
+        site.wait_for_commit("memory", within=150)
+    assert site.log.find("interval")
+    assert max(_gaps(site, 5)) <= 15
     assert site.log.find("digest_canceled")
 
 
