@@ -8,6 +8,8 @@ from threading import get_ident
 from typing import Any
 from weakref import WeakSet, ref
 
+from baft_client.adapter._last_step import ROUNDING_ULPS
+from baft_client.adapter._requires_grad import RequiresGrad, decode_changes
 from baft_client.adapter._unsaved.search import SavedObjects, UnsavedStateSearch
 from baft_client.adapter.epoch_loop import EpochLoopChecks
 from baft_client.adapter.extra import ExtraState
@@ -106,6 +108,9 @@ class Checkpointer(LoopCheckpointer):
         self._registry = parameters
         self._optimizers = optimizers
         self._hyperparameters = Hyperparameters((), ())
+        self._requires_grad = RequiresGrad()
+        self._is_eager = hooks
+        self._in_step = False
         self._restorable: dict[str, TensorEntry] = {}
         """The tensors that existed at `resume()`, which are those that the same script can load."""
         self._compared: Parameters | None = None
@@ -225,6 +230,8 @@ class Checkpointer(LoopCheckpointer):
             self._registry.generator_paths = set(self._registry.generators)
             self._restorable = {source.entry.name: source.entry for source in self._parameters.sources}
             self._hyperparameters = Hyperparameters(self._optimizers, self._parameters.named, parse_keep(keep))
+            if self._is_eager:  # a graph keeps the flags with which it was compiled
+                self._requires_grad.track({one.name: one.parameter for one in self._parameters.named if one.weight})
             self._initial_step = initial_step
         step = super().resume(fresh=fresh, takeover=takeover, reshard=reshard, timeout=timeout)
         if step < initial_step:
@@ -232,6 +239,7 @@ class Checkpointer(LoopCheckpointer):
             self._step = step = initial_step
         for event, note in self._hyperparameters.reconcile():
             self._log.warning(event, note=note)
+        self._watch_epoch_start()
         return step
 
     def batches(self, dataset: Any, epochs: int, *, prefetch: bool | None = None) -> Iterator[Any]:
@@ -248,6 +256,16 @@ class Checkpointer(LoopCheckpointer):
         batches = self.data.batches(dataset, epochs, prefetch)
         finished = not self._since_resume and self.data.is_past(dataset, epochs)
         yield from self._epoch_checks.watch(batches, epochs, already_trained=finished)
+
+    @property
+    def epoch_started(self) -> bool:
+        """Return True if the job has begun the current epoch of `batches()`, in this run or an earlier one.
+
+        At the top of an epoch loop, it is True only when a resumed run re-enters the interrupted epoch. Put work that
+        changes saved state once per epoch under `if not ckpt.epoch_started:`.
+        """
+        self._epoch_checks.record_epoch_start()
+        return self.data.epoch_started
 
     def _saved_objects(self) -> SavedObjects:
         """Return what this process saves besides the objects in this job's registry."""
@@ -283,6 +301,20 @@ class Checkpointer(LoopCheckpointer):
         # A scheduler keeps its position in a parameter.
         counters = [one for one in self._parameters.named if one.name.endswith("last_epoch")]
         return state | {one.name: one.parameter.get_bytes() for one in counters}
+
+    def _watch_epoch_start(self) -> None:
+        """After a resume inside an epoch, record the state that start-of-epoch work may change."""
+        if not self.data.epoch_started:
+            return
+        weights_differ = self._sample_weights()
+
+        def read_state() -> dict[str, object]:
+            state = self._end_of_epoch_state()
+            state["requires_grad"] = self._requires_grad.changes()
+            state["the weights"] = weights_differ is not None and weights_differ(ROUNDING_ULPS, None)
+            return {**state, **self._hyperparameters.current_options()}
+
+        self._epoch_checks.record_reentry(read_state, self.data.complete_epochs)
 
     def launch(self) -> None:
         """Mark the start of the next step. Needed only with `attach(launches=False)`. Never raises."""
@@ -401,7 +433,11 @@ class Checkpointer(LoopCheckpointer):
             self._gate_name, self._compiled_write_first = "launch_callback", False
         elif self._hooks.hooked or self._fenced_manually:
             self._gate_name = self._hook_name if self._hooks.hooked else "manual"
-        super()._end_step(step)
+        self._in_step = True
+        try:
+            super()._end_step(step)
+        finally:
+            self._in_step = False
         if self._launches:
             self.launch()
         else:
@@ -494,6 +530,9 @@ class Checkpointer(LoopCheckpointer):
             "optional": self._optional,
             "shared": self._parameters.shared,
             "hyperparameters": self._hyperparameters.initial,
+            "requires_grad": self._requires_grad.record(is_final=self._save_request == "finish"),
+            # A loop that reads ahead exhausts batches() before the epoch's last steps.
+            "epoch_started": self.data.uses_batches and (self.data.epoch_started or self._in_step),
             "callbacks": self.callbacks.state(),
             "first_call": self.data.first_call,
             "data_random": self.data_random,
@@ -543,6 +582,7 @@ class Checkpointer(LoopCheckpointer):
             load_own_shard(image, sources, put, allow_unexpected=True)
             self._report_unloaded(aux_state, sources, ignored)
             self._load_aux_state(aux_state, resumed.step)
+            self._requires_grad.restore(decode_changes(aux_state.get("requires_grad")))
             return aux_state
         assert shards is not None
         return self._load_resharded(shards, put)
@@ -574,7 +614,16 @@ class Checkpointer(LoopCheckpointer):
         aux_state["imported"] = first.get("imported", False)
         if shards.world != self.world:
             aux_state.pop("epoch_and_batch", None)  # an epoch had a different number of batches
-        bookkeeping = ("strategy", "alike", "optional", "shared", "hyperparameters", "first_call")
+        bookkeeping = (
+            "strategy",
+            "alike",
+            "optional",
+            "shared",
+            "hyperparameters",
+            "first_call",
+            "requires_grad",
+            "epoch_started",
+        )
         self._not_carried = tuple(name for name in sorted(dropped) if name not in bookkeeping)
         if self._not_carried:
             self._log.warning(
@@ -583,6 +632,8 @@ class Checkpointer(LoopCheckpointer):
                 "between the ranks that saved it",
             )  # fmt: skip
         self._load_aux_state(aux_state, shards.step, partly=True)
+        records = dict.fromkeys(each.get("requires_grad") for each in aux_states.values())
+        self._requires_grad.restore({name: flag for each in records for name, flag in decode_changes(each).items()})
         return aux_state
 
     def _select(

@@ -12,6 +12,7 @@ from weakref import WeakSet
 
 from torch import UntypedStorage, default_generator, nn
 
+from baft_client.adapter._last_step import ROUNDING_ULPS
 from baft_client.adapter._unsaved.search import SavedObjects, UnsavedStateSearch
 from baft_client.adapter.epoch_loop import EpochLoopChecks
 from baft_client.device import script_errors
@@ -19,6 +20,7 @@ from baft_client.loop import CaptureReason, LoopCheckpointer
 from baft_client.session import Session
 from baft_client.source import DeferredAuxState, Outcome, OutcomeKind, Resumed, Source
 from baft_torch._data.data import RUN_SPECIFIC, DataState
+from baft_torch._data.loader import is_data_source
 from baft_torch._device.device_reads import DeviceReads, PinnedBuffers
 from baft_torch._device.devices import (
     ASYNCHRONOUS_TYPES,
@@ -47,6 +49,7 @@ from baft_torch._state.schedulers import saved_schedulers
 from baft_torch._state.state import TrainingState
 from baft_torch._state.unsaved import TorchObjects
 from baft_torch._state.unwrap import OptimizerSet
+from baft_torch._state.watch import PLAIN_READS
 from baft_torch._state.weight_samples import WeightSamples
 from baft_torch._util.patching import MethodHooks
 from baftd.errors import Degraded, UsageError
@@ -211,6 +214,7 @@ class Checkpointer(LoopCheckpointer):
         self._state.track_changes()
         extra, optimizers = self._extra.objects, [*self._optimizers, *self._wrappers]
         self._hyperparameters = Hyperparameters(self._optimizers, saved_schedulers(extra, optimizers), extra, keep)
+        self._state.requires_grad.mark_configured()
         self._checks = RestartChecks(self._state, extra)
         self._add_held_generators()
         _RESUMED.add(self)
@@ -223,6 +227,7 @@ class Checkpointer(LoopCheckpointer):
                 self._pipeline_schedule, self._state.models, self._generators
             )
         self._watch_attributes()
+        self._watch_epoch_start()
         return self._resume_step
 
     def step(self, count: int = 1) -> None:
@@ -312,6 +317,16 @@ class Checkpointer(LoopCheckpointer):
         return self._data.cursor.epoch
 
     @property
+    def epoch_started(self) -> bool:
+        """Return True if the job has begun the current epoch of `batches()`, in this run or an earlier one.
+
+        At the top of an epoch loop, it is True only when a resumed run re-enters the interrupted epoch. Put work that
+        changes saved state once per epoch under `if not ckpt.epoch_started:`.
+        """
+        self._epoch_checks.record_epoch_start()
+        return self._data.cursor.epoch_started
+
+    @property
     def batch_index(self) -> int:
         """Return the index of the current batch of `batches()` within its epoch, counted from 0.
 
@@ -376,6 +391,24 @@ class Checkpointer(LoopCheckpointer):
         if not self._since_resume and self._data.cursor.at_epoch_start:
             state["the RNG state"] = _rng.capture_cpu()
         return state
+
+    def _watch_epoch_start(self) -> None:
+        """After a resume inside an epoch, record the state. An integration that loads more calls this again."""
+        cursor = self._data.cursor
+        if not cursor.epoch_started:
+            return
+        weights_differ = self._sample_weights()
+        # Reading the state of a loader may start its next pass.
+        names = [name for name, value in self._extra.objects.items() if not is_data_source(value)]
+
+        def read_state() -> dict[str, object]:
+            with _rng.preserved(self._generators):
+                state = {f"extra.{name}": value for name, value in self._extra.state(only=names).items()}
+            state["requires_grad"] = self._state.requires_grad.changes()
+            state["the weights"] = weights_differ(ROUNDING_ULPS, None)
+            return state | self._hyperparameters.current_options()
+
+        self._epoch_checks.record_reentry(read_state, cursor.epoch + 1 if cursor.at_last_batch else None)
 
     def _detach(self) -> None:
         _RESUMED.discard(self)
@@ -576,6 +609,8 @@ class Checkpointer(LoopCheckpointer):
         finally:
             _rng.restore(rng, self._generators)
         aux_state["hyperparameters"] = self._hyperparameters.record
+        with PLAIN_READS():
+            aux_state["requires_grad"] = self._state.requires_grad.record(is_final=self._save_request == "finish")
         aux_state["rng"] = self._data.cursor.saved_rng = rng
         return aux_state
 

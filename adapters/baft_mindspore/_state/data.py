@@ -39,6 +39,8 @@ class DataPosition:
         self._reader: int | None = None
         """The thread that drew the last batch from `batches`."""
         self._exhausted_at = 0
+        self.epoch_started = False
+        """Whether `batches` is inside an epoch, or was when the resumed checkpoint was saved."""
 
     def state_dict(self) -> dict[str, object]:
         """Return the position as plain data."""
@@ -63,6 +65,7 @@ class DataPosition:
         self._prefetch = saved.get("prefetch")
         self._imported = aux_state.get("epoch_and_batch")
         self._resuming = True
+        self.epoch_started = bool(aux_state.get("epoch_started") or (self.epoch_steps and self.complete_epochs is None))
         if surplus := saved.get("surplus"):
             self._log.warning(
                 "data_position", batch=self.trained,
@@ -133,6 +136,17 @@ class DataPosition:
         """Return True if the training thread has drawn a batch from `batches` since the last step."""
         return bool(self._drawn) and not self._prefetch
 
+    @property
+    def uses_batches(self) -> bool:
+        """Return True if this run has drawn a batch from `batches`."""
+        return self._reader is not None
+
+    @property
+    def complete_epochs(self) -> int | None:
+        """Return the number of trained epochs if the last trained batch ended one, else None."""
+        position = self.origin.get("init_step", 0) + self.trained
+        return position // self.epoch_steps if self.epoch_steps and not position % self.epoch_steps else None
+
     def is_past(self, dataset: Any, epochs: int) -> bool:
         """Return True if the job has trained a batch beyond the first `epochs` epochs."""
         return self.origin.get("init_step", 0) + self.trained > epochs * int(dataset.get_dataset_size())
@@ -156,6 +170,7 @@ class DataPosition:
                 "calls yielded. Use one dataset and pass the total number of epochs",
             )  # fmt: skip
         if done >= end:
+            self.epoch_started &= done > end
             return
         arrived: Callable[[], None] | None = self.seek(dataset, start, done, size)
         iterator = dataset.create_tuple_iterator(num_epochs=epochs)
@@ -165,9 +180,9 @@ class DataPosition:
                     arrived()
                     arrived = None
                 self._drawn += 1
-                self._reader = get_ident()
+                self._reader, self.epoch_started = get_ident(), True
                 yield batch
-        self._exhausted_at = end
+        self._exhausted_at, self.epoch_started = end, False
 
     def step(self, count: int) -> None:
         """Advance past the batches of `count` completed steps."""

@@ -49,9 +49,13 @@ class Hyperparameters:
         self._keep = keep
         self._kept: set[str] = set()
         self._factors: dict[str, float] = {}
-        self._script = {name: _format(parameter) for name, parameter in self._parameters.items()}
+        self._script = self.current_options()
         self.initial = dict(self._script)
         """The values that the job started with. They are saved, to tell an edited script from a schedule at work."""
+
+    def current_options(self) -> dict[str, str]:
+        """Return the values as they are now, by parameter name."""
+        return {name: _format(parameter) for name, parameter in self._parameters.items()}
 
     def select_kept(self, saved_initial: Mapping[str, str]) -> set[str]:
         """Return the names of the parameters that must not be loaded.

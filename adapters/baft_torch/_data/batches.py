@@ -89,6 +89,8 @@ class BatchCursor:
         self._seekable = False
         self._yielded = False
         self._in_loop_body = False
+        self.entered_epoch: int | None = None
+        """The epoch whose first batch the saved run had fetched and not yet trained, if any."""
 
     @property
     def epoch(self) -> int:
@@ -104,6 +106,16 @@ class BatchCursor:
     def at_epoch_start(self) -> bool:
         """Return True if no batch of the current epoch has been yielded."""
         return not self._position.index
+
+    @property
+    def epoch_started(self) -> bool:
+        """Return True if this run or the saved one has yielded a batch of the current epoch."""
+        return not self.at_epoch_start or self.entered_epoch == self.epoch
+
+    @property
+    def at_last_batch(self) -> bool:
+        """Return True if the current epoch is known to have no further batch."""
+        return self._position.index == self._position.length
 
     @property
     def has_fetched(self) -> bool:
@@ -129,7 +141,10 @@ class BatchCursor:
             if self._seekable and position.index:
                 saved["loader"] = to_tree(self.loader.state_dict(), "dataloader")
         probes = dict(saved.pop("probes"))
-        return {"batches": saved, "batch_probes": probes} if probes else {"batches": saved}
+        entries: dict[str, Any] = {"batches": saved, "batch_probes": probes} if probes else {"batches": saved}
+        if self.has_fetched and not position.index:
+            entries["entered_epoch"] = position.epoch
+        return entries
 
     def load(self, saved: Mapping[str, Any], rng: Mapping[str, Any], probes: Probes | None = None) -> None:
         """Set the position to resume from. `rng` is the checkpoint's RNG state."""

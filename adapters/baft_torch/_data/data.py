@@ -144,6 +144,7 @@ class DataState:
             restore_rng()
         if "batches" in aux_state:
             self.cursor.load(aux_state["batches"], aux_state["rng"], aux_state.get("batch_probes"))
+            self.cursor.entered_epoch = _entered_epoch(aux_state)
 
     def load_resharded_batches(self, aux_state: Mapping[str, Any], *, keep_state: bool, layout_change: str) -> None:
         """Load another rank's position in `batches()`, without the global RNG state.
@@ -157,6 +158,7 @@ class DataState:
         generators = (saved.get("rng") or {}).get("generators", {})
         rng = {"generators": {k: v for k, v in generators.items() if k not in self.cursor.extra_generators}}
         self.cursor.load({**saved, "rng": rng}, {}, aux_state.get("batch_probes"))
+        self.cursor.entered_epoch = _entered_epoch(aux_state)
         if not keep_state:
             self.cursor.discard_loader_state(layout_change)
 
@@ -192,3 +194,8 @@ class DataState:
 
         attached.skip_empty_pass = skip_empty_pass
         return result
+
+
+def _entered_epoch(aux_state: Mapping[str, Any]) -> int | None:
+    """Return `BatchCursor.entered_epoch`. It is void if the position was rewound into the previous epoch."""
+    return None if aux_state["batches"].get("index") else aux_state.get("entered_epoch")

@@ -95,6 +95,10 @@ class Hyperparameters:
             found += [_Setting(f"{path}.{k}", k, values) for k, v in values.items() if type(v) in (int, float, bool)]
         return (each for each in found if isinstance(each.key, str) and each.value is not NotImplemented)
 
+    def current_options(self) -> dict[str, object]:
+        """Return the options of all parameter groups as they are now, by path."""
+        return {each.path: _plain(each.holder[each.key]) for each in self._settings() if each.is_option}
+
     def reconcile(self, record: bytes | None) -> Iterator[tuple[str, str]]:
         """Compare the loaded state with the script's values and apply `keep`. Yield (event, message) pairs.
 

@@ -11,11 +11,13 @@ from typing import Any
 
 import torch
 
+from baft_client.adapter._requires_grad import decode_changes
 from baft_client.restore.checkpoint_reader import SavedShards
 from baft_client.source import Resumed
 from baft_torch._data.data import DataState
 from baft_torch._data.loader import is_data_source
 from baft_torch._dist.flag_reducer import FlagReducer
+from baft_torch._layout.layout import base_name
 from baft_torch._restore.buffers import resize_buffers
 from baft_torch._restore.custom_state import CustomState
 from baft_torch._restore.optimizer_attributes import load_attributes
@@ -140,6 +142,7 @@ class CheckpointLoader:
             if not tree.state:
                 self.warn("state_not_loaded", f"the checkpoint has no state for the wrapped {tree.kind}")
         self._load_attributes([aux_state])
+        self.state.requires_grad.restore(decode_changes(aux_state.get("requires_grad")))
         self.custom.load(aux_state.get("custom", {}))
         self.hyperparameters = aux_state.get("hyperparameters")
         self.extra.load(aux_state.get("extra", {}))
@@ -175,6 +178,7 @@ class CheckpointLoader:
         )
         plan.apply(self.state)
         self._load_attributes(list(aux_states.values()))
+        self._reshard_requires_grad([aux_states[rank] for rank in ranks])
         self.custom.load(plan.common.custom)
         nearest = aux_states[self.rank % shards.world]
         if [each["params"] for each in nearest["optimizers"]] == [t.group_param_names for t in self.state.optimizers]:
@@ -198,6 +202,15 @@ class CheckpointLoader:
             saved = [each for aux in aux_states for each in aux["optimizers"][tree.index : tree.index + 1]]
             for message in load_attributes(tree, saved):
                 self.warn("state_not_loaded", message)
+
+    def _reshard_requires_grad(self, aux_states: Sequence[Mapping[str, Any]]) -> None:
+        """Restore the flags of this rank's parameters, whichever ranks and stages have saved them."""
+        records = dict.fromkeys((each.get("requires_grad"), tuple(each.get("stages", ()))) for each in aux_states)
+        saved = {
+            base_name(name, stages): flag for record, stages in records for name, flag in decode_changes(record).items()
+        }
+        names = {name: base_name(name, self.state.stages) for name in self.state.named_parameters()}
+        self.state.requires_grad.restore({name: saved[base] for name, base in names.items() if base in saved})
 
     def _matches_layout(self, image: Any, aux_state: Mapping[str, Any]) -> bool:
         """Return True if this rank has the same layout as the rank that saved the given shard."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from typing import Any
 
 import torch
@@ -41,11 +41,12 @@ class ExtraState(PlainExtraState):
         """Return the attached values by name, without generators and modules."""
         return self._values
 
-    def state(self, reads: DeviceReads | None = None) -> dict[str, object]:
-        """Return all values as plain data. See `to_tree` for `reads`."""
+    def state(self, reads: DeviceReads | None = None, *, only: Container[str] | None = None) -> dict[str, object]:
+        """Return all values, or `only` the named ones, as plain data. See `to_tree` for `reads`."""
         return {
             name: to_tree(value if isinstance(value, dict) else state_dict_of(value), f"extra.{name}", reads)
             for name, value in self._values.items()
+            if only is None or name in only
         }
 
     def load(self, saved: Mapping[str, Any], *, allow_missing: bool = False) -> None:

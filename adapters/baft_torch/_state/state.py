@@ -20,6 +20,7 @@ import torch
 from torch.nn.parameter import is_lazy
 
 from baft_client.adapter._last_step import SAMPLED_WEIGHTS
+from baft_client.adapter._requires_grad import RequiresGrad
 from baft_client.adapter.watch import SlotWatch
 from baft_client.source import Source, SourceTable
 from baft_torch._device.device_reads import DeviceReads
@@ -92,6 +93,7 @@ class TrainingState:
         self.registrations = 0
         """Number of times the set of tensor names, types or shapes has changed."""
         self._incomplete = False
+        self.requires_grad = RequiresGrad()
         self.rebuild()
         models.layout.check_used([item.entry.name for item in self.items])
         buffers = [buffer.name for buffer in models.buffers()]
@@ -169,6 +171,13 @@ class TrainingState:
             self.registrations += 1
         self.items = stable + volatile
         self._index(len(stable))
+        self.requires_grad.track(self.named_parameters())
+
+    def named_parameters(self) -> dict[str, torch.Tensor]:
+        """Return each parameter of the modules and optimizers under its first name."""
+        named = [(each.name, each.tensor) for each in self.models.parameters()]
+        named += [(f"{tree.prefix}{name}", param) for tree in self.optimizers for name, param in tree.params]
+        return dict({id(param): (name, param) for name, param in reversed(named) if param.is_leaf}.values())
 
     def _check_placeholders(self) -> None:
         """Raise FreedStorage if an offloader has left an empty tensor in place of a weight or of optimizer state."""

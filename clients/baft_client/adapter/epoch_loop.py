@@ -1,14 +1,14 @@
 """Warnings about loops that call `ckpt.batches()` once per epoch and would not resume exactly.
 
 A checkpoint records the data position, but not which statements between two calls have run. The script must therefore
-start at the saved epoch, exhaust each call, and finish its end-of-epoch work before it saves. These checks run between
-calls, never per batch.
+start at the saved epoch, skip its start-of-epoch work if that epoch has begun, exhaust each call, and finish its
+end-of-epoch work before it saves. These checks run between calls, never per batch.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 import xxhash
 
@@ -22,8 +22,17 @@ def is_epoch_name(name: str) -> bool:
     return "epoch" in name.lower() and not name.endswith(("last_epoch", "best_epoch", "num_bad_epochs"))
 
 
+class _Reentry(NamedTuple):
+    """The state that `resume()` restored inside an epoch."""
+
+    step: int
+    read_state: Callable[[], Mapping[str, object]]
+    digests: dict[str, int]
+    complete_epochs: int | None
+
+
 class EpochLoopChecks:
-    """Detects end-of-epoch work that a restart would repeat or omit, and epochs that are cut short."""
+    """Detects work between epochs that a restart would repeat or omit, and epochs that are cut short."""
 
     def __init__(
         self,
@@ -54,6 +63,7 @@ class EpochLoopChecks:
         """The `epochs` argument of the latest call."""
         self._exhausted = False
         self._has_own_counter = False
+        self._reentry: _Reentry | None = None
         self._baselines: dict[str, tuple[int, dict[str, int], str]] = {}
         """By event: the step, digests of the state at that step, and the message to log if the state changes."""
 
@@ -74,6 +84,8 @@ class EpochLoopChecks:
                 f"batches than this one. To shorten an epoch, {self._limit_hint}",
             )
         self._report_changes()
+        if not already_trained:
+            self._report_repeated_start(epochs)
         self._epochs, self._exhausted = epochs, False
         yield from batches
         self._exhausted = True
@@ -102,7 +114,39 @@ class EpochLoopChecks:
                 "changed_after_save",
                 "changed between ckpt.save() and the next ckpt.batches() call. A run that resumes from this "
                 "checkpoint may omit that change. Call ckpt.save() last, after scheduler.step() and all other "
-                "end-of-epoch work",
+                "end-of-epoch work. Put start-of-epoch work under `if not ckpt.epoch_started:`",
+            )
+
+    def record_reentry(self, read_state: Callable[[], Mapping[str, object]], complete_epochs: int | None) -> None:
+        """Remember the state after a resume inside an epoch, to detect start-of-epoch work that runs again.
+
+        Args:
+            read_state: Returns the restored state that such work may change, as plain data by name.
+            complete_epochs: The number of epochs up to the checkpoint if it is at an epoch's last batch, else None.
+        """
+        first, second = self._digests(read_state), self._digests(read_state)
+        steady = {name: digest for name, digest in first.items() if second.get(name) == digest}  # not a timer
+        self._reentry = _Reentry(self._steps(), read_state, steady, complete_epochs)
+
+    def record_epoch_start(self) -> None:
+        """Note that start-of-epoch work follows. A run that resumes from an earlier `save()` does not omit that."""
+        if "changed_after_save" in self._baselines:
+            self._report_changes()
+
+    def _report_repeated_start(self, epochs: int) -> None:
+        reentry, self._reentry = self._reentry, None
+        if reentry is None or reentry.step != self._steps():
+            return
+        if reentry.complete_epochs is not None and epochs > reentry.complete_epochs:
+            return  # the loop went straight to the next epoch, whose work has not run before
+        now = self._digests(reentry.read_state)
+        if changed := [name for name, digest in reentry.digests.items() if now.get(name, digest) != digest]:
+            self._warn(
+                "epoch_start_repeated",
+                f"{', '.join(changed[:8])} changed between resume() and ckpt.batches(), which continues an epoch that "
+                "had already started, so this run differs from an uninterrupted run. Put start-of-epoch work under "
+                "`if not ckpt.epoch_started:`, and one-time setup before resume()"
+                + ("" if self._epochs is None else f". {self._start_hint}"),
             )
 
     def _record_baseline(self, event: str, message: str) -> None:
@@ -120,20 +164,24 @@ class EpochLoopChecks:
         for event, (_, before, message) in baselines.items():
             if changed := [name for name in before if name in now and before[name] != now[name]]:
                 self._warn(event, f"{', '.join(changed)} {message}")
+                self._reentry = None  # it would report the same change
 
-    def _digests(self) -> dict[str, int]:
-        """Hash each item of the state. Epoch counters are left out, because a loop may set them at its top."""
-        digests = {}
+    def _state_without_counters(self) -> dict[str, object]:
+        """Return the end-of-epoch state. Epoch counters are left out, because a loop may set them at its top."""
+        state = dict(self._read_state())
+        for name, value in state.items():
+            if isinstance(value, dict):
+                state[name] = kept = {key: item for key, item in value.items() if not _is_counter(key, item)}
+                self._has_own_counter |= len(kept) < len(value)
+        return state
+
+    def _digests(self, read_state: Callable[[], Mapping[str, object]] | None = None) -> dict[str, int]:
+        """Hash each item of the state, by default the end-of-epoch state."""
         try:
-            for name, value in self._read_state().items():
-                kept = value
-                if isinstance(value, dict):
-                    kept = {key: item for key, item in value.items() if not _is_counter(key, item)}
-                    self._has_own_counter |= len(kept) < len(value)
-                digests[name] = xxhash.xxh3_64_intdigest(encode(kept))
+            state = (read_state or self._state_without_counters)()
+            return {name: xxhash.xxh3_64_intdigest(encode(value)) for name, value in state.items()}
         except Exception:  # noqa: BLE001  raised by a user's state_dict(); the next snapshot reports it
             return {}
-        return digests
 
 
 def _is_counter(key: object, value: object) -> bool:

@@ -145,6 +145,7 @@ class DeepSpeedCheckpointer(Checkpointer):
             self._partitions.finish_load()
             release_gathered(self._state.models.extra_modules.values())
         self._micro_steps, self._updated, self._has_gradients = self._engine.micro_steps, False, False
+        self._watch_epoch_start()
         return step if step == self._loop_steps else self._loop_steps
 
     def step(self, count: int = 1) -> None:

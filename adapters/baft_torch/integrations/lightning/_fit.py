@@ -124,6 +124,7 @@ class FitHooks:
         extra.update(self._options.extra)
         self.checkpointer = attach(self._state.models, optimizers, job=self._job, extra=extra, **self._options.attach)
         hooks.push(self._detach)
+        self._state.requires_grad = self.checkpointer._state.requires_grad
         self.checkpointer._session.run_specific += RUN_SPECIFIC
         self.checkpointer._saved_elsewhere(self._state.saved_objects)
         self._data.extra_generators = self.checkpointer._extra.generators()
@@ -161,6 +162,7 @@ class FitHooks:
                 path, **({"weights_only": False} if "weights_only" in inspect.signature(restore).parameters else {})
             )
             _rng.restore(rng, {})
+            self._state.requires_grad.restore({})
         elif step:
             if path and file_step:
                 self._warn(

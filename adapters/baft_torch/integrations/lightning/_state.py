@@ -13,6 +13,7 @@ from typing import Any
 
 import torch
 
+from baft_client.adapter._requires_grad import RequiresGrad, decode_changes
 from baft_torch._state import rng as _rng
 from baft_torch._state.aux_state import to_tree, walk_values
 from baft_torch._state.state import LARGE_BUFFER
@@ -103,12 +104,11 @@ class TrainerState:
             "components": _Section(self._components.state),
             "rank": _Section(lambda: {"data": data.state(), "metrics": self.metrics.state()}),
         }
-        module = trainer.lightning_module
-        self._flags = {
-            "requires_grad": [(name, each, each.requires_grad) for name, each in module.named_parameters()],
-            "training": [(name, each, each.training) for name, each in module.named_modules()],
-        }
-        """Flags as they were before training. Hooks that freeze or unfreeze layers change them."""
+        self._modes = [(name, each, each.training) for name, each in trainer.lightning_module.named_modules()]
+        """Each module's `training` flag before training. Hooks that freeze layers change it."""
+        self.requires_grad = RequiresGrad()
+        """The checkpointer's, once it is attached."""
+        self._restored_requires_grad: dict[str, bool] = {}
         averages = {f"average{i}": each._average_model for i, each in enumerate(self._components.averaging)}
         self.models = {"current": trainer.model, **averages} if averages else trainer.model
         self._saving_mid_epoch = False
@@ -169,11 +169,13 @@ class TrainerState:
         """Keep the current state in the last checkpoint. Call it when a limit is about to end the epoch early."""
         self._saving_mid_epoch = True
         try:
-            states = [to_tree(section.capture(), name) for name, section in self._sections.items()]
+            states = {name: section.capture() for name, section in self._sections.items()}
+            states["progress"]["requires_grad"] = self.requires_grad.record()
+            trees = [to_tree(state, name) for name, state in states.items()]
         except Exception as error:  # noqa: BLE001  a user's state_dict(). As in a snapshot, it must not stop training
             self._warn("state_not_saved", f"a run with a higher limit will skip the rest of this epoch: {error!r}")
             return
-        for section, state in zip(self._sections.values(), states, strict=True):
+        for section, state in zip(self._sections.values(), trees, strict=True):
             section.unfinished_epoch = state
 
     def _set_readable(self, readable: bool) -> None:
@@ -191,8 +193,7 @@ class TrainerState:
             "validated": val_loop._has_run,
             "restarting": loop._restarting,
             "flags": {
-                flag: {name: not initial for name, each, initial in items if getattr(each, flag) != initial}
-                for flag, items in self._flags.items()
+                "training": {name: not initial for name, each, initial in self._modes if each.training != initial}
             },
         }
 
@@ -220,6 +221,7 @@ class TrainerState:
             trainer.should_stop = self._components.stop_requested()
             saved = saved if limit_reached(trainer) else unfinished
         self._load(saved)
+        self._load_requires_grad(saved["progress"])
         trainer.should_stop = self._components.stop_requested()
         if saved["progress"]["world"] != trainer.world_size:
             saved.pop("rank", None)
@@ -256,6 +258,7 @@ class TrainerState:
         if self._undo_start_hooks is not None:
             self._undo_start_hooks()
             self._undo_start_hooks = None
+        self._reapply_requires_grad()
         self._load(saved)
         if mid_epoch:
             self._loop._restarting = saved["progress"]["restarting"]
@@ -272,16 +275,36 @@ class TrainerState:
         val_steps.clear()
         val_steps.update(saved["progress"]["val_logger_steps"])
 
+    def _load_requires_grad(self, progress: Mapping[str, Any]) -> None:
+        """Load the flags that `resume()` has not: those of an unfinished epoch, and those that older releases saved."""
+        if "requires_grad" in progress:
+            self.requires_grad.restore(decode_changes(progress["requires_grad"]))
+        older = progress["flags"].get("requires_grad", {})
+        for name, each in self._trainer.lightning_module.named_parameters():
+            if name in older:
+                each.requires_grad = older[name]
+        self._restored_requires_grad = self.requires_grad.changes()
+
+    def _reapply_requires_grad(self) -> None:
+        """Put back the restored flags. A start hook's other changes stay, because the hook may be new."""
+        changes = self.requires_grad.changes() | self._restored_requires_grad
+        self.requires_grad.restore(changes)
+        if names := sorted(changes.keys() - self._restored_requires_grad.keys()):
+            self._warn(
+                "epoch_start_repeated",
+                f"a start hook changed requires_grad of {', '.join(names[:5])} after the resume, so this run differs "
+                "from an uninterrupted run. Freeze layers for the beginning of training in __init__() or setup()",
+            )
+
     def _load(self, saved: Mapping[str, Any]) -> None:
         loop, progress = self._loop, saved["progress"]
         for path, state in progress["trackers"].items():
             attrgetter(path)(loop).load_state_dict(state)
         loop.epoch_loop._batches_that_stepped = progress["logger_step"]
         loop.epoch_loop.val_loop._has_run = progress["validated"]
-        for flag, changed in progress["flags"].items():
-            for name, each, _ in self._flags[flag]:
-                if name in changed:
-                    setattr(each, flag, changed[name])
+        for name, each, _ in self._modes:
+            if name in progress["flags"]["training"]:
+                each.training = progress["flags"]["training"][name]
         if "components" in saved:
             self._components.load(saved["components"])
 

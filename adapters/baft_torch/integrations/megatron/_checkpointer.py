@@ -121,6 +121,7 @@ class MegatronCheckpointer(Checkpointer):
         if self._loaded:  # Each rank has loaded only its own range of the parameters.
             for chunk in self._parts.distributed_chunks:
                 chunk.start_param_sync(force_sync=True)
+            self._watch_epoch_start()
         if step < iteration:
             self._resume_step = iteration
         if step and iteration and step != iteration:
