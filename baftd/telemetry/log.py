@@ -1,4 +1,4 @@
-"""Structured logging on top of the standard `logging` module: one logfmt or JSON line per event.
+"""Structured logging on top of the standard `logging` module: one line per event.
 
     log = get_logger("daemon").bind(job="gpt", rank=3)
     log.info("sealed", step=1200, bytes=4096)
@@ -6,7 +6,8 @@
     2025-01-31T12:00:00.123Z level=info room=daemon event=sealed job=gpt rank=3 step=1200 bytes=4096
 
 `room` is the component that logged the event. The loggers are the standard `baftd.<room>` loggers, so a trainer keeps
-its own logging configuration. Without one, only warnings and errors reach stderr. The daemon calls `configure` once.
+its own logging configuration. Without one, only warnings and errors reach stderr. Its handlers receive each event as a
+sentence. The daemon calls `configure` once, and writes logfmt, as above, or JSON.
 """
 
 from __future__ import annotations
@@ -25,6 +26,8 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TextIO
 
+from baftd.telemetry._sentences import format_line
+
 if TYPE_CHECKING:
     _StreamHandler = logging.StreamHandler[TextIO]
 else:
@@ -33,6 +36,7 @@ else:
 __all__ = ["LEVELS", "Logger", "configure", "get_logger"]
 
 LEVELS = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING, "error": logging.ERROR}
+_LEVEL_NAMES = {number: name for name, number in LEVELS.items()}
 
 warning_observer: Callable[[str, Mapping[str, object]], None] | None = None
 """Receives the name and fields of every warning and error, whatever the application's logging configuration."""
@@ -50,16 +54,19 @@ _PLAIN = re.compile(r"[^\s\"=\\\x00-\x1f\x7f]+")
 class _Event:
     """The message of a log record, rendered only if a handler needs it."""
 
-    __slots__ = ("fields", "name", "room")
+    __slots__ = ("fields", "level", "name", "room")
 
-    def __init__(self, room: str, name: str, fields: Mapping[str, object]) -> None:
+    def __init__(self, level: str, room: str, name: str, fields: Mapping[str, object]) -> None:
+        self.level = level
         self.room = room
         self.name = name
         self.fields = fields
 
     def __str__(self) -> str:
-        """Return logfmt without the time and level, for handlers that the application installed."""
-        return _logfmt({"room": self.room, "event": self.name, **self.fields})
+        """Return the text for the application's handlers: a sentence, or logfmt if structured logs were asked for."""
+        if os.environ.get("BAFTD_LOG_FORMAT"):
+            return _logfmt({"room": self.room, "event": self.name, **self.fields})
+        return format_line(self.level, self.name, _plain(self.fields))
 
 
 class Logger:
@@ -112,7 +119,8 @@ class Logger:
         merged = {**self._bound, **fields}
         ordered = {key: merged[key] for key in _FIRST if merged.get(key) is not None}
         ordered.update((key, value) for key, value in merged.items() if key not in _FIRST and value is not None)
-        self._logger.log(level, _Event(self._room, name, ordered), exc_info=exception, stacklevel=3)
+        event = _Event(_LEVEL_NAMES[level], self._room, name, ordered)
+        self._logger.log(level, event, exc_info=exception, stacklevel=3)
 
 
 def get_logger(room: str) -> Logger:

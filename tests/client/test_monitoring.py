@@ -89,7 +89,7 @@ def short_delays(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_a_stalled_job_is_reported_until_it_commits(daemon: Daemon, caplog: pytest.LogCaptureFixture) -> None:
     with started(daemon.dirs) as run:
         run.commit()
-        run.train_until(lambda: caplog.text.count("event=unprotected") >= 2, spoil=True)
+        run.train_until(lambda: caplog.text.count("[unprotected]") >= 2, spoil=True)
         wait_until(lambda: bool(daemon.status().jobs[0].problems), "a problem in status")
         assert "since step 1" in daemon.status().jobs[0].problems[0]
         assert "before ckpt.step()" in caplog.text
@@ -101,7 +101,7 @@ def test_a_stalled_job_is_reported_until_it_commits(daemon: Daemon, caplog: pyte
 def test_a_missing_daemon_is_reported_repeatedly(run_dirs: RunDirs, caplog: pytest.LogCaptureFixture) -> None:
     with closing(Run(run_dirs)) as run:
         run.ckpt.resume(fresh=True)
-        run.train_until(lambda: caplog.text.count("event=unprotected") >= 2)
+        run.train_until(lambda: caplog.text.count("[unprotected]") >= 2)
     assert "no_daemon" in caplog.messages[-1]
 
 
@@ -252,7 +252,7 @@ def test_a_habitual_small_write_is_caught_and_never_saved(
             run.weights[-5] = run.weights[0]
             assert run.ckpt.session.settle(20)
         assert run.ckpt.counters.torn == 1
-    assert "event=untracked_write" in caplog.text
+    assert "[untracked_write]" in caplog.text
     with started(daemon.dirs, 1 << 18) as run:
         assert set(run.weights) == {4}
 

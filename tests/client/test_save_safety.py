@@ -48,7 +48,7 @@ def test_best_checkpoint_with_a_stale_metric_stays_pinned(
 ) -> None:
     train(daemon, [5.0, 1.0], before)
     assert pins(daemon) == {2: {"best", "best-run1"}}
-    assert "event=stale_state" in caplog.text
+    assert "[stale_state]" in caplog.text
     assert "best-run1" in caplog.text
     train(daemon, [5.0, 1.0, 3.0], before)
     assert pins(daemon) == {2: {"best-run1"}, 3: {"best", "best-run2"}}
@@ -86,7 +86,7 @@ def test_save_warns_while_another_rank_is_missing(
         assert "save_waiting" not in caplog.text
         monkeypatch.setattr(save_log, "SAVE_WARN_AFTER", 0.05)
         waiting = pool.submit(step_and_save, first)
-        wait_until(lambda: caplog.text.count("event=save_waiting") >= 2, "a repeated warning")
+        wait_until(lambda: caplog.text.count("[save_waiting]") >= 2, "a repeated warning")
         step_and_save(second)
         waiting.result()
     assert "must be called on every rank" in caplog.text

@@ -411,8 +411,8 @@ def test_training_goes_on_without_the_daemon_and_says_so_once(where: Places, cap
             assert trainer.session.settle(5)
         assert trainer.session.counters.skipped == {"no_daemon": 40}
         assert trainer.session.counters.declares == 1, "the slots are still there"
-    assert len([r for r in caplog.records if "event=daemon_away" in r.getMessage()]) == 2
-    assert len([r for r in caplog.records if "kind=no_daemon" in r.getMessage() and r.levelno >= logging.WARNING]) == 2
+    assert len([r for r in caplog.records if "[daemon_away]" in r.getMessage()]) == 2
+    assert len([r for r in caplog.records if "(no_daemon)" in r.getMessage() and r.levelno >= logging.WARNING]) == 2
     assert [hello.token is not None for hello in daemon.wait_for(Hello, count=3)] == [False, True, True]
     daemon.close()
 

@@ -118,4 +118,4 @@ def test_nobody_waits_for_a_part_that_was_lost(node_zygote: Zygote) -> None:
         assert start.ranks[1].wait() == -signal.SIGTERM
         logs = "".join(text for _, text in cluster["node-b"].dirs.logs())
         assert "event=told_to_end" in logs
-        assert "event=not_safe" not in logs, "the daemon did not release the trainer before `exit_wait` ran out"
+        assert "[not_safe]" not in logs, "the daemon did not release the trainer before `exit_wait` ran out"

@@ -12,6 +12,7 @@ from scripts.harness.daemon import Daemon
 from scripts.harness.zygote import Zygote
 from tests.support.cli import Cli
 from tests.support.framework_jobs import Jobs, framework_path
+from tests.support.logs import unexpected_warnings
 from tests.support.transformers_jobs import Trainers
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
@@ -50,7 +51,7 @@ def test_trainer_resumes_exactly_and_exports_its_adapter(
     trainers: Trainers, cli: Cli, quantization: str, world: int
 ) -> None:
     run = trainers.check_resume([3], quantization=quantization, world=world)
-    assert "room=torch" not in run.output, run.output  # no warnings
+    assert unexpected_warnings(run.output) == []
 
     export = ("restore", "--job", "gpt", "--format", "huggingface", "--to")
     code, document = cli.json(*export, "adapter")

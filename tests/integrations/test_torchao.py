@@ -10,6 +10,7 @@ import pytest
 from scripts.harness.daemon import Daemon
 from scripts.harness.zygote import Zygote
 from tests.support.framework_jobs import Jobs, framework_path
+from tests.support.logs import unexpected_warnings
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -35,7 +36,7 @@ def check_resume(jobs: Jobs, classes: dict[str, set[str]], **arguments: Any) -> 
     resumed = jobs.run(mode="resume", **arguments).check()
     assert resumed.reports == expected
     assert {case: set(found[1]) - {"Tensor"} for case, found in expected[0].items()} == classes
-    assert "room=torch" not in killed.output + resumed.output  # no warnings
+    assert unexpected_warnings(killed.output + resumed.output) == []
 
 
 def test_int8_weights_and_an_8_bit_optimizer(jobs: Jobs) -> None:

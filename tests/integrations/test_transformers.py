@@ -13,6 +13,7 @@ from scripts.harness.daemon import Daemon
 from scripts.harness.zygote import Zygote
 from tests.support.check import assert_exact
 from tests.support.framework_jobs import Jobs
+from tests.support.logs import unexpected_warnings
 from tests.support.programs.unmodified_job import SCRIPTS
 from tests.support.transformers_jobs import VERSIONS, Trainers, version_path
 
@@ -43,8 +44,7 @@ def trainers(zygote: Zygote, daemon: Daemon, version: str) -> Trainers:
 
 def test_resumes_in_the_middle_and_at_the_end_of_an_epoch(trainers: Trainers) -> None:
     run = trainers.check_resume([1, 4, 7])
-    assert "room=transformers" not in run.output  # no warnings
-    assert "room=torch" not in run.output
+    assert unexpected_warnings(run.output) == []
 
 
 def test_resumes_on_two_ranks(trainers: Trainers) -> None:
@@ -244,7 +244,7 @@ def test_keeps_the_newest_entries_of_a_long_log_history(trainers: Trainers) -> N
     history, expected = run.reports[0]["result"]["history"], trainers.reference(log_entries=8000)["history"]
     assert 4000 < len(history) < 8000
     assert history == expected[-len(history) :]
-    assert "event=log_history_truncated" in run.output
+    assert "[log_history_truncated]" in run.output
 
 
 @pytest.mark.full

@@ -75,7 +75,7 @@ def test_a_script_that_does_not_finish_is_told_what_it_lost(launch: Launch, run_
     settings = {"BAFTD_INTERVAL": "1000 steps", "BAFTD_ON_DEMAND": "false"}
     run = launch([sys.executable, "-c", script], durable(run_dirs), env=settings)
     assert run.wait() == 0
-    assert re.search(r"last_step_not_saved.*step=2.*ckpt\.finish\(\)", run.output)
+    assert re.search(r"last_step_not_saved.*step 2:.*ckpt\.finish\(\)", run.output)
     assert re.search(r"step 1 of job demo is durable .* Training had reached step 2, which was not saved", run.output)
 
 
@@ -109,7 +109,7 @@ def test_a_restart_postpones_only_an_audit_that_has_passed(writes: bool, launch:
 def test_a_healthy_start_prints_one_line(launch: Launch, run_dirs: RunDirs) -> None:
     run = launch(trainer(steps=3), f"--durable-dir={run_dirs.durable}/new")
     assert run.wait() == 0
-    start, *_, end = lines = [line for line in run.output.splitlines() if "baftd:" in line or "event=" in line]
+    start, *_, end = lines = [line for line in run.output.splitlines() if "baftd:" in line]
     assert start == "baftd: job demo: starting from step 0"
     assert end.startswith("baftd: step 3 of job demo is durable")
     assert set(lines[1:-1]) <= {"baftd: saving the last step of job demo."}

@@ -115,7 +115,7 @@ def test_a_training_process_hears_warnings_without_configuring(run_dirs: RunDirs
     done = subprocess.run(
         [sys.executable, "-c", code], env=run_dirs.environ(), capture_output=True, text=True, timeout=30, check=True
     )
-    assert done.stderr == "room=client event=loud job=j\n"
+    assert done.stderr == "baftd: warning [loud] job j: loud.\n"
     assert done.stdout == ""
 
 
@@ -123,7 +123,7 @@ def test_the_users_own_logging_gets_the_events(root_logger: logging.Logger, capl
     root_logger.propagate = True
     with caplog.at_level(logging.INFO, logger="baftd"):
         get_logger("client").info("sealed", step=1)
-    assert caplog.messages == ["room=client event=sealed step=1"]
+    assert caplog.messages == ["baftd: info [sealed] step 1: sealed."]
 
 
 def test_threads_write_whole_lines(root_logger: logging.Logger) -> None:

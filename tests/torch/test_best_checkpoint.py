@@ -45,7 +45,7 @@ def test_pinned_save_includes_the_evaluation(daemon, caplog):
 @pytest.mark.parametrize(("loss", "pause", "event"), [(10.0, False, "rng_used_after_step"), (0.1, True, "stale_state")])
 def test_evaluation_that_the_checkpoint_misses_is_reported(daemon, caplog, loss, pause, event):
     train(daemon, "job", [loss], pause=pause)
-    assert f"event={event}" in caplog.text
+    assert f"[{event}]" in caplog.text
 
 
 def test_fresh_run_leaves_the_previous_best_pinned(daemon):

@@ -24,6 +24,6 @@ def test_what_a_start_waits_for_is_said_once(caplog: pytest.LogCaptureFixture) -
         tell(Progress(id=1, what="step 7", done=done, total=9))
     warned = [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING]
     assert len(warned) == 2
-    assert "missing=1" in warned[0]
+    assert "missing ranks: 1" in warned[0]
     assert "pid 17" in warned[1]
     assert len(caplog.records) == 50

@@ -72,5 +72,5 @@ def test_a_simulated_pipeline_that_blocks_reports_the_cost_once(
         stages, outputs = run(launcher, daemon.environ(), tmp_path, "blocking", 56, sink=2, library=library)
     for stage, output in zip(stages, outputs, strict=True):
         assert not any(any(one["bytes_in_receives"]) for one in stage["snapshots"])
-        (line,) = [line for line in output.splitlines() if "event=blocking_copies" in line]
-        assert re.search(r"stall_ms=[\d.]+ interval_steps=4 overhead=[\d.]+%.*BAFTD_LAUNCH_CALLBACK=true", line)
+        (line,) = [line for line in output.splitlines() if "[blocking_copies]" in line]
+        assert re.search(r"[\d.]+ ms every 4 steps, or [\d.]+%.*BAFTD_LAUNCH_CALLBACK=true", line)

@@ -439,8 +439,8 @@ def check_an_imported_checkpoint_may_have_weights_alone_and_more_than_the_job() 
         assert loop.ckpt.resume() == 5
     assert loop.net.first.weight.get_bytes() == before.first.weight.get_bytes()
     assert loop.net.last.bias.get_bytes() == before.last.bias.get_bytes()
-    assert re.search(r"event=begins_anew .*moment1\.first\.weight", said.text)
-    assert re.search(r"event=not_taken .*names=loss_scale ", said.text)
+    assert re.search(r"\[begins_anew\] .*moment1\.first\.weight", said.text)
+    assert re.search(r"\[not_taken\] .*: loss_scale could", said.text)
     loop.ckpt.close()
     loop = take_in("less", before.first)
     with pytest.raises(ModelMismatch, match=r"last\.weight: not in the checkpoint"):
@@ -495,10 +495,12 @@ class Logged(logging.Handler):
     def __init__(self) -> None:
         super().__init__()
         self.text = ""
+        self.events = []
 
     def emit(self, record: logging.LogRecord) -> None:
         """Append one line."""
         self.text += record.getMessage() + "\n"
+        self.events.append(record.msg)
 
     def __enter__(self) -> Logged:
         logging.getLogger("baftd").addHandler(self)

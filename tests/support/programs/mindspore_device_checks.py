@@ -119,7 +119,7 @@ def check_mixed_state_is_saved_and_restored() -> None:
     on_host = {name for name, on_device in placement(one).items() if not on_device}
     assert on_host >= {"learning_rate", "moment1.last.weight", *backend.special_format}
     assert not on_host & {"last.weight", "last.bias", "global_step"}
-    assert log.text.count("event=special_format") == 1
+    assert log.text.count("[special_format]") == 1
     one.ckpt.close()
     for used in (False, True):
         two = again("mixed", make=offloaded_adam)
@@ -192,7 +192,7 @@ def check_a_snapshot_step_runs_while_the_device_is_stopped() -> None:
     with Logged() as log:
         warm_up(one, 3)
     assert one.ckpt.device_counters.host_memory == "bounce"
-    assert "event=not_registered" in log.text
+    assert "[not_registered]" in log.text
     backend.sim.pause()
     before = blocking_calls(backend)
     one.step(3)
@@ -243,7 +243,7 @@ def check_an_overflow_keeps_the_snapshot_and_an_unguarded_update_drops_it() -> N
         loop.optimizer.construct(gradients)  # bypasses the hooks, like a compiled function
         loop.boundary()
     assert loop.ckpt.counters.skipped.get("cancelled") == 1
-    assert "event=no_gate" in log.text
+    assert "[no_gate]" in log.text
     saved = launched(backend, loop)
     loop.optimizer.construct(gradients)
     backend.flush()

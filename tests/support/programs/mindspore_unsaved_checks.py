@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import random
-import re
 import tempfile
 from types import SimpleNamespace
 from typing import Any
@@ -31,7 +30,12 @@ from tests.support.programs.mindspore_state_checks import network, parameter, re
 def reported(log: Logged) -> dict[str, str]:
     """Return the event for each name that the search has reported. No name may appear twice."""
     assert "state_not_checked" not in log.text, log.text
-    found = re.findall(r'(unsaved_state|scheduler_not_saved|optimizer_not_saved) .*? name="?([^\s"]*)', log.text)
+    events = ("unsaved_state", "scheduler_not_saved", "optimizer_not_saved")
+    found = [
+        (each.name, each.fields["name"].partition(" ")[0])
+        for each in log.events
+        if each.name in events and "name" in each.fields
+    ]
     assert len({name for _, name in found}) == len(found), log.text
     return {name: event for event, name in found}
 

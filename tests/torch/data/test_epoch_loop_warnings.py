@@ -25,7 +25,7 @@ def daemon() -> Iterator[Daemon]:
 
 
 def events(caplog: pytest.LogCaptureFixture) -> set[str]:
-    found = set(re.findall(f"event=({EVENTS})", caplog.text))
+    found = set(re.findall(rf"\[({EVENTS})\]", caplog.text))
     caplog.clear()
     return found
 

@@ -13,6 +13,7 @@ from scripts.harness.daemon import Daemon, RunDirs
 from scripts.harness.device.torch_build import build_backend
 from scripts.harness.zygote import Zygote
 from tests.support.framework_jobs import Jobs, Run, framework_path
+from tests.support.logs import unexpected_warnings
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -131,7 +132,7 @@ def test_paged_optimizer_state_is_device_memory(zygote: Zygote, node_zygote: Zyg
 def test_the_offloading_optimizer_of_torchao_resumes(daemon: Daemon) -> None:
     with Zygote(OFFLOAD_PROGRAM, "torchao.optim", path=[framework_path("quantization")]) as zygote:
         run = Jobs(zygote, OFFLOAD_PROGRAM, daemon.dirs).run(scenarios=["torchao_offload"], device="cuda").check()
-    assert "room=torch" not in run.output
+    assert unexpected_warnings(run.output) == []
 
 
 def test_default_settings_with_a_host_that_runs_ahead(zygote: Zygote, run_dirs: RunDirs) -> None:

@@ -61,7 +61,7 @@ def test_attach_says_once_what_stays_with_its_rank(caplog: pytest.LogCaptureFixt
         ckpt.close()
     said = [record.getMessage() for record in caplog.records if "own_tensors" in record.getMessage()]
     assert len(said) == 1
-    assert "name=model.a tensors=3" in said[0]
+    assert "model.a and similar tensors (3 in all)" in said[0]
     assert "partial sum" in said[0]
 
 

@@ -69,7 +69,7 @@ def test_override_and_keep(daemon: Daemon, job: str, kind: str, caplog: pytest.L
     assert run(daemon, job, make, 6, 0.01, keep) == pytest.approx(new[6:12], rel=1e-12)
     caplog.clear()
     assert run(daemon, job, make, 8, 0.01, keep) == pytest.approx(new[12:], rel=1e-12)
-    assert "event=hyperparameters" not in caplog.text
+    assert "[hyperparameters" not in caplog.text
 
 
 @pytest.mark.slow

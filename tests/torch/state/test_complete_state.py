@@ -241,9 +241,9 @@ def test_resume_is_exact(
                 ckpt.step()
             ckpt.save(durable=False)
     assert weights(model) == weights(reference)
-    events = {each.getMessage().split()[1] for each in caplog.records if "torch" in each.name}
+    events = {each.msg.name for each in caplog.records if "torch" in each.name}
     # torch's own state_dict() fails on an optimizer whose state has a sibling's parameters.
-    assert events == ({"event=state_not_checked"} if kind == "shared_state" else set())
+    assert events == ({"state_not_checked"} if kind == "shared_state" else set())
 
 
 def test_grad_scaler_of_a_wrapper_is_saved(daemon: Daemon, job: str) -> None:

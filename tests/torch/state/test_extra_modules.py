@@ -40,7 +40,7 @@ def job() -> str:
 
 
 def _events(caplog: pytest.LogCaptureFixture) -> set[str]:
-    return {each.getMessage().split()[1] for each in caplog.records if "torch" in each.name}
+    return {each.msg.name for each in caplog.records if "torch" in each.name}
 
 
 def _one_step(daemon: Daemon, job: str, extra: dict[str, Any], optional: Any = None, **options: Any) -> None:
@@ -126,7 +126,7 @@ def test_module_can_join_a_job_but_not_leave_it(
     first, second = make_model(1), make_model(2)
     _one_step(daemon, job, {})
     _one_step(daemon, job, {"ema": first}, reshard=reshard)
-    assert _events(caplog) == {"event=state_not_loaded"}
+    assert _events(caplog) == {"state_not_loaded"}
     _one_step(daemon, job, {"ema": second}, reshard=reshard)
     assert weights(second) == weights(make_model(1))
     with pytest.raises(ModelMismatch, match=r"extra\.ema\..* was saved"):

@@ -289,7 +289,7 @@ class WithCompanion(LazyMasters):
 @pytest.mark.slow
 def test_first_step_names_what_is_not_saved(daemon, large, caplog, kind, message):
     run(daemon, job := uuid4().hex, kind, 1)
-    assert any("event=state_not_saved" in each and "step=1 " in each and message in each for each in logged(caplog))
+    assert any("[state_not_saved]" in each and "step 1:" in each and message in each for each in logged(caplog))
     run(daemon, job, kind, 2)
 
 

@@ -101,7 +101,7 @@ def test_later_step_reports_it_before_a_snapshot_is_due(daemon, job, unsavable, 
         ckpt.resume()
         train(ckpt, model, optimizer, 1)
         train(ckpt, model, optimizer, 1, make())
-        assert "event=unprotected" in caplog.text
+        assert "[unprotected]" in caplog.text
         await_problem(daemon, job, text)
         train(ckpt, model, optimizer, 1)
         ckpt.save(durable=False)
@@ -117,7 +117,7 @@ def test_auto_attach_reports_it_and_trains_on(daemon, job, auto, unsavable, capl
         await_problem(daemon, job, text)
         train(ckpt, model, optimizer, 2, make())
         ckpt.finish()
-    (last,) = [each for each in caplog.records if "event=nothing_saved" in each.getMessage()]
+    (last,) = [each for each in caplog.records if "[nothing_saved]" in each.getMessage()]
     assert (last.levelname, text in last.getMessage()) == ("ERROR", True)
     outcome, problem = auto.report().summary().splitlines()
     assert (outcome, text in problem) == (f"auto-attach: job {job} ended WITHOUT a checkpoint.", True)
@@ -203,7 +203,7 @@ def test_fp8_state_is_reported_and_saved_if_the_job_must_not_stop(daemon, job, e
         train(ckpt, model, optimizer, 3)
         ckpt.save(durable=False)
         assert ckpt.counters.committed_memory == 3
-    assert caplog.text.count("event=cannot_resume") == 1
+    assert caplog.text.count("[cannot_resume]") == 1
     assert auto is None or VARIABLE in auto.report().summary()
 
 
