@@ -10,6 +10,7 @@ import numpy as np
 from jax.experimental import multihost_utils
 
 from baft_client import LoopCheckpointer, Outcome, Resumed, Session, Source
+from baft_client._counts import to_count
 from baft_client.adapter import rng
 from baft_client.adapter.extra import ExtraState
 from baft_client.adapter.loading import load_aux_state
@@ -106,6 +107,7 @@ class Checkpointer(LoopCheckpointer):
         takeover: bool = False,
         reshard: bool = False,
         timeout: float | None = None,
+        initial_step: int = 0,
     ) -> _Tree:
         """Load the newest checkpoint that all processes can restore, and set `steps`. Call it in all processes.
 
@@ -116,6 +118,9 @@ class Checkpointer(LoopCheckpointer):
             reshard: Allow shardings or a number of processes that differ from the checkpoint's. It has no effect if
                 they are unchanged. `not_carried` lists the per-process values that could not be restored.
             timeout: Seconds to wait for the daemon. Defaults to the `connect_timeout` setting.
+            initial_step: Steps that the state has already completed, because the script loaded a checkpoint of its own.
+                If the job has no checkpoint, or only older ones, nothing is loaded and counting continues from here.
+                Pass the same value on all ranks.
 
         Returns:
             `state` itself for a new job. Otherwise a new tree, whose arrays have the template's dtypes, weak types and
@@ -130,14 +135,14 @@ class Checkpointer(LoopCheckpointer):
         template = self._template = Template(state, self.world)
         self._restored = state
         try:
-            super().resume(fresh=fresh, takeover=takeover, reshard=reshard, timeout=timeout)
+            super().resume(fresh=fresh, takeover=takeover, reshard=reshard, timeout=timeout, initial_step=initial_step)
             self._initial, self._state.expected_names = template.specs, template.names
             restored: _Tree = self._restored
             return restored
         finally:
             self._template = self._restored = None  # they would keep the arrays alive
 
-    def step(self, state: object) -> None:  # type: ignore[override]
+    def step(self, state: object, count: int = 1) -> None:  # type: ignore[override]
         """Mark the end of a training step and start its snapshot if one is due. The next step may donate `state`.
 
         This waits for the previous step to be computed. Around a snapshot it waits for this one, and on an accelerator
@@ -145,13 +150,16 @@ class Checkpointer(LoopCheckpointer):
 
         Args:
             state: The pytree that the step returned.
+            count: Number of steps since the previous call, such as the length of a `lax.scan`. It may vary from call to
+                call, but must be the same in all processes.
 
         Raises:
-            UsageError: Called before `resume()` or under `jit`, or `state` has already been donated.
+            UsageError: Called before `resume()` or under `jit`, `state` has already been donated, or `count` is not a
+                positive integer.
             UnsupportedTensor: At a job's first step, `state` does not have the paths and shapes of the template.
             BaftError: In strict mode, a snapshot failed.
         """
-        step = self._completed_steps() + 1
+        step = self._completed_steps() + to_count(count, "step(count=)", minimum=1)
         with self._state.freeing_in_background():
             self._state.update(state)
             try:
@@ -162,8 +170,10 @@ class Checkpointer(LoopCheckpointer):
                     self._state.wait_for_previous()
             finally:  # even if the step has failed, the leaves are no longer those of the last boundary
                 self._before_update()
-                self._updates.by_hand()
-            super().step()
+                self._updates.updates += step - self.steps
+            self._raise_pending()
+            self._end_step(step)
+            self._raise_pending()
         if not self._begun:
             self._state.release()
 
@@ -203,7 +213,7 @@ class Checkpointer(LoopCheckpointer):
             more = f", and {len(problems) - 1} more leaves differ" if len(problems) > 1 else ""
             message = f"this script cannot resume exactly: {problems[0]}{more}."
             hint = "Give resume() and step() the same tree, and keep values that change their structure in extra."
-            if self.steps == 1:
+            if self._since_resume == 1 and not self._session._state.steps.resumed:
                 raise UnsupportedTensor(message, hint=hint)
             self._warn_once("template_differs", f"{message} {hint}")
 

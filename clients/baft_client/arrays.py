@@ -30,6 +30,7 @@ from typing import Any, cast
 import numpy as np
 import numpy.typing as npt
 
+from baft_client._counts import to_count
 from baft_client.adapter._last_step import StepRecorder, has_new_epoch
 from baft_client.adapter.loading import load_own_shard, load_resharded, read_aux_states
 from baft_client.adapter.watch import array_addresses, hash_arrays
@@ -220,7 +221,13 @@ class ArrayCheckpointer:
         return self.session.windows.waiting(kind)
 
     def resume(
-        self, *, fresh: bool = False, takeover: bool = False, reshard: bool = False, timeout: float | None = None
+        self,
+        *,
+        fresh: bool = False,
+        takeover: bool = False,
+        reshard: bool = False,
+        timeout: float | None = None,
+        initial_step: int = 0,
     ) -> int:
         """Load the newest checkpoint that all ranks can restore.
 
@@ -230,33 +237,39 @@ class ArrayCheckpointer:
             reshard: Allow a world size or sharding that differs from the checkpoint's. Has no effect if this rank's
                 layout is unchanged.
             timeout: Seconds to wait for the daemon. Defaults to the `connect_timeout` setting.
+            initial_step: Steps that the state has already completed, because the script loaded a checkpoint of its own.
+                If the job has no checkpoint, or only older ones, nothing is loaded and counting continues from here.
+                Pass the same value on all ranks.
 
         Returns:
-            The first step to run, or 0 for a new job.
+            The first step to run. A new job returns `initial_step`.
 
         Raises:
             ModelMismatch: The arrays do not match the checkpoint. The message lists all differences.
             LayoutError: With `reshard`, the checkpoint does not cover this rank's arrays. The message lists all gaps.
             BaftError: See `Session.resume`.
         """
-        resumed = self.session.resume(fresh=fresh, takeover=takeover, reshard=reshard, timeout=timeout)
+        initial_step = to_count(initial_step, "resume(initial_step=)")
+        resumed = self.session.resume(
+            fresh=fresh, takeover=takeover, reshard=reshard, timeout=timeout, initial_step=initial_step
+        )
         try:
-            shards = resumed.shards
-            if resumed.image is not None:
-                self._load(resumed.image)
+            image, shards = (resumed.image, resumed.shards) if resumed.step >= initial_step else (None, None)
+            if image is not None:
+                self._load(image)
             elif shards is not None and shards.world == self.session.world and self._has_same_layout(shards):
                 self._load(shards.image(self.session.rank))
             elif shards is not None:
                 self._load_parts(shards)
-            if (resumed.image or shards) is not None and self._load_extra is not None:
+            if (image or shards) is not None and self._load_extra is not None:
                 self._load_extra(self.extra_restored)
         except BaseException as error:
             self.session.restored(ok=False, reason=f"{type(error).__name__}: {error}")
             raise
         self.session.restored()
-        self._step = self._resumed_step = resumed.step
+        self._step = self._resumed_step = max(resumed.step, initial_step)
         self._updates, self._changed = resumed.updates, False
-        return resumed.step
+        return self._step
 
     def _load(self, image: ShardReader | DedupShardReader) -> None:
         """Load the shard that this rank saved."""
@@ -400,7 +413,7 @@ class ArrayCheckpointer:
         if not step or session.taken(step) or session.gone(step):
             return
         if step == self._resumed_step and not self._changed:
-            return  # the checkpoint that was loaded already holds this step
+            return  # the checkpoint that was loaded, baftd's or the script's, already holds this step
         session.reach(timeout)
         if self._changed:
             session.skip(step, "the arrays have changed since the step boundary", force=True)

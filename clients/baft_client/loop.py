@@ -16,6 +16,7 @@ from time import monotonic_ns, perf_counter
 from types import TracebackType
 from typing import Any, Literal, Protocol, TypeVar
 
+from baft_client._counts import to_count
 from baft_client.adapter._last_step import ROUNDING_ULPS, StepRecorder, has_new_epoch
 from baft_client.adapter._legacy_hooks import LegacyHooks
 from baft_client.adapter.accumulation import AccumulationTracker
@@ -185,6 +186,9 @@ class LoopCheckpointer(LegacyHooks, ABC):
     def _detach(self) -> None:
         """Remove the hooks and anything else that was installed on the user's objects."""
 
+    def _load_superseded(self, resumed: Resumed) -> None:
+        """Take what still applies from a checkpoint that is older than the state that the script has loaded."""
+
     def _count_collectives(self) -> int:
         """Return a number that changes when this process communicates with other ranks, if the adapter can tell."""
         return 0
@@ -235,7 +239,13 @@ class LoopCheckpointer(LegacyHooks, ABC):
     # ------------------------------------------------------------ training loop API
 
     def resume(
-        self, *, fresh: bool = False, takeover: bool = False, reshard: bool = False, timeout: float | None = None
+        self,
+        *,
+        fresh: bool = False,
+        takeover: bool = False,
+        reshard: bool = False,
+        timeout: float | None = None,
+        initial_step: int = 0,
     ) -> int:
         """Rendezvous with all ranks and load the newest checkpoint that every rank can restore.
 
@@ -246,36 +256,45 @@ class LoopCheckpointer(LegacyHooks, ABC):
                 `not_carried` lists the per-rank state that could not be restored. It has no effect if the layout is
                 unchanged, so it is always safe to pass. Pass it on all ranks.
             timeout: Seconds to wait for the daemon. Defaults to the `connect_timeout` setting.
+            initial_step: Steps that the state has already completed, because the script loaded a checkpoint of its own.
+                If the job has no checkpoint, or only older ones, nothing is loaded and counting continues from here.
+                Pass the same value on all ranks.
 
         Returns:
-            The first step to run, or 0 for a new job.
+            The first step to run. A new job returns `initial_step`.
 
         Raises:
             NothingRestorable: The job had made progress, but none of its checkpoints can be restored.
             Unreachable: The daemon did not respond in time.
             TryAgain: A previous run of the job is still training.
-            RankError: The world size or rank conflicts with what the daemon has registered.
+            RankError: The world size or rank conflicts with the daemon's, or the ranks' initial steps differ.
             ModelMismatch: The state does not match the checkpoint.
             VerificationFailed: The checkpoint is corrupt.
             UsageError: `resume()` was already called.
         """
         if self._step is not None:
             raise UsageError("resume() was called twice.")
-        resumed = self._session.resume(fresh=fresh, takeover=takeover, reshard=reshard, timeout=timeout)
+        initial_step = to_count(initial_step, "resume(initial_step=)")
+        resumed = self._session.resume(
+            fresh=fresh, takeover=takeover, reshard=reshard, timeout=timeout, initial_step=initial_step
+        )
         if resumed.image is not None or resumed.shards is not None:
             try:
-                self._load(resumed)
+                if resumed.step >= initial_step:
+                    self._load(resumed)
+                else:
+                    self._load_superseded(resumed)
             except Exception as error:
                 with suppress(BaftError):  # the local error is more specific than the job-wide one
                     self._session.restored(ok=False, reason=str(error) or type(error).__name__)
                 raise
         self._session.restored(ok=True)
-        self._step = resumed.step
+        self._step = max(resumed.step, initial_step)
         self._hooks.resumed(resumed.updates)
         self._updates_at_boundary = self._hooks.updates
         if resumed.image is not None:
             self._prepare_slots(resumed.image)
-        return resumed.step
+        return self._step
 
     def _prepare_slots(self, image: ShardReader | DedupShardReader) -> None:
         """Start on the slots now if the tensors match the checkpoint's, so that the first step will add none."""

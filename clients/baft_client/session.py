@@ -28,6 +28,7 @@ from contextlib import contextmanager
 from typing import Generic, Literal, TypeVar, cast
 
 from baft_client._check import CheckedRunner
+from baft_client._counts import to_count
 from baft_client._shutdown import Shutdown
 from baft_client._step import StepRunner
 from baft_client.connection._step_state import StepPhase
@@ -290,7 +291,13 @@ class Session:
         return session
 
     def resume(
-        self, *, fresh: bool = False, takeover: bool = False, reshard: bool = False, timeout: float | None = None
+        self,
+        *,
+        fresh: bool = False,
+        takeover: bool = False,
+        reshard: bool = False,
+        timeout: float | None = None,
+        initial_step: int = 0,
     ) -> Resumed:
         """Rendezvous with all ranks and get the checkpoint to resume from. Load it, then call `restored`.
 
@@ -301,6 +308,8 @@ class Session:
             reshard: Allow a world size or layout that differs from the checkpoint's. `Resumed.shards` then provides the
                 shards of all ranks. If one rank passes it, it applies to all.
             timeout: Seconds to wait for the daemon. Defaults to the `connect_timeout` setting.
+            initial_step: Steps that the caller's state has already completed. If this is later than `Resumed.step`, the
+                caller must keep that state and count from here. `restored` fails unless all ranks begin at one step.
 
         Returns:
             The step to resume from and a reader for its state.
@@ -315,14 +324,18 @@ class Session:
         self._check_usable()
         if self._state.phase != "attached":
             raise UsageError("resume() was called twice; a session resumes once.")
-        resumed = self._handshake.resume(fresh=fresh, takeover=takeover, reshard=reshard, timeout=timeout)
-        self._state.steps.current = self._state.steps.resumed = resumed.step
-        self.run_reporter.resumed(resumed.step, resumed.epoch)
+        initial_step = to_count(initial_step, "resume(initial_step=)")
+        resumed = self._handshake.resume(
+            fresh=fresh, takeover=takeover, reshard=reshard, timeout=timeout, initial_step=initial_step
+        )
+        step = max(resumed.step, initial_step)
+        self._state.steps.current, self._state.steps.resumed = step, resumed.step
+        self.run_reporter.resumed(step, resumed.epoch)
         if self._check is not None:
-            self._check.probe.resumed(resumed.step)
+            self._check.probe.resumed(step)
         with self._state.changed:
-            self._state.boundaries = Boundaries(resumed.step)
-            self._state.progress.record_commit(resumed.step)
+            self._state.boundaries = Boundaries(step)
+            self._state.progress.record_commit(step)
         self._state.phase = "restoring"
         if self._handshake.plan is None:
             self._start_training()

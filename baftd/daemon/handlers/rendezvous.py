@@ -236,7 +236,8 @@ class RendezvousClient:
             self._shards.stop_reading(job, client)
         if message.ok:
             job.apply(job.machine.restored(client.rank, token))
-            client.resume.loaded = True
+            client.resume.loaded, client.resume.initial_step = True, message.initial_step
+            client.step = max(client.step, message.initial_step)
             self.update(job, client.attempt_id)
         else:
             await self._on_load_failure(job, client, token, message.reason)
@@ -270,7 +271,8 @@ class RendezvousClient:
         ]
         if loaded is not None and members:  # otherwise the attempt resumed under the previous daemon
             seconds = self._context.clock() - min(client.resume.requested_at for client in members)
-            job.recorder.on_resume(loaded.plan.step, [loaded.tier(client.rank) for client in members], seconds)
+            step = members[0].resume.initial_step or loaded.plan.step
+            job.recorder.on_resume(step, [loaded.tier(client.rank) for client in members], seconds)
 
     async def _on_load_failure(self, job: LocalJob, client: Client, token: FencingToken, reason: str) -> None:
         """Abort the attempt because one rank failed to load. Reverify its shards, and quarantine only corrupt ones."""
@@ -325,4 +327,12 @@ def _rank_state(client: Client) -> RankPresence:
     elif client.resume.has_plan or client.token is not None:
         state = "loads"
     fresh, takeover, reshard = client.resume.options
-    return RankPresence(rank=client.rank, pid=client.pid, state=state, fresh=fresh, takeover=takeover, reshard=reshard)
+    return RankPresence(
+        rank=client.rank,
+        pid=client.pid,
+        state=state,
+        fresh=fresh,
+        takeover=takeover,
+        reshard=reshard,
+        initial_step=client.resume.initial_step,
+    )

@@ -16,6 +16,7 @@ from typing import Literal
 
 from baftd.checkpoint.recovery.planner import format_ranks
 from baftd.daemon.job._restore_spec import RestoreSpec
+from baftd.display import join_limited
 from baftd.errors import BaftError, RankError, TryAgain
 from baftd.wire.messages.nodes import RankPresence
 
@@ -190,9 +191,24 @@ class Rendezvous:
             attempt.stage = "gathering"
         if attempt.stage in ("gathering", "loading") and not attempt.missing():
             if len(attempt.in_state("loaded")) == world:
-                attempt.stage = "training"
+                attempt.error = self._find_step_conflict(attempt)
+                attempt.stage = "training" if attempt.error is None else "failed"
             elif attempt.stage == "gathering" and not attempt.in_state("resumes"):
                 attempt.stage, attempt.loading_started_at = "loading", now  # a previous leader gave them their plan
+
+    def _find_step_conflict(self, attempt: _Attempt) -> RankError | None:
+        """Return an error if the ranks would continue from different steps, and so never save the same one."""
+        ranks: dict[int, list[int]] = {}
+        for rank, (_, member) in sorted(attempt.members.items()):
+            if member.initial_step is not None:
+                ranks.setdefault(member.initial_step, []).append(rank)
+        if len(ranks) < 2:
+            return None
+        groups = [f"{step or 'none or an earlier one'} on {format_ranks(each)}" for step, each in ranks.items()]
+        return RankError(
+            f"job {self.job}: the ranks disagree on resume(initial_step=): {join_limited(groups)}.",
+            hint="Load the same checkpoint on every rank, and pass its step on all of them.",
+        )
 
     def _validate(self, attempt: _Attempt | None, world: int, node: str, members: Sequence[RankPresence]) -> None:
         for member in members:

@@ -88,7 +88,7 @@ class Restorer(Surveyor):
             unreadable = [*survey.durable_problems, *(why for one in survey.inventories for _, why in one.unavailable)]
             is_automatic = spec.step is None and spec.at_most is None
             if is_automatic and not durable_errors and _never_committed(history, survey, bool(missing)):
-                warning = "the previous run ended before it committed a checkpoint, so training restarts from step 0"
+                warning = "the previous run ended before it committed a checkpoint, so training starts over"
                 return RestorePlan(None, None, 0, spec.world or 0, {}, (warning,), history.highest_step)
             message = f"{error.message} Missing nodes: {missing}." if missing else error.message
             alternative = ""

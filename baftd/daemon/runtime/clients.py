@@ -57,6 +57,8 @@ class ResumeState:
     """The same for its `Restored` request."""
     has_plan: bool = False
     """Whether the trainer was told which checkpoint to load."""
+    initial_step: int | None = None
+    """See `RankPresence.initial_step`."""
     loaded: bool = False
     failed: bool = False
     progress_sent_at: float = float("-inf")

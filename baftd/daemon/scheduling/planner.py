@@ -361,7 +361,7 @@ class SnapshotPlanner:
         if step <= rank.latest_step:
             return  # duplicate
         stride = max(client.max_stride, message.stride)
-        self._validate(rank, message, max_step_jump(stride))
+        self._validate(rank, message, max_step_jump(stride), client.resume.initial_step or 0)
         client.max_stride, reached = stride, step + message.stride
         now = self._clock()
         sampled = self._sampler.should_sample(step, message.copied, now, device_timed=message.device_timed)
@@ -427,14 +427,14 @@ class SnapshotPlanner:
                 DECISION_INTERVAL / 10 if early else max(DECISION_INTERVAL, self._decision_cpu_seconds / CPU_BUDGET)
             )
 
-    def _validate(self, rank: _RankState, message: Timings, jump: int) -> None:
+    def _validate(self, rank: _RankState, message: Timings, jump: int, initial_step: int) -> None:
         """Raise `FormatError` for out-of-range values, and for an unconfirmed step more than `jump` ahead."""
         prefix = f"rank {message.rank}, step {message.step}: "
         if len(message.events) % EVENT_BYTES:
             raise FormatError(
                 f"{prefix}invalid events: expected a multiple of {EVENT_BYTES} bytes, got {len(message.events)}."
             )
-        known = max(rank.latest_step, self._latest_step, self._job.machine.history.highest_step)
+        known = max(rank.latest_step, self._latest_step, self._job.machine.history.highest_step, initial_step)
         if message.step + message.stride - 1 > known + MAX_STEPS_AHEAD:
             raise FormatError(f"{prefix}implausible step: the job's latest known step is {known}.")
         if not 0 < message.period <= MAX_PERIOD_NS:

@@ -108,6 +108,8 @@ class RankPresence(Struct, frozen=True, kw_only=True):
     fresh: bool = False
     takeover: bool = False
     reshard: bool = False
+    initial_step: Count | None = None
+    """`Restored.initial_step`, or None if the daemon has not received it."""
 
 
 class RendezvousRequest(NodeMessage, tag="start_news"):

@@ -91,6 +91,8 @@ class Restored(Message, tag="restored"):
     reason: Text = ""
     keep_open: bool = False
     """The rank may read the checkpoint until it registers its layout."""
+    initial_step: Count = 0
+    """The later step from which the rank continues with a state that the script has loaded itself, or 0."""
 
 
 class Entry(Struct, frozen=True, omit_defaults=True):

@@ -48,8 +48,10 @@ class StepState(Generic[SnapshotT, StandbyT]):
 
     def __init__(self) -> None:
         self.resumed = 0
+        self.initial = 0
+        """The step of the state that the script has loaded itself, if that is later than `resumed`. Otherwise 0."""
         self.current = 0
-        """The step of the latest boundary, or `resumed`."""
+        """The step of the latest boundary, or the one at which the run began."""
         self.entered = 0
         """The step of the latest boundary under the current fencing token, or 0."""
         self.forced = 0

@@ -57,7 +57,9 @@ class Handshake:
         self._engine: CopyEngine | None = None
         self._log = get_logger("client").bind(job=state.identity.job, rank=state.identity.rank)
 
-    def resume(self, *, fresh: bool, takeover: bool, reshard: bool, timeout: float | None) -> Resumed:
+    def resume(
+        self, *, fresh: bool, takeover: bool, reshard: bool, timeout: float | None, initial_step: int = 0
+    ) -> Resumed:
         """Request the resume plan and open its checkpoint. Implements `Session.resume`."""
         wait = self._settings.connect_timeout if timeout is None else timeout
         identity = self._state.identity
@@ -65,6 +67,7 @@ class Handshake:
             error = self._state.rejection or self._link.unreachable(f"no answer within {wait:g} s")
             if not fresh or not isinstance(error, Unreachable):
                 raise error
+            self._state.steps.initial = initial_step
             self._start_without_daemon()
             return Resumed(step=0, updates=0, epoch=0, image=None)
         message = Resume(
@@ -73,6 +76,7 @@ class Handshake:
         plan = request_reply(self._link, message, self._rendezvous_timeout(wait), ResumePlan, log=self._log)
         self._state.set_token(plan.token)
         self.plan = plan
+        self._state.steps.initial = initial_step if initial_step > plan.step else 0
         for line in plan.passed_over:
             self._log.warning("passed_over" if plan.step else "starting_over", why=line)
         image: ShardReader | DedupShardReader | None = None
@@ -128,7 +132,7 @@ class Handshake:
         note = "training starts without a daemon and joins one when it appears"
         self._log.warning("no_daemon", socket=str(self._link.path), note=note)
         self._state.started_without_daemon = True
-        self._announce("starting from step 0")
+        self._announce(f"starting from step {self._state.steps.initial}")
 
     def _announce(self, text: str) -> None:
         """Print the resume line on rank 0. It bypasses `logging`, whose default level hides informational records."""
@@ -167,15 +171,25 @@ class Handshake:
         """
         if self.plan is None:
             raise UsageError("restored() must be called after resume().")
-        summary = "starting from step 0"
-        if self._reader is not None:
+        initial = self._state.steps.initial
+        summary = f"starting from step {initial}"
+        if initial:
+            older = f" (the job's checkpoint of step {self.plan.step} is older)" if self.plan.step else ""
+            summary += f", which the script has loaded{older}"
+        elif self._reader is not None:
             age = _format_age(self._reader.saved_at, time.time())
             summary = f"resumed from step {self.plan.step} ({self.plan.tier} tier, {age})"
         if not keep_open:
             self.close()
         plan, rank = self.plan, self._state.identity.rank
         message = Restored(
-            token=plan.token, rank=rank, step=plan.step, ok=ok, reason=reason[:4096], keep_open=keep_open
+            token=plan.token,
+            rank=rank,
+            step=plan.step,
+            ok=ok,
+            reason=reason[:4096],
+            keep_open=keep_open,
+            initial_step=initial,
         )
         if ok:
             timeout = self._rendezvous_timeout(self._settings.connect_timeout)

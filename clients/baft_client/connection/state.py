@@ -598,7 +598,7 @@ class SessionState(ConnectionHandler):
             if isinstance(reply, ResumePlan):
                 token = reply.token
                 link.request_async(
-                    Restored(token=token, rank=identity.rank, step=0, ok=True, reason=""),
+                    Restored(token=token, rank=identity.rank, step=0, ok=True, initial_step=self.steps.initial),
                     lambda answer: on_joined(answer, token),
                 )
             else:
