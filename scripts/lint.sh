@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Lint everything: ruff, mypy --strict, the import contracts of pyproject.toml.
+# Lint everything: ruff, mypy --strict, the import contracts of pyproject.toml. With --fast, run only ruff.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -12,6 +12,9 @@ fi
 echo "lint: ruff"
 .venv/bin/ruff check .
 .venv/bin/ruff format --check --quiet .
+if [ "${1:-}" = --fast ]; then
+    exit 0
+fi
 echo "lint: mypy --strict"
 .venv/bin/mypy
 echo "lint: import contracts"
