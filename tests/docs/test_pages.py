@@ -57,4 +57,5 @@ def test_every_subcommand_is_documented():
 def test_install_commands_use_the_checkout():
     """The name `baftd` on PyPI is not this project."""
     sources = [path for folder in ("baftd", "clients", "adapters", "scripts") for path in (ROOT / folder).rglob("*.py")]
-    assert [path for path in (*PAGES, *sources) if re.search(r"pip install ['\"]?baftd", path.read_text())] == []
+    by_name = re.compile(r"pip install ['\"]?baftd(?!\S* @ )")
+    assert [path for path in (*PAGES, *sources) if by_name.search(path.read_text())] == []
