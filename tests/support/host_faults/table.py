@@ -13,7 +13,7 @@ DEPENDENCIES = {
 }  # fmt: skip
 FAULTS = {
     "removed": "Removed or emptied", "unmounted": "Unmounted or down", "full": "Full", "read_only": "Read-only",
-    "hung": "Hung", "failing": "I/O errors", "shared": "Wrongly shared", "unshared": "Wrongly unshared",
+    "hung": "Hung", "failing": "I/O errors", "shared": "Shared between daemons", "unshared": "Not shared",
 }  # fmt: skip
 TOPOLOGIES = ("single", "node", "cluster")
 """One node without Redis; a cluster with the fault on one node; a cluster with the fault on what its nodes share."""
@@ -183,8 +183,9 @@ CELLS = [
 
 def markdown() -> str:
     """Format the table of docs/guarantees.md."""
-    rows = [["", *FAULTS.values()], ["---"] * (len(FAULTS) + 1)]
-    for dependency, title in DEPENDENCIES.items():
-        outcomes = (MATRIX[dependency, fault] for fault in FAULTS)
-        rows.append([title, *("–" if isinstance(one, str) else one.summary() for one in outcomes)])
+    rows = [["Fault", *DEPENDENCIES.values()], ["---"] * (len(DEPENDENCIES) + 1)]
+    for fault, title in FAULTS.items():
+        outcomes = (MATRIX[dependency, fault] for dependency in DEPENDENCIES)
+        no_fault = "Normal" if fault in ("shared", "unshared") else "Cannot occur"
+        rows.append([title, *(no_fault if isinstance(one, str) else one.summary() for one in outcomes)])
     return "\n".join(f"| {' | '.join(row)} |" for row in rows)
