@@ -12,7 +12,7 @@ import sys
 
 TYPE_CHECKING = False  # importing typing would slow down every process
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Collection
     from typing import Any
 
 # Not BAFTD_*: trainers reject such a variable unless it names a setting.
@@ -94,12 +94,17 @@ def _is_strict() -> bool:
 def install() -> None:
     """Start watching imports, if this process runs under `baftd run --auto-attach`."""
     enabled = all(os.environ.get(name) for name in (JOB_VARIABLE, DIRECTORY_VARIABLE, RUN_VARIABLE, ATTEMPT_VARIABLE))
-    if not enabled or any(isinstance(finder, _Finder) for finder in sys.meta_path):
+    if not enabled or any(isinstance(each, _Finder) and each.names is _HOOKS for each in sys.meta_path):
         return
     record(STARTED)
-    sys.meta_path.insert(0, _Finder())
-    for name in _HOOKS.keys() & sys.modules.keys():  # imported by a .pth file
-        _run_hook(name, sys.modules[name])
+    watch_imports(_HOOKS, _run_hook)
+
+
+def watch_imports(names: Collection[str], hook: Callable[[str, Any], object]) -> None:
+    """Call `hook(name, module)` as soon as each of the named modules has been imported."""
+    sys.meta_path.insert(0, _Finder(names, hook))
+    for name in sys.modules.keys() & names:  # imported by a .pth file
+        hook(name, sys.modules[name])
 
 
 def _run_hook(name: str, module: Any) -> None:
@@ -112,11 +117,13 @@ def _run_hook(name: str, module: Any) -> None:
 class _Finder:
     """Finds watched modules through the other finders, and runs their hook after they are executed."""
 
-    def __init__(self) -> None:
+    def __init__(self, names: Collection[str], hook: Callable[[str, Any], object]) -> None:
+        self.names = names
+        self._hook = hook
         self._searching: set[str] = set()
 
     def find_spec(self, name: str, path: Any = None, target: Any = None) -> Any:
-        if name not in _HOOKS or name in self._searching:
+        if name not in self.names or name in self._searching:
             return None
         from importlib.util import find_spec
 
@@ -126,13 +133,14 @@ class _Finder:
         finally:
             self._searching.discard(name)
         if spec is not None and spec.loader is not None:
-            loader: Any = _Loader(spec.loader)
+            loader: Any = _Loader(spec.loader, self._hook)
             spec.loader = loader
         return spec
 
 
 class _Loader:
-    def __init__(self, loader: Any) -> None:
+    def __init__(self, loader: Any, hook: Callable[[str, Any], object]) -> None:
+        self._hook = hook
         self._loader = loader
 
     def __getattr__(self, name: str) -> Any:
@@ -141,7 +149,7 @@ class _Loader:
     def exec_module(self, module: Any) -> None:
         module.__loader__ = module.__spec__.loader = self._loader
         self._loader.exec_module(module)
-        _run_hook(module.__name__, module)
+        self._hook(module.__name__, module)
 
 
 def _wrap_entry_points(module: Any) -> None:

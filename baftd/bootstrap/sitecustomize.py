@@ -1,6 +1,7 @@
 """Install the auto-attach hooks at interpreter startup, run the `sitecustomize` that this one shadows, and start warm.
 
-`baftd run` puts this directory first on PYTHONPATH for `--auto-attach` and `--warm-restart`.
+`baftd run` puts this directory first on PYTHONPATH for `--auto-attach` and `--warm-restart`, and `baftd check` also
+for `--seed`.
 """
 
 import os
@@ -12,6 +13,8 @@ def _main() -> None:
     warm = __import__("_baftd_warm") if "BAFT_WARM_SOCKET" in os.environ and sys.version_info >= (3, 10) else None
     try:
         __import__("_baftd_hooks").install()
+        if "BAFT_CHECK_SEED" in os.environ:
+            __import__("_baftd_seed").install()
     finally:
         sys.path[:] = [entry for entry in sys.path if os.path.abspath(entry) != here]
         this = sys.modules.pop("sitecustomize")

@@ -2,5 +2,6 @@
 
 `procedure` decides which runs are needed, and `launcher` executes one against a private daemon. The ranks report the
 digests of their snapshots (`baft_client.process.check_probe`) as the records of `protocol`, from which `trace` builds
-a run's history. `compare` and `causes` judge these histories, without I/O.
+a run's history. `_kill_points` plans the kills from the first history. `compare` and `verdict` judge the histories,
+without I/O, and `_warnings` says which warnings rule out an exact resume.
 """

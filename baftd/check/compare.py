@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from baftd.check.trace import Trace
 
-__all__ = ["Comparison", "Difference", "Item", "Value", "choose_kill_index", "compare"]
+__all__ = ["Comparison", "Difference", "Item", "Value", "compare", "find_lost_objects"]
 
 
 class Item(NamedTuple):
@@ -63,23 +63,14 @@ class Comparison:
 _Mismatches = dict[Item, tuple[str | None, str | None]]
 
 
-def choose_kill_index(steps: int) -> int:
-    """Return after how many of `steps` saved steps to kill: the largest prime in the first half, or 1.
-
-    Forgotten state with a period, such as a counter or a position in the data, is right by accident after any multiple
-    of that period.
-    """
-    return next((n for n in range(steps // 2, 1, -1) if all(n % d for d in range(2, int(n**0.5) + 1))), 1)
-
-
-def compare(reference: Trace, killed: Trace, restarted: Trace, controls: Sequence[Trace] = ()) -> Comparison:
-    """Compare the steps of `restarted`, which continues `killed`, with those of `reference`.
+def compare(reference: Trace, killed: Trace, restarts: Sequence[Trace], controls: Sequence[Trace] = ()) -> Comparison:
+    """Compare the steps of `restarts`, which continue `killed`, with those of `reference`.
 
     Args:
         reference: An uninterrupted run. It must include the last step of `killed`.
         killed: A second run from the beginning.
-        restarted: The run that resumed from the last step of `killed`.
-        controls: Further uninterrupted runs, which reveal nondeterminism after that step.
+        restarts: The runs that followed. Each resumed from the last step of the one before it.
+        controls: Further uninterrupted runs, which reveal nondeterminism after the first kill.
     """
     unstable_from: dict[Item, int] = {}
     noise: dict[int, _Mismatches] = {}
@@ -92,12 +83,13 @@ def compare(reference: Trace, killed: Trace, restarted: Trace, controls: Sequenc
 
     kill_step = killed.steps[-1]
     reference_at_kill, saved = _items(reference, kill_step), _items(killed, kill_step)
-    steps = [step for step in _common_steps(reference, restarted) if step > kill_step]
+    restart_at = {step: run for run in restarts for step in _common_steps(reference, run) if step > run.resumed_step}
+    steps = sorted(restart_at)
     found: dict[int, _Mismatches] = {}
     seen: set[Item] = set()
     not_compared: set[Item] = set()
     for step in steps:
-        expected, actual = _items(reference, step), _items(restarted, step)
+        expected, actual = _items(reference, step), _items(restart_at[step], step)
         seen |= expected.keys() | actual.keys()
         for item, since in unstable_from.items():
             if since > step:
@@ -121,6 +113,42 @@ def compare(reference: Trace, killed: Trace, restarted: Trace, controls: Sequenc
         compared=frozenset(seen - not_compared),
         not_compared=frozenset(not_compared),
     )
+
+
+def find_lost_objects(
+    reference: Trace, killed: Trace, restarts: Sequence[Trace], controls: Sequence[Trace] = ()
+) -> list[str]:
+    """Describe the live objects whose contents a restart has lost. Call it only if the saved state matches.
+
+    Such an object has a tensor that training changes and that is wrong throughout a restart, which scratch memory is
+    not, or the same is true of all the scalars that training changes.
+    """
+    lost = []
+    for rank in range(reference.world):
+        expected = _object_history(reference, rank)
+        repeated, resumed = ([_object_history(run, rank) for run in runs] for runs in ((killed, *controls), restarts))
+        wrong: dict[tuple[str, bool], list[bool]] = {}
+        for key, digests in expected.items():
+            if len({*digests.values()}) > 1 and not any(True in _differs(digests, run.get(key)) for run in repeated):
+                wrong.setdefault(key[:2], []).append(any(_differs(digests, run.get(key)) == {True} for run in resumed))
+        lost += [name for (name, is_tensor), each in wrong.items() if (any(each) if is_tensor else all(each))]
+    return list(dict.fromkeys(lost))
+
+
+def _object_history(trace: Trace, rank: int) -> dict[tuple[str, bool, str], dict[int, str]]:
+    """Return the digests by step for each value, whose key is its object, whether it is a tensor, and its path."""
+    history: dict[tuple[str, bool, str], dict[int, str]] = {}
+    for step in trace.steps:
+        for name, live in trace.objects(step, rank).items():
+            for is_tensor, digests in ((True, live.tensors), (False, live.scalars)):
+                for path, digest in digests.items():
+                    history.setdefault((name, is_tensor, path), {})[step] = digest
+    return history
+
+
+def _differs(expected: dict[int, str], actual: dict[int, str] | None) -> set[bool]:
+    """Return the outcomes of comparing the steps that both have."""
+    return {digest != expected[step] for step, digest in (actual or {}).items() if step in expected}
 
 
 def _common_steps(one: Trace, other: Trace) -> list[int]:

@@ -16,11 +16,12 @@ from pathlib import Path
 import msgspec
 
 from baftd.bootstrap import _baftd_hooks as hooks
+from baftd.bootstrap._baftd_seed import SEED_VARIABLE
 from baftd.check.protocol import PLAN_FILE, RECORDS_SUFFIX, Plan, Record
 from baftd.check.trace import Trace
 from baftd.errors import BaftError
 from baftd.launch.attempt import Attempt
-from baftd.launch.auto_attach import AutoAttach
+from baftd.launch.auto_attach import AutoAttach, with_bootstrap
 from baftd.launch.private_daemon import PrivateDaemon
 from baftd.launch.signals import signal_name
 from baftd.settings import SETTINGS, Settings, format_duration, load_settings
@@ -33,7 +34,7 @@ INHERITED_SETTINGS = ("shm_dir", "memory_limit", "memory_reserve", "deduplicate"
 """The user's settings that apply to the private daemon. Trainers read theirs as usual."""
 
 OUTPUT_VARIABLE = "BAFT_CHECK_OUTPUT"
-"""Names a directory for the script's own files. Only the restart finds files there: those of the killed run."""
+"""Names a directory for the script's own files. Only a restart finds files there: those of the killed runs."""
 
 _DAEMON_SETTINGS = {
     "node": "check",
@@ -63,6 +64,8 @@ class Command:
     on_output: Callable[[bytes], None]
     on_progress: Callable[[int, int], None]
     """Receives the number of steps that the run has saved, and the number that it is expected to save."""
+    seed: int | None = None
+    """The seed for the global generators of the runs that start from the beginning."""
 
 
 @dataclass(frozen=True)
@@ -149,6 +152,9 @@ class Launcher:
             environment[variable] = self._daemon.environment[variable]
         if self._restarts and (first := environment.get(_INCARNATION_VARIABLE)):
             environment[_INCARNATION_VARIABLE] = hashlib.sha256(f"{first}:{self._restarts}".encode()).hexdigest()[:32]
+        # A real restart has no such seed. With one, a random split of the data would be repeated and go unnoticed.
+        if self._command.seed is not None and not self._restarts:
+            environment = with_bootstrap(environment) | {SEED_VARIABLE: str(self._command.seed)}
         return environment if self._auto_attach is None else self._auto_attach.environment(environment)
 
     def _watch(self, attempt: Attempt, records: _RecordReader, output: _Output, plan: Plan, expected: int) -> str:

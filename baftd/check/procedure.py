@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
+from itertools import pairwise
 
 from msgspec.structs import replace
 
-from baftd.check.compare import choose_kill_index
+from baftd.check._kill_points import choose_kills, find_epoch_ends
 from baftd.check.launcher import OUTPUT_VARIABLE, Launcher, Run
 from baftd.check.protocol import Plan
+from baftd.check.trace import Trace
 from baftd.check.verdict import Verdict, format_names, format_warning, judge, needs_control_run
 from baftd.errors import BaftError
 
@@ -27,9 +29,11 @@ class Options:
     """The options of `baftd check`."""
 
     steps: int
-    kill_after: int | None
+    kill_after: Sequence[int]
+    """Numbers of saved steps, in ascending order. If there are none, the check chooses them."""
     job: str | None
     timeout: float
+    seed: int | None = None
 
 
 def run_check(
@@ -39,7 +43,7 @@ def run_check(
     report: Callable[[str], None],
     show_output: Callable[[str], None],
 ) -> Verdict:
-    """Run the command without interruption, then with a kill and a restart, and judge the result.
+    """Run the command without interruption, then with kills and restarts, and judge the result.
 
     Args:
         options: What to check.
@@ -57,41 +61,47 @@ def run_check(
             raise _explain(run, name, options.job, problem)
 
     plan = Plan(timeout=options.timeout, job=options.job)
-    report(f"run 1 of 3: {options.steps} steps without interruption.")
+    report(f"run 1: {options.steps} steps without interruption.")
     with open_launcher() as launcher:
         reference = launcher.run(replace(plan, max_steps=options.steps), options.steps)
     steps = reference.trace.steps
     require(reference, "run 1", _too_short(steps, options))
     if len(steps) < options.steps:
         report(f"the training ended after {len(steps)} saved steps, so only those are checked.")
-    before_kill = options.kill_after or choose_kill_index(len(steps))
-    kill_step = steps[before_kill - 1]
+    kills = options.kill_after or choose_kills(len(steps), find_epoch_ends(reference.trace))
+    runs, first_kill = len(kills) + 2, steps[kills[0] - 1]
 
+    restarts: list[Trace] = []
     with open_launcher() as launcher:
-        report(f"run 2 of 3: from the beginning again, with SIGKILL after step {kill_step}.")
-        killed = launcher.run(replace(plan, last_step=kill_step), before_kill)
-        require(killed, "run 2", _not_repeatable(killed.trace.steps, steps, kill_step))
-        report(f"run 3 of 3: restart, up to step {steps[-1]}.")
-        # If the training has ended by itself, the restart must do so too, so it is allowed one more step.
-        last_step = steps[-1] + (not reference.trace.reached_limit)
-        restarted = launcher.run(replace(plan, last_step=last_step), len(steps) - before_kill)
-    failure = restarted.failure and f"The restart {restarted.failure}."
+        report(f"run 2 of {runs}: from the beginning again, with SIGKILL after step {first_kill}.")
+        killed = launcher.run(replace(plan, last_step=first_kill), kills[0])
+        require(killed, "run 2", _not_repeatable(killed.trace.steps, steps, first_kill))
+        for number, (start, end) in enumerate(pairwise([*kills, len(steps)]), 3):
+            is_last, step = number == runs, steps[end - 1]
+            report(f"run {number} of {runs}: restart, {'up to' if is_last else 'with SIGKILL after'} step {step}.")
+            # If the training has ended by itself, the restart must do so too, so it is allowed one more step.
+            last_step = step + (is_last and not reference.trace.reached_limit)
+            restarted = launcher.run(replace(plan, last_step=last_step), end - start)
+            restarts.append(restarted.trace)
+            failure = restarted.failure and f"The restart {restarted.failure}."
+            verdict = judge(reference.trace, killed.trace, restarts, failure=failure, seed=options.seed)
+            is_decided = verdict.result == "mismatch" and not needs_control_run(verdict)
+            if is_decided or not restarted.trace.reached_limit:
+                break
     if failure:
         show_output(restarted.output)
-    runs = (reference.trace, killed.trace, restarted.trace)
-    verdict = judge(*runs, failure=failure)
     if failure or not needs_control_run(verdict):
         return verdict
 
     report("the runs differ. One more without interruption shows whether the restart is the reason.")
     with open_launcher() as launcher:
         control = launcher.run(replace(plan, last_step=steps[-1]), len(steps))
-    require(control, "run 4", None)
-    return judge(*runs, [control.trace])
+    require(control, f"run {len(restarts) + 3}", None)
+    return judge(reference.trace, killed.trace, restarts, [control.trace], seed=options.seed)
 
 
 def _too_short(steps: list[int], options: Options) -> BaftError | None:
-    needed = (options.kill_after or 1) + 1
+    needed = max(options.kill_after, default=1) + 1
     if len(steps) >= needed:
         return None
     return BaftError(

@@ -16,7 +16,9 @@ __all__ = [
     "Attached",
     "Committed",
     "Finished",
+    "LiveObject",
     "Logged",
+    "Observed",
     "Plan",
     "Record",
     "Resumed",
@@ -68,6 +70,20 @@ class State(_Record, frozen=True):
     values: dict[str, str]
 
 
+class LiveObject(Struct, frozen=True):
+    """Digests of what one of the script's objects holds, by path. Tensors are sampled."""
+
+    tensors: dict[str, str]
+    scalars: dict[str, str]
+
+
+class Observed(_Record, frozen=True):
+    """The script's objects at the end of a step, saved or not, by their description."""
+
+    step: int
+    objects: dict[str, LiveObject]
+
+
 class Committed(_Record, frozen=True):
     """A restart would now resume from `step`. If `is_last`, the rank waits for SIGKILL."""
 
@@ -86,4 +102,4 @@ class Logged(_Record, frozen=True):
     fields: dict[str, str]
 
 
-Record: TypeAlias = Attached | Resumed | State | Committed | Finished | Logged
+Record: TypeAlias = Attached | Resumed | State | Observed | Committed | Finished | Logged

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from baftd.check.protocol import Attached, Committed, Finished, Logged, Record, Resumed, State
+from baftd.check.protocol import Attached, Committed, Finished, LiveObject, Logged, Observed, Record, Resumed, State
 
 __all__ = ["Trace"]
 
@@ -20,6 +20,7 @@ class Trace:
     states: dict[int, dict[int, State]] = field(default_factory=dict)
     """By step and rank."""
     warnings: list[Logged] = field(default_factory=list)
+    _objects: dict[tuple[str, int, int], dict[str, LiveObject]] = field(default_factory=dict)
     _resumed: dict[str, int] = field(default_factory=dict)
     _committed: set[int] = field(default_factory=set)
     _finished: set[int] = field(default_factory=set)
@@ -35,6 +36,8 @@ class Trace:
             case State():
                 self.job = record.job
                 self.states.setdefault(record.step, {})[record.rank] = record
+            case Observed():
+                self._objects[record.job, record.step, record.rank] = record.objects
             case Committed():
                 self._committed.add(record.step)
                 if record.is_last:
@@ -43,6 +46,15 @@ class Trace:
                 self._finished.add(record.rank)
             case Logged():
                 self.warnings.append(record)
+
+    def objects(self, step: int, rank: int) -> dict[str, LiveObject]:
+        """Return the script's live objects at a step of the checked job."""
+        return self._objects.get((self.job, step, rank), {})
+
+    @property
+    def has_objects(self) -> bool:
+        """Whether the checked job's adapter reports live objects."""
+        return any(job == self.job for job, _, _ in self._objects)
 
     @property
     def world(self) -> int:

@@ -5,34 +5,20 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
-from itertools import islice
+from itertools import islice, pairwise
 from typing import Literal
 
-from baftd.check.compare import Comparison, Difference, compare
+from baftd.check._kill_points import describe_gaps
+from baftd.check._warnings import RESUME_WARNINGS, Effect
+from baftd.check.compare import Comparison, Difference, compare, find_lost_objects
 from baftd.check.protocol import Logged
 from baftd.check.trace import Trace
 from baftd.display import join_limited
 
 __all__ = ["Cause", "Verdict", "format_names", "format_warning", "judge", "needs_control_run"]
 
-_UNSAVED_EVENTS = ("unsaved_state", "scheduler_not_saved", "optimizer_not_saved")
-"""Warnings about state that training has been seen to change."""
 _UNFENCED_EVENT = "unfenced_update"
 """The check seals snapshots at once. This warning says that they would otherwise have been dropped."""
-_STRUCTURE_EVENT = "structure_changed"
-"""A restart after this warning fails, unless the script rebuilds the structure."""
-_EVENT_CAUSES = {
-    "state_not_saved": "unsaved_state",
-    "dataloader_inexact": "data_position",
-    "dataloader_not_resumable": "data_position",
-    "rng_used_after_step": "rng",
-    "nested_parameter": "unsaved_state",
-    "other_data": "data_position",
-    "batches_skipped": "data_position",
-    "other_draws": "rng",
-    "random_operators": "rng",
-}
-"""Warnings that are often harmless, and the kind of cause that they are if the runs differ."""
 _SPECULATIVE_EVENT = "other_draws"
 """MindSpore logs this for any transform of the data, random or not, so it rules out no other cause."""
 _MAX_NAMES = 4
@@ -80,11 +66,16 @@ _OUTSIDE_MINDSPORE_CHECKPOINT = (
     "data that comes from neither `Model.train` nor `ckpt.batches()`, a variable or attribute that carries over "
     "between steps, or an update that follows `ckpt.step()`."
 )
+_UNSEEDED_SETUP = (
+    "--seed does not apply to restarts, because a real restart has no seed either. If the script draws anything before "
+    "`resume()` that is not saved, such as its data or a split of it, set a seed in the script."
+)
+_OBJECTS_NOT_READ = "Objects outside the checkpoint that do not affect training, such as an average of the weights."
 
 
 @dataclass(frozen=True)
 class Cause:
-    """A likely cause. `kind` is stable; `text` is for people."""
+    """A likely cause, or something that was not tested. `kind` is stable; `text` is for people."""
 
     kind: str
     text: str
@@ -100,6 +91,10 @@ class Verdict:
     steps: list[int]
     """The steps that the uninterrupted run saved."""
     killed_after: int
+    """The step of the kill that led to a mismatch, or else of the first kill."""
+    kill_points: list[int]
+    """The steps of all kills that a restart has followed."""
+    seed: int | None = None
     compared_steps: list[int] = field(default_factory=list)
     compared_tensors: int = 0
     compared_values: int = 0
@@ -110,13 +105,14 @@ class Verdict:
     nondeterminism: Difference | None = None
     causes: list[Cause] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
-    """What baftd logged during the killed and the restarted run, other than the causes."""
+    """What baftd logged during the killed and the restarted runs, unless it is a cause or was refuted."""
+    not_tested: list[Cause] = field(default_factory=list)
 
 
 def needs_control_run(verdict: Verdict) -> bool:
     """Return whether a difference could be nondeterminism that had not shown before the kill.
 
-    It is not if tensors agreed for several steps and then differ at the very step of the restart.
+    It is not if tensors agreed for several steps and then differ at the very step of the first restart.
     """
     if verdict.difference is None:
         return False
@@ -125,57 +121,99 @@ def needs_control_run(verdict: Verdict) -> bool:
 
 
 def judge(
-    reference: Trace, killed: Trace, restarted: Trace, controls: Sequence[Trace] = (), *, failure: str = ""
+    reference: Trace,
+    killed: Trace,
+    restarts: Sequence[Trace],
+    controls: Sequence[Trace] = (),
+    *,
+    failure: str = "",
+    seed: int | None = None,
 ) -> Verdict:
-    """Judge the runs, which are those of `compare`. `failure` says why `restarted` failed, if it did."""
-    logged = [*killed.warnings, *restarted.warnings]
-    unsaved = _unsaved_state(each for each in (*reference.warnings, *logged) if each.job in (reference.job, killed.job))
+    """Judge the runs, which are those of `compare`. `failure` says why the last restart failed, if it did."""
+    chain = [killed, *restarts]
+    kills = [run.steps[-1] for run in chain[:-1]]
+    logged = _own_warnings(reference, *chain)
+    others = (each for run in chain for each in run.warnings if each.event not in (*RESUME_WARNINGS, _UNFENCED_EVENT))
     verdict = Verdict(
         result="mismatch",
         job=killed.job,
         world=killed.world,
         steps=reference.steps,
-        killed_after=killed.steps[-1],
-        warnings=list(
-            {
-                each.event: format_warning(each)
-                for each in logged
-                if each.event not in (*_UNSAVED_EVENTS, _UNFENCED_EVENT)
-            }.values()
-        ),
+        killed_after=kills[-1],
+        kill_points=kills,
+        seed=seed,
+        warnings=list({each.event: format_warning(each) for each in others}.values()),
     )
-    if (cause := _not_resumed(killed, restarted)) is not None:
-        return replace(verdict, causes=[cause])
+    for before, restarted in pairwise(chain):
+        if (cause := _not_resumed(before, restarted)) is not None:
+            return replace(verdict, killed_after=before.steps[-1], causes=[cause])
 
-    comparison = compare(reference, killed, restarted, controls)
+    comparison = compare(reference, killed, restarts, controls)
     verdict = _with_comparison(verdict, comparison)
-    causes = [Cause("restart_failed", failure)] if failure else _other_length(reference, restarted, comparison)
-    unfenced = (each.fields["note"] for each in (*reference.warnings, *logged) if each.event == _UNFENCED_EVENT)
+    causes = [Cause("restart_failed", failure)] if failure else _other_length(reference, restarts[-1])
+    unfenced = (each.fields["note"] for each in logged if each.event == _UNFENCED_EVENT)
     causes += [Cause(_UNFENCED_EVENT, note) for note in islice(unfenced, 1)]
-    if comparison.first is not None:
-        warned = {format_warning(each): _EVENT_CAUSES[each.event] for each in logged if each.event in _EVENT_CAUSES}
-        likely = [*unsaved, *(Cause(kind, text) for text, kind in warned.items()), *_value_causes(comparison.first)]
-        causes += likely
-        if all(cause.text.startswith(f"{_SPECULATIVE_EVENT}:") for cause in likely):
-            text = _OUTSIDE_MINDSPORE_CHECKPOINT if _is_mindspore(reference) else _OUTSIDE_CHECKPOINT
-            causes.append(Cause("outside_checkpoint", text))
-        verdict = replace(verdict, warnings=[text for text in verdict.warnings if text not in warned])
+    warned = _warning_causes(logged, *Effect)
+    if (first := comparison.first) is not None:
+        causes += _explain_difference(reference, first, warned, is_seeded=seed is not None)
+        return replace(verdict, killed_after=max(step for step in kills if step < first.step), causes=causes)
     if causes:
-        return replace(verdict, causes=causes)
+        return replace(verdict, causes=causes, warnings=[*verdict.warnings, *(each.text for each in warned)])
+
+    unknown = _warning_causes(logged, Effect.UNKNOWN)
+    gaps = [Cause(*gap) for gap in describe_gaps(reference, kills)] + unknown
+    if not reference.has_objects:
+        gaps.append(Cause("unsaved_state", _OBJECTS_NOT_READ))
+    warnings = [*verdict.warnings, *(each.text for each in unknown)]
+    verdict = replace(verdict, killed_after=kills[0], warnings=warnings, not_tested=gaps)
+    causes = _unrefuted_warnings(reference, chain)
     if verdict.not_compared_tensors:
-        return replace(verdict, result="nondeterministic", causes=unsaved)
-    causes = unsaved or _untested_structure(reference, killed)
-    warnings = [text for text in verdict.warnings if Cause(_STRUCTURE_EVENT, text) not in causes]
-    return replace(verdict, result="incomplete" if causes else "exact", causes=causes, warnings=warnings)
+        causes += _warning_causes(logged, Effect.DIFFERS_UNLESS_COMPARED)
+        return replace(verdict, result="nondeterministic", causes=list(dict.fromkeys(causes)))
+    causes = causes or _lost_objects(find_lost_objects(reference, killed, restarts, controls))
+    return replace(verdict, result="incomplete" if causes else "exact", causes=causes)
 
 
-def _untested_structure(reference: Trace, killed: Trace) -> list[Cause]:
-    """Return a cause if the structure changed only after the kill, so that no restart has loaded the new one."""
-    before, ever = (
-        [each for each in run.warnings if (each.event, each.job) == (_STRUCTURE_EVENT, run.job)]
-        for run in (killed, reference)
+def _own_warnings(*runs: Trace) -> list[Logged]:
+    """Return the warnings of the checked job, which the first of the runs names."""
+    return [each for run in runs for each in run.warnings if each.job in (run.job, runs[0].job)]
+
+
+def _warning_causes(logged: Iterable[Logged], *effects: Effect) -> list[Cause]:
+    """Return the distinct warnings that have one of `effects`, in the order of those."""
+    known = [(RESUME_WARNINGS[each.event], each) for each in logged if each.event in RESUME_WARNINGS]
+    selected = ((meaning.kind, each) for effect in effects for meaning, each in known if meaning.effect is effect)
+    return list(dict.fromkeys(Cause(kind, format_warning(each)) for kind, each in selected))
+
+
+def _unrefuted_warnings(reference: Trace, chain: Sequence[Trace]) -> list[Cause]:
+    """Return the warnings that a resume would differ, except those that restarts without a difference have refuted."""
+    predicted = _own_warnings(reference)
+    changes = _warning_causes(predicted, Effect.DIFFERS_UNLESS_LOADED)
+    before_kill, after_kill = (
+        _warning_causes(_own_warnings(*runs), Effect.DIFFERS_UNLESS_LOADED) for runs in (chain[:-1], chain[-1:])
     )
-    return [Cause(_STRUCTURE_EVENT, format_warning(ever[0]))] if ever and not before else []
+    return [
+        *_warning_causes(_own_warnings(reference, *chain), Effect.DIFFERS),
+        *_warning_causes(predicted, Effect.DIFFERS_UNLESS_COMPARED),
+        *(each for each in (after_kill if before_kill else changes) if each not in before_kill),
+    ]
+
+
+def _lost_objects(names: Sequence[str]) -> list[Cause]:
+    text = (
+        f"A restart does not restore the contents of {format_names(names)}. Save them with the rest of the state: in "
+        "`extra`, or in the `state_dict()` of an object that is saved."
+    )
+    return [Cause("unsaved_state", text)] if names else []
+
+
+def _explain_difference(reference: Trace, first: Difference, warned: list[Cause], *, is_seeded: bool) -> list[Cause]:
+    causes = [*warned, *_value_causes(first)]
+    if all(cause.text.startswith(f"{_SPECULATIVE_EVENT}:") for cause in causes):
+        text = _OUTSIDE_MINDSPORE_CHECKPOINT if _is_mindspore(reference) else _OUTSIDE_CHECKPOINT
+        causes.append(Cause("outside_checkpoint", text))
+    return [*causes, Cause("unseeded_setup", _UNSEEDED_SETUP)] if is_seeded else causes
 
 
 def _is_mindspore(trace: Trace) -> bool:
@@ -217,24 +255,18 @@ def _not_resumed(killed: Trace, restarted: Trace) -> Cause | None:
     return Cause("not_resumed", text)
 
 
-def _other_length(reference: Trace, restarted: Trace, comparison: Comparison) -> list[Cause]:
+def _other_length(reference: Trace, restarted: Trace) -> list[Cause]:
     expected, actual = reference.steps[-1], max(restarted.steps, default=0)
-    if actual < expected:
+    if actual < expected and not restarted.reached_limit:
         what = f"ended after step {actual}" if actual else "ended without saving a step"
         text = f"The restart {what}, but the uninterrupted run reached step {expected}."
     elif actual > expected and not reference.reached_limit:
         text = f"The restart trained beyond step {expected}, at which the uninterrupted run ended."
-    elif not comparison.steps:
+    elif not any(step > restarted.resumed_step for step in {*reference.steps} & {*restarted.steps}):
         text = f"The restart saved steps {format_names(map(str, restarted.steps))}, and the uninterrupted run others."
     else:
         return []
     return [Cause("step_count", f"{text} Check that the loop continues from the step that `resume()` returns.")]
-
-
-def _unsaved_state(logged: Iterable[Logged]) -> list[Cause]:
-    unsaved = (each for each in logged if each.event in _UNSAVED_EVENTS)
-    notes = (each.fields.get("note") or each.fields.get("reason", each.event) for each in unsaved)
-    return [Cause("unsaved_state", f"{note.rstrip('.')}.") for note in dict.fromkeys(notes)]
 
 
 def _value_causes(difference: Difference) -> list[Cause]:

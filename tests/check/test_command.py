@@ -11,14 +11,14 @@ from pathlib import Path
 import pytest
 
 from scripts.harness.daemon import ROOT, Daemon, RunDirs, look_for, processes_with, wait_until
-from tests.support.check import CHECK, assert_exact, check_environment, run_check
+from tests.support.check import CHECK, ONE_KILL, assert_exact, check_environment, run_check
 from tests.support.cli import Cli
 
 pytestmark = pytest.mark.timeout(400)
 full = pytest.mark.full
 
 JOB = (sys.executable, str(ROOT / "tests/support/programs/checked_array_job.py"))
-JSON = ("--json", "--steps", "6")
+JSON = ("--json", *ONE_KILL)
 TWO_RANKS = ("sh", "-c", 'export WORLD_SIZE=2; RANK=0 "$@" & RANK=1 "$@"; wait', "sh")
 ATTEMPT_ID = {"BAFTD_INCARNATION": "ab" * 16}
 
@@ -56,7 +56,7 @@ def test_the_users_checkpoints_are_out_of_reach(daemon: Daemon, launcher: tuple[
 
     command = [*(word.format(durable=dirs.durable) for word in launcher), *JOB, "saves"]
     command += [f"run_dir={dirs.run}", f"shm_dir={dirs.shm}"]
-    document = assert_exact(command, env=daemon.environ(), cwd=dirs.base, options=("--steps", "6", "--timeout", "100s"))
+    document = assert_exact(command, env=daemon.environ(), cwd=dirs.base, options=(*ONE_KILL, "--timeout", "100s"))
 
     assert (document["job"], document["killed_after"], document["compared_steps"]) == ("arrays", 3, [4, 5, 6])
     assert document["not_compared_values"] == ["clock"]
@@ -117,6 +117,23 @@ def test_the_job_and_the_kill_can_be_chosen(env: dict[str, str]) -> None:
     assert assert_exact([*JOB, "warm_up"], env=env)["job"] == "warm-up"
 
 
+@pytest.mark.slow
+def test_an_unseeded_script_is_killed_twice_in_four_runs(env: dict[str, str]) -> None:
+    checked = run_check([*JOB, "unseeded"], options=("--seed",), env=env)
+    assert checked.code == 0, checked.out + checked.err
+    assert checked.out.startswith("exact: job arrays (1 rank) resumed after SIGKILL at steps 7 and 17,")
+    assert "not tested: Whatever first happens after step 20" in checked.out
+    assert "run 4 of 4" in checked.err.splitlines()[-1]
+
+
+@full
+def test_no_matches_are_counted_if_the_weights_were_left_out(env: dict[str, str]) -> None:
+    checked = run_check([*JOB, "unseeded"], env=env)
+    assert (checked.code, checked.out.split(":")[0]) == (5, "nondeterministic")
+    assert "match" not in checked.out
+    assert "--seed" in checked.out
+
+
 @full
 def test_ranks_may_outlive_their_launcher(env: dict[str, str]) -> None:
     assert_exact(["sh", "-c", '"$@" &', "sh", *JOB], env=env)
@@ -174,6 +191,9 @@ def test_a_signal_ends_the_check_and_leaves_nothing(env: dict[str, str], tmp_pat
     [
         ((), "no command was given"),
         (("--steps", "1", "--", "true"), "--steps must be at least 2"),
+        (("--kill-after", "3,", "--", "true"), "not a positive integer"),
+        (("--kill-after", "20,3", "--", "true"), "leaves none of the 20 steps"),
+        (("--seed", "python", "train.py"), "not a non-negative integer"),
         (("--steps", "x", "--", "true"), "not a positive integer"),
         (("--steps", "4", "--kill-after", "4", "--", "true"), "leaves none of the 4 steps"),
     ],

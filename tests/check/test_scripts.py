@@ -13,7 +13,7 @@ import pytest
 from scripts.harness import auto_parallel
 from scripts.harness.daemon import ROOT
 from scripts.harness.redis_server import free_port
-from tests.support.check import assert_exact, check_environment, run_check
+from tests.support.check import ONE_KILL, assert_exact, check_environment, run_check
 
 pytestmark = pytest.mark.timeout(1500)
 slow, full = pytest.mark.slow, pytest.mark.full
@@ -21,12 +21,13 @@ needs_mindspore = pytest.mark.skipif(find_spec("mindspore") is None, reason="Min
 
 EXAMPLES = ROOT / "scripts/examples"
 FORGETFUL = (sys.executable, ROOT / "tests/support/programs/forgetful_torch_job.py")
+EPOCHS = (sys.executable, ROOT / "tests/support/programs/checked_epoch_job.py")
 PYTHON = (sys.executable,)
 TORCHRUN = (sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2")
 TWO_RANKS = ("sh", "-c", 'export WORLD_SIZE=2; RANK=0 "$@" & RANK=1 "$@"; wait', "sh", sys.executable)
 
 RUNS = [
-    pytest.param(PYTHON, "numpy_job.py", marks=slow),
+    pytest.param(PYTHON, "numpy_job.py", marks=full),
     pytest.param(PYTHON, "plain_torch.py", marks=full),
     pytest.param(PYTHON, "finetune_gpt2.py text --batch-size 1 --block-size 8", marks=full),
     pytest.param(TORCHRUN, "distributed_torch.py --kind ddp", marks=full),
@@ -43,8 +44,13 @@ def test_the_examples_resume_exactly(launcher: tuple[str, ...], example: str, tm
     if launcher is TWO_RANKS:
         env |= {"MASTER_PORT": str(free_port()), "BAFTD_INCARNATION": "ab" * 16}
     script, *arguments = example.split()
-    document = assert_exact([*launcher, EXAMPLES / script, *arguments], env=env, cwd=tmp_path)
+    document = assert_exact([*launcher, EXAMPLES / script, *arguments], options=(), env=env, cwd=tmp_path)
     assert document["world"] == (1 if launcher is PYTHON else 2)
+
+
+@slow
+def test_the_numpy_example_resumes_exactly_after_one_kill(tmp_path: Path) -> None:
+    assert_exact([*PYTHON, EXAMPLES / "numpy_job.py"], cwd=tmp_path)
 
 
 def test_every_example_that_trains_is_checked() -> None:
@@ -59,16 +65,14 @@ def test_the_example_for_ascend_resumes_exactly(tmp_path: Path) -> None:
     launcher = f"msrun --worker_num 2 --local_worker_num 2 --master_port {free_port()}"
     options = "--tensor-parallel 1 --micro-batches 2 --width 16 --layers 2 --heads 2 --length 8"
     command = [*launcher.split(), EXAMPLES / "pangu_ascend.py", *options.split()]
-    document = assert_exact(command, env=os.environ | auto_parallel.environment(tmp_path), cwd=tmp_path)
+    document = assert_exact(command, options=(), env=os.environ | auto_parallel.environment(tmp_path), cwd=tmp_path)
     assert document["world"] == 2
 
 
 @full
 def test_deduplicated_snapshots_are_compared() -> None:
     env = check_environment() | {"MASTER_PORT": str(free_port()), "BAFTD_INCARNATION": "ab" * 16}
-    assert_exact(
-        [*TWO_RANKS, EXAMPLES / "cluster_job.py"], options=("--steps", "6", "--deduplicate", "always"), env=env
-    )
+    assert_exact([*TWO_RANKS, EXAMPLES / "cluster_job.py"], options=(*ONE_KILL, "--deduplicate", "always"), env=env)
 
 
 @full
@@ -76,8 +80,9 @@ def test_deduplicated_snapshots_are_compared() -> None:
 def test_an_unmodified_script_under_msrun(tmp_path: Path) -> None:
     command = ["msrun", "--worker_num=2", "--local_worker_num=2", "--master_addr=127.0.0.1"]
     command += [f"--master_port={free_port()}", str(ROOT / "tests/support/programs/plain_mindspore_job.py")]
-    document = assert_exact(command, options=("--steps", "6", "--auto-attach"), cwd=tmp_path)
+    document = assert_exact(command, options=("--auto-attach",), cwd=tmp_path)
     assert (document["job"], document["world"]) == ("check", 2)
+    assert "later_epoch" not in [gap["kind"] for gap in document["not_tested"]]
 
 
 @full
@@ -94,7 +99,7 @@ def test_an_unmodified_script_under_msrun(tmp_path: Path) -> None:
 )
 def test_mindspore_scripts(arguments: str, result: str, causes: list[tuple[str, str]], tmp_path: Path) -> None:
     command = [sys.executable, ROOT / "tests/support/programs/forgetful_mindspore_job.py", *arguments.split()]
-    document = run_check(command, options=("--json", "--steps", "6"), cwd=tmp_path).document
+    document = run_check(command, options=("--json", *ONE_KILL), cwd=tmp_path).document
     assert (document["result"], [one["kind"] for one in document["causes"]]) == (result, [kind for kind, _ in causes])
     assert all(text in one["text"] for one, (_, text) in zip(document["causes"], causes, strict=True))
 
@@ -123,7 +128,7 @@ def test_the_script_is_exact_if_it_forgets_nothing() -> None:
     ],
 )
 def test_forgotten_state_is_named(forgotten: str, result: str, kind: str, words: str) -> None:
-    checked = run_check([*FORGETFUL, forgotten], options=("--json", "--steps", "6"))
+    checked = run_check([*FORGETFUL, forgotten], options=("--json", *ONE_KILL))
     document = checked.document
     assert (document.get("result"), checked.code) == (result, 4 if result == "mismatch" else 5), checked.out
     assert document["causes"][0]["kind"] == kind, checked.out
@@ -150,6 +155,30 @@ with baft_torch.attach(model, [], job="manual") as ckpt:
             parameter.data.add_(parameter.grad, alpha=-0.1)
         ckpt.step()
 """
-    document = run_check([sys.executable, "-c", script], options=("--json", "--steps", "6")).document
+    document = run_check([sys.executable, "-c", script], options=("--json", *ONE_KILL)).document
     kinds = [cause["kind"] for cause in document["causes"]]
     assert (document["result"], kinds) == (("exact", []) if fenced else ("mismatch", ["unfenced_update"]))
+
+
+@full
+def test_an_unseeded_loop_with_workers_is_exact_in_all_epochs() -> None:
+    document = assert_exact([*EPOCHS, "workers", "unseeded"], options=("--seed",))
+    assert (document["kill_points"], document["compared_steps"]) == ([5, 7, 12], list(range(6, 19)))
+    assert document["not_tested"] == document["warnings"] == document["not_compared_values"] == []
+
+
+@full
+@pytest.mark.parametrize(
+    ("quirks", "options", "result", "words"),
+    [
+        ("workers augments", (), "mismatch", "dataloader_inexact"),
+        ("starts_over", (), "mismatch", "epoch_loop_not_resumable"),
+        ("evaluates", ("--kill-after", "3"), "incomplete", "rng_used_after_step"),
+        ("unseeded random_data", (*ONE_KILL, "--seed"), "mismatch", "set a seed in the script"),
+    ],
+    ids=lambda value: value if isinstance(value, str) else "",
+)
+def test_faults_that_an_early_kill_hides(quirks: str, options: tuple[str, ...], result: str, words: str) -> None:
+    checked = run_check([*EPOCHS, *quirks.split()], options=("--json", *options))
+    assert checked.document.get("result") == result, checked.out + checked.err
+    assert any(words in cause["text"] for cause in checked.document["causes"]), checked.out

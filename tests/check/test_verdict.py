@@ -8,10 +8,10 @@ import numpy as np
 import pytest
 
 from baft_client.process.check_probe import flatten
-from baftd.check.compare import Difference, Value, choose_kill_index
+from baftd.check.compare import Difference, Value
 from baftd.check.launcher import Run
 from baftd.check.procedure import _explain
-from baftd.check.protocol import Attached, Committed, Finished, Logged, Resumed, State
+from baftd.check.protocol import Attached, Committed, Finished, LiveObject, Logged, Observed, Resumed, State
 from baftd.check.trace import Trace
 from baftd.check.verdict import Verdict, judge, needs_control_run
 from baftd.errors import BaftError
@@ -45,7 +45,7 @@ def trace(steps: Iterable[int], change: Change = same, *, resumed: int = 0, job:
 
 def verdict(restarted: Change = same, killed: Change = same, control: Change | None = None) -> Verdict:
     controls = [] if control is None else [trace(ALL, control)]
-    return judge(trace(ALL), trace(BEFORE, killed), trace(AFTER, restarted, resumed=3), controls)
+    return judge(trace(ALL), trace(BEFORE, killed), [trace(AFTER, restarted, resumed=3)], controls)
 
 
 def kinds(found: Verdict) -> list[str]:
@@ -112,15 +112,16 @@ def test_a_constant_that_differs_between_runs_is_compared_with_its_saved_value()
     found = verdict(lambda step, rank: {"lr": "0.7"}, unseeded)  # a value of the process, like its PID
     assert (found.result, found.not_compared_values) == ("exact", ["lr"])
     runs = [trace(steps, lambda *_, text=text: {"F": text}, resumed=3) for steps, text in ((ALL, "a"), (BEFORE, "b"))]
-    assert judge(*runs, trace(AFTER, lambda *_: {"F": "c"}, resumed=3)).result == "mismatch"
+    assert judge(*runs, [trace(AFTER, lambda *_: {"F": "c"}, resumed=3)]).result == "mismatch"
 
 
 def test_a_warning_is_a_cause_only_if_the_runs_differ() -> None:
     killed = trace(BEFORE)
     killed.add(Logged("j", 0, "state_not_saved", {"reason": "a hook"}))
-    found = judge(trace(ALL), killed, trace(AFTER, resumed=3))
+    found = judge(trace(ALL), killed, [trace(AFTER, resumed=3)])
     assert (found.result, found.causes, found.warnings) == ("exact", [], ["state_not_saved: a hook"])
-    found = judge(trace(ALL), killed, trace(AFTER, since(4, W="x"), resumed=3))
+    assert "state_not_saved: a hook" in [gap.text for gap in found.not_tested]
+    found = judge(trace(ALL), killed, [trace(AFTER, since(4, W="x"), resumed=3)])
     assert (kinds(found), found.causes[0].text, found.warnings) == (["unsaved_state"], "state_not_saved: a hook", [])
 
 
@@ -138,7 +139,7 @@ def test_mindspore_warnings_are_quoted(event: str, expected: list[str]) -> None:
 
     restarted = trace(AFTER, lambda step, rank: {**mindspore(step, rank), "W": "x"}, resumed=3)
     restarted.add(Logged("j", 0, event, {"note": "the advice"}))
-    found = judge(trace(ALL, mindspore), trace(BEFORE, mindspore), restarted)
+    found = judge(trace(ALL, mindspore), trace(BEFORE, mindspore), [restarted])
     assert (kinds(found), found.warnings) == (expected, [])
     assert "the advice" in found.causes[0].text
     assert all("ops.dropout" in cause.text for cause in found.causes[1:])
@@ -149,7 +150,7 @@ def test_a_new_structure_is_exact_only_if_the_restart_loaded_it(is_before_kill: 
     reference, killed = trace(ALL), trace(BEFORE)
     for run in (reference, killed) if is_before_kill else (reference,):
         run.add(Logged("j", 0, "structure_changed", {"reason": "a group was added"}))
-    found = judge(reference, killed, trace(AFTER, resumed=3))
+    found = judge(reference, killed, [trace(AFTER, resumed=3)])
     assert (found.result, kinds(found)) == (result, [] if is_before_kill else ["structure_changed"])
 
 
@@ -159,8 +160,8 @@ def test_unsaved_state_is_a_cause_and_prevents_exact() -> None:
         reference.add(Logged("j", rank, "unsaved_state", {"type": "EMA", "name": "ema", "note": "add `ema`"}))
     reference.add(Logged("other", 0, "unsaved_state", {"type": "Other", "name": "", "note": "add it"}))
     for change, result in ((same, "incomplete"), (since(4, W="x"), "mismatch")):
-        found = judge(reference, trace(BEFORE), trace(AFTER, change, resumed=3))
-        assert (found.result, [cause.text for cause in found.causes]) == (result, ["add `ema`."])
+        found = judge(reference, trace(BEFORE), [trace(AFTER, change, resumed=3)])
+        assert (found.result, [cause.text for cause in found.causes]) == (result, ["unsaved_state: add `ema`"])
 
 
 @pytest.mark.parametrize(
@@ -175,12 +176,12 @@ def test_unsaved_state_is_a_cause_and_prevents_exact() -> None:
     ],
 )
 def test_a_restart_that_trains_other_steps_is_a_mismatch(restarted: Trace, kind: str) -> None:
-    found = judge(trace(ALL), trace(BEFORE), restarted)
+    found = judge(trace(ALL), trace(BEFORE), [restarted])
     assert (found.result, kinds(found)) == ("mismatch", [kind])
 
 
 def test_a_restart_must_end_where_the_training_ended() -> None:
-    assert kinds(judge(trace(ALL, last=0), trace(BEFORE), trace(range(4, 8), resumed=3))) == ["step_count"]
+    assert kinds(judge(trace(ALL, last=0), trace(BEFORE), [trace(range(4, 8), resumed=3)])) == ["step_count"]
 
 
 def test_a_step_counts_once_it_is_committed_and_all_ranks_have_reported_it() -> None:
@@ -193,8 +194,54 @@ def test_a_step_counts_once_it_is_committed_and_all_ranks_have_reported_it() -> 
     assert (run.steps, run.is_waiting) == ([1, 2], True)
 
 
-def test_the_kill_follows_a_prime_number_of_steps() -> None:
-    assert [choose_kill_index(steps) for steps in (2, 3, 4, 6, 9, 20, 200)] == [1, 1, 2, 3, 3, 7, 97]
+def test_a_mismatch_is_attributed_to_the_kill_before_it() -> None:
+    def chain(change: Change, resumed: int = 4) -> Verdict:
+        restarts = [trace([3, 4], change, resumed=2, last=4), trace([5, 6], change, resumed=resumed)]
+        return judge(trace(ALL), trace([1, 2]), restarts)
+
+    found = chain(same)
+    assert (found.result, found.kill_points, found.compared_steps) == ("exact", [2, 4], [3, 4, 5, 6])
+    assert [chain(since(step, W="x")).killed_after for step in (4, 5)] == [2, 4]
+    assert kinds(chain(same, resumed=2)) == ["not_resumed"]
+
+
+@pytest.mark.parametrize(
+    ("event", "run", "result"),
+    [
+        ("rng_used_after_step", 0, "incomplete"),
+        ("epoch_loop_not_resumable", 0, "incomplete"),
+        ("epoch_start_repeated", 2, "incomplete"),
+        ("dataloader_inexact", 0, "incomplete"),
+        ("dataloader_inexact", 2, "exact"),
+    ],
+)
+def test_exact_never_comes_with_a_warning_that_a_resume_would_differ(event: str, run: int, result: str) -> None:
+    runs = [trace(ALL), trace(BEFORE), trace(AFTER, resumed=3)]
+    runs[run].add(Logged("j", 1, event, {"reason": "it differs"}))
+    found = judge(*runs[:2], runs[2:])
+    assert (found.result, found.warnings, len(found.causes)) == (result, [], result != "exact")
+
+
+@pytest.mark.parametrize(
+    ("killed", "restarted", "result"),
+    [
+        pytest.param(same, same, "exact", id="restored"),
+        pytest.param(same, since(4, T="x"), "incomplete", id="tensor"),
+        pytest.param(same, since(4, count="x", best="x"), "incomplete", id="all-scalars"),
+        pytest.param(same, since(4, count="x"), "exact", id="one-scalar"),
+        pytest.param(same, lambda step, _: {"T": "x"} if step == 4 else {}, "exact", id="overwritten"),
+        pytest.param(since(1, T="y"), since(4, T="x"), "exact", id="timings"),
+    ],
+)
+def test_a_live_object_must_have_its_contents_after_a_restart(killed: Change, restarted: Change, result: str) -> None:
+    runs = [trace(ALL), trace(BEFORE), trace(AFTER, resumed=3)]
+    for run, change in zip(runs, (same, killed, restarted), strict=True):
+        for step in run.steps:
+            items = dict.fromkeys(("T", "count", "best"), str(step)) | change(step, 1)
+            run.add(Observed("j", 1, step, {"the EMA `ema`": LiveObject({"T": items.pop("T")}, items)}))
+    found = judge(*runs[:2], runs[2:])
+    assert found.result == result
+    assert all("the EMA `ema`" in cause.text for cause in found.causes)
 
 
 def test_flattening_keeps_every_difference() -> None:

@@ -1,4 +1,4 @@
-"""`baftd check` finds that the training programs of these integrations resume exactly."""
+"""With its default kills, `baftd check` finds that the training programs of these integrations resume exactly."""
 
 from __future__ import annotations
 
@@ -10,10 +10,11 @@ from typing import Any
 
 import pytest
 
+from scripts.harness.daemon import ROOT
 from tests.support.check import assert_exact
 from tests.support.framework_jobs import framework_path
 
-pytestmark = [pytest.mark.full, pytest.mark.timeout(1200)]  # each test starts its framework three times
+pytestmark = [pytest.mark.full, pytest.mark.timeout(1200)]  # each test starts its framework up to five times
 
 OPTIONS: dict[str, dict[str, Any]] = {
     "accelerate": {"job": "job", "scaler": True, "stateful": True},
@@ -33,5 +34,15 @@ def test_check_says_exact(name: str, tmp_path: Path) -> None:
     env = {**os.environ, "GLOO_SOCKET_IFNAME": "lo", "LOCAL_DEFAULT_PATH": str(tmp_path)}
     if name not in PREINSTALLED:
         env["PYTHONPATH"] = str(framework_path(name))
-    steps = "4" if name == "torchtitan" else "6"  # its last step writes an export, which the next run would load
-    assert_exact(command, options=("--steps", steps), env=env, cwd=tmp_path)
+    # TorchTitan's last step writes an export, which the next run would load.
+    options = ("--steps", "4") if name == "torchtitan" else ()
+    assert_exact(command, options=options, env=env, cwd=tmp_path)
+
+
+@pytest.mark.parametrize("name", ["lightning", "transformers", "mindspore"])
+def test_an_unmodified_script_is_exact_in_several_epochs(name: str, tmp_path: Path) -> None:
+    command = [sys.executable, ROOT / f"tests/support/programs/unmodified/{name}_script.py"]
+    env = {**os.environ, "SCENARIO": json.dumps({"epochs": 3})}
+    document = assert_exact(command, options=("--auto-attach",), env=env, cwd=tmp_path)
+    assert len(document["kill_points"]) > 1
+    assert {gap["kind"] for gap in document["not_tested"]} <= {"later_steps", "epoch_end"}

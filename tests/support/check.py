@@ -14,6 +14,8 @@ from typing import Any
 from scripts.harness.daemon import ROOT
 
 CHECK = (sys.executable, "-m", "baftd.cli.main", "check")
+ONE_KILL = ("--steps", "6", "--kill-after", "3")
+"""Options for a quick check, which launches the command three times."""
 
 
 @dataclass
@@ -40,7 +42,7 @@ def check_environment(env: Mapping[str, str] | None = None) -> dict[str, str]:
 def run_check(
     command: Sequence[object],
     *,
-    options: Sequence[str] = ("--steps", "6"),
+    options: Sequence[str] = ONE_KILL,
     env: Mapping[str, str] | None = None,
     cwd: Path | None = None,
     timeout: float = 1200,
@@ -56,9 +58,7 @@ def run_check(
     return Checked(check.returncode, out, err)
 
 
-def assert_exact(
-    command: Sequence[object], *, options: Sequence[str] = ("--steps", "6"), **arguments: Any
-) -> dict[str, Any]:
+def assert_exact(command: Sequence[object], *, options: Sequence[str] = ONE_KILL, **arguments: Any) -> dict[str, Any]:
     """Assert that `command` resumes exactly, and return the JSON document. The arguments are those of `run_check`."""
     checked = run_check(command, options=("--json", *options), **arguments)
     assert checked.code == 0, checked.out + checked.err

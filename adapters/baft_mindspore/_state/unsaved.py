@@ -27,8 +27,7 @@ from baft_client.adapter._unsaved.fingerprint import (
     is_interpolation,
     spread,
 )
-from baft_client.adapter._unsaved.graph import Edge, Member, Node, ObjectGraph, class_attribute
-from baft_client.adapter._unsaved.search import (
+from baft_client.adapter._unsaved.framework import (
     ADD_TO_EXTRA,
     NEW_JOB_NAME,
     Candidate,
@@ -36,6 +35,7 @@ from baft_client.adapter._unsaved.search import (
     SavedObjects,
     generator_candidate,
 )
+from baft_client.adapter._unsaved.graph import Edge, Member, Node, ObjectGraph, class_attribute
 from baft_mindspore._state.registry import StateRegistry
 from baft_mindspore._state.walk import cell_internals
 from baft_mindspore._util.framework import OPTIMIZERS, SCHEDULERS

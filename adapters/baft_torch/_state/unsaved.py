@@ -21,8 +21,7 @@ from baft_client.adapter._unsaved.fingerprint import (
     is_interpolation,
     spread,
 )
-from baft_client.adapter._unsaved.graph import MAX_ITEMS, Edge, Member, Node, ObjectGraph, class_attribute
-from baft_client.adapter._unsaved.search import (
+from baft_client.adapter._unsaved.framework import (
     ADD_TO_EXTRA,
     NEW_JOB_NAME,
     Candidate,
@@ -31,6 +30,7 @@ from baft_client.adapter._unsaved.search import (
     generator_candidate,
     has_state_dict,
 )
+from baft_client.adapter._unsaved.graph import MAX_ITEMS, Edge, Member, Node, ObjectGraph, class_attribute
 from baft_torch._device.tensors import is_freed
 from baft_torch._state.state import TrainingState
 

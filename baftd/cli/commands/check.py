@@ -2,8 +2,8 @@
 
     baftd check -- torchrun --nproc-per-node 8 train.py
 
-Runs the command for some steps, then again with a SIGKILL and a restart in between, and compares the
-saved state of every step. It uses a private daemon and temporary storage, so your checkpoints are not
+Runs the command for some steps, then again with a SIGKILL and a restart at several points, and compares
+the saved state of every step. It uses a private daemon and temporary storage, so your checkpoints are not
 affected. Whatever else the script does, such as writing files or logging metrics, happens in every run.
 
 Exits with 0 if the resume is exact, 4 if it is not, 5 if that cannot be decided, and 1 if the command fails.
@@ -43,12 +43,16 @@ _EXIT_CODES = {
     "incomplete": Degraded.exit_code,
 }
 _NOTICE = (
-    "the command will run up to 4 times, with a private daemon and temporary checkpoints. Its own side effects, such "
+    "the command will run several times, with a private daemon and temporary checkpoints. Its own side effects, such "
     "as writing files or logging to an experiment tracker, will happen each time."
 )
 _OUTPUT_LINES = 30
 _MAX_VALUES = 6
 _count = partial(integer_argument, positive=True, maximum=10**9 - 1)
+
+
+def _counts(text: str) -> list[int]:
+    return sorted({_count(each) for each in text.split(",")})
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -58,7 +62,18 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.usage = "baftd check [OPTIONS] [SETTINGS] -- COMMAND [ARGUMENT ...]"
     parser.add_argument("--steps", type=_count, default=20, metavar="N", help="saved steps to train, at least 2 [20]")
     parser.add_argument(
-        "--kill-after", type=_count, metavar="K", help="kill after K saved steps [the largest prime up to N/2]"
+        "--kill-after",
+        type=_counts,
+        metavar="K[,K...]",
+        help="kill after these numbers of saved steps [up to three points, in the first epoch and in later ones]",
+    )
+    parser.add_argument(
+        "--seed",
+        type=partial(integer_argument, maximum=2**31 - 1),
+        nargs="?",
+        const=1,
+        metavar="N",
+        help="seed the global random generators of a script that does not, by default with 1",
     )
     parser.add_argument(
         "--auto-attach", action="store_true", help="check an unmodified Transformers, Lightning or MindSpore script"
@@ -108,8 +123,9 @@ def run(arguments: argparse.Namespace) -> int:
         auto_attach_job=re.sub(r"(?<=.)-train\d+$", "", arguments.job or "check") if arguments.auto_attach else None,
         on_output=_forward if arguments.verbose else lambda data: None,
         on_progress=lambda saved, expected: progress.show("training", saved, expected),
+        seed=arguments.seed,
     )
-    options = Options(arguments.steps, arguments.kill_after, arguments.job, arguments.timeout)
+    options = Options(arguments.steps, arguments.kill_after or (), arguments.job, arguments.timeout, arguments.seed)
     report(_NOTICE)
     try:
         verdict = run_check(options, lambda: open_launcher(command, settings), report=report, show_output=show_output)
@@ -127,9 +143,9 @@ def run(arguments: argparse.Namespace) -> int:
 def _check_usage(arguments: argparse.Namespace) -> None:
     if arguments.steps < 2:
         raise UsageError("--steps must be at least 2: one step before the kill, and one after it.")
-    if arguments.kill_after is not None and arguments.kill_after >= arguments.steps:
+    if arguments.kill_after is not None and arguments.kill_after[-1] >= arguments.steps:
         raise UsageError(
-            f"--kill-after {arguments.kill_after} leaves none of the {arguments.steps} steps to compare.",
+            f"--kill-after {arguments.kill_after[-1]} leaves none of the {arguments.steps} steps to compare.",
             hint="Raise --steps.",
         )
     if arguments.timeout < 1:
@@ -150,42 +166,45 @@ def _print_verdict(verdict: Verdict) -> None:
     if verdict.tensor_difference is not None and not (verdict.difference and verdict.difference.tensors):
         _print_difference("first difference in tensors", verdict.tensor_difference)
     for cause in verdict.causes:
-        print_wrapped(f"{'likely cause' if verdict.result == 'mismatch' else 'not checked'}: {cause.text}")
+        print_wrapped(f"{'likely cause' if verdict.result == 'mismatch' else 'problem'}: {cause.text}")
     if verdict.nondeterminism is not None and verdict.not_compared_tensors:
         _print_difference("two runs without a restart differ", verdict.nondeterminism)
+        seed = "pass --seed" if verdict.seed is None else "seed the generators that the script creates"
         print_wrapped(
-            "To compare all tensors, seed every random generator and select deterministic kernels, for example with "
+            f"To compare all tensors, {seed} and select deterministic kernels, for example with "
             "`torch.use_deterministic_algorithms(True)` or `mindspore.set_deterministic(True)`.",
             hanging=0,
         )
     if names := [*verdict.not_compared_tensors, *verdict.not_compared_values]:
         print_wrapped(f"not compared, because they also differ without a restart: {format_names(names)}")
     for warning in verdict.warnings:
-        print_wrapped(f"warning: {warning}")
-    if verdict.result == "exact":
-        print_wrapped(
-            f"note: state that first changes after step {verdict.steps[-1]}, such as at the end of an epoch, was not "
-            "tested. To test it, shorten the epoch, or set --kill-after and --steps beyond that point."
-        )
+        if all(gap.text != warning for gap in verdict.not_tested):
+            print_wrapped(f"warning: {warning}")
+    for gap in verdict.not_tested:
+        print_wrapped(f"not tested: {gap.text}")
 
 
 def _format_headline(verdict: Verdict) -> str:
     job = f"job {verdict.job} ({pluralize(verdict.world, 'rank')})"
     if verdict.result == "mismatch":
         return f"mismatch: {job} does not resume exactly after SIGKILL at step {verdict.killed_after}."
+    if verdict.result == "nondeterministic":
+        return (
+            f"nondeterministic: {job} differs between runs without a restart, so the check cannot tell whether it "
+            f"resumes exactly. {pluralize(len(verdict.not_compared_tensors), 'tensor')} could not be compared."
+        )
+    *earlier, latest = verdict.kill_points
+    kills = f"steps {', '.join(map(str, earlier))} and {latest}" if earlier else f"step {latest}"
+    if verdict.result == "incomplete":
+        if any(cause.kind == "unsaved_state" for cause in verdict.causes):
+            return f"incomplete: {job} changes state that its checkpoints lack."
+        return f"incomplete: {job} showed no difference after SIGKILL at {kills}, but another restart may differ."
     first, last = verdict.compared_steps[0], verdict.compared_steps[-1]
     matches = (
         f"{pluralize(verdict.compared_tensors, 'tensor')} and {pluralize(verdict.compared_values, 'other value')} "
         f"match the uninterrupted run bit for bit at {f'step {last}' if first == last else f'steps {first} to {last}'}"
     )
-    resumed = f"resumed after SIGKILL at step {verdict.killed_after}"
-    if verdict.result == "exact":
-        return f"exact: {job} {resumed}, and {matches}."
-    if verdict.result == "incomplete":
-        lacks = any(cause.kind == "unsaved_state" for cause in verdict.causes)
-        problem = "changes state that its checkpoints lack" if lacks else "changes its structure after the kill"
-        return f"incomplete: {job} {problem}. It {resumed}, and the saved {matches}."
-    return f"nondeterministic: {job} differs between runs without a restart. It {resumed}; the remaining {matches}."
+    return f"exact: {job} resumed after SIGKILL at {kills}, and {matches}."
 
 
 def _print_difference(title: str, difference: Difference) -> None:

@@ -74,6 +74,10 @@ class CheckProbe:
         self._write(protocol.State(self._job, self._rank, step, digests, values))
         self.pending_step = step
 
+    def observed(self, step: int, objects: dict[str, protocol.LiveObject]) -> None:
+        """Report the script's live objects at the end of `step`."""
+        self._write(protocol.Observed(self._job, self._rank, step, objects))
+
     def committed(self, step: int) -> None:
         """Report that all ranks have saved `step`. Does not return if the run ends there."""
         plan = self._plan

@@ -1,6 +1,7 @@
 """A NumPy loop for `baftd check`. The arguments name its quirks."""
 
 import os
+import random
 import sys
 import time
 from pathlib import Path
@@ -13,6 +14,9 @@ from baftd.settings import Settings
 quirks = dict(word.partition("=")[::2] for word in sys.argv[1:])
 rank = int(os.environ.get("RANK", "0"))
 weights, rng = np.zeros(64), np.random.default_rng(rank)
+if "unseeded" in quirks:
+    weights += np.random.rand(64) + random.random()
+average = np.zeros(64)
 position = {"batch": 0}
 settings = Settings(run_dir=Path(quirks["run_dir"]), shm_dir=Path(quirks["shm_dir"])) if "run_dir" in quirks else None
 
@@ -48,6 +52,8 @@ with baft_client.attach_arrays(
             weights += rng.normal(size=64) * position["batch"]
             if step >= int(quirks.get("noisy_from", 1 << 30)):
                 weights += np.random.default_rng().normal()
+        if "forgets_average" in quirks:
+            average = 0.9 * average + 0.1 * weights
         ckpt.step()
         if "saves" in quirks:
             ckpt.save(pin="best")

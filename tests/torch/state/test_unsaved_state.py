@@ -197,6 +197,16 @@ def test_state_that_another_job_saves_is_not_reported(daemon: Daemon, warnings: 
     assert warnings() == []
 
 
+def test_a_hook_of_a_saved_object_does_not_save_what_it_refers_to(daemon: Daemon, warnings: Any) -> None:
+    def script(model, optimizer):
+        curriculum = Curriculum()
+        schedule = lr_scheduler.LambdaLR(optimizer, lambda _: 1 / curriculum.length)
+        return lambda step: (curriculum.advance(), schedule.step()), {"schedule": schedule}
+
+    train(daemon, script, 4, save=True)
+    assert [each["name"] for each in warnings()] == ["curriculum"]
+
+
 class Momentum(SGD):
     """Keeps its momentum outside of `state`, under keys that a restart cannot recognize."""
 

@@ -30,7 +30,7 @@ from typing import Any, NamedTuple
 
 __all__ = [
     "ATOMS", "MAX_ITEMS", "CallStack", "Edge", "Item", "Member", "Node", "ObjectGraph", "class_attribute",
-    "closure_variables",
+    "closure_variables", "is_library_class", "is_user_class",
 ]  # fmt: skip
 
 MAX_DEPTH = 6
@@ -39,7 +39,7 @@ MAX_ITEMS = 100
 """Number of items that are visited in a container, which may be a whole dataset."""
 
 ATOMS = frozenset({type(None), bool, int, float, complex, str, bytes})
-_OWN_PACKAGES = frozenset({"baftd", "baft_client", "baft_torch", "baft_mindspore"})
+_OWN_PACKAGES = frozenset({"baftd", "baft_client", "baft_torch", "baft_mindspore", "baft_jax"})
 _SEQUENCES: tuple[Any, ...] = (list, tuple, deque)
 
 
@@ -93,6 +93,23 @@ class Node:
         if isinstance(self.key, _Variable):
             return self.key.scope
         return self.parent.scope if self.parent is not None else ""
+
+    @property
+    def description(self) -> str:
+        """Return a phrase for the object, such as "the EMAModel `ema` in main()"."""
+        kind = type(self.value).__name__
+        if name := self.name:
+            return f"the {kind} `{name}`" + (f" in {self.scope}" if self.scope else "")
+        if self.parent is not None and type(self.key) is str:
+            return f"the {kind} in the attribute `{self.key}` of {type(self.parent.value).__name__}"
+        return f"an object of type {kind}"
+
+    def ancestors(self) -> Iterator[Node]:
+        """Yield the nodes on the path to this one, nearest first."""
+        node = self.parent
+        while node is not None:
+            yield node
+            node = node.parent
 
 
 @dataclass
@@ -240,6 +257,22 @@ def _is_user_code(namespace: dict[str, Any]) -> bool:
     if package in _OWN_PACKAGES or package in sys.stdlib_module_names:
         return False
     return package in ("__main__", "__mp_main__") or ("site-packages" not in path and "dist-packages" not in path)
+
+
+def _globals_of(kind: type) -> dict[str, Any]:
+    name = str(class_attribute(kind, "__module__") or "builtins")
+    return _namespace(sys.modules.get(name)) or {"__name__": name}
+
+
+def is_user_class(kind: type) -> bool:
+    """Return True for a class of the main script or of a module that is not installed."""
+    return _is_user_code(_globals_of(kind))
+
+
+def is_library_class(kind: type) -> bool:
+    """Return True for a class of an installed package other than baftd."""
+    package = _package(_globals_of(kind))
+    return not (package in _OWN_PACKAGES or package in sys.stdlib_module_names or is_user_class(kind))
 
 
 def _global_variables(namespace: dict[str, Any], names: Iterable[str] | None = None) -> list[Edge]:

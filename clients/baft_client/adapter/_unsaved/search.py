@@ -5,100 +5,32 @@ from __future__ import annotations
 import os
 import re
 import weakref
-from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import dataclass, field
-from types import FunctionType
-from typing import Any, ClassVar
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
+from functools import partial
+from types import FunctionType, MethodType
 
+from baft_client._check import CheckedRunner
 from baft_client.adapter import rng
 from baft_client.adapter._unsaved.fingerprint import Fingerprint, Fingerprinter, changed_values, is_mirrored
-from baft_client.adapter._unsaved.graph import CallStack, Edge, Node, ObjectGraph, class_attribute
+from baft_client.adapter._unsaved.framework import (
+    ADD_TO_EXTRA,
+    Candidate,
+    Framework,
+    SavedObjects,
+    default_candidate,
+    has_state_dict,
+)
+from baft_client.adapter._unsaved.graph import CallStack, Edge, Node, ObjectGraph, class_attribute, is_library_class
+from baft_client.adapter._unsaved.live import LiveObjects
 from baftd.bootstrap._baftd_hooks import JOB_VARIABLE
 from baftd.errors import UsageError
 from baftd.telemetry import Logger
 
-__all__ = [
-    "ADD_TO_EXTRA", "NEW_JOB_NAME", "SEARCH_STEPS", "Candidate", "Framework", "SavedObjects", "UnsavedStateSearch",
-    "generator_candidate", "has_state_dict",
-]  # fmt: skip
+__all__ = ["SEARCH_STEPS", "SavedObjects", "UnsavedStateSearch", "has_state_dict"]
 
 SEARCH_STEPS = (1, 2, 3, 4, 8, 16, 32)
 """The step boundaries of a run at which the search looks. What the first step initializes is not a change."""
-
-ADD_TO_EXTRA = "Add it to extra: extra={{{key!r}: {name}}}"
-NEW_JOB_NAME = ", under a new job name if this job already has checkpoints"
-
-
-@dataclass
-class Candidate:
-    """An object that may hold training state."""
-
-    node: Node
-    remedy: str = ADD_TO_EXTRA + NEW_JOB_NAME
-    """How to save it, as a format string with the fields `key` and `name`."""
-    event: str = "unsaved_state"
-    problem: str = "changes during training but is not saved, so a restart resets it"
-    changes_needed: int = 1
-    """Number of looks that must see a change before it is reported. With 0, its existence is enough."""
-    changes_every_step: bool = False
-    """True if it is training state only if every look sees a change."""
-    is_certain: Callable[[Fingerprint, Fingerprint], bool] | None = None
-    """Tells from two fingerprints whether no script could recompute the state after a restart."""
-    only_if_certain: bool = False
-    """True if a change is reported only when `is_certain` holds."""
-    reseeded: Callable[[Any, Any], bool] | None = None
-    """For a generator, tells from two results of `Framework.generator_state` whether it was seeded in between."""
-    anchor: object = None
-    """The object whose identity makes it the same candidate in the next step, if that is not the value itself."""
-    independent: bool = False
-    """True if saving an object that holds it does not save it."""
-
-
-@dataclass
-class SavedObjects:
-    """What the checkpoint has, as live objects."""
-
-    direct: list[object] = field(default_factory=list)
-    """Objects that are saved without their other attributes, such as modules and optimizers."""
-    holders: list[object] = field(default_factory=list)
-    """Objects that save themselves. What they hold is assumed to be part of their state."""
-    data: list[object] = field(default_factory=list)
-    """Plain data that is saved. An object counts as saved if the script copies its state here."""
-
-
-class Framework(ABC):
-    """What the search needs from an adapter. No method may run the inspected objects' code or modify them."""
-
-    message_fields: ClassVar[Mapping[str, str]] = {}
-    """The log field for the message, by event, where that is not "note"."""
-
-    @abstractmethod
-    def saved(self) -> SavedObjects:
-        """Return what is saved now. It is called first in every look."""
-
-    @abstractmethod
-    def children(self, value: Any) -> Iterable[Edge] | None:
-        """Return the edges of one of the framework's objects, or None to use its attributes and items."""
-
-    @abstractmethod
-    def contents(self, value: Any) -> object:
-        """Return the state of one of the framework's objects, and any other object as it is.
-
-        The state of a tensor is a `Sample` or a scalar, or None if it is saved or cannot be read.
-        """
-
-    @abstractmethod
-    def candidate(self, node: Node, default: Candidate | None) -> Candidate | None:
-        """Return how to watch an object that is not saved, or None. `default` is the generic answer."""
-
-    def generator_state(self, generator: Any) -> object:
-        """Return the argument for `Candidate.reseeded`."""
-        return rng.state_of(generator)
-
-    def is_saved_with_holder(self, node: Node) -> bool:
-        """Return False for an object that is known not to be part of the state of the object that holds it."""
-        return True
 
 
 @dataclass
@@ -116,7 +48,8 @@ class _Watch:
 class UnsavedStateSearch:
     """Reports each object that training changes and the checkpoint lacks, once."""
 
-    def __init__(self, framework: Framework, log: Logger) -> None:
+    def __init__(self, framework: Framework, log: Logger, check: CheckedRunner | None = None) -> None:
+        self._live = LiveObjects(framework, log, check)
         self._framework = framework
         self._log = log
         self._graph = ObjectGraph(framework.children)
@@ -125,6 +58,8 @@ class UnsavedStateSearch:
     def on_step(self, steps_in_run: int, step: int) -> UsageError | None:
         """Look for changes if this is one of `SEARCH_STEPS`. Call it on the training thread, at the end of a step.
 
+        Under `baftd check`, it looks at every step.
+
         Args:
             steps_in_run: Number of step boundaries since `resume()`, including this one. Each may add many steps.
             step: The job's step, for the log.
@@ -132,7 +67,9 @@ class UnsavedStateSearch:
         Returns:
             The error for strict mode, if a resume would certainly be wrong.
         """
-        if steps_in_run not in SEARCH_STEPS:
+        if self._live.is_checked:
+            self._live.report(step)
+        elif steps_in_run not in SEARCH_STEPS:
             return None
         try:
             findings = self._look()
@@ -140,7 +77,7 @@ class UnsavedStateSearch:
             self._log.warning("state_not_checked", step=step, reason=f"the search for unsaved state raised {error!r}")
             return None
         finally:
-            if steps_in_run == SEARCH_STEPS[-1]:
+            if steps_in_run == SEARCH_STEPS[-1] and not self._live.is_checked:
                 self._watches.clear()
         problem = None
         for candidate, is_certain in findings:
@@ -188,13 +125,13 @@ class UnsavedStateSearch:
 
     def _reachable(self, holders: Iterable[object], boundary: set[int]) -> set[int]:
         def enter(node: Node) -> bool:
-            return id(node.value) not in boundary and self._framework.is_saved_with_holder(node)
+            return id(node.value) not in boundary and not _is_hook(node) and self._framework.is_saved_with_holder(node)
 
         return {id(node.value) for node in self._graph.walk([(None, each) for each in holders], enter=enter, own=True)}
 
     def _candidates(self, roots: Iterable[Edge], left_out: set[int]) -> Iterator[Candidate]:
         for node in self._graph.walk(roots):
-            if id(node.value) not in left_out and (found := self._framework.candidate(node, _default_candidate(node))):
+            if id(node.value) not in left_out and (found := self._framework.candidate(node, default_candidate(node))):
                 yield found
 
     def _outermost(self, findings: list[tuple[Candidate, bool]], boundary: set[int]) -> list[tuple[Candidate, bool]]:
@@ -218,28 +155,15 @@ class UnsavedStateSearch:
         ]
 
 
-def has_state_dict(value: object) -> bool:
-    """Return True if the object's class defines `state_dict()` and `load_state_dict()`, other than as empty hooks."""
-    save, load = (class_attribute(type(value), name) for name in ("state_dict", "load_state_dict"))
-    if type(save) is FunctionType and not (save.__code__.co_names or save.__closure__):  # it reads nothing
+def _is_hook(node: Node) -> bool:
+    """Return True for a function that was handed to a library's object, which does not save what the function uses.
+
+    The functions of a data pipeline are an exception, because a restart may run them again to restore its position.
+    """
+    if type(node.value) not in (FunctionType, MethodType, partial):
         return False
-    return save is not None and load is not None
-
-
-def generator_candidate(node: Node, reseeded: Callable[[Any, Any], bool]) -> Candidate:
-    """Return the candidate for a random number generator."""
-    # One change is not enough: an evaluation that seeds it every time always leaves it in the same state.
-    return Candidate(node, ADD_TO_EXTRA, changes_needed=2, reseeded=reseeded)
-
-
-def _default_candidate(node: Node) -> Candidate | None:
-    if rng.is_generator(node.value):
-        return generator_candidate(node, rng.was_reseeded)
-    if not has_state_dict(node.value):
-        return None
-    # An evaluation's data also has a position, but starts over every time.
-    is_data = class_attribute(type(node.value), "__iter__") is not None
-    return Candidate(node, changes_needed=2 if is_data else 1, changes_every_step=is_data)
+    owners = [kind for each in node.ancestors() if not issubclass(kind := type(each.value), dict | list | tuple)]
+    return bool(owners) and is_library_class(owners[0]) and not any(class_attribute(k, "__iter__") for k in owners)
 
 
 def _is_explained(
@@ -265,13 +189,10 @@ def _describe(candidate: Candidate) -> tuple[str, str]:
     """Return the problem and the remedy."""
     node = candidate.node
     kind, name = type(node.value).__name__, node.name
-    where = f" in {node.scope}" if node.scope else ""
-    subject, path = f"the {kind} `{name}`{where}" if name else f"an object of type {kind}", name
-    if not name and node.parent is not None and type(node.key) is str:
-        subject, path = f"the {kind} in the attribute `{node.key}` of {type(node.parent.value).__name__}", node.key
+    path = name or (node.key if type(node.key) is str else "")
     last = re.search(r"([^\W\d]\w*)(?:'])?$", path)
     key = last[1].strip("_") if last else kind.lower()
     remedy = candidate.remedy.format(key=key, name=name or "...")
     if JOB_VARIABLE in os.environ and candidate.remedy.startswith(ADD_TO_EXTRA):
         remedy += ". With --auto-attach, save it in a callback that has state_dict() and load_state_dict() instead"
-    return f"{subject} {candidate.problem}", remedy
+    return f"{node.description} {candidate.problem}", remedy
