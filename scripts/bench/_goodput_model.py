@@ -1,4 +1,4 @@
-"""A first-order model of wasted time, after Young (1974). It picks intervals and projects costs to large clusters."""
+"""A first-order model of wasted time, after Young (1974). It picks each method's interval."""
 
 from __future__ import annotations
 
@@ -8,10 +8,7 @@ from dataclasses import dataclass
 
 from _goodput_analysis import Cost
 
-__all__ = ["DEVICE_MTBF", "MethodModel"]
-
-DEVICE_MTBF = 54 * 86400 * 16384 / 419
-"""Seconds between failures of one device. Llama 3's report has 419 unplanned interruptions in 54 days on 16,384."""
+__all__ = ["MethodModel"]
 
 
 @dataclass(frozen=True)
@@ -22,8 +19,6 @@ class MethodModel:
     checkpoint: float
     min_interval: int = 1
     """Steps that a checkpoint takes to finish."""
-    per_failure: float = 0.0
-    """Time to exit, to start and to load."""
 
     @classmethod
     def of(cls, cost: Cost) -> MethodModel:
@@ -38,7 +33,7 @@ class MethodModel:
 
     def waste(self, interval: int, mtbf: float) -> float:
         """Return the wasted time per second of training, with `mtbf` seconds between failures."""
-        per_failure = self.lost_steps(interval) * self.step + self.per_failure
+        per_failure = self.lost_steps(interval) * self.step
         return self.checkpoint / (interval * self.step) + per_failure / mtbf
 
     def best_interval(self, mtbf: float) -> int:

@@ -3,7 +3,7 @@
 Each method first runs without failures, which measures what a checkpoint costs. It then trains through SIGKILLs,
 SIGTERMs and exceptions under python or torchrun, at the interval that is best for that cost and failure rate. Start-up
 counts as waste. The other methods restart cold; baftd runs with `--warm-restart`, and again on default settings.
-docs/benchmarks.md describes the accounting, and plot_goodput.py draws the result.
+docs/benchmarks.md describes the accounting.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from pathlib import Path
 sys.path.append(str(Path(__file__).resolve().parents[2]))
 
 from _goodput_analysis import Attempt, Cost, Failure, Waste, failure_schedule, measure_cost, waste_ratio
-from _goodput_model import DEVICE_MTBF, MethodModel
+from _goodput_model import MethodModel
 from _goodput_run import Launcher, available_peers, launcher, start_fork_server
 from _report import Report, make_parser, median
 from _restarts import Setup, exit_on_sigterm, restarting_job
@@ -37,7 +37,6 @@ STRETCHES = (1, 3, 9)
 """Factors for a peer's interval, tried in turn if its background saves leave too few steps to compare with."""
 COST_INTERVALS = {"torch_save": 3, "dcp": 6, "dlrover": 3}
 """Steps between the other methods' checkpoints while their cost is measured."""
-DEVICES = (1_000, 16_000)
 SAMPLE_INTERVAL = 0.25
 MEMORY_STEPS = 16
 """Steps after the timed part of baftd's run, during which it writes a durable checkpoint."""
@@ -135,8 +134,8 @@ class Bench:
         how = f"stall and slowdown per checkpoint; {cost.step * 1e3:.0f} ms steps, n={len(cost.totals)}"
         self.add(f"{method}_cost_ms", median(cost.totals), "ms", how, scale=1e3)
 
-    def baftd_steady(self) -> tuple[Cost, int]:
-        """Run baftd without failures. Return its cost and the interval that it chose."""
+    def baftd_steady(self) -> Cost:
+        """Run baftd without failures, and return its cost."""
         timed = self.scale.warm_up + self.scale.steady
         with self.launch("none") as job:
             without = self.check("none", job.attempt(3))
@@ -179,7 +178,7 @@ class Bench:
         how = f"slowest of the next {self.scale.warm_up} steps, which include the first snapshot and its audit"
         self.add("worst_early_step_ratio", (worst / cost.step, 0), "", how)
         self._add_memory(attempt, samples, window)
-        return cost, interval
+        return cost
 
     def _add_memory(self, attempt: Attempt, samples: DaemonSamples, window: slice) -> None:
         state = sum(rank[0]["state_bytes"] for rank in attempt.events("done"))
@@ -253,32 +252,20 @@ class Bench:
         self.add(f"{name}_wall_clock_waste", (1 - kept / elapsed, 0), "%", how, scale=100)
         return waste
 
-    def project(self, method: str, model: MethodModel, interval: int | None = None) -> None:
-        """Report the modeled waste of large clusters, at the best interval and at `interval`, if given."""
-        for devices in DEVICES:
-            mtbf = DEVICE_MTBF / devices
-            intervals = {"": model.best_interval(mtbf), **({} if interval is None else {"_default": interval})}
-            for suffix, steps in intervals.items():
-                how = f"a model, not a measurement: a failure every {mtbf / 3600:.1f} h, interval {steps}"
-                waste = (model.waste(steps, mtbf), 0.0)
-                self.add(f"model_{devices}_devices_{method}{suffix}_waste", waste, "%", how, scale=100)
-
     def compare(self, peers: list[str], seed: int, *, steady: bool) -> None:
         """Run all methods under the same failures. `steady` adds baftd's long run without any."""
         schedule = failure_schedule(self.scale.failures, self.scale.mean_steps, JOBS[self.job], seed)
         launch, wastes = "python" if self.job == "plain" else "torchrun", {}
         for method in ("baftd", *peers):
             is_steady = steady and method == "baftd"
-            cost, chosen = self.baftd_steady() if is_steady else (self.fixed_interval_cost(method), None)
+            cost = self.baftd_steady() if is_steady else self.fixed_interval_cost(method)
             model = MethodModel.of(cost)
             interval = model.best_interval(self.scale.mean_steps * cost.step)
             setup = Setup(method, launch, interval, cost.step, self.tiny, warm=method == "baftd")
-            waste = wastes[method] = self.run_failures(method, setup, cost, schedule)
+            wastes[method] = self.run_failures(method, setup, cost, schedule)
             if method == "baftd":
                 default = replace(setup, interval=0, warm=False)
                 wastes["default"] = self.run_failures("baftd_default", default, cost, schedule)
-            # On a cluster, most failures are hardware faults, which leave no time to save and no warm process.
-            self.project(method, replace(model, per_failure=statistics.median(waste.loads)), chosen)
         if peers:
             best = min(peers, key=lambda method: wastes[method].shares()["waste"])
             ours, theirs = wastes["baftd"], wastes[best]

@@ -1,8 +1,8 @@
-"""scripts/bench/goodput.py --quick resumes each method exactly through real failures, and its report can be plotted."""
+"""scripts/bench/goodput.py --quick resumes each method exactly through real failures."""
 
 import pytest
 
-from tests.support.bench import plot_labels, quick
+from tests.support.bench import quick
 
 pytestmark = pytest.mark.full
 
@@ -30,6 +30,3 @@ def test_quick_compares_the_methods(tmp_path, job, prefix):
     best = min(waste["torch_save"], waste["dcp"])
     assert values["waste_ratio_best_peer"] == pytest.approx(waste["baftd"] / best)
     assert values["default_waste_ratio_best_peer"] == pytest.approx(waste["baftd_default"] / best)
-    labels = plot_labels(report, tmp_path)
-    assert "DCP async_save" in labels
-    assert "DLRover" not in labels
