@@ -67,24 +67,30 @@ def test_the_pytorch_example_resumes_after_a_kill_with_the_same_losses(shell):
     expected = re.findall(r"^step \d+ loss .*", output, re.M)
     assert len(expected) == 640
 
-    script = script.replace('job="demo"', 'job="killed"')
-    (shell.cwd / "train.py").write_text(script)
+    shell.run("baftd rm --job demo --yes; baftd stop")
     kill = "        if ckpt.steps == 300:\n            ckpt.save(durable=False)\n        if ckpt.steps == 310:\n"
     (shell.cwd / "killed.py").write_text(f"import os\n{script}{kill}            os.kill(os.getpid(), 9)\n")
-    output = shell.run("baftd start; python killed.py >/dev/null || test $? = 137; python train.py; baftd stop")
+    shell.run(f"{snippet('README.md', 'start')} python killed.py || test $? = 137")
+    output = shell.run(snippet("README.md", "restore"))
     step = resumed_step(output)
     assert 300 <= step <= 310
     assert re.findall(r"^step \d+ loss .*", output, re.M) == expected[step:]
 
 
 @pytest.mark.slow
-def test_the_mindspore_example_trains_and_resumes(shell):
+@pytest.mark.parametrize("page", ["README.md", pytest.param("docs/mindspore.md", marks=pytest.mark.full)])
+def test_the_mindspore_example_trains_and_resumes(shell, page):
     if importlib.util.find_spec("mindspore") is None:
         pytest.skip("MindSpore is not installed")
-    (shell.cwd / "train.py").write_text(snippet("docs/mindspore.md", "mindspore"))
+    (shell.cwd / "train.py").write_text(snippet(page, "mindspore"))
     output = shell.run("baftd start; python train.py; sed -i 's/train(5/train(6/' train.py; python train.py")
     assert resumed_step(output) == 160
     assert re.findall(r"epoch: (\d) step", output) == list("123456")
+
+
+def test_the_sizing_example_quotes_the_actual_plan(shell):
+    output = shell.run(snippet("docs/sizing.md", "plan"))
+    assert [line for line in snippet("docs/sizing.md", "output").splitlines() if line not in output] == []
 
 
 def test_the_numpy_example_trains_and_resumes(shell):
@@ -99,12 +105,18 @@ def test_the_first_job_passes_its_check_and_recovers_from_a_kill(shell):
     page = "docs/first-job.md"
     (shell.cwd / "train.py").write_text(snippet(page, "script"))
     assert "exact: job demo" in shell.run(snippet(page, "check"))
-    kill = """
-        until grep -qs 'step 40 ' run.log; do kill -0 $!; sleep 0.1; done
-        kill -9 $(grep -m1 -o 'pid [0-9]*' run.log | head -1 | cut -c5-)
-        wait $!; cat run.log
-    """
-    output = shell.run(f"{snippet(page, 'run').strip()} >run.log 2>&1 &{kill}")
+
+    def run_with_kill(name, then):
+        return shell.run(f"""
+            {snippet(page, name).strip()} >{name}.log 2>&1 &
+            until grep -qs 'step 40 ' {name}.log; do kill -0 $!; sleep 0.1; done
+            kill -9 $(grep -m1 -o 'pid [0-9]*' {name}.log | head -1 | cut -c5-)
+            {then}
+        """)
+
+    run_with_kill("start", "! wait $!")
+    assert 0 < resumed_step(shell.run(snippet(page, "restore"))) < 240
+    output = run_with_kill("run", "wait $!; cat run.log")
     assert resumed_step(output) > 0
     assert "step 240 of job demo is durable" in output
     shell.run(snippet(page, "inspect"))
@@ -112,12 +124,14 @@ def test_the_first_job_passes_its_check_and_recovers_from_a_kill(shell):
 
 
 @pytest.mark.slow
-def test_the_cluster_walkthrough_recovers_from_a_peer(shell):
+@pytest.mark.parametrize("recoveries", [["replace"], pytest.param(["restore", "replace"], marks=pytest.mark.full)])
+def test_the_cluster_walkthrough_recovers_from_a_peer(shell, recoveries):
     (shell.cwd / "train.py").write_text(snippet("docs/first-job.md", "script"))
-    output = shell.run(snippet("docs/first-cluster.md", "cluster"))
-    assert "c takes node rank" in output
-    assert 0 < resumed_step(output) < 160
-    assert "step 160 " in output
+    output = shell.run("".join(snippet("docs/first-cluster.md", name) for name in ("setup", *recoveries, "cleanup")))
+    assert "z takes node rank" in output
+    assert 0 < resumed_step(output) < 240
+    assert "step 1 loss" not in output
+    assert output.count("step 240 loss") == len(recoveries)
     wait_until(lambda: not shell.processes(), "the walkthrough stops everything that it started")
 
 
