@@ -91,6 +91,7 @@ class Checkpointer(LoopCheckpointer):
         session.disable_standby()  # it would prevent donation, or copy from the devices, in every step
         self._extra, self._iterator_names = extra, extra.iterators
         self._state = StepState(session.world)
+        session._rank_info.fetch = self._fetch
         self._template: Template | None = None
         self._restored: Any = None
         self._initial: Mapping[str, ArraySpec] = {}
@@ -190,6 +191,9 @@ class Checkpointer(LoopCheckpointer):
             self._compare_with_template(self._state.expected_names)
             self._recorded, self._record = self._state.specs, tree_record(self._state.specs, self._initial)
         return sources
+
+    def _fetch(self, sources: Sequence[Source]) -> None:
+        self._state.fetch(sources)  # `close` replaces the state, which a bound method would keep alive
 
     def _compare_with_template(self, names: Sequence[str]) -> None:
         """Refuse a new job whose script would refuse its own checkpoint. Warn if the job has made progress."""

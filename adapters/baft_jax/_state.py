@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
-from itertools import compress
+from itertools import compress, zip_longest
 from operator import attrgetter, methodcaller
 from typing import Any
 
@@ -50,8 +50,8 @@ class StepState:
         """The arrays that the last step produced."""
         self._layouts: object = None
         """The leaves' layouts for which `specs` and the sources were built. The session compares them by identity."""
-        self._plain: list[int] | None = None
-        """The index of each source's leaf, if each of those is one array in host memory."""
+        self._origins: dict[Source, tuple[int, ArraySpec, Any]] = {}
+        """For each source, the index and spec of its leaf, and its device unless the array is read as a whole."""
         self.sources: list[Source] = []
         self._views: list[np.ndarray[Any, Any]] = []
         self._marker: Any = None
@@ -105,7 +105,7 @@ class StepState:
         jax.block_until_ready(marker)
 
     def collect(self) -> list[Source]:
-        """Return this process's shards in host memory, which stays valid and unchanged until `release`."""
+        """Return this process's shards. They have no addresses until `fetch`."""
         shape, leaves = self._tree, self._leaves
         # An abstract value has the shape, the dtype and the weak type.
         layouts = shape, list(map(_AVAL, self._arrays)), list(map(_SHARDING, self._arrays)), [
@@ -115,22 +115,29 @@ class StepState:
             self._describe()
             self._layouts = layouts
         self.values = {name: leaves[shape.indices[name]] for name in self.values}
-        if self._plain is not None:
-            parts = [leaves[index] for index in self._plain]
-        else:  # all transfers are under way before the first wait
-            parts = [
-                one for name, spec in self.specs.items() for one in _start_transfers(spec, leaves[shape.indices[name]])
-            ]
+        for source in self.sources:
+            source.address = 0
+        return self.sources
+
+    def fetch(self, sources: Sequence[Source]) -> None:
+        """Point some of the collected sources at host memory, which stays valid and unchanged until `release`."""
+        sources = [source for source in sources if source in self._origins]
+        parts, current, shards = [], -1, {}
+        for index, spec, device in map(self._origins.__getitem__, sources):
+            if index != current:
+                current, shards = index, _shards_by_device(spec, self._leaves[index])
+            parts.append(shards[device])
+            if spec.needs_transfer:  # on the CPU, this call would do nothing at three times the cost of the view
+                parts[-1].copy_to_host_async()  # all transfers are under way before the first wait
         views = list(map(np.ascontiguousarray, parts))
         self._views += views
-        for source, view, address in zip(self.sources, views, array_addresses(views), strict=True):
+        for source, view, address in zip(sources, views, array_addresses(views), strict=True):
             if view.nbytes != (entry := source.entry).nbytes:
                 raise UnsupportedTensor(f"a shard of {entry.name} has {view.nbytes} bytes, not {entry.nbytes}.")
             source.address = address
-        return self.sources
 
     def release(self) -> None:
-        """Drop the host memory of the last `collect`. No copy may be in progress."""
+        """Drop the host memory of the last `fetch`. No copy may be in progress."""
         self._views.clear()
 
     @contextmanager
@@ -148,13 +155,12 @@ class StepState:
         self.specs = {name: describe(name, leaf, self._world) for name, leaf in leaves.items() if name not in values}
         self.values, specs = values, self.specs.values()
         # The session may keep a source longer than it reads it, so each refers to the list and not to its view.
-        self.sources = [
-            Source(entry, 0, keep=self._views, itemsize=spec.dtype.itemsize)
+        self._origins = {
+            Source(entry, 0, self._views, spec.dtype.itemsize): (self._tree.indices[spec.name], spec, device)
             for spec in specs
-            for entry in spec.entries.values()
-        ]
-        is_plain = not any(spec.devices or spec.needs_transfer or spec.key_dtype is not None for spec in specs)
-        self._plain = [self._tree.indices[source.entry.name] for source in self.sources] if is_plain else None
+            for entry, device in zip_longest(spec.entries.values(), spec.devices)
+        }
+        self.sources = list(self._origins)
 
 
 class _TreeShape:
@@ -180,15 +186,8 @@ def _find_repeats(arrays: list[Any]) -> list[int]:
     return indices if len(first) < len(arrays) else []
 
 
-def _start_transfers(spec: ArraySpec, leaf: Any) -> list[Any]:
-    """Return an array for each entry of `spec`, whose copy to the host has been started."""
+def _shards_by_device(spec: ArraySpec, leaf: Any) -> dict[Any, Any]:
     array = leaf if spec.key_dtype is None else jax.random.key_data(leaf)
     if spec.devices:
-        by_device = {shard.device: shard.data for shard in array.addressable_shards}
-        parts = [by_device[device] for device in spec.devices]
-    else:  # JAX reads one replica, or gathers an array of this process alone
-        parts = [array] * len(spec.entries)
-    if spec.needs_transfer:  # on the CPU, this call would do nothing at three times the cost of the view
-        for part in parts:
-            part.copy_to_host_async()
-    return parts
+        return {shard.device: shard.data for shard in array.addressable_shards}
+    return {None: array}  # JAX reads one replica, or gathers an array of this process alone

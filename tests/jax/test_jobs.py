@@ -26,6 +26,7 @@ from tests.support.framework_jobs import framework_path
 
 JOB = (sys.executable, str(ROOT / "tests/support/programs/jax_job.py"))
 CHECKS = (sys.executable, str(ROOT / "tests/support/programs/jax_checks.py"))
+SCAN = (sys.executable, str(ROOT / "tests/support/programs/jax_scan_job.py"))
 BAFTD = (sys.executable, "-m", "baftd.cli.main")
 TIMEOUT = 200
 RARELY = {"interval": "1000 steps", "durable_every": "1 h"}
@@ -141,7 +142,7 @@ def test_steps_without_a_snapshot(run_dirs: RunDirs) -> None:
 
 @pytest.mark.slow
 def test_the_last_step_comes_back_as_it_was(run_dirs: RunDirs) -> None:
-    names = ("fetch_after_the_last_step", "changed_layout", "changed_tree", "sharing")
+    names = ("fetch_after_the_last_step", "changed_layout", "changed_tree", "sharing", "scan_from_an_initial_step")
     with Daemon(run_dirs, durable_dir=str(run_dirs.durable), interval="1000 steps"):
         assert "template_differs" not in check(run_dirs, *names, BAFTD_INTERVAL="1000 steps")
 
@@ -151,6 +152,33 @@ def test_arrays_of_one_process_are_not_replicas(run_dirs: RunDirs) -> None:
     with Daemon(run_dirs, durable_dir=str(run_dirs.durable), deduplicate="always"):
         launch([run_dirs] * 2, *CHECKS, "process_local", BAFTD_INCARNATION="1" * 32)
         assert launch([run_dirs] * 2, *CHECKS, "process_local", BAFTD_INCARNATION="2" * 32).count("restored\n") == 2
+
+
+@pytest.mark.full
+def test_a_process_transfers_only_what_it_saves(run_dirs: RunDirs) -> None:
+    with Daemon(run_dirs, durable_dir=str(run_dirs.durable), deduplicate="always"):
+        for step in (0, 6):
+            output = launch([run_dirs] * 2, *CHECKS, "replicas_are_transferred_once", DISTRIBUTED="1")
+            assert output.count(f"began at {step}\n") == 2
+
+
+@pytest.mark.full
+def test_scanned_steps_are_saved_on_schedule_and_on_demand(run_dirs: RunDirs) -> None:
+    """The boundaries are at 500 + 7n, so they pass 600 at 605."""
+    every, two = {"interval": "100 steps", "durable_every": "100 steps"}, [run_dirs] * 2
+    with Daemon(run_dirs, durable_dir=str(run_dirs.durable), **every):
+        launch(two, *SCAN, "633", code=-signal.SIGTERM, BAFTD_INTERVAL="100 steps", BAFTD_INCARNATION="1" * 32)
+        scheduled, requested = sorted(int(path.stem[5:]) for path in (run_dirs.durable / "scan").glob("step-*"))
+        assert scheduled == 605
+        assert requested in range(633, 1200, 7)
+        output = launch(two, *SCAN, BAFTD_INTERVAL="100 steps", BAFTD_INCARNATION="2" * 32)
+        assert output.count(f"trained from {requested} to 1200") == 2
+
+
+@pytest.mark.full
+def test_baftd_check_of_scanned_steps(run_dirs: RunDirs) -> None:
+    output = launch([run_dirs], *BAFTD, "check", "--json", "--", *SCAN)
+    assert re.search(r'"result":\s*"exact"', output), output
 
 
 @pytest.mark.full

@@ -44,7 +44,7 @@ class _HostReader:
     def __init__(self, table: SourceTable) -> None:
         self.entries, self.addresses = table.entries, table.addresses
         sizes = [entry.nbytes for entry in table.entries]
-        host = [i for i, size in enumerate(sizes) if size and not table.on_device[i]]
+        host = [i for i, size in enumerate(sizes) if size and table.addresses[i] and not table.on_device[i]]
         volatile = sorted((i for i in host if table.entries[i].kind == "volatile"), key=sizes.__getitem__)
         self.copied = volatile[: bisect_right(list(accumulate(sizes[i] for i in volatile)), MAX_COPIED_BYTES)]
         self.sampled = sorted(set(host).difference(self.copied))

@@ -222,7 +222,6 @@ class SnapshotController:
                 return skip(step, kind, str(problem), problem)
         writer = self._layout.writer
         assert writer is not None
-        saved, recheck = self._layout.select_saved(sources, capture.recheck)
         self._attempts += 1
         if force:  # the device may be several long steps behind, and frees no slot until it has caught up
             self._pending.wait(self._flush_timeout(), lambda: self._state.granted > 0)
@@ -251,6 +250,9 @@ class SnapshotController:
                 f"slot {grant.slot} was granted but is not part of the registered layout",
                 ProtocolError,
             )
+        if self._rank_info.fetch is not None:
+            sources = self._layout.fetch_saved(sources, self._rank_info.fetch)
+        saved, recheck = self._layout.select_saved(sources, capture.recheck)
         # A host that drives a device waits in no window, but has cores to spare.
         pace = None if writer.has_device_tensors else self._outside_rate()
         if not writer.has_device_tensors:

@@ -80,6 +80,8 @@ class DedupFilter:
                 entry, piece.offset = slice_entry(held[share.entry], tuple(share.ranges))
                 piece.source = Source(entry, 0, None)
             self._pieces.append(piece)
+        self.indices = sorted({piece.index for piece in self._pieces})
+        """The sources that this rank saves at least in part."""
         stable = [index for index, entry in enumerate(held) if entry.kind == "stable"]
         number = {index: i for i, index in enumerate(stable)}
         self._count = len(stable)

@@ -88,12 +88,8 @@ class ShardWriter:
         if on_device is not None and device is None:
             name = on_device.entry.name
             raise UsageError(f"tensor {name!r} is in accelerator memory, but the session has no device copier.")
-        self._table = engine.prepare(
-            [
-                Segment(sources[i].address, placements[i].offset, placements[i].nbytes, max(1, sources[i].itemsize))
-                for i in self._stable
-            ]
-        )
+        self._has_table = all(sources[i].address for i in self._stable)  # see `RankDescription.fetch`
+        self._table = engine.prepare(self._segments_of(sources) if self._has_table else [])
         chunks = [placements[i].first_chunk + n for i in self._stable for n in range(placements[i].chunk_count)]
         self._stable_chunks = array("Q", chunks).tobytes()
         """The index in the shard of each of the engine's chunks."""
@@ -222,10 +218,19 @@ class ShardWriter:
         if not self._stable:
             return b""
         addresses = SourceTable.of(sources).addresses
-        if addresses is not self._addresses and addresses != self._addresses:
+        if not self._has_table:
+            self._table, self._has_table = self._engine.prepare(self._segments_of(sources)), True
+        elif addresses is not self._addresses and addresses != self._addresses:
             self._table.update(np.array([addresses[i] for i in self._stable], dtype=np.uint64))
         self._addresses = addresses
         return self._engine.canary(self._table) if "canary" in self._checks else b""
+
+    def _segments_of(self, sources: Sequence[Source]) -> list[Segment]:
+        placements = self.layout.by_index
+        return [
+            Segment(sources[i].address, placements[i].offset, placements[i].nbytes, max(1, sources[i].itemsize))
+            for i in self._stable
+        ]
 
     def digest_stable(self) -> list[bytes]:
         """Hash every byte of the stable tensors that were sampled last."""

@@ -8,6 +8,8 @@ import random
 import signal
 import sys
 import weakref
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 from unittest import mock
 
@@ -22,7 +24,10 @@ import baft_jax
 from baftd.errors import Degraded, ModelMismatch, UnsupportedTensor, UsageError
 
 jax.config.update("jax_num_cpu_devices", 4)
-MESH = Mesh(np.array(jax.devices()).reshape(2, 2), ("x", "y"))
+if os.environ.get("DISTRIBUTED"):
+    ADDRESS = f"127.0.0.1:{os.environ['MASTER_PORT']}"
+    jax.distributed.initialize(ADDRESS, 2, int(os.environ["RANK"]), coordinator_bind_address=ADDRESS)
+MESH = Mesh(np.array(jax.local_devices()).reshape(2, 2), ("x", "y"))
 increment = jax.jit(lambda tree: jax.tree.map(lambda x: x + 1, tree), donate_argnums=0)
 
 
@@ -409,6 +414,53 @@ def process_local() -> None:
             print("restored")
         else:
             ckpt.step({"w": put(values + rank, "x", "y"), "rank": rank})
+
+
+def scan_from_an_initial_step() -> None:
+    """With a snapshot due every 1000 steps, only the call that passes a multiple takes one or reads any array."""
+    for first in (2500, 3700):
+        with baft_jax.attach(job="scan") as ckpt, recorded_transfers() as transfers:
+            loaded = {"step": put(np.int32(2500)), "w": put(np.full(4, 2500, np.int32), "x")}
+            state = ckpt.resume(loaded, initial_step=loaded["step"])
+            assert (state is loaded) == (first == 2500)
+            assert [ckpt.steps, *state["w"].tolist()] == [first] * 5
+            for count in (0, -1, 2.0):
+                with pytest.raises(UsageError, match="count"):
+                    ckpt.step(state, count)
+            for count, snapshots in ((200, 0), (900, 1), (100, 1)):
+                state, _ = jax.lax.scan(lambda tree, _: (increment(tree), None), state, length=count)
+                ckpt.step(state, count)
+                assert (ckpt.counters.began, len(transfers)) == (snapshots, 3 * snapshots)
+                assert ckpt._session.settle(30)
+    with pytest.raises(UnsupportedTensor, match="only in step"), baft_jax.attach(job="scan-tree") as ckpt:
+        ckpt.step([*ckpt.resume([1], initial_step=7), 2], 10)
+
+
+@contextmanager
+def recorded_transfers() -> Iterator[list[int]]:
+    """Treat the CPU as an accelerator, and list the size of each transfer to the host."""
+    sizes: list[int] = []
+    with (
+        mock.patch("baft_jax._leaves.ArraySpec.needs_transfer", True),
+        mock.patch.object(type(put(0)), "copy_to_host_async", lambda array: sizes.append(array.nbytes)),
+    ):
+        yield sizes
+
+
+def replicas_are_transferred_once() -> None:
+    """Two processes hold the same nine arrays. Each saves four and a half, and transfers five."""
+    replicated = NamedSharding(Mesh(np.array(jax.devices()), "all"), P())
+    values = np.arange(1 << 19, dtype=np.float32).reshape(64, -1)
+    state = [jax.make_array_from_callback(values.shape, replicated, (values + n).__getitem__) for n in range(9)]
+    with baft_jax.attach(job="replicas", audit=1) as ckpt, recorded_transfers() as transfers:
+        state = ckpt.resume(state)
+        assert all(np.array_equal(array, values + n + ckpt.steps) for n, array in enumerate(state))
+        print(f"began at {ckpt.steps}")
+        for _ in range(3):
+            transfers.clear()
+            ckpt.step(state := increment(increment(state)), 2)
+            ckpt.save(durable=False)
+        assert transfers == [values.nbytes] * 5
 
 
 if __name__ == "__main__":
