@@ -86,7 +86,7 @@ def source_from_job(reply: LayoutReply) -> LayoutSource:
     auto_slots = (4, 5) if reply.durable else (3, 4, 5)  # the values that "auto" can resolve to
     return LayoutSource(
         layout=layout,
-        description=f"job {reply.job}, epoch {reply.epoch}, {layout.world} rank{'s' * (layout.world != 1)}",
+        description=f"job {reply.job}, fencing epoch {reply.epoch}, {layout.world} rank{'s' * (layout.world != 1)}",
         node_of_rank=tuple(nodes[rank] for rank in range(layout.world)) if len(nodes) == layout.world else None,
         slots=None if reply.slots in (0, *auto_slots) else reply.slots,
         durable=reply.durable,

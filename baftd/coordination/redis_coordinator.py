@@ -249,7 +249,8 @@ class RedisCoordinator:
                 return ()
             if other is not None:
                 raise UsageError(
-                    f"job {job}: {self._address} has a different history for it (epoch {other.epoch}, attempt "
+                    f"job {job}: {self._address} has a different history for it "
+                    f"(fencing epoch {other.epoch}, attempt ID "
                     f"{other.incarnation[:8]}), so this one cannot be migrated.",
                     hint="Rename one of the two jobs.",
                 )
@@ -358,7 +359,8 @@ class RedisCoordinator:
             changed = await self._update_history(job, change, unbegun=True)
         if not changed:
             raise UsageError(
-                f"cannot change the restore plan: epoch {token.epoch} of job {job} has already started training."
+                f"cannot change the restore plan: fencing epoch {token.epoch} of job {job} has "
+                "already started training."
             )
         return self._jobs.view(job)
 
@@ -422,7 +424,9 @@ class RedisCoordinator:
         result = await self._call(job, command, epoch=token.epoch, start=token.incarnation, **arguments)
         if result == b"fenced":
             self._check_token(job, self._jobs.cached(job).history or History(), token)
-            raise Unreachable(f"job {job}: {self._address} has only just recovered epoch {token.epoch}; try again.")
+            raise Unreachable(
+                f"job {job}: {self._address} has only just recovered fencing epoch {token.epoch}; try again."
+            )
         return result
 
     def _check_token(self, job: str, history: History, token: FencingToken) -> None:
@@ -430,7 +434,8 @@ class RedisCoordinator:
         if token != history.token:
             self._jobs.check_not_lost(job, token.epoch, history)
             raise Fenced(
-                f"epoch {token.epoch} of job {job} is fenced and cannot write: the current epoch is {history.epoch}."
+                f"fencing epoch {token.epoch} of job {job} is fenced and cannot write: the current one is "
+                f"{history.epoch}."
             )
 
     async def _claim_ownership(self, job: str) -> None:

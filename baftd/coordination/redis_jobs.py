@@ -81,7 +81,7 @@ class RedisJobs:
         """Raise `Unreachable` if `history` lacks an epoch that the server had before. The nodes will restore it."""
         if history.epoch < epoch <= self._newest_epochs.get(job, 0):
             raise Unreachable(
-                f"job {job}: {self._link.address} has lost epoch {epoch} in a failover or restart.",
+                f"job {job}: {self._link.address} has lost fencing epoch {epoch} in a failover or restart.",
                 hint="Try again in a few seconds, when the daemons have reported it.",
             )
 

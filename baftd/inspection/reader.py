@@ -37,7 +37,7 @@ _READ_TIMEOUT = 20.0
 """Seconds for one file operation, which reads at most 8 MiB."""
 
 _DAMAGE_EFFECTS = {
-    "fence": "its newest epoch is unknown",
+    "fence": "its newest fencing epoch is unknown",
     "lineage": "it is unknown which checkpoints were abandoned, so select one explicitly",
 }
 

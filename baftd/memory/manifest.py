@@ -133,7 +133,7 @@ class NodeManifest:
             return
         if known is not None and known.token != epoch.token:
             raise FormatError(
-                f"manifest {self._path}: epoch {epoch.token.epoch} belongs to attempt "
+                f"manifest {self._path}: fencing epoch {epoch.token.epoch} belongs to attempt ID "
                 f"{known.token.incarnation}, but {epoch.token.incarnation} claims it too."
             )
         self._change({"k": "epoch", "epoch": epoch.to_record()})
@@ -211,7 +211,7 @@ class NodeManifest:
             epoch = EpochMetadata.from_record(record["epoch"])
             known = self.epochs.get(epoch.token.epoch)
             if known is not None and known.token != epoch.token:
-                raise FormatError(f"epoch {epoch.token.epoch} is claimed by two attempts")
+                raise FormatError(f"fencing epoch {epoch.token.epoch} is claimed by two attempts")
             self.epochs[epoch.token.epoch] = epoch
         elif kind == "quarantine":
             checkpoint = checkpoint_from_record(record["checkpoint"])

@@ -171,7 +171,9 @@ def test_a_start_of_another_world_needs_leave_and_is_counted_by_what_was_saved(s
         whole = [shard(token, rank, 4, 3) for rank in range(3)]
         older = [shard(token, rank, 2, 3) for rank in range(3)]
         found = holding(*whole, *older, highest=4)
-        with pytest.raises(UsageError, match=r"step 4 \(epoch 1\) was saved by 3 ranks, but the job now has 2 ranks"):
+        with pytest.raises(
+            UsageError, match=r"step 4 \(fencing epoch 1\) was saved by 3 ranks, but the job now has 2 ranks"
+        ):
             await coordinator.plan("gpt", [found], world=2)
         plan = await coordinator.plan("gpt", [found], world=2, reshard=True)
         assert (plan.checkpoint, plan.world, len(plan.sources)) == (CheckpointId(1, 4), 3, 3)

@@ -268,7 +268,7 @@ def test_an_older_token_writes_nothing(tier: Tier, shm: Path) -> None:
         lambda: tier.open_epoch("gpt", token(1)),
         lambda: tier.delete("gpt", first.checkpoint, token=token(1)),
     ):
-        with pytest.raises(Fenced, match="epoch 1 was superseded by epoch 2"):
+        with pytest.raises(Fenced, match="epoch 1 was superseded by 2"):
             attempt()
     assert [one.state for one in tier.list("gpt")] == ["incomplete", "complete"]
     assert tier.newest_token("gpt") == token(2)
@@ -332,7 +332,7 @@ def test_it_says_how_far_it_is(tier: Tier, shm: Path) -> None:
         ({"digests": b""}, "digest bytes .* got 0 bytes"),
         ({"chunks": []}, "for each of 0 chunks"),
         ({"rank": 5}, "rank 5 is out of range for world size 1"),
-        ({"token": token(9)}, "token of epoch 9 cannot write"),
+        ({"token": token(9)}, "token of fencing epoch 9 cannot write"),
     ],
 )
 def test_nonsense_is_refused(tier: Tier, shm: Path, change: dict[str, object], words: str) -> None:

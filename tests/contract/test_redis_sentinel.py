@@ -59,9 +59,9 @@ def test_lost_epoch_is_retryable_and_is_restored(service: SentinelService) -> No
                 "idle nodes see the new store",
             )
             assert (await a.coordinator.view("gpt")).token == old_token, "the failover lost nothing"
-            with pytest.raises(Unreachable, match="lost epoch 2"):
+            with pytest.raises(Unreachable, match="lost fencing epoch 2"):
                 await b.coordinator.submit("gpt", Finish(token, 1, 5))
-            with pytest.raises(Unreachable, match="lost epoch 2"):
+            with pytest.raises(Unreachable, match="lost fencing epoch 2"):
                 await b.coordinator.source_failed("gpt", token, BadSource(CheckpointId(1, 1), 0, "memory", "n0", "bad"))
             for member in (a, b):
                 await member.coordinator.join("gpt", member.inventory(lost))

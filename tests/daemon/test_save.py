@@ -163,7 +163,7 @@ def test_stopped_job(run_dirs: RunDirs, node_zygote: Zygote, cli: Cli) -> None:
         ranks[0].leave()
         assert ranks[1].wait_for(RankLost).rank == 0
         ranks[1].leave()
-        assert "Step 50 (epoch 1) of job gpt is in memory." in cli("save", "--job", JOB, "--memory")[1]
+        assert "Step 50 (fencing epoch 1) of job gpt is in memory." in cli("save", "--job", JOB, "--memory")[1]
         code, reply = cli.json("save", "--job", JOB, "--pin", "last")
         assert (code, reply["step"], reply["tier"], reply["running"], reply["note"]) == (0, 50, "durable", False, "")
         assert "last" in cli("list", "--job", JOB)[1]
@@ -175,7 +175,7 @@ def test_without_a_durable_tier(run_dirs: RunDirs, node_zygote: Zygote, cli: Cli
         train(ranks, 57, 57)
         code, out, _ = cli("save", "--job", JOB)
         assert code == 0
-        assert "Step 57 (epoch 1) of job gpt is in memory.\nNote: no durable tier" in out
+        assert "Step 57 (fencing epoch 1) of job gpt is in memory.\nNote: no durable tier" in out
         assert cli("save", "--job", JOB, "--pin", "last")[0] == 2
         assert cli("save", "--job", "other")[::2] == (
             2,

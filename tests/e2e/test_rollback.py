@@ -70,10 +70,10 @@ def test_epoch_selects_among_branches(node_zygote, tmp_path):
     with deploy("single", node_zygote) as site:
         site.train(until=3, end="finish")
         site.train(until=3, seed=100, fresh=True, end="finish")
-        assert "(epoch 2," in site.cli("restore", "--step", 3, "--dry-run")
+        assert "(fencing epoch 2," in site.cli("restore", "--step", 3, "--dry-run")
         site.train(until=1, seed=200, fresh=True, end="finish")
-        assert "several epochs: 1, 2" in site.cli("restore", "--step", 3, code=2)
-        assert "step 1 (epoch 3," in site.cli("restore", "--at-most", 3, "--dry-run")
+        assert "several fencing epochs: 1, 2" in site.cli("restore", "--step", 3, code=2)
+        assert "step 1 (fencing epoch 3," in site.cli("restore", "--at-most", 3, "--dry-run")
         site.cli("restore", "--step", 3, "--epoch", 2, "--to", tmp_path / "out")
         assert load_file(next((tmp_path / "out").glob("*.safetensors")))["weight"][0] == 103
         site.cli("restore", "--step", 3, "--epoch", 1)

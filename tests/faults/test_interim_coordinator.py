@@ -215,7 +215,7 @@ def test_attempt_that_was_taken_over_cannot_write(zygote: Zygote) -> None:
             assert new.resumed() >= written
             fenced = cluster.committed("node-b", tier="durable")
             wait_for_log(cluster, "durable_write_failed", ["node-b"])
-            assert "epoch 1 was superseded by epoch 2" in cluster["node-b"].daemon.log
+            assert "epoch 1 was superseded by 2" in cluster["node-b"].daemon.log
             assert cluster.committed("node-b", tier="durable") <= fenced + 5
             OUTAGES["one node"][1](cluster)
             wait_for_log(cluster, "interim_ended", ["node-b"])

@@ -418,7 +418,8 @@ class JobCoordinator:
         self._check_token(token)
         if self._ranks or self._committed is not None:
             raise UsageError(
-                f"cannot change the restore plan: epoch {token.epoch} of job {self.job} has already started training."
+                f"cannot change the restore plan: fencing epoch {token.epoch} of job {self.job} has "
+                "already started training."
             )
         records = self.history.reparent(token, plan.checkpoint)
         if records:
@@ -509,7 +510,10 @@ class JobCoordinator:
         refusal = self._validate_message(restored, restored.token, restored.rank, None)
         events: list[CoordinatorEvent] = []
         if refusal is None and (head is None or head.parent != restored.checkpoint):
-            refusal = (Verdict.REFUSED, f"epoch {restored.token.epoch} does not resume from {restored.checkpoint}")
+            refusal = (
+                Verdict.REFUSED,
+                f"fencing epoch {restored.token.epoch} does not resume from {restored.checkpoint}",
+            )
         verdict, detail = refusal or (Verdict.PENDING, "")
         if refusal is None and self._committed not in (None, restored.checkpoint):
             verdict = Verdict.COMMITTED
@@ -574,14 +578,14 @@ class JobCoordinator:
             return Verdict.UNKNOWN, "the report was sent to another coordinator instance"
         head = self.history.token
         if head is None or token.epoch > head.epoch:
-            return Verdict.UNKNOWN, f"epoch {token.epoch} is not known here"
+            return Verdict.UNKNOWN, f"fencing epoch {token.epoch} is not known here"
         known = self._nodes.get(node)
         if known is None or is_newer_incarnation(incarnation, known):
             return Verdict.UNKNOWN, f"node {node} has not joined"
         if known != incarnation:
             return Verdict.STALE_NODE, f"node {node} has joined with a newer instance ID"
         if token != head:
-            return Verdict.FENCED, f"epoch {head.epoch} has taken over"
+            return Verdict.FENCED, f"fencing epoch {head.epoch} has taken over"
         if not 0 <= rank < self._world or (world is not None and world != self._world):
             of = "" if world is None else f" of {world}"
             return Verdict.REFUSED, f"rank {rank}{of} does not belong to a world of {self._world}"
@@ -590,7 +594,7 @@ class JobCoordinator:
     def _check_token(self, token: FencingToken) -> None:
         if token != self.history.token:
             raise Fenced(
-                f"epoch {token.epoch} of job {self.job} is fenced and cannot write: the current epoch is "
+                f"fencing epoch {token.epoch} of job {self.job} is fenced and cannot write: the current one is "
                 f"{self.history.epoch}."
             )
 

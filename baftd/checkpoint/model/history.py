@@ -180,18 +180,20 @@ class History:
         if head is not None and head.token == token and head.world == world:
             if head.parent == parent:
                 return ()
-            raise EpochConflict(f"epoch {token.epoch} is already open with parent {head.parent}, not {parent}.")
+            raise EpochConflict(f"fencing epoch {token.epoch} is already open with parent {head.parent}, not {parent}.")
         if self.epoch != expected:
-            raise EpochConflict(f"epoch conflict: expected the newest epoch to be {expected}, but it is {self.epoch}.")
+            raise EpochConflict(
+                f"fencing epoch conflict: expected the newest to be {expected}, but it is {self.epoch}."
+            )
         if token.epoch != expected + 1:
-            raise UsageError(f"epoch {token.epoch} cannot follow epoch {expected}.")
+            raise UsageError(f"fencing epoch {token.epoch} cannot follow fencing epoch {expected}.")
         if any(known.token.incarnation == token.incarnation for known in self._epochs.values()):
             raise UsageError(
-                f"attempt ID {token.incarnation} was already used by an earlier epoch of this job.",
+                f"attempt ID {token.incarnation} was already used by an earlier fencing epoch of this job.",
                 hint="Set a new BAFTD_INCARNATION for every run or restart of a job.",
             )
         if parent is not None and self.is_abandoned(parent) and parent.epoch not in self._epochs:
-            raise UsageError(f"cannot resume from {parent}: epoch {parent.epoch} is not in the job's history.")
+            raise UsageError(f"cannot resume from {parent}: fencing epoch {parent.epoch} is not in the job's history.")
         return self._add(EpochMetadata(token, world, parent))
 
     def reparent(self, token: FencingToken, parent: CheckpointId | None) -> tuple[Record, ...]:
@@ -204,12 +206,12 @@ class History:
         """
         head = self.head
         if head is None or head.token != token:
-            raise UsageError(f"epoch {token.epoch} is not the newest epoch.")
+            raise UsageError(f"fencing epoch {token.epoch} is not the newest.")
         if head.parent == parent:
             return ()
         if head.parent is None or parent is None or parent.step >= head.parent.step or self.is_abandoned(parent):
             raise UsageError(
-                f"epoch {token.epoch} cannot fall back from {head.parent or 'a fresh start'} to "
+                f"fencing epoch {token.epoch} cannot fall back from {head.parent or 'a fresh start'} to "
                 f"{parent or 'a fresh start'}: the fallback must be an older checkpoint in the job's lineage."
             )
         return self._add(replace(head, parent=parent, revision=head.revision + 1))

@@ -84,7 +84,7 @@ class FencingToken:
 
     def __post_init__(self) -> None:
         if self.epoch < 1:
-            raise UsageError(f"invalid epoch: expected at least 1, got {self.epoch}")
+            raise UsageError(f"invalid fencing epoch: expected at least 1, got {self.epoch}")
         check_incarnation(self.incarnation)
 
     @property

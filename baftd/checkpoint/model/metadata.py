@@ -172,7 +172,7 @@ class EpochMetadata:
                 ),
             )
         except (KeyError, TypeError, ValueError) as error:
-            raise FormatError(f"malformed epoch record: {error!r}") from error
+            raise FormatError(f"malformed fencing epoch record: {error!r}") from error
 
 
 @dataclass(frozen=True)

@@ -537,7 +537,7 @@ class NodeStateMachine:
             return False
         if token.epoch > self.history.epoch:
             out.actions.append(
-                RejectMessage(rank, writer, "token", f"epoch {token.epoch} is not known on node {self.node}")
+                RejectMessage(rank, writer, "token", f"fencing epoch {token.epoch} is not known on node {self.node}")
             )
             return True
         out.actions.append(FenceWriter(rank, writer, self._fence_reason()))
@@ -545,7 +545,9 @@ class NodeStateMachine:
 
     def _fence_reason(self) -> str:
         token = self.token
-        return f"job {self.job} is now running as epoch {token.epoch}" if token else f"job {self.job} is not known"
+        return (
+            f"job {self.job} is now running as fencing epoch {token.epoch}" if token else f"job {self.job} is not known"
+        )
 
     # ------------------------------------------------------------ restore
 

@@ -97,7 +97,7 @@ class DispositionReason(Enum):
     COPYING = Disposition.KEEP, "being replicated"
     COPIED = Disposition.KEEP, "newest replicated"
     UNHEARD = Disposition.KEEP, "waiting for the coordinator"
-    AHEAD = Disposition.KEEP, "from an epoch that the coordinator does not know yet"
+    AHEAD = Disposition.KEEP, "from a fencing epoch that the coordinator does not know yet"
     WAITING = Disposition.KEEP, "waiting for the other ranks"
     UNREPORTED = Disposition.ROTATE, "not reported yet"
     LEFT = Disposition.ROTATE, "abandoned"
@@ -333,7 +333,7 @@ class SlotTable:
             return f"granted to {slot.writer} for {'its next step' if slot.step is None else f'step {slot.step}'}"
         if slot.shard is None:
             return reason.words
-        return f"step {slot.shard.step} of epoch {slot.shard.token.epoch}: {reason.words}"
+        return f"step {slot.shard.step} of fencing epoch {slot.shard.token.epoch}: {reason.words}"
 
     def choose(self, lineage: Lineage, view: JobView | None, fitting: Collection[int] | None = None) -> Slot | None:
         """Return the slot to grant next, or None.

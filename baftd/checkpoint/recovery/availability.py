@@ -25,7 +25,7 @@ class RestoreRefused(TryAgain):
         hint = "Fix the cause and try again."
         if older is not None:
             hint += f" To give it up and continue from step {older.step}, run `{restore_command(job, older)}`."
-        subject = f"job {job}: step {checkpoint.step} (epoch {checkpoint.epoch})"
+        subject = f"job {job}: step {checkpoint.step} (fencing epoch {checkpoint.epoch})"
         return cls(f"{subject} is unavailable and may be intact, so it is not skipped: {cause[:3000]}", hint=hint)
 
 

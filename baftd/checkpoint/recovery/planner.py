@@ -153,7 +153,7 @@ def plan_restore(
             history, checkpoint, candidates[checkpoint], prefer or {}, explicit=checkpoint == selected
         )
         if isinstance(chosen, str):
-            reasons[checkpoint] = f"step {checkpoint.step} (epoch {checkpoint.epoch}): {chosen}"
+            reasons[checkpoint] = f"step {checkpoint.step} (fencing epoch {checkpoint.epoch}): {chosen}"
             continue
         first = chosen[0].shard
         if world is not None and first.world != world and not reshard:
@@ -184,7 +184,7 @@ def _select_step(
     ]
     if len(complete) > 1:
         epochs = ", ".join(str(checkpoint.epoch) for checkpoint in complete)
-        raise UsageError(f"step {step} was saved by several epochs: {epochs}.", hint="Select one with --epoch.")
+        raise UsageError(f"step {step} was saved by several fencing epochs: {epochs}.", hint="Select one with --epoch.")
     return max(complete or matches, default=None)
 
 
@@ -311,7 +311,9 @@ def _select_sources(
         return f"diverged: {divergence}"
     epoch = history.find(checkpoint.epoch)
     if epoch is None:
-        return f"epoch {checkpoint.epoch} is not in the job's history, so its shards cannot be attributed to a run"
+        return (
+            f"fencing epoch {checkpoint.epoch} is not in the job's history, so its shards cannot be attributed to a run"
+        )
     chosen: dict[int, StoredShard] = {}
     missing: list[int] = []
     bad = list(candidate.bad)
@@ -378,7 +380,8 @@ def _world_size_error(checkpoint: CheckpointId, saved: int, starting: int) -> Us
     saved_by = "1 rank" if saved == 1 else f"{saved} ranks"
     current = "1 rank" if starting == 1 else f"{starting} ranks"
     return UsageError(
-        f"step {checkpoint.step} (epoch {checkpoint.epoch}) was saved by {saved_by}, but the job now has {current}.",
+        f"step {checkpoint.step} (fencing epoch {checkpoint.epoch}) was saved by {saved_by}, "
+        f"but the job now has {current}.",
         hint=f"Reshard it with resume(reshard=True) or the integration's `reshard` option, or restart with {saved_by}.",
     )
 

@@ -124,7 +124,7 @@ class ShardLayout(ShardMap):
                 f"the auxiliary state has {aux_length} bytes, but only {self.aux_capacity} bytes are reserved for it."
             )
         if not (0 <= step <= _LIMIT and 0 <= updates <= _LIMIT and token.epoch <= _LIMIT):
-            raise UsageError(f"step {step}, updates {updates} or epoch {token.epoch} is out of range.")
+            raise UsageError(f"step {step}, updates {updates} or fencing epoch {token.epoch} is out of range.")
         fields = _STEP_FIELDS % (b'"%d"' % token.epoch, token.incarnation.encode(), b'"%d"' % step, b'"%d"' % updates)
         if saved_at is not None:
             timed = fields.replace(b" ", b"") + b'"baft.time":"%d",' % max(0, saved_at)

@@ -37,7 +37,7 @@ def show_bubbles(arguments: argparse.Namespace) -> int:
 
 def _print(reply: BubblesReply) -> None:
     print_line(
-        f"job {reply.job} epoch {reply.epoch}: {reply.schedule or 'no known pipeline schedule'}, "
+        f"job {reply.job} fencing epoch {reply.epoch}: {reply.schedule or 'no known pipeline schedule'}, "
         f"measured over {pluralize(reply.steps, 'step')}"
     )
     if reply.pacing is not None:

@@ -62,7 +62,7 @@ def run(arguments: argparse.Namespace) -> int:
         elif not arguments.json:
             # The highest step is 0 if it exists only in memory. The daemon reports such steps when it restarts.
             steps = f", steps up to {one.highest_step}" if one.highest_step else ""
-            print_line(f"job {one.job}: migrated to Redis, epoch {one.epoch}{steps}. Next: `baftd start`.")
+            print_line(f"job {one.job}: migrated to Redis, fencing epoch {one.epoch}{steps}. Next: `baftd start`.")
     if not results and not arguments.json:
         named = f"job {arguments.job}" if arguments.job else "job"
         print_line(f"Nothing to migrate: {settings.state_dir} has no locally coordinated {named}.")

@@ -91,7 +91,9 @@ def add_selection(parser: argparse.ArgumentParser, verb: str) -> None:
         "--at-most", type=step_number, metavar="STEP", help=f"{verb} the newest restorable step up to STEP"
     )
     which.add_argument("--label", help=f"{verb} the checkpoint that is pinned with this label")
-    parser.add_argument("--epoch", type=step_number, help="the epoch that saved the step, if it exists in several")
+    parser.add_argument(
+        "--epoch", type=step_number, help="the fencing epoch that saved the step, if it exists in several"
+    )
 
 
 def add_format_options(parser: argparse._ActionsContainer) -> None:
@@ -129,7 +131,7 @@ def add_format_options(parser: argparse._ActionsContainer) -> None:
 def check_options(arguments: argparse.Namespace) -> None:
     """Raise `UsageError` for an option that does not apply to the format, or that needs --to."""
     if arguments.epoch == 0:
-        raise UsageError("--epoch must be at least 1.", hint="`baftd list` shows steps and their epochs.")
+        raise UsageError("--epoch must be at least 1.", hint="`baftd list` shows steps and their fencing epochs.")
     export_format = None if arguments.to is None else arguments.format or "safetensors"
     for option, formats in _FORMAT_OPTIONS.items():
         if getattr(arguments, option) is not None and export_format not in formats:
@@ -178,7 +180,7 @@ def run(arguments: argparse.Namespace) -> int:
         )
         return 0
     print_line(
-        f"job {arguments.job}, step {checkpoint.step} (epoch {checkpoint.epoch}): {result.tensors} tensors, "
+        f"job {arguments.job}, step {checkpoint.step} (fencing epoch {checkpoint.epoch}): {result.tensors} tensors, "
         f"{format_bytes(result.nbytes)}, verified and written in {format_age(max(0.1, seconds))}"
     )
     for path in result.files[:_MAX_LISTED_FILES]:

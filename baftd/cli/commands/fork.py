@@ -33,7 +33,7 @@ def run(arguments: argparse.Namespace) -> int:
         print_json("fork", reply_fields(reply))
         return 0
     print_line(
-        f"Forked step {reply.step} (epoch {reply.epoch}) of job {reply.job} as {reply.new_job} "
+        f"Forked step {reply.step} (fencing epoch {reply.epoch}) of job {reply.job} as {reply.new_job} "
         f"({format_bytes(reply.bytes)})."
     )
     if reply.diverged:

@@ -195,7 +195,7 @@ def _print_result(
         return
     ranks = pluralize(imported.world, "rank")
     print_line(
-        f"job {imported.job}, step {step} (epoch {epoch}): {ranks}, {format_bytes(nbytes)}, written in "
+        f"job {imported.job}, step {step} (fencing epoch {epoch}): {ranks}, {format_bytes(nbytes)}, written in "
         f"{format_age(max(0.1, seconds))}"
     )
     print_line(f"  {imported.path}")

@@ -62,9 +62,9 @@ def run(arguments: argparse.Namespace) -> int:
         for row in reply.rows
     ]
     print_table(
-        ["job", "step", "epoch", "state", "tiers", "parts", "size", "path or reason"],
+        ["job", "step", "fencing epoch", "state", "tiers", "parts", "size", "path or reason"],
         rows,
-        right=["step", "epoch", "parts", "size"],
+        right=["step", "fencing epoch", "parts", "size"],
     )
     return code
 

@@ -29,7 +29,9 @@ def run(arguments: argparse.Namespace) -> int:
     if arguments.json:
         print_json("pin", reply_fields(reply))
         return 0
-    print_line(f"Pinned step {reply.step} (epoch {reply.epoch}) of job {reply.job}{f' as {label}' if label else ''}.")
+    print_line(
+        f"Pinned step {reply.step} (fencing epoch {reply.epoch}) of job {reply.job}{f' as {label}' if label else ''}."
+    )
     if reply.previous_step is not None:
         print_line(f"The label moved from step {reply.previous_step}.")
     return 0

@@ -73,7 +73,7 @@ def _request_restore(arguments: argparse.Namespace, source: CheckpointSource) ->
     settings = source.settings
     resolve_label(arguments, lambda: list_from_daemon(settings, arguments.job))
     if arguments.epoch is not None and arguments.step is None:
-        raise UsageError("--epoch needs --step or --to.", hint="`baftd list` shows steps and their epochs.")
+        raise UsageError("--epoch needs --step or --to.", hint="`baftd list` shows steps and their fencing epochs.")
     if other := source.names_other_tier():
         print_stderr(f"{settings.durable_place} is ignored without --to: the daemon's durable tier is {other}.")
     request = RestoreRequest(
@@ -95,7 +95,7 @@ def _estimate_seconds(reply: RestoreReply) -> float:
 def _print(reply: RestoreReply) -> None:
     total = sum(source.bytes for source in reply.sources)
     ranks = pluralize(reply.world, "rank")
-    what = f"step {reply.step} (epoch {reply.epoch}, {reply.updates} updates), {ranks}, {format_bytes(total)}"
+    what = f"step {reply.step} (fencing epoch {reply.epoch}, {reply.updates} updates), {ranks}, {format_bytes(total)}"
     print_line(f"{'would restore' if reply.dry_run else 'restore plan for'} job {reply.job}: {what}")
     print_table(
         ["  rank", "tier", "size", "from"],

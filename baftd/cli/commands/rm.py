@@ -77,7 +77,7 @@ def _print(reply: RemoveReply) -> None:
             [str(row.step), str(row.epoch), "+".join(row.tiers), format_bytes(row.bytes), ", ".join(row.pins) or "-"]
             for row in reply.checkpoints
         ]
-        print_table(["step", "epoch", "tiers", "size", "pins"], rows, right=["step", "epoch", "size"])
+        print_table(["step", "fencing epoch", "tiers", "size", "pins"], rows, right=["step", "fencing epoch", "size"])
     if reply.resume_step is not None:
         print_line(f"The next run {'would start' if reply.dry_run else 'starts'} from step {reply.resume_step}.")
     if reply.offline_nodes:

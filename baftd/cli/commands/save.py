@@ -54,7 +54,7 @@ def run(arguments: argparse.Namespace) -> int:
     if not reply.running:
         print_line(f"Job {reply.job} is not running, so no new snapshot was taken.")
     where = "in memory" if reply.tier == "memory" else f"durable in {reply.path}" if reply.path else "durable"
-    print_line(f"Step {reply.step} (epoch {reply.epoch}) of job {reply.job} is {where}.")
+    print_line(f"Step {reply.step} (fencing epoch {reply.epoch}) of job {reply.job} is {where}.")
     if reply.pin:
         print_line(f"It is pinned as {reply.pin}.")
     if reply.note:

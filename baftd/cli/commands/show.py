@@ -31,7 +31,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "step", type=step_number, metavar="STEP", nargs="?", help="the step to show; omit it with --bubbles"
     )
     parser.add_argument("--job", type=job_name, help="name of the job; optional if there is only one")
-    parser.add_argument("--epoch", type=step_number, help="only this epoch (step numbers repeat after a rollback)")
+    parser.add_argument(
+        "--epoch", type=step_number, help="only this fencing epoch (step numbers repeat after a rollback)"
+    )
     parser.add_argument("--tensors", action="store_true", help="list the tensors of its durable shards")
     parser.add_argument(
         "--bubbles", action="store_true", help="show the predicted and measured bubbles of a running job"
@@ -84,11 +86,13 @@ def run(arguments: argparse.Namespace) -> int:
 
 def _no_checkpoint(arguments: argparse.Namespace, rows: Sequence[CheckpointRow]) -> BaftError:
     """Build the error for a missing checkpoint, with a hint at the command that lists existing ones."""
-    epoch = f" in epoch {arguments.epoch}" if arguments.epoch is not None else ""
+    epoch = f" in fencing epoch {arguments.epoch}" if arguments.epoch is not None else ""
     job = f" of job {arguments.job}" if arguments.job else ""
     problem = f"no checkpoint of step {arguments.step}{job}{epoch}."
     if rows:
-        known = ", ".join(f"{row.job} {row.step}" + (f" (epoch {row.epoch})" if epoch else "") for row in rows[:3])
+        known = ", ".join(
+            f"{row.job} {row.step}" + (f" (fencing epoch {row.epoch})" if epoch else "") for row in rows[:3]
+        )
         return BaftError(
             problem, hint=f"The newest are: {known}. `baftd list{_job_flag(arguments)}` shows all of them."
         )
@@ -104,7 +108,7 @@ def _job_flag(arguments: argparse.Namespace) -> str:
 
 
 def _print(row: CheckpointRow) -> None:
-    print_line(f"job {row.job} step {row.step} epoch {row.epoch}: {describe_state(row)}")
+    print_line(f"job {row.job} step {row.step} fencing epoch {row.epoch}: {describe_state(row)}")
     print_line(f"  updates  {row.updates}")
     print_line(f"  tiers    {', '.join(row.tiers) or 'none'}")
     print_line(f"  parts    {row.parts} of {row.world} ranks")
@@ -133,7 +137,7 @@ def _read_headers(row: CheckpointRow, source: CheckpointSource) -> list[ShardHea
 
     if not row.path:
         raise UsageError(
-            f"step {row.step} (epoch {row.epoch}) is not durable: its tensors can only be listed from files.",
+            f"step {row.step} (fencing epoch {row.epoch}) is not durable: its tensors can only be listed from files.",
             hint="Omit --tensors.",
         )
     if "://" not in row.path:

@@ -257,7 +257,7 @@ def _checkpoint_lines(job: JobStatus, reached: int, *, has_coordinator: bool) ->
             lag = f"   {pluralize(behind, 'step')} behind" if behind > 0 else ""
             yield f"{tier:<8} step {step:<{len(str(reached))}}{lag}".rstrip()
     if job.restored is not None:
-        yield f"resumed from step {job.restored}, which is kept until epoch {job.epoch} commits a step"
+        yield f"resumed from step {job.restored}, which is kept until fencing epoch {job.epoch} commits a step"
     elif not job.committed:
         yield (
             "no step committed yet" if has_coordinator else "committed steps are unknown until the coordinator is back"
@@ -284,7 +284,7 @@ def _replicas_line(job: JobStatus) -> str:
 
 def _job_details(job: JobStatus) -> Iterator[str]:
     """Yield the lines that only --verbose prints."""
-    yield f"epoch {job.epoch}"
+    yield f"fencing epoch {job.epoch}"
     if replicas := _replicas_line(job):
         yield replicas
     if job.pacing is not None:

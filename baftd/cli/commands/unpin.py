@@ -34,7 +34,7 @@ def run(arguments: argparse.Namespace) -> int:
         print_json("unpin", reply_fields(reply))
         return 0
     for pin in reply.pins:
-        print_line(f"Removed pin {pin.name} from step {pin.step} (epoch {pin.epoch}) of job {reply.job}.")
+        print_line(f"Removed pin {pin.name} from step {pin.step} (fencing epoch {pin.epoch}) of job {reply.job}.")
     if reply.offline_nodes:
         print_stderr(f"offline nodes with a disk of their own keep the pin: {', '.join(reply.offline_nodes)}.")
     return 0

@@ -31,7 +31,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of `baftd verify`."""
     parser.add_argument("step", nargs="?", type=step_number, metavar="STEP", help="verify only this step [all]")
     parser.add_argument("--job", type=job_name, required=True, help="name of the job")
-    parser.add_argument("--epoch", type=step_number, help="verify only this epoch")
+    parser.add_argument("--epoch", type=step_number, help="verify only this fencing epoch")
     add_json(parser)
     add_settings(parser, SOURCE_SETTINGS)
 

@@ -29,7 +29,9 @@ def add_common_arguments(parser: argparse.ArgumentParser) -> None:
     """Add --job, --epoch, --json and --run-dir."""
     parser.add_argument("--job", type=job_name, required=True, help="name of the job")
     epoch = partial(integer_argument, positive=True, maximum=MAX_STEP)
-    parser.add_argument("--epoch", type=epoch, help="the epoch shown by `baftd list`, if the step exists in several")
+    parser.add_argument(
+        "--epoch", type=epoch, help="the fencing epoch shown by `baftd list`, if the step exists in several"
+    )
     add_json(parser)
     add_settings(parser, ["run_dir"])
 

@@ -84,7 +84,7 @@ def check_store(settings: Settings) -> Finding:
         return Finding(name, "fail", error.message, store_advice(error, settings.durable_url))
     seconds = (time.monotonic() - begin) / 4
     if created_twice:
-        text = "the store does not enforce conditional writes, so two runs of a job could claim the same epoch"
+        text = "the store does not enforce conditional writes, so two runs of a job could claim the same fencing epoch"
         return Finding(name, "fail", text, "Use a store that supports `If-None-Match: *`.")
     text = f"responds in {1000 * seconds:.0f} ms; list, create and delete are allowed"
     if settings.durable_url.startswith("s3://") and S3Uploads.for_url(settings.durable_url, "") is None:

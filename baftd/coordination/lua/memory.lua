@@ -85,13 +85,13 @@ local function check_report(report, known)
   if args.store ~= state.store then
     return 'unknown', 'the report was sent to another coordinator instance'
   elseif number('epoch') == 0 or args.epoch > number('epoch') then
-    return 'unknown', 'epoch ' .. args.epoch .. ' is not known here'
+    return 'unknown', 'fencing epoch ' .. args.epoch .. ' is not known here'
   elseif not known or args.incarnation > known then
     return 'unknown', 'node ' .. args.node .. ' has not joined'
   elseif known ~= args.incarnation then
     return 'stale_node', 'node ' .. args.node .. ' has joined with a newer instance ID'
   elseif args.epoch ~= number('epoch') or args.start ~= state.incarnation then
-    return 'fenced', 'epoch ' .. state.epoch .. ' has taken over'
+    return 'fenced', 'fencing epoch ' .. state.epoch .. ' has taken over'
   elseif report.rank < 0 or report.rank >= number('world') or (report.world and report.world ~= number('world')) then
     local of_world = report.world and ' of ' .. report.world or ''
     return 'refused', 'rank ' .. report.rank .. of_world .. ' does not belong to a world of ' .. state.world
@@ -330,7 +330,7 @@ end
 -- whose shards this node holds. If several nodes hold a rank's shard, prefer the one on which that rank now trains.
 local function on_restored_report(report)
   if report.checkpoint ~= state.parent then
-    return 'refused', 'epoch ' .. state.epoch .. ' does not resume from step-' .. report.step .. '.e'
+    return 'refused', 'fencing epoch ' .. state.epoch .. ' does not resume from step-' .. report.step .. '.e'
       .. parse(report.checkpoint)
   elseif state.committed and state.committed ~= state.parent then
     return 'committed', ''

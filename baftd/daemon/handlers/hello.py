@@ -118,7 +118,7 @@ class HelloHandler:
         """Accept a trainer's epoch that this node does not know, because its state and slots were lost."""
         if token.epoch > job.machine.history.epoch + MAX_EPOCH_JUMP:
             raise ProtocolError(
-                f"job {job.name}: implausible token epoch {token.epoch}: the newest known epoch is "
+                f"job {job.name}: implausible fencing epoch {token.epoch}: the newest known fencing epoch is "
                 f"{job.machine.history.epoch}.",
                 field="token.epoch",
             )

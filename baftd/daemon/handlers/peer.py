@@ -160,7 +160,7 @@ class PeerHandler:
         if not self._is_open(message.job):
             token = (await self._context.coordinator.history(message.job)).token
             if token is None or (token.epoch, token.incarnation) != (message.token.epoch, message.token.incarnation):
-                raise Fenced(f"job {message.job}: epoch {message.token.epoch} is not the current epoch.")
+                raise Fenced(f"job {message.job}: fencing epoch {message.token.epoch} is not the current one.")
         return await self._open_job(message.job)
 
     async def _holdings(self, node: str, message: InventoryRequest) -> InventoryReply:

@@ -69,7 +69,7 @@ class ResumeShards:
                     raise
                 await asyncio.sleep(1.0)
         if job.token != token:
-            raise Fenced(f"job {job.name}: epoch {token.epoch} is not the newest on node {self._context.node}.")
+            raise Fenced(f"job {job.name}: fencing epoch {token.epoch} is not the newest on node {self._context.node}.")
         if not knows_epoch(job):
             raise TryAgain(f"job {job.name}: node {message.node} no longer leads this run's rendezvous.")
         for client in job.clients.of_job(job.name):

@@ -149,11 +149,13 @@ class SnapshotHandler:
         claimed = read_token(token)
         current = job.token
         if current is None or claimed.epoch > current.epoch:
-            raise UsageError(f"epoch {claimed.epoch} of job {job.name} is not known on node {self._context.node}.")
+            raise UsageError(
+                f"fencing epoch {claimed.epoch} of job {job.name} is not known on node {self._context.node}."
+            )
         if claimed != current:
-            reason = f"epoch {current.epoch} of job {job.name} has taken over"
+            reason = f"fencing epoch {current.epoch} of job {job.name} has taken over"
             self._context.server.send(client.peer, Fence(token=wire_token(current), reason=reason))
-            raise Fenced(f"{client} of epoch {claimed.epoch} can no longer write: {reason}.")
+            raise Fenced(f"{client} of fencing epoch {claimed.epoch} can no longer write: {reason}.")
         client.token = claimed
         return claimed
 

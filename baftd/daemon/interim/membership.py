@@ -100,7 +100,7 @@ class InterimMembership:
         if is_newer_incarnation(view.store, session.view.store):
             self.leave(name, "a node has returned to Redis")
         elif view.token is not None and view.token != session.token and view.token.epoch >= session.token.epoch:
-            self.leave(name, f"epoch {view.token.epoch} has begun")
+            self.leave(name, f"fencing epoch {view.token.epoch} has begun")
 
     async def close(self) -> None:
         """End the interim coordinators on this node, after their members have received the last events."""

@@ -94,13 +94,15 @@ def select_checkpoint(
     """Return the only candidate with this step and epoch. `noun` names the candidates in the `UsageError`."""
     matches = sorted(one for one in candidates if one.step == step and epoch in (None, one.epoch))
     if not matches:
-        in_epoch = f" in epoch {epoch}" if epoch is not None else ""
+        in_epoch = f" in fencing epoch {epoch}" if epoch is not None else ""
         raise UsageError(
             f"job {job} has no {noun} at step {step}{in_epoch}.", hint=f"`baftd list --job {job}` shows its {noun}s."
         )
     if len(matches) > 1:
         epochs = ", ".join(str(one.epoch) for one in matches)
-        raise UsageError(f"step {step} of job {job} exists in epochs {epochs}.", hint="Choose one with --epoch.")
+        raise UsageError(
+            f"step {step} of job {job} exists in fencing epochs {epochs}.", hint="Choose one with --epoch."
+        )
     return matches[0]
 
 

@@ -36,7 +36,9 @@ class Remover:
         """Check the request and, unless it is a dry run, carry it out."""
         request = self._request
         if request.step is None and request.epoch is not None:
-            raise UsageError("--epoch needs --step.", hint=f"`baftd list --job {request.job}` shows steps and epochs.")
+            raise UsageError(
+                "--epoch needs --step.", hint=f"`baftd list --job {request.job}` shows steps and fencing epochs."
+            )
         catalog = await read_catalog(self._context, request.job)
         catalog.check_exists()
         targets = catalog.checkpoints if request.step is None else {catalog.resolve(request.step, request.epoch)}

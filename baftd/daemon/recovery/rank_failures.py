@@ -70,7 +70,7 @@ class RankFailureNotifier:
         """Handle the death of a trainer on another node. Raises `Fenced` if it belongs to an older attempt."""
         token = read_token(message.token)
         if job.token is not None and token != job.token and token.epoch <= job.token.epoch:
-            raise Fenced(f"epoch {token.epoch} of job {job.name} has ended: another run has taken over.")
+            raise Fenced(f"fencing epoch {token.epoch} of job {job.name} has ended: another run has taken over.")
         if token == job.token:
             # All nodes are notified of the first death, so later ones in this attempt need no broadcast.
             job.rank_lost_in, job.lost_rank = token, message.rank

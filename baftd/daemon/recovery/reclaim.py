@@ -173,7 +173,7 @@ class MemoryReclaimer:
         )
         if checkpoint is None:
             return ""
-        step = f"step {checkpoint.step} of epoch {checkpoint.epoch}"
+        step = f"step {checkpoint.step} of fencing epoch {checkpoint.epoch}"
         if problems:
             return f"{step} may exist only in memory; the durable tier cannot be read: {problems[0].rstrip('.')}"
         if unreachable:

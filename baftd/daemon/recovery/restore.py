@@ -192,8 +192,8 @@ class Restore:
         job, spec = self._job, self._spec
         if (await self._context.coordinator.view(job.name)).has_own_commit or own.world != spec.world:
             raise UsageError(
-                f"job {job.name}: attempt ID {spec.attempt_id[:8]}... has already been used for training (epoch "
-                f"{own.token.epoch}).",
+                f"job {job.name}: attempt ID {spec.attempt_id[:8]}... has already been used for training "
+                f"(fencing epoch {own.token.epoch}).",
                 hint="BAFTD_INCARNATION must have a new value for each run of the job.",
             )
         if own.parent is None:
@@ -252,7 +252,8 @@ class Restore:
             else "is only in memory, where the next snapshots replace it"
         )
         return [
-            f"step {newest.step} (epoch {newest.epoch}) {kept}; to return to it: `{restore_command(job.name, newest)}`"
+            f"step {newest.step} (fencing epoch {newest.epoch}) {kept}; "
+            f"to return to it: `{restore_command(job.name, newest)}`"
         ]
 
     async def _reparent(self, token: FencingToken, before: CheckpointId | None) -> None:

@@ -247,7 +247,9 @@ async def validate_shards(
     if token.epoch > job.machine.history.epoch:
         job.apply(job.machine.apply_view(await context.coordinator.view(job.name)))
     if token != job.token:
-        raise Fenced(f"epoch {token.epoch} of job {job.name} is no longer replicated: another run has taken over.")
+        raise Fenced(
+            f"fencing epoch {token.epoch} of job {job.name} is no longer replicated: another run has taken over."
+        )
     if job.machine.is_planning_restore:
         raise TryAgain(f"node {context.node} cannot overwrite data of job {job.name} while a restore is being planned.")
     job.apply(job.machine.learn_replicated(replicated_from_record(message.safe)))

@@ -107,7 +107,7 @@ def verify_slot(
     root = root_digest(digests, image.length)
     if header.root_digest not in (root, NO_DIGEST):
         raise VerificationFailed(
-            f"{slot.path} (step {header.step}, epoch {header.token.epoch}): digest mismatch: the header has "
+            f"{slot.path} (step {header.step}, fencing epoch {header.token.epoch}): digest mismatch: the header has "
             f"{header.root_digest.hex()}, the data has {root.hex()}."
         )
     if header.root_digest == NO_DIGEST and header.state is SlotState.VERIFIED:

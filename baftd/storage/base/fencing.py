@@ -24,7 +24,7 @@ def is_epoch_open(job: str, token: FencingToken, names: Iterable[str], where: st
     newest = max([*epochs, *used], default=0)
     if newest > token.epoch:
         raise Fenced(
-            f"job {job}: epoch {token.epoch} was superseded by epoch {newest} in {where} and can no longer write "
+            f"job {job}: fencing epoch {token.epoch} was superseded by {newest} in {where} and can no longer write "
             "there.",
             hint="A newer run of the job is active: stop this one.",
         )
@@ -35,8 +35,8 @@ def check_epoch_owner(job: str, token: FencingToken, holder: str, where: str) ->
     """Raise `Fenced` unless `holder`, the ID of the attempt that owns the epoch, matches `token`."""
     if holder != token.incarnation:
         raise Fenced(
-            f"job {job}: epoch {token.epoch} in {where} belongs to {holder}, not to {token.incarnation}.",
-            hint="Restart the job to open the next epoch.",
+            f"job {job}: fencing epoch {token.epoch} in {where} belongs to {holder}, not to {token.incarnation}.",
+            hint="Restart the job to open the next fencing epoch.",
         )
 
 
@@ -46,5 +46,7 @@ def decode_fence(job: str, epoch: int, data: bytes, path: str) -> FencingToken:
     if record.job != job:
         raise JobNameMismatch.of(path, record.job)
     if record.epoch != epoch:
-        raise FormatError(f"{path} is damaged: expected epoch {epoch}, got epoch {record.epoch} of job {record.job}.")
+        raise FormatError(
+            f"{path} is damaged: expected fencing epoch {epoch}, got fencing epoch {record.epoch} of job {record.job}."
+        )
     return FencingToken(record.epoch, record.incarnation)

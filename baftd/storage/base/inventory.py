@@ -104,7 +104,7 @@ def check_stored_shard(
     """
     if (manifest.token, manifest.world) != (token, world):
         raise VerificationFailed(
-            f"{refusal}: the shard of rank {record.rank} was written by epoch {manifest.epoch}, attempt "
+            f"{refusal}: the shard of rank {record.rank} was written by fencing epoch {manifest.epoch}, attempt ID "
             f"{manifest.incarnation}, with {manifest.world} ranks."
         )
     if replace(record, path=stored.path, store=stored.store) != stored:

@@ -118,7 +118,7 @@ class ShardManifest(Struct, frozen=True, kw_only=True, omit_defaults=True):
         checkpoint, token, parent = shard.checkpoint, shard.token, shard.parent
         check_chunks(shard.chunks, shard.length, shard.digests)
         if token.epoch != checkpoint.epoch:
-            raise UsageError(f"a token of epoch {token.epoch} cannot write {checkpoint} of job {shard.job}")
+            raise UsageError(f"a token of fencing epoch {token.epoch} cannot write {checkpoint} of job {shard.job}")
         if not 0 <= shard.rank < shard.world:
             raise UsageError(f"rank {shard.rank} is out of range for world size {shard.world}")
         return cls(

@@ -119,13 +119,13 @@ class DirectoryTier:
     def open_epoch(self, job: str, token: FencingToken) -> None:
         """See `Tier.open_epoch`."""
         self._check_store("write")
-        with translating_os_errors(f"opening epoch {token.epoch} of job {job}", self._job_path(job)):
+        with translating_os_errors(f"opening fencing epoch {token.epoch} of job {job}", self._job_path(job)):
             make_job_directory(self._ops, self.root, check_job_name(job))
             self._fence(job).open(token)
 
     def newest_token(self, job: str) -> FencingToken | None:
         """See `Tier.newest_token`. Raises `FormatError` if the fence file is damaged."""
-        with translating_os_errors(f"reading the newest epoch of job {job}", self._job_path(job)):
+        with translating_os_errors(f"reading the newest fencing epoch of job {job}", self._job_path(job)):
             try:
                 return self._fence(job).newest()
             except FileNotFoundError:

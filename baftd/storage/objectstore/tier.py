@@ -123,12 +123,12 @@ class ObjectTier:
 
     def open_epoch(self, job: str, token: FencingToken) -> None:
         """See `Tier.open_epoch`."""
-        self._fence(job, f"opening epoch {token.epoch}").open(token)
+        self._fence(job, f"opening fencing epoch {token.epoch}").open(token)
 
     def newest_token(self, job: str) -> FencingToken | None:
         """See `Tier.newest_token`. Raises `FormatError` if the fence object is damaged."""
         try:
-            return self._fence(job, "reading the newest epoch").newest()
+            return self._fence(job, "reading the newest fencing epoch").newest()
         except FileNotFoundError:
             return None  # a newer epoch just replaced the fence object
 
@@ -427,7 +427,7 @@ class ObjectTier:
             if not dry_run:
                 _remove(inventory.store, prefix, objects)
             nbytes = sum(found.nbytes for found in objects.values())
-            lines.append(f"{self.url}/{prefix}: {nbytes} bytes, an incomplete checkpoint of a superseded epoch")
+            lines.append(f"{self.url}/{prefix}: {nbytes} bytes, an incomplete checkpoint of a superseded fencing epoch")
             total += nbytes
         problems = []
         try:

@@ -145,7 +145,7 @@ def test_the_newest_whole_step_mixes_tiers_and_says_what_it_passed_over() -> Non
     )
     assert plan.checkpoint == CheckpointId(1, 4)
     assert {rank: held.source.tier for rank, held in plan.sources.items()} == {0: "memory", 1: "durable"}
-    assert plan.passed_over == ("step 5 (epoch 1): no verified shard of rank 1",)
+    assert plan.passed_over == ("step 5 (fencing epoch 1): no verified shard of rank 1",)
     assert plan.lost_steps == 1
 
 

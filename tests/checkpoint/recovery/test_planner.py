@@ -117,7 +117,7 @@ def test_the_newest_whole_checkpoint_of_the_line_is_chosen(case: Case, bound: di
     if "step" in bound and case.line.isdisjoint(asked):
         branches = list(filter(within, case.abandoned))
         if len(branches) > 1:
-            with pytest.raises(UsageError, match="several epochs"):
+            with pytest.raises(UsageError, match="several fencing epochs"):
                 plan_restore(case.history, case.inventories, **bound)
             return
         expected = max(branches, default=None)
@@ -128,7 +128,7 @@ def test_the_newest_whole_checkpoint_of_the_line_is_chosen(case: Case, bound: di
         with pytest.raises(NothingRestorable, match=f"had reached step {highest}") as caught:
             plan_restore(case.history, case.inventories, prefer=prefer, **bound)  # type: ignore[arg-type]
         said = str(caught.value).lower()
-        assert all(f"step {c.step} (epoch {c.epoch}): " in said for c in asked)
+        assert all(f"step {c.step} (fencing epoch {c.epoch}): " in said for c in asked)
         return
     plan = plan_restore(case.history, case.inventories, prefer=prefer, **bound)  # type: ignore[arg-type]
     assert plan.checkpoint == expected
@@ -136,9 +136,9 @@ def test_the_newest_whole_checkpoint_of_the_line_is_chosen(case: Case, bound: di
     assert (plan.step, plan.world, plan.highest_step) == (expected.step, WORLD, highest)
     # Each newer candidate has its sentence, newest first, unless it was abandoned before the chosen one was saved.
     relevant = [c for c in asked if c in case.line or c > expected]
-    newer = [f"step {c.step} (epoch {c.epoch})" for c in relevant if newness(c) > newness(expected)]
+    newer = [f"step {c.step} (fencing epoch {c.epoch})" for c in relevant if newness(c) > newness(expected)]
     assert [text.partition(":")[0] for text in plan.passed_over] == newer
-    assert all(re.fullmatch(r"step \d+ \(epoch \d+\): \S.*\S", text) for text in plan.passed_over)
+    assert all(re.fullmatch(r"step \d+ \(fencing epoch \d+\): \S.*\S", text) for text in plan.passed_over)
     # Each source is there, is of this start, is not known to be bad, and is the rank's own memory where that has it.
     assert sorted(plan.sources) == list(range(WORLD))
     for rank, chosen in plan.sources.items():
@@ -226,7 +226,7 @@ def test_what_is_missing_is_named_with_its_rank_and_reason() -> None:
         plan_restore(begun(), [memory(shard(1, 0, 4), bad=(bad,), highest_step=7)])
     assert str(caught.value).startswith(
         "no step can be restored: the job had reached step 7. "
-        "Step 4 (epoch 1): no verified shard of rank 1 (rank 1: its header is torn)."
+        "Step 4 (fencing epoch 1): no verified shard of rank 1 (rank 1: its header is torn)."
     )
 
 
@@ -238,7 +238,7 @@ def test_another_world_is_refused_and_resharded_only_when_asked() -> None:
     assert plan_restore(history, found, world=4).step == 3
     # No silent way back to step 2, which has the right world.
     with pytest.raises(
-        UsageError, match=r"step 3 \(epoch 2\) was saved by 4 ranks, but the job now has 2 ranks"
+        UsageError, match=r"step 3 \(fencing epoch 2\) was saved by 4 ranks, but the job now has 2 ranks"
     ) as caught:
         plan_restore(history, found, world=2)
     assert "resume(reshard=True)" in caught.value.hint
@@ -250,7 +250,7 @@ def test_another_world_is_refused_and_resharded_only_when_asked() -> None:
     history.quarantine(CheckpointId(2, 3), "bits")
     back = plan_restore(history, found, world=2)
     assert (back.step, back.world) == (2, 2)
-    assert back.passed_over == ("step 3 (epoch 2): quarantined: bits",)
+    assert back.passed_over == ("step 3 (fencing epoch 2): quarantined: bits",)
     with pytest.raises(UsageError, match="was saved by 2 ranks, but the job now has 1 rank"):
         plan_restore(history, found, world=1)
 

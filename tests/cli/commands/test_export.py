@@ -83,7 +83,7 @@ def test_export_without_a_daemon(cli: Cli) -> None:
     arguments = ("restore", "--job", "gpt", "--to", str(out), "--durable-dir", str(cli.dirs.durable))
     code, text, err = cli(*arguments, "--format", "safetensors")
     assert (code, err) == (0, "")
-    assert "job gpt, step 8 (epoch 1)" in text
+    assert "job gpt, step 8 (fencing epoch 1)" in text
     assert f"{out}/model.safetensors" in text
     assert "note: Auxiliary state" in text
     assert {"only.on.rank.0", "only.on.rank.1"} <= names_in(out / "model.safetensors")
@@ -263,7 +263,7 @@ def test_export_from_slots_and_shards(cli: Cli, serve: Serve) -> None:
     out = cli.dirs.base / "out"
     code, text, err = cli("restore", "--job", "gpt", "--to", str(out))
     assert code == 0, err
-    assert "step 6 (epoch 1)" in text
+    assert "step 6 (fencing epoch 1)" in text
     assert server.received[0].dry_run is True
     assert {"only.on.rank.0", "only.on.rank.1"} <= names_in(out / "model.safetensors")
 

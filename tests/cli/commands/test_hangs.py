@@ -104,7 +104,7 @@ def test_a_durable_directory_that_hangs_hides_nothing_in_memory(
                 code, _, err = cli(*arguments)
                 assert (code, "the durable directory has not responded for " in err) == (5, True), arguments
         code, out, _ = cli("show", "1")
-        assert (code, "job gpt step 1 epoch 1: committed" in out) == (0, True)
+        assert (code, "job gpt step 1 fencing epoch 1: committed" in out) == (0, True)
         code, _, err = cli("show", "7")
         assert (code, "step 7 is not in memory, and the durable tier" in err) == (5, True), err
         disk.answers.set()

@@ -108,7 +108,7 @@ def test_the_next_start_begins_from_it(cli: Cli, daemon: Daemon, exported: Path)
     assert f"job {JOB} has already reached step 3" in err
     code, out, err = cli("import", str(exported / "ckpt"), "--job", JOB)
     assert code == 0, err
-    assert f"job {JOB}, step 7 (epoch 2): 8 ranks" in out
+    assert f"job {JOB}, step 7 (fencing epoch 2): 8 ranks" in out
     with start_of(cli.dirs, 8, "b" * 32) as ranks:
         for rank in ranks:
             assert rank.plan is not None

@@ -20,7 +20,7 @@ def test_a_timeline_of_a_pipeline_that_trains(run_dirs: RunDirs, cli: Cli, tmp_p
         wait_until(lambda: daemon.status().jobs and trained_past(daemon, 12), "a dozen steps")
         code, out, err = cli("show", "--bubbles")
         assert (code, err) == (0, "")
-        assert "job pipe epoch 1: " in out
+        assert "job pipe fencing epoch 1: " in out
         assert "2 micro-batches" in out
         assert {"fill", "steady", "collective"} <= set(out.split())
         code, out, _ = cli("status", "--verbose")

@@ -145,7 +145,7 @@ def test_status(cli: Cli, serve: Serve) -> None:
         "durable tier in /ckpt",
         "bad_messages 2",
         "gpt   training, step 12, 2 ranks",
-        "  epoch 2\n",
+        "  fencing epoch 2\n",
         "12.0 MiB shared memory",
         "memory   step 12\n",
         "durable  step 10   2 steps behind",

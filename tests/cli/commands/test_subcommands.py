@@ -89,7 +89,7 @@ def test_list(cli: Cli, serve: Serve) -> None:
     code, out, _ = cli("list")
     lines = out.splitlines()
     assert code == 0
-    assert lines[0].split()[:4] == ["job", "step", "epoch", "state"]
+    assert lines[0].split()[:5] == ["job", "step", "fencing", "epoch", "state"]
     assert lines[1].split() == ["gpt", "12", "2", "committed", "memory", "2/2", "3.00", "MiB"]
     assert "committed (in use)" in lines[2]
     assert "memory+durable" in lines[2]
@@ -111,8 +111,8 @@ def test_show(cli: Cli, serve: Serve) -> None:
     serve({ListRequest: ListReply(rows=ROWS)})
     code, out, _ = cli("show", "10", "--job", "gpt")
     assert code == 0
-    assert "job gpt step 10 epoch 2: committed (in use)" in out
-    assert "job gpt step 10 epoch 1: quarantined" in out
+    assert "job gpt step 10 fencing epoch 2: committed (in use)" in out
+    assert "job gpt step 10 fencing epoch 1: quarantined" in out
     assert "path     /ckpt/gpt/step-10.e2" in out
     assert "\x1b" not in out
     assert [row["epoch"] for row in cli.json("show", "10", "--epoch", "1")[1]["rows"]] == [1]
@@ -123,8 +123,8 @@ def test_show(cli: Cli, serve: Serve) -> None:
     assert "`baftd list --job gpt` shows all of them." in err
     code, _, err = cli("show", "11", "--epoch", "1")
     assert code == 1
-    assert "no checkpoint of step 11 in epoch 1." in err
-    assert "gpt 12 (epoch 2)" in err
+    assert "no checkpoint of step 11 in fencing epoch 1." in err
+    assert "gpt 12 (fencing epoch 2)" in err
     code, _, err = cli("show", "12", "--tensors")
     assert code == 2
     assert "not durable" in err
@@ -183,7 +183,7 @@ def test_restore(cli: Cli, serve: Serve) -> None:
     request = server.received[0]
     assert (request.at_most, request.step, request.force, request.dry_run) == (11, None, True, False)
     for text in (
-        "restore plan for job gpt: step 10 (epoch 2, 10 updates), 2 ranks, 4.66 GiB",
+        "restore plan for job gpt: step 10 (fencing epoch 2, 10 updates), 2 ranks, 4.66 GiB",
         "/ckpt/gpt/step-10.e2/rank-00001.safetensors",
         "skipped: step 12: rank 1 has no verified shard",
         "steps lost: 2 (the job had reached 12)",

@@ -207,7 +207,7 @@ def test_bubbles_are_shown_predicted_and_measured(cli: Cli, serve: Serve) -> Non
     serve({BubblesRequest: bubbles(), StatusRequest: status("gpt")})
     code, out, err = cli("show", "--bubbles")
     assert (code, err) == (0, "")
-    assert "job gpt epoch 2: 1F1B, 4 ranks, 8 micro-batches, measured over 64 steps" in out
+    assert "job gpt fencing epoch 2: 1F1B, 4 ranks, 8 micro-batches, measured over 64 steps" in out
     lines = [" ".join(line.split()) for line in out.splitlines()]
     assert "4 0 steady 1 52.0 ms 50.0 ms 4.00% 200 MiB" in lines
     assert "4 0 data 1 - 1.20 ms - -" in lines

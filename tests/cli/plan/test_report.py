@@ -372,7 +372,7 @@ def test_of_a_running_job(cli: Cli, serve: Serve) -> None:
     server = serve({LayoutRequest: running()})
     code, found = cli.json("plan", "--job", "gpt")
     assert code == 0
-    assert found["source"] == "job gpt, epoch 3, 2 ranks"
+    assert found["source"] == "job gpt, fencing epoch 3, 2 ranks"
     assert server.received[0].job == "gpt"
     assert list(found["memory"]["nodes"]) == ["here"]
     assert found["memory"]["limit"] is not None  # what /dev/shm of this machine has

@@ -71,7 +71,7 @@ def test_new_job_is_denied_without_a_durable_tier(
             run_job(run_dirs, "second")
         assert re.search(r"= 7\.\d\d MiB, .* [56]\.\d\d MiB available", denied.value.message)
         assert re.search(
-            r"job first holds 2\.\d\d MiB \(step 2 of epoch 1 exists only in memory\)", denied.value.message
+            r"job first holds 2\.\d\d MiB \(step 2 of fencing epoch 1 exists only in memory\)", denied.value.message
         )
         assert "set durable_dir" in str(denied.value)
         assert "--force" not in str(denied.value)
@@ -119,7 +119,7 @@ def test_gc_needs_force_for_the_only_checkpoint(run_dirs: RunDirs, node_zygote: 
         run_job(run_dirs, "job")
         for reply in (gc(daemon, "job"), gc(daemon, "job", dry_run=True)):
             assert reply.bytes == 0
-            assert "kept, step 2 of epoch 1 exists only in memory" in reply.lines[0]
+            assert "kept, step 2 of fencing epoch 1 exists only in memory" in reply.lines[0]
         assert gc(daemon, "job", dry_run=True, force=True).bytes > 0
         assert resumed_step(run_dirs, "job") == 2
         assert gc(daemon, "job", force=True).bytes > 0

@@ -236,7 +236,7 @@ def _cannot_load(run_dirs: RunDirs, spoiled: bool) -> None:
     with start_of(run_dirs, 2, C, reshard=True) as ranks:
         checked(plans(ranks)[0], 4, 2 if spoiled else 3)
         said = " ".join(plans(ranks)[0].passed_over)
-        assert ("step 3 (epoch 1): no verified shard of rank 3" in said) == spoiled
+        assert ("step 3 (fencing epoch 1): no verified shard of rank 3" in said) == spoiled
 
 
 def test_an_operator_s_restore_and_then_another_world(run_dirs: RunDirs, started: Started) -> None:

@@ -178,7 +178,7 @@ def test_a_directory_deleted_under_a_stale_writer(shm: Path, disk: Path) -> None
             newer.open_epoch("gpt", token(2))
             newer.delete("gpt", slot.checkpoint, token=token(2))
 
-    with pytest.raises(Fenced, match="epoch 1 was superseded by epoch 2"):
+    with pytest.raises(Fenced, match="epoch 1 was superseded by 2"):
         slot.write(tier_in(disk, FaultyFiles(overtake)), "gpt")
     assert tier_in(disk).list("gpt") == []
     assert leftovers(disk) == []

@@ -111,7 +111,7 @@ def test_the_fence_holds_without_its_file(shm: Path, disk: Path) -> None:
     tier = DirectoryTier(disk, node="n0")
     make_slot(shm, by=token(4)).write(tier, "gpt")
     (disk / "gpt" / "EPOCH-4").unlink()
-    with pytest.raises(Fenced, match="superseded by epoch 4"):
+    with pytest.raises(Fenced, match="superseded by 4"):
         make_slot(shm, by=token(3)).write(tier, "gpt")
 
 

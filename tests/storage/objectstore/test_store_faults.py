@@ -123,7 +123,7 @@ def test_an_epoch_that_is_overtaken_meanwhile_names_nothing(
 ) -> None:
     url = object_server.fresh_url()
     tier = ObjectTier(url, node="n0", endpoint=object_server.endpoint)
-    with ThreadPoolExecutor(1) as other, pytest.raises(Fenced, match="epoch 1 was superseded by epoch 2"):
+    with ThreadPoolExecutor(1) as other, pytest.raises(Fenced, match="epoch 1 was superseded by 2"):
         large(shm).write(tier, "gpt", progress=lambda done: other.submit(tier.open_epoch, "gpt", token(2)).result())
     assert object_server.uploads(url) == 0
     assert object_server.names(url) == ["gpt/EPOCH-2"]

@@ -240,7 +240,7 @@ export function renderCheckpoints(listing, now) {
     ].flat();
   const columns = [
     ["Step", (row) => integer(row.step), "number"],
-    ["Epoch", (row) => integer(row.epoch), "number optional"],
+    ["Fencing epoch", (row) => integer(row.epoch), "number optional"],
     ["Tiers", (row) => (row.tiers.length ? row.tiers.map((tier) => badge(sentence(tier))) : null)],
     ["Size", (row) => bytes(row.bytes), "number optional"],
     ["State", state, "prose"],
