@@ -26,6 +26,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TextIO
 
+from baftd.telemetry._daemon_events import LEADS
 from baftd.telemetry._sentences import format_line
 
 if TYPE_CHECKING:
@@ -143,7 +144,7 @@ def configure(
 
     Args:
         level: A key of `LEVELS`.
-        format: "logfmt" or "json".
+        format: "logfmt", "json", or "text" for the daemon's events as sentences.
         stream: The destination if there is no `path`. Defaults to stderr.
         path: A log file. stdout and stderr are redirected to it too.
         max_bytes: Size above which the file is rotated to `<path>.1`.
@@ -156,7 +157,7 @@ def configure(
         ValueError: The level or format is unknown.
         OSError: The file cannot be opened.
     """
-    if level not in LEVELS or format not in ("logfmt", "json"):
+    if level not in LEVELS or format not in _FORMATTERS:
         raise ValueError(f"unknown log level or format: {level!r}, {format!r}")
     root = logging.getLogger("baftd")
     for old in [handler for handler in root.handlers if isinstance(handler, _Handler)]:
@@ -166,7 +167,7 @@ def configure(
         handler: _Handler = _FileHandler(path, max_bytes)
     else:
         handler = _Handler(stream if stream is not None else sys.stderr)
-    handler.setFormatter(_JsonFormatter() if format == "json" else _LogfmtFormatter())
+    handler.setFormatter(_FORMATTERS[format]())
     if background:
         handler.write_in_background()
     root.addHandler(handler)
@@ -277,6 +278,21 @@ class _JsonFormatter(logging.Formatter):
     def format(self, record: logging.LogRecord) -> str:
         line = {"time": _time(record.created), **_fields(record)}
         return json.dumps(line, default=str, ensure_ascii=False, separators=(",", ":"))
+
+
+class _TextFormatter(logging.Formatter):
+    def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802 - overrides logging.Formatter
+        event, text = record.msg, record.message
+        if isinstance(event, _Event):
+            text = format_line(event.level, event.name, _plain(event.fields), LEADS.get(event.name))
+        return f"{_time(record.created)} {text}"
+
+
+_FORMATTERS: dict[str, type[logging.Formatter]] = {
+    "logfmt": _LogfmtFormatter,
+    "json": _JsonFormatter,
+    "text": _TextFormatter,
+}
 
 
 def _fields(record: logging.LogRecord) -> dict[str, object]:

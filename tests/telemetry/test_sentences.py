@@ -4,14 +4,17 @@ import ast
 import functools
 import logging
 import re
+import sys
 
 import pytest
 
 from baftd.telemetry import get_logger
+from baftd.telemetry._daemon_events import LEADS
 from baftd.telemetry._sentences import describe
 from baftd.telemetry._trainer_events import SECTIONS, WARNINGS
 from scripts import warnings_page
 from scripts.harness.daemon import ROOT
+from tests.support import terminal
 
 NAME = re.compile(r"[a-z]+(_[a-z]+)*")
 WARNS = re.compile(r"(?<![a-z])warn(?!ings)|log\.(error|exception|event)$|^emit$|^Candidate$|_record_baseline$")
@@ -94,3 +97,33 @@ def test_a_trainer_with_a_chosen_format_keeps_structured_messages(chosen, caplog
     monkeypatch.setenv("BAFTD_LOG_FORMAT", chosen)
     get_logger("client").warning("no_gate", job="j", why="a b")
     assert caplog.messages == ['room=client event=no_gate job=j why="a b"']
+
+
+def test_every_event_of_the_daemon_has_a_sentence():
+    text = "".join(text for path, text in sources("baftd").items() if path.name != "log.py")
+    names = set(re.findall(r'\.(?:info|warning|error|exception)\(\s*"(\w+)"', text))
+    assert "rank_died" in names
+    assert names - LEADS.keys() == set(), "add them to baftd/telemetry/_daemon_events.py"
+
+
+def test_no_message_calls_a_fencing_epoch_an_epoch():
+    bare = re.compile(r"(?<!fencing )(?<!-)\bepoch \{[\w.]*epoch\}")
+    texts = {
+        path: text
+        for path, text in sources("baftd").items()
+        if not {"check", "convert"} & set(path.relative_to(ROOT).parts)
+    }
+    assert [path for path, text in texts.items() if bare.search(text)] == []
+
+
+@pytest.mark.parametrize(
+    ("flags", "expected"),
+    [([], "baftd: info [started] the daemon of node"), (["--log-format", "logfmt"], "room=daemon event=started")],
+)
+def test_a_daemon_in_a_terminal_logs_sentences_unless_a_format_is_chosen(run_dirs, flags, expected):
+    command = [sys.executable, "-m", "baftd.cli.main", "start", "--foreground", *flags]
+    with terminal.on_terminal(command, run_dirs.environ(), run_dirs.base) as screen:
+        screen.read_until("started")
+        screen.process.terminate()
+        screen.read_until()
+    assert expected in screen.output

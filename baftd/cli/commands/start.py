@@ -66,7 +66,9 @@ def _serve(settings: Settings, *, detached: bool) -> int:
     if hard != resource.RLIM_INFINITY and soft < hard:
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))  # each rank needs several descriptors
     path = log_path(settings) if detached else None
-    telemetry.configure(level=settings.log_level, format=settings.log_format, path=path, background=True)
+    is_interactive = not detached and os.isatty(2) and settings.origin("log_format") == "default"
+    log_format = "text" if is_interactive else settings.log_format
+    telemetry.configure(level=settings.log_level, format=log_format, path=path, background=True)
     if detached:
         os.chdir("/")  # do not keep a file system busy
         signal.signal(signal.SIGHUP, signal.SIG_IGN)  # keep running after the user logs out

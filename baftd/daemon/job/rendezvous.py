@@ -362,7 +362,7 @@ class Rendezvous:
         if waited >= self.restore_wait:
             nodes = f"{'node' if len(predecessor.nodes) == 1 else 'nodes'} {', '.join(predecessor.nodes)}"
             error = TryAgain(
-                f"job {self.job}: an earlier run (epoch {predecessor.epoch}) is still training on {nodes}: "
+                f"job {self.job}: an earlier run (fencing epoch {predecessor.epoch}) is still training on {nodes}: "
                 f"{', '.join(predecessor.processes[:8])}; waited {waited:.0f} s.",
                 hint="Stop it, or resume with takeover=True to fence it.",
             )
