@@ -125,6 +125,10 @@ SECTIONS: dict[str, dict[str, Entry]] = {
             "The resumed loop has repeated the end-of-epoch work of a finished training epoch.",
             "Start the loop at the saved training epoch, as the message shows.",
         ),
+        "epoch_start_repeated": Entry(
+            "After a resume within a training epoch, the code at the top of the loop changed the state a second time.",
+            "Put that code under `if not ckpt.epoch_started:`.",
+        ),
         "late_state": Entry(
             "The final checkpoint may count a batch that was fetched but not trained.",
             "Test the step limit before fetching the next batch.",
