@@ -90,6 +90,7 @@ class Checkpointer(LoopCheckpointer):
         super().__init__(session, self._updates, framework="jax")
         session.disable_standby()  # it would prevent donation, or copy from the devices, in every step
         self._extra, self._iterator_names = extra, extra.iterators
+        extra.saved_tensors = self._saved_tensors
         self._state = StepState(session.world)
         session._rank_info.fetch = self._fetch
         self._template: Template | None = None
@@ -235,14 +236,15 @@ class Checkpointer(LoopCheckpointer):
             "shared": self._state.shared,
             "values": self._state.values,
             "rng": rng.capture(),
-            "extra": self._extra.state(),
+            "extra": self._extra.borrow(),
         }
 
     def _can_record(self) -> bool:
         return not self._extra.has_custom_objects or (self.world == 1 and self._session.settings.on_demand)
 
     def _read_for_record(self) -> tuple[Sequence[Source], object]:
-        return (), {"rng": rng.capture(), "extra": self._extra.state()}  # the leaves that step() kept cannot change
+        # The leaves that step() kept cannot change.
+        return (), self._large_tensors.extract({"rng": rng.capture(), "extra": self._extra.borrow()})
 
     def _end_copy(self) -> Outcome:
         outcome = super()._end_copy()

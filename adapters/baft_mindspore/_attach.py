@@ -25,12 +25,11 @@ from baft_mindspore._layout.parallel import GRAPH_PARALLEL
 from baft_mindspore._layout.schedule import profiled_idle_fraction, schedule_of
 from baft_mindspore._rollback import refuse_in_process_recovery
 from baft_mindspore._state.compiled import find_step, select_local
-from baft_mindspore._state.generators import wrap_generator
 from baft_mindspore._state.optimizers import check_optimizer
 from baft_mindspore._state.parameters import NamedParameter, Parameters, find_parameters, parameters_in
 from baft_mindspore._state.registry import StateRegistry
 from baft_mindspore._util.framework import SCHEDULERS
-from baft_mindspore._util.values import from_tree, to_tree
+from baft_mindspore._util.values import MindSporeWalker
 from baftd.checkpoint.serialization.state_tree import validate
 from baftd.errors import UsageError
 from baftd.formats.mindspore_saved import encode_cuts
@@ -119,8 +118,8 @@ def attach(
         check_optimizer(one)
     given = dict(extra or {})
     others = {name: value for name, value in given.items() if parameters_in(value, name) or _is_walked(value)}
-    by_value = {name: wrap_generator(value) for name, value in given.items() if name not in others}
-    extras = ExtraState(by_value, to_tree=to_tree, from_tree=from_tree)
+    by_value = {name: value for name, value in given.items() if name not in others}
+    extras = ExtraState(by_value, walker=MindSporeWalker)
     graph = ms.get_context("mode") == ms.GRAPH_MODE
     device = open_device(str(ms.get_context("device_target")), graph=graph, index=int(ms.get_context("device_id")))
     launch_callback = install_if_enabled(settings)

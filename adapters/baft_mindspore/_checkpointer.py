@@ -117,6 +117,7 @@ class Checkpointer(LoopCheckpointer):
         self._optional: list[str] = []
         """Names of saved tensors that a restart may lack."""
         self._extra, self._iterator_names = extra, extra.iterators
+        extra.saved_tensors = self._saved_tensors
         self._strategy = strategy
         self._interchangeable = "\n".join(sorted(alike))
         self._launches = launches
@@ -272,7 +273,7 @@ class Checkpointer(LoopCheckpointer):
         saved = SavedObjects()
         for job in _ATTACHED:
             saved.direct += job._registry.saved_objects() if job is not self else []
-            saved.holders += [job._extra, job._dataset()]
+            saved.holders += [job._extra, *job._extra.nested.values(), job._dataset()]
             job.callbacks.add_saved_objects(saved)
             saved.data += job._extra.dicts
         return saved
@@ -297,7 +298,7 @@ class Checkpointer(LoopCheckpointer):
             wait_for_device()
         except RuntimeError as error:  # the caller ignores exceptions
             raise script_errors.defer(error) from error
-        state = {f"extra.{name}": value for name, value in self._extra.state().items()}
+        state = {f"extra.{name}": value for name, value in self._extra.summary().items()}
         # A scheduler keeps its position in a parameter.
         counters = [one for one in self._parameters.named if one.name.endswith("last_epoch")]
         return state | {one.name: one.parameter.get_bytes() for one in counters}
@@ -536,7 +537,7 @@ class Checkpointer(LoopCheckpointer):
             "callbacks": self.callbacks.state(),
             "first_call": self.data.first_call,
             "data_random": self.data_random,
-            "extra": self._extra.state(),
+            "extra": self._extra.borrow(),
             "rng": seeds.capture(),
         }
 

@@ -43,6 +43,7 @@ from baft_torch._restore.loader import FORMAT, CheckpointLoader
 from baft_torch._restore.restart_checks import RestartChecks
 from baft_torch._restore.shape_inference import isolate_shape_inference
 from baft_torch._state import rng as _rng
+from baft_torch._state.aux_state import TorchWalker
 from baft_torch._state.extra import ExtraState
 from baft_torch._state.pickled_state import find_pickles, refusal_to_load
 from baft_torch._state.schedulers import saved_schedulers
@@ -121,6 +122,7 @@ class Checkpointer(LoopCheckpointer):
         self._state = state
         self._pipeline_schedule, self._inference_hooks = schedule, MethodHooks()
         self._extra, self._iterator_names = extra, extra.iterators
+        extra.saved_tensors = self._saved_tensors
         self._generators = {**(self._data.attached.generators() if self._data.attached else {}), **extra.generators()}
         self._data.cursor.extra_generators = extra.generators()
         self._optimizers = optimizers.optimizers
@@ -213,7 +215,9 @@ class Checkpointer(LoopCheckpointer):
         self._state.models.reshard_fsdp()
         self._state.track_changes()
         extra, optimizers = self._extra.objects, [*self._optimizers, *self._wrappers]
-        self._hyperparameters = Hyperparameters(self._optimizers, saved_schedulers(extra, optimizers), extra, keep)
+        nested = {path.removeprefix("extra."): each for path, each in self._extra.nested.items()}
+        schedulers = saved_schedulers({**extra, **nested}, optimizers)
+        self._hyperparameters = Hyperparameters(self._optimizers, schedulers, extra, keep)
         self._state.requires_grad.mark_configured()
         self._checks = RestartChecks(self._state, extra)
         self._add_held_generators()
@@ -371,7 +375,7 @@ class Checkpointer(LoopCheckpointer):
         """Return what is saved besides the attached modules and optimizers."""
         holders = [self._data, self._extra, *self._custom.self_saving(), *self._optional_modules.values()]
         holders += [*self._extra.objects.values(), *(each for read in self._indirectly_saved for each in read())]
-        holders += self._generators.values()
+        holders += [*self._generators.values(), *self._extra.nested.values()]
         for other in _RESUMED - {self}:  # further jobs of this process
             holders += [*other._state.models.given, *other._given, other._data, other._extra]
         return SavedObjects(holders=holders, data=[v for v in self._extra.objects.values() if isinstance(v, dict)])
@@ -386,7 +390,7 @@ class Checkpointer(LoopCheckpointer):
     def _end_of_epoch_state(self) -> dict[str, object]:
         """Return the state that code between two `batches()` calls may change, by name."""
         with _rng.preserved(self._generators):
-            state = {f"extra.{name}": value for name, value in self._extra.state().items()}
+            state = {f"extra.{name}": value for name, value in self._extra.summary().items()}
         # A resume in the middle of an epoch restores the RNG at the first batch, which undoes earlier draws.
         if not self._since_resume and self._data.cursor.at_epoch_start:
             state["the RNG state"] = _rng.capture_cpu()
@@ -399,11 +403,11 @@ class Checkpointer(LoopCheckpointer):
             return
         weights_differ = self._sample_weights()
         # Reading the state of a loader may start its next pass.
-        names = [name for name, value in self._extra.objects.items() if not is_data_source(value)]
+        names = [name for name in self._extra.objects if name not in self._extra.names_with(is_data_source)]
 
         def read_state() -> dict[str, object]:
             with _rng.preserved(self._generators):
-                state = {f"extra.{name}": value for name, value in self._extra.state(only=names).items()}
+                state = {f"extra.{name}": value for name, value in self._extra.summary(only=names).items()}
             state["requires_grad"] = self._state.requires_grad.changes()
             state["the weights"] = weights_differ(ROUNDING_ULPS, None)
             return state | self._hyperparameters.current_options()
@@ -600,10 +604,10 @@ class Checkpointer(LoopCheckpointer):
             if "modules" in aux_state and not self._has_pickles:
                 self._check_pickles(aux_state["modules"])
             aux_state.update(self._data.state())
-            aux_state["extra"] = self._extra.state(reads)
+            aux_state["extra"] = self._extra.borrow(TorchWalker(reads, self._state.copied_devices))
             if self._check_extras:
                 self._check_extras = False
-                self._report(self._checks.extras(aux_state["extra"]))
+                self._report(self._checks.extras(aux_state["extra"], self._extra.nested))
             if custom := self._custom.state(reads):
                 aux_state["custom"] = custom
         finally:

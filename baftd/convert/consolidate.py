@@ -43,6 +43,8 @@ class TensorPiece:
     """Position in the global tensor."""
     start: int = 0
     """Row-major index in `entry` of the box's first element. Nonzero only if a flat range spans several boxes."""
+    data: bytes | None = None
+    """The elements, if they are part of the auxiliary state. `offset` is then unused."""
 
 
 @dataclass(frozen=True)

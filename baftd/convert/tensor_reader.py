@@ -48,6 +48,9 @@ class TensorReader:
         yield from self._gather(tensor, box)
 
     def _read_contiguous(self, piece: TensorPiece, start: int, nbytes: int) -> Iterator[memoryview]:
+        if piece.data is not None:
+            yield memoryview(piece.data)[start : start + nbytes]
+            return
         image = self._images[piece.rank]
         for at in range(start, start + nbytes, _READ_SIZE):
             block = self._buffer[: min(_READ_SIZE, start + nbytes - at)]

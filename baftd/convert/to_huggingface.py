@@ -60,7 +60,8 @@ def export_huggingface(
     Args:
         images: The serialized shard of each rank.
         out_dir: The directory to create.
-        module: Path of the submodule to export. By default, the job's only Hugging Face model, or else all weights.
+        module: Path of the submodule, or of the value in `extra`, to export. By default, the job's only Hugging Face
+            model, or else all weights.
         model_key: See `TorchState`.
         file_limit: Maximum tensor bytes per file of a full model.
         progress: Called with the bytes done and the total.
@@ -189,6 +190,11 @@ def _plan_without_config(state: TorchState, module: str, reason: str) -> tuple[l
     """Plan all weights below `module`. Tied weights are written under each name, since nothing else restores them."""
     prefix = f"{module.rstrip('.')}." if module else ""
     keys = state.weights()
+    if not any(key.startswith(prefix) for key in keys.values()):
+        extra = state.extra_weights()
+        is_explicit = any(name.startswith(prefix) for name in extra)
+        keys |= {name: name for name in extra} if is_explicit else extra
+        reason = "it is not recorded for the values of attach(extra=)"
     tensors = [(key.removeprefix(prefix), name) for name, key in keys.items() if key.startswith(prefix)]
     if not tensors:
         children = join_limited(sorted({key.partition(".")[0] for key in keys.values()}))

@@ -2,7 +2,7 @@
 
 The shards are verified first. Their tensors are then consolidated and streamed, 16 MiB at a time, into a temporary
 directory next to the target, which is synced and renamed. Auxiliary state (RNGs, schedulers, data position) is per rank
-and is not exported.
+and is not exported, except for the tensors in the values of `extra`.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeVar
 
+from baftd.convert._extra_values import value_tensors
 from baftd.convert._rounding import RoundedTensor, lossy_note, round_tensors
 from baftd.convert.consolidate import ConsolidatedTensor
 from baftd.convert.shard_files import ExportContext, Progress, ShardLocation, open_export
@@ -62,13 +63,16 @@ def export_shards(
     """
     with open_export(images, out_dir, progress=progress, file_ops=file_ops) as export:
         consolidator = export.consolidator
-        names = None
         if weights_only or dtype:
             state = TorchState(export, "--dtype" if dtype else "--weights-only", model_key)
             names = state.stored_names(state.weights())
             if dtype:
                 state.refuse_rounding_quantized(names)
-        tensors = round_tensors(consolidator.consolidate(names), dtype)
+            tensors = round_tensors(consolidator.consolidate(names), dtype)
+        else:
+            values = value_tensors(export)
+            tensors = consolidator.consolidate(consolidator.saved.keys() - values.keys())
+            tensors += [tensor for each in values.values() for tensor in each]
         export.count.total += sum(tensor.nbytes for tensor in tensors)
         files = write_sharded(export, tensors, file_limit, consolidator.aliases, dtype)
     notes = [*consolidator.notes, "Auxiliary state (RNGs, schedulers, data position) is not exported."]

@@ -5,9 +5,11 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
+from functools import cached_property
 from typing import Any
 
 from baftd.checkpoint.planning.tensor_index import element_size
+from baftd.convert._extra_values import value_tensors
 from baftd.convert.consolidate import ConsolidatedTensor, as_local_tensor
 from baftd.convert.shard_files import ExportContext
 from baftd.display import join_limited
@@ -42,7 +44,7 @@ class TorchState:
         Raises:
             UsageError: The shards were not saved by `baft_torch`.
         """
-        self._consolidator = export.consolidator
+        self._export, self._consolidator = export, export.consolidator
         self._option = option
         self._model_key = model_key
         self.aux_states: list[Any] = [shard.aux_state() for shard in export.shards]
@@ -102,6 +104,15 @@ class TorchState:
             raise UsageError(f"the checkpoint has no model weights{where}.", hint="`baftd show --tensors` lists them.")
         return found
 
+    def extra_weights(self) -> dict[str, str]:
+        """Like `weights`, for the modules and other values of `attach(extra=)`. A key begins with the value's name."""
+        return {name: name.removeprefix(EXTRA_PREFIX) for name in (*self.names(EXTRA_PREFIX), *self.values)}
+
+    @cached_property
+    def values(self) -> dict[str, list[ConsolidatedTensor]]:
+        """The tensors inside the objects and dicts of `attach(extra=)`. See `value_tensors`."""
+        return value_tensors(self._export)
+
     def stored_names(self, names: Iterable[str]) -> set[str]:
         """Return the names that the given names or aliases are stored under."""
         return {stored for name in names for stored in self._stored.get(name, ())}
@@ -130,6 +141,11 @@ class TorchState:
         found: dict[str, ConsolidatedTensor] = {}
         problems: dict[str, str] = {}
         for key, name in dict.fromkeys(wanted):
+            if name.startswith(EXTRA_PREFIX) and name in self.values:
+                found[key], *others = self.values[name]
+                if others:
+                    problems[name] = "it differs between ranks"
+                continue
             if name not in self._stored:
                 problems[name] = "it is not in the checkpoint"
             for stored in self._stored.get(name, ()):
@@ -211,7 +227,9 @@ class TorchState:
             is_replica = all(entry.shape == entry.global_shape for entry in entries)
         else:
             is_replica = (
-                rank_local and name.startswith(MODEL_PREFIX) and (name in self._broadcast or self._data_parallel)
+                rank_local
+                and name.startswith((MODEL_PREFIX, EXTRA_PREFIX))
+                and (name in self._broadcast or self._data_parallel)
             )
         if is_replica and {(entry.kind, entry.shape) for entry in entries} == {("volatile", entries[0].shape)}:
             self._differing_buffers.add(name)

@@ -17,8 +17,10 @@ from types import TracebackType
 from typing import Any, Literal, Protocol, TypeVar
 
 from baft_client._counts import to_count
+from baft_client.adapter._large_tensors import TOO_LARGE, LargeTensors
 from baft_client.adapter._last_step import ROUNDING_ULPS, StepRecorder, has_new_epoch
 from baft_client.adapter._legacy_hooks import LegacyHooks
+from baft_client.adapter._saved_tensors import SavedTensors
 from baft_client.adapter.accumulation import AccumulationTracker
 from baft_client.connection.auto_attach_report import is_auto_attached, record_problem
 from baft_client.device import script_errors
@@ -138,6 +140,7 @@ class LoopCheckpointer(LegacyHooks, ABC):
         self._fingerprint: object = None
         """Fingerprint of the tensors at the last step boundary. While it is unchanged, that step can still be saved."""
         self._step_recorder = StepRecorder(session._state, session.settings.overhead_budget)
+        self._large_tensors, self._saved_tensors = LargeTensors(), SavedTensors()
         self._weights_differ: Callable[[int, float | None], bool] | None = None
         self._paused_since_boundary = False
         self._save_request: _Request = "save"
@@ -280,10 +283,11 @@ class LoopCheckpointer(LegacyHooks, ABC):
         )
         if resumed.image is not None or resumed.shards is not None:
             try:
-                if resumed.step >= initial_step:
-                    self._load(resumed)
-                else:
-                    self._load_superseded(resumed)
+                with self._saved_tensors.open(resumed, self.rank) as checkpoint:
+                    if resumed.step >= initial_step:
+                        self._load(checkpoint)
+                    else:
+                        self._load_superseded(checkpoint)
             except Exception as error:
                 with suppress(BaftError):  # the local error is more specific than the job-wide one
                     self._session.restored(ok=False, reason=str(error) or type(error).__name__)
@@ -341,6 +345,7 @@ class LoopCheckpointer(LegacyHooks, ABC):
                 self._weights_differ = self._sample_weights()
         except BaftError as problem:
             self._handle_error(problem)
+        self._large_tensors.sources = ()  # they may be temporary results of a state_dict()
         self._fingerprint = self._state_fingerprint()
 
     def fence(self, *, blocking: bool = True) -> None:
@@ -406,7 +411,7 @@ class LoopCheckpointer(LegacyHooks, ABC):
         """
         check_pin(pin, durable=durable)
         if pin is not None and self._session.taken(self.steps):
-            self._session.update_small(self._capture_aux_state("pin"))
+            self._update_snapshot()
         self._save_request = "save" if pin is None else "pin"
         self._force_snapshot(timeout)
         saved = self._session.save(durable=durable, timeout=timeout, pin=pin)
@@ -597,7 +602,7 @@ class LoopCheckpointer(LegacyHooks, ABC):
             session.pass_by(self._step)
             is_readable = self._state_was_read and not self._is_unsavable and session._on_demand.enabled
             if is_readable and session._state.is_active and self._can_record():
-                self._step_recorder.take(self._read_for_record)
+                self._record_step(self._read_for_record)
             return
         reason = "an optimizer update started but did not finish" if interrupted else self._skip_reason()
         if reason and not due:
@@ -629,18 +634,38 @@ class LoopCheckpointer(LegacyHooks, ABC):
                 self._save_standby_or_skip(error.message)
                 return
         outcome = session.boundary(
-            self._step, hooks.updates, sources, small,
+            self._step, hooks.updates, self._large_tensors.append_to(sources), self._large_tensors.describe_in(small),
             recheck=self._identities, force=force, gathered=perf_counter() - began, stopwatch=stopwatch,
         )  # fmt: skip
         self._begun = outcome.kind is OutcomeKind.BEGAN
         if not (self._begun or force):
-            self._step_recorder.take(lambda: (sources, small))
+            self._record_step(lambda: (sources, small))
+
+    def _record_step(self, read: Callable[[], tuple[Sequence[Source], object]]) -> None:
+        """Take a `StepRecord`, with copies of the large tensors in `extra`."""
+
+        def read_and_copy() -> tuple[Sequence[Source], object]:
+            state = read()
+            self._large_tensors.copy()
+            return state
+
+        if self._large_tensors.can_copy:
+            self._step_recorder.take(read_and_copy)
+        if not self._large_tensors.can_copy:
+            self._step_recorder.why_missing = TOO_LARGE
+
+    def _update_snapshot(self) -> None:
+        """Put the current auxiliary state and tensors of `extra` into this step's snapshot: both or neither."""
+        large = self._large_tensors
+        small = large.describe_in(large.extract(self._capture_aux_state("pin")))
+        self._session._update_snapshot(small, large.sources if large.can_update_snapshot() else None)
 
     def _collect_state(self, *, scheduled: bool) -> tuple[Sequence[Source], object]:
         """Return the tensors and the auxiliary state, and tell the session if reading them ran a collective."""
         collectives = self._count_collectives()
         try:
-            state = self._collect(), self._capture_aux_state("scheduled" if scheduled else "unscheduled")
+            sources, small = self._collect(), self._capture_aux_state("scheduled" if scheduled else "unscheduled")
+            state = sources, self._large_tensors.extract(small, sources)
         except Exception as error:
             self._check_device(error)
             raise
@@ -743,7 +768,7 @@ class LoopCheckpointer(LegacyHooks, ABC):
             return sources, small
         if not record.matches_layout(sources):
             raise Degraded(_CHANGED.format("the set of tensors"))
-        tree = {**now, **before}
+        tree, self._large_tensors.sources = {**now, **before}, self._large_tensors.copies
         return record.rewind(sources), small._replace(tree=tree) if isinstance(small, DeferredAuxState) else tree
 
     def _should_rewind(self, before: Mapping[str, object], now: Mapping[str, object]) -> bool:

@@ -669,7 +669,12 @@ class Session:
 
         If the snapshot can no longer be updated, a pinned `save` of this step warns and adds a backup pin.
         """
-        self._saver.pins.stale_step = -1 if self._snapshots.update_aux_state(small) else self._state.steps.current
+        self._update_snapshot(small, ())
+
+    def _update_snapshot(self, small: object, tensors: Sequence[Source] | None) -> None:
+        """Like `update_small`, but also copy some volatile tensors again. None means that they no longer fit."""
+        is_current = tensors is not None and self._snapshots.update_aux_state(small, tensors)
+        self._saver.pins.stale_step = -1 if is_current else self._state.steps.current
 
     def finish(self, timeout: float | None = None) -> Saved | None:
         """Finish the job: write the last step to the durable tier, if there is one, and free the slots.

@@ -9,6 +9,7 @@ from enum import Enum
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from baftd.checkpoint.serialization.shard import TensorEntry
+from baftd.formats import _extra_tensors
 
 if TYPE_CHECKING:
     import numpy as np
@@ -19,16 +20,10 @@ if TYPE_CHECKING:
 
 __all__ = ["Counters", "DeferredAuxState", "DeviceCounters", "Outcome", "OutcomeKind", "Resumed", "Source", "dtype_tag"]
 
-_DTYPE_TAGS = {
-    "bool": "BOOL", "uint8": "U8", "int8": "I8", "uint16": "U16", "int16": "I16", "uint32": "U32", "int32": "I32",
-    "uint64": "U64", "int64": "I64", "float16": "F16", "float32": "F32", "float64": "F64",
-    "complex64": "C64", "complex128": "C128", "bfloat16": "BF16", "float8_e4m3fn": "F8_E4M3", "float8_e5m2": "F8_E5M2",
-}  # fmt: skip
-
 
 def dtype_tag(dtype: np.dtype[Any]) -> str:
     """Return `TensorEntry.dtype` for a numeric dtype of NumPy or ml_dtypes: its safetensors tag, or else its name."""
-    return _DTYPE_TAGS.get(dtype.name, dtype.name)
+    return _extra_tensors.dtype_tag(dtype.name)
 
 
 @dataclass(slots=True, eq=False)

@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 from collections import Counter, OrderedDict, defaultdict, deque
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path, PurePath
 from typing import Any
 
 import numpy as np
 from mindspore import Parameter, Tensor
 
-from baft_mindspore._util.values import from_tree, to_tree
+from baft_client.adapter._values import DICTS
+from baft_mindspore._util.values import MindSporeWalker
 
-__all__ = ["Packer", "Unsupported", "unpack"]
+__all__ = ["Packer", "Unpacker", "Unsupported"]
 
 _SCALARS = frozenset((type(None), bool, int, float, str, bytes))
 _FACTORIES = {kind.__name__: kind for kind in (int, float, list, dict, set)}
@@ -27,7 +28,7 @@ class Unsupported(Exception):
     """A value cannot be saved. The message completes the sentence "The attribute ..."."""
 
 
-class Packer:
+class Packer(MindSporeWalker):
     """Copies one value into plain data.
 
     Args:
@@ -38,8 +39,9 @@ class Packer:
     def __init__(self, references: Mapping[int, str], budget: int) -> None:
         self._references = references
         self._budget = budget
+        self._depth = 0
 
-    def pack(self, value: Any, depth: int = 0) -> Any:
+    def pack(self, value: Any, path: str = "") -> Any:
         """Return a copy of `value` for the state tree. Raise Unsupported if it is too large or not data."""
         kind = type(value)
         self._spend(1 + len(value) // _BYTES_PER_UNIT if kind in (str, bytes) else 1)
@@ -47,55 +49,48 @@ class Packer:
             return value
         if id(value) in self._references:
             return _TAG, "reference", self._references[id(value)]
-        if depth > _MAX_DEPTH:
+        if self._depth > _MAX_DEPTH:
             raise Unsupported("is nested too deeply")
-        if (kind is np.ndarray or isinstance(value, np.generic)) and value.dtype.kind in "biufc":
-            self._spend(_ARRAY_COST + value.nbytes // _BYTES_PER_UNIT)
-            return value.copy()
-        if isinstance(value, Tensor) and not isinstance(value, Parameter) and _has_data(value):
-            self._spend(_ARRAY_COST + value.nbytes // _BYTES_PER_UNIT)
-            return to_tree(value)
-        if kind is list:
-            return self._pack_list(value, depth + 1)
-        if kind is tuple:
-            return tuple(self.pack(item, depth + 1) for item in value)
-        if kind in (set, frozenset):
+        if kind in (list, tuple, deque, set, frozenset, *DICTS):
             self._spend(len(value))
-            if _SCALARS.issuperset(map(type, value)):
-                return kind(value)
-        elif kind is deque:
-            return _TAG, "deque", [self._pack_list(list(value), depth + 1), value.maxlen]
-        elif kind in (dict, OrderedDict, Counter, defaultdict):
-            return self._pack_dict(value, depth + 1)
-        elif isinstance(value, PurePath):
+        if kind in DICTS:
+            self._check_dict(value)
+        if kind in (list, deque) and (history := _pack_history(value)):
+            return history if kind is list else (_TAG, "deque", [history, value.maxlen])
+        self._depth += 1
+        packed = super().pack(value, path)
+        self._depth -= 1
+        return packed
+
+    def pack_collection(self, packed: Any) -> Any:
+        """See `Walker`."""
+        if type(packed) is deque:
+            return _TAG, "deque", [list(packed), packed.maxlen]
+        if type(packed) is not defaultdict:
+            return _TAG, type(packed).__name__, dict(packed)
+        for name, factory in _FACTORIES.items():
+            if packed.default_factory is factory:
+                return _TAG, "defaultdict", [name, dict(packed)]
+        raise Unsupported("holds a defaultdict with a custom factory")
+
+    def pack_leaf(self, value: Any, path: str) -> Any:
+        """See `Walker`."""
+        kind = type(value)
+        if isinstance(value, PurePath):
             return _TAG, "path", str(value)
-        raise Unsupported(f"holds a {kind.__name__}")
+        is_array = (kind is np.ndarray or isinstance(value, np.generic)) and value.dtype.kind in "biufc"
+        if is_array or (isinstance(value, Tensor) and not isinstance(value, Parameter) and _has_data(value)):
+            self._spend(_ARRAY_COST + value.nbytes // _BYTES_PER_UNIT)
+        elif kind not in (set, frozenset) or not _SCALARS.issuperset(map(type, value)):
+            raise Unsupported(f"holds a {kind.__name__}")
+        return super().pack_leaf(value, path)
 
-    def _pack_list(self, items: list[Any], depth: int) -> Any:
-        """Pack a list. A history of losses is one of Python or NumPy numbers, and takes a fast path."""
-        self._spend(len(items))
-        kinds = set(map(type, items))
-        if kinds <= _SCALARS:
-            return items[:]
-        if len(kinds) == 1 and isinstance(items[0], np.floating | np.integer):
-            return _TAG, "scalars", np.array(items)
-        forms = {(item.shape, item.dtype) for item in items} if kinds == {np.ndarray} else ()
-        if len(forms) == 1 and not items[0].ndim and items[0].dtype.kind in "iuf":
-            return _TAG, "arrays", np.array(items)
-        return [self.pack(item, depth) for item in items]
-
-    def _pack_dict(self, value: dict[Any, Any], depth: int) -> Any:
-        self._spend(len(value))
-        for key in value:
+    def _check_dict(self, value: Mapping[Any, Any]) -> None:
+        for key, item in value.items():
             if not _SCALARS.issuperset(map(type, key if type(key) is tuple else (key,))):
                 raise Unsupported(f"has a key of type {type(key).__name__}")
-        items = {key: self.pack(item, depth) for key, item in value.items()}
-        if not isinstance(value, defaultdict):
-            return items if type(value) is dict else (_TAG, type(value).__name__, items)
-        factory = getattr(value.default_factory, "__name__", "")
-        if factory not in _FACTORIES or _FACTORIES[factory] is not value.default_factory:
-            raise Unsupported("holds a defaultdict with a custom factory")
-        return _TAG, "defaultdict", [factory, items]
+            if type(item) in _SCALARS:
+                self.pack(item)  # counts its cost, since the walker does not visit it
 
     def _spend(self, units: int) -> None:
         self._budget -= units
@@ -108,15 +103,28 @@ def _has_data(tensor: Any) -> bool:
     return not tensor.has_init and all(size >= 0 for size in tensor.shape) and bool(tensor._data_ptr())
 
 
-def unpack(data: Any, references: Mapping[str, Any]) -> Any:
-    """Invert `Packer.pack`, using new memory. `references` has this run's objects by name."""
-    if type(data) is tuple and len(data) == 3 and type(data[0]) is str and data[0] == _TAG:
-        return _unpack_tagged(data[1], unpack(data[2], references), references)
-    if type(data) in (list, tuple):
-        return type(data)(unpack(item, references) for item in data)
-    if type(data) is dict:
-        return {key: unpack(item, references) for key, item in data.items()}
-    return data.copy() if isinstance(data, np.ndarray | set) else from_tree(data)
+def _pack_history(items: Sequence[Any]) -> tuple[object, ...]:
+    """Return NumPy numbers of one type, such as a history of losses, as one array. Other items give ()."""
+    kinds = set(map(type, items))
+    if len(kinds) == 1 and isinstance(items[0], np.floating | np.integer):
+        return _TAG, "scalars", np.array(items)
+    forms = {(item.shape, item.dtype) for item in items} if kinds == {np.ndarray} else ()
+    if len(forms) == 1 and not items[0].ndim and items[0].dtype.kind in "iuf":
+        return _TAG, "arrays", np.array(items)
+    return ()
+
+
+class Unpacker(MindSporeWalker):
+    """Inverts `Packer`. `references` has this run's objects by name."""
+
+    def __init__(self, references: Mapping[str, Any]) -> None:
+        self._references = references
+
+    def unpack(self, tree: Any) -> Any:
+        """See `Walker`."""
+        if type(tree) is tuple and len(tree) == 3 and type(tree[0]) is str and tree[0] == _TAG:
+            return _unpack_tagged(tree[1], self.unpack(tree[2]), self._references)
+        return super().unpack(tree)
 
 
 def _unpack_tagged(kind: str, payload: Any, references: Mapping[str, Any]) -> Any:

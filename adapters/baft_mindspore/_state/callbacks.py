@@ -21,8 +21,9 @@ from mindspore import Parameter, Tensor
 from mindspore.train import Callback, History
 
 from baft_client.adapter._unsaved.search import SavedObjects, has_state_dict
+from baft_client.adapter._values import restore_in_place
 from baft_client.adapter.overrides import is_own
-from baft_mindspore._state.attributes import Packer, Unsupported, unpack
+from baft_mindspore._state.attributes import Packer, Unpacker, Unsupported
 from baft_mindspore._util.values import from_tree, to_tree
 from baftd.checkpoint.serialization.state_tree import encode, validate
 from baftd.errors import StateTreeError
@@ -242,7 +243,7 @@ class _Tracker:
         for path, data in values.items():
             if path == _STATE_DICT:
                 if self._has_state_dict:
-                    self.callback.load_state_dict(from_tree(to_tree(data)))
+                    self.callback.load_state_dict(from_tree(data))
                 continue
             parent, _, name = path.rpartition(".")
             if parent and parent not in self._helpers:
@@ -250,7 +251,7 @@ class _Tracker:
             owner = self.callback
             for step in filter(None, parent.split(".")):
                 owner = getattr(owner, step)
-            _assign(owner, name, unpack(data, self._context.objects))
+            _assign(owner, name, Unpacker(self._context.objects).unpack(data))
             self._changed.add(path)
 
     def _read_state_dict(self) -> dict[str, Any]:
@@ -317,12 +318,8 @@ def _upgrade(items: Mapping[str, Any]) -> dict[str, Any]:
 def _assign(owner: Any, name: str, value: Any) -> None:
     """Set an attribute. A container is refilled, because the script may hold it too."""
     old: Any = getattr(owner, name, None)
-    if type(old) is not type(value) or not isinstance(old, _CONTAINERS) or old is value:
+    if type(old) is not type(value) or not restore_in_place(old, value):
         vars(owner)[name] = value
-        return
-    old.clear()
-    refill: Callable[[Any], None] = old.update if isinstance(old, dict | set) else old.extend
-    refill(value)
 
 
 def _length(value: Any) -> int:

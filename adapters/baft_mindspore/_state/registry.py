@@ -7,10 +7,9 @@ from typing import Any
 
 from mindspore import Tensor, nn
 
-from baft_mindspore._state.generators import wrap_generator
 from baft_mindspore._state.parameters import NamedParameter, Parameters, find_parameters, parameters_in
 from baft_mindspore._state.walk import StateWalk
-from baft_mindspore._util.values import from_tree, to_tree
+from baft_mindspore._util.values import MindSporeWalker, from_tree, to_tree
 
 __all__ = ["StateRegistry"]
 
@@ -121,12 +120,12 @@ class StateRegistry:
     def generator_states(self) -> dict[str, object]:
         """Return the states of the generators that cells hold, by path."""
         saved = ((path, one) for path, one in self.generators.items() if path in self.generator_paths)
-        return {path: to_tree(wrap_generator(one).state_dict(), path) for path, one in saved}
+        return {path: MindSporeWalker().pack_state(one, path) for path, one in saved}
 
     def load_generators(self, states: Mapping[str, Any]) -> list[str]:
         """Load what `generator_states` returned. Return the paths of the generators that have no saved state."""
         for path in self.generators.keys() & states.keys():
-            wrap_generator(self.generators[path]).load_state_dict(from_tree(states[path]))
+            MindSporeWalker().load_state(self.generators[path], states[path])
         return sorted(self.generators.keys() - states.keys())
 
     def _initialize(self) -> None:

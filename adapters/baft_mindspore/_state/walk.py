@@ -16,8 +16,8 @@ from mindspore import Parameter, nn
 from mindspore.common.generator import default_generator
 
 from baft_mindspore._gate import GatedOptimizer
-from baft_mindspore._state.generators import is_generator
 from baft_mindspore._util.framework import SCHEDULERS
+from baft_mindspore._util.values import is_generator
 
 __all__ = ["StateWalk", "cell_internals"]
 

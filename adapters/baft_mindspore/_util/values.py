@@ -5,49 +5,64 @@ from __future__ import annotations
 from typing import Any
 
 import mindspore as ms
-import numpy as np
 
+from baft_client.adapter import rng
+from baft_client.adapter._values import Accessors, Walker
 from baftd.checkpoint.serialization.state_tree import TreeTensor
-from baftd.errors import FormatError
+from baftd.errors import FormatError, ModelMismatch, StateTreeError
 
-__all__ = ["from_tree", "to_tree"]
+__all__ = ["MindSporeWalker", "from_tree", "is_generator", "to_tree"]
 
 
 def to_tree(value: object, path: str = "") -> object:
     """Convert `value` to plain data that shares no memory with it. The tree later rejects unsupported values."""
-    if isinstance(value, ms.Tensor):  # includes Parameter
-        return TreeTensor(str(value.dtype), tuple(value.shape), _bytes_of(value))
-    if isinstance(value, np.ndarray):
-        return value.copy()
-    if type(value) is dict:
-        return {key: to_tree(item, f"{path}.{key}") for key, item in value.items()}
-    if type(value) is list:
-        return [to_tree(item, f"{path}[{i}]") for i, item in enumerate(value)]
-    if type(value) is tuple:
-        return tuple(to_tree(item, f"{path}[{i}]") for i, item in enumerate(value))
-    return value
-
-
-def _bytes_of(tensor: Any) -> bytes:
-    """Return the elements in row-major order, also for a view of another tensor."""
-    is_view = not tensor.is_contiguous() or tensor.storage_offset()
-    return bytes((tensor.copy() if is_view else tensor).get_bytes())
+    return MindSporeWalker().pack(value, path)
 
 
 def from_tree(value: object) -> Any:
     """Invert `to_tree`, using new memory. Raise FormatError for a dtype that this version of MindSpore lacks."""
-    if isinstance(value, TreeTensor):
-        dtype = getattr(ms, value.dtype.lower(), None)
+    return MindSporeWalker().unpack(value)
+
+
+def is_generator(value: object) -> bool:
+    """Return True for a generator object of MindSpore, NumPy or Python that has a state."""
+    return isinstance(value, ms.Generator) or rng.is_generator(value)
+
+
+class MindSporeWalker(Walker):
+    """Adds MindSpore's types."""
+
+    def accessors(self, value: Any) -> Accessors | None:
+        """See `Walker`. A generator's state is stored under the key "generator"."""
+        found = super().accessors(value)
+        if found is None or not is_generator(value) or hasattr(value, "state_dict"):
+            return found
+
+        def write(state: Any) -> None:
+            try:
+                found.write(state["generator"])
+            except (KeyError, TypeError, ValueError, RuntimeError) as error:
+                kind = type(value).__name__
+                raise ModelMismatch(f"a {kind} was saved as another kind of object: {error}.") from error
+
+        return Accessors(lambda: {"generator": found.read()}, write)
+
+    def pack_leaf(self, value: Any, path: str) -> Any:
+        """See `Walker`."""
+        if isinstance(value, ms.Tensor):  # includes Parameter
+            is_view = not value.is_contiguous() or value.storage_offset()
+            data = bytes((value.copy() if is_view else value).get_bytes())
+            value = TreeTensor(str(value.dtype), tuple(value.shape), data)
+        elif isinstance(value, ms.nn.Cell):  # its parameters must be restored in place
+            raise StateTreeError(f"{path or 'the value'} is a Cell.", hint="Give it its own name in attach(extra=).")
+        return super().pack_leaf(value, path)
+
+    def unpack_tensor(self, tensor: TreeTensor) -> Any:
+        """See `Walker`."""
+        dtype = ms.bool_ if tensor.dtype == "Bool" else getattr(ms, tensor.dtype.lower(), None)
         if dtype is None:
             raise FormatError(
-                f"the auxiliary state has a tensor of dtype {value.dtype}, which this version of MindSpore does not "
+                f"the auxiliary state has a tensor of dtype {tensor.dtype}, which this version of MindSpore does not "
                 "support."
             )
-        return ms.Tensor(ms.Tensor.convert_bytes_to_tensor(bytes(value.data), value.shape, dtype))
-    if isinstance(value, dict):
-        return {key: from_tree(item) for key, item in value.items()}
-    if isinstance(value, list):
-        return [from_tree(item) for item in value]
-    if isinstance(value, tuple):
-        return tuple(from_tree(item) for item in value)
-    return value
+        return ms.Tensor(ms.Tensor.convert_bytes_to_tensor(bytes(tensor.data), tensor.shape, dtype))

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
 import torch
+from torch.nn import Module
 from torch.utils.data import (
     DataLoader,
     Dataset,
@@ -97,7 +98,7 @@ def has_state(loader: Any) -> bool:
 
 def is_data_source(value: object) -> bool:
     """Return True for a loader, sampler, dataset or iterator, whose state is a position in this rank's data."""
-    if isinstance(value, Mapping):
+    if isinstance(value, Mapping | Module):
         return False
     if isinstance(value, Iterable | Dataset) or hasattr(type(value), "__next__") or inner_loader(value) is not value:
         return True

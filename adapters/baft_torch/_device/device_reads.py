@@ -56,6 +56,8 @@ class DeviceReads:
 
     def __init__(self, device: torch.device, pool: PinnedBuffers) -> None:
         self.buffers: list[torch.Tensor] = []
+        self.may_grow = False
+        """Whether the tree has a `LiveTensor`, which may still be enqueued after `wrap`."""
         self._device, self._pool = device, pool
 
     def enqueue(self, tensor: torch.Tensor, *, as_number: bool = False) -> dict[str, object] | None:
@@ -71,16 +73,16 @@ class DeviceReads:
 
     def wrap(self, tree: dict[str, object]) -> dict[str, object] | DeferredAuxState:
         """Return the auxiliary state to pass to the session for a tree with this object's placeholders."""
-        return DeferredAuxState(tree, self._complete, self._wait) if self.buffers else tree
+        return DeferredAuxState(tree, self._complete, self._wait) if self.buffers or self.may_grow else tree
 
     def _complete(self, value: Any) -> Any:
         """Return `value` with the placeholders replaced. Makes no device call."""
         if type(value) in (list, tuple):
             return type(value)(map(self._complete, value))
-        if type(value) is not dict:
+        if not isinstance(value, dict):
             return value
         if PLACEHOLDER not in value:
-            return {key: self._complete(item) for key, item in value.items()}
+            return value | {key: self._complete(item) for key, item in value.items()}  # keeps a defaultdict's type
         buffer = self.buffers[value[PLACEHOLDER]]
         return buffer.item() if value["as_number"] else _to_tree_tensor(buffer)
 

@@ -172,7 +172,7 @@ class CheckpointLoader:
             self.state,
             rank=self.rank,
             extra=self.extra.names | {name for name in self.extra.modules if name in aux_states[0].get("extra", {})},
-            extra_loaders=[name for name, value in self.extra.objects.items() if is_data_source(value)],
+            extra_loaders=self.extra.names_with(is_data_source),
             loader=self.data.attached is not None,
             reducer=self.reducer,
         )

@@ -14,10 +14,11 @@ from typing import Any
 import numpy as np
 import torch
 
+from baft_client.adapter._large_tensors import MAX_KEPT_BYTES, LiveState
 from baft_torch._device.tensors import is_dtensor
 from baft_torch._restore.buffers import resizable_buffers
 from baft_torch._restore.restore import model_items
-from baft_torch._state.aux_state import from_tree, to_tree, walk_values
+from baft_torch._state.aux_state import TorchWalker, keeps_factory, walk_values
 from baft_torch._state.state import LARGE_BUFFER, TrainingState
 from baftd.checkpoint.serialization.state_tree import decode, encode
 
@@ -97,14 +98,20 @@ class RestartChecks:
                 "attach(), for example with a forward pass on a fixed batch, or register them as buffers",
             )
 
-    def extras(self, saved: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
-        """Yield (event, message) for values in `extra` that would not be restored from `saved` as they are now."""
+    def extras(self, saved: Mapping[str, Any], nested: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+        """Yield (event, message) for values in `extra` that would not be restored from `saved` as they are now.
+
+        The `nested` objects are restored in place.
+        """
+        in_place = set(map(id, nested.values()))
+        if isinstance(saved, LiveState):
+            self._probes = {k: probe for k, probe in self._probes.items() if saved.sizes.get(k, 0) <= MAX_KEPT_BYTES}
         for name, value in self._extra.items():
             if isinstance(value, dict):
                 for path, item in walk_values(dict(value), f"extra.{name}"):
-                    if change := _type_change(item):
+                    if id(item) not in in_place and (change := _type_change(item)):
                         yield "extra_not_restorable", f"{path} {change}"
-            elif problem := self._try_load(name, saved[name]):
+            elif hasattr(value, "load_state_dict") and (problem := self._try_load(name, saved[name])):
                 yield (
                     "extra_not_restorable",
                     f"extra.{name} would not survive a restart: {type(value).__name__}.load_state_dict() {problem}. "
@@ -113,7 +120,6 @@ class RestartChecks:
 
     def _try_load(self, name: str, saved: Any) -> str:
         """Load `saved` into a copy of the object as it was at `resume()`. Return the problem, if any."""
-        data = encode(saved)
         try:
             load = self._extra[name].load_state_dict
             if inspect.ismethod(load):
@@ -121,8 +127,11 @@ class RestartChecks:
             if name not in self._probes:
                 return ""
             probe = _isolated_copy(self._probes[name])
-            probe.load_state_dict(from_tree(decode(data)))
-            return "" if encode(to_tree(probe.state_dict())) == data else "does not restore the saved values"
+            walker = TorchWalker()
+            walker.nested = {}
+            data = encode(walker.pack(saved))  # copies the large tensors
+            walker.load_state(probe, decode(data))
+            return "" if encode(walker.pack_state(probe, name)) == data else "does not restore the saved values"
         except Exception as error:  # noqa: BLE001  user code; the caller reports it
             return f"raises {error!r}"
 
@@ -160,10 +169,10 @@ def _is_special_tensor(value: object) -> bool:
 def _type_change(value: object) -> str:
     """Describe how a value in an `extra` dict differs after a resume, and what to do about it."""
     if isinstance(value, torch.Generator):
-        return "is a Generator and is restored as a tensor. Pass it directly: extra={'generator': generator}"
+        return "is a Generator that was added after attach(), and is restored as a tensor. Create it before attach()"
     if isinstance(value, Enum):
         return "is an Enum member and is restored as its value. Store member.value instead"
-    if isinstance(value, defaultdict):
+    if isinstance(value, defaultdict) and not keeps_factory(value):
         return "is a defaultdict and is restored as a dict. Pass it directly: extra={'name': the_defaultdict}"
     if isinstance(value, torch.nn.Parameter) or is_dtensor(value):
         return f"is a {type(value).__name__} and is restored as a new plain tensor. Register it in an attached module"

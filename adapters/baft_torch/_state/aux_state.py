@@ -7,51 +7,165 @@ devices, non-CPU tensors, Counter, OrderedDict, deque and Generator state. Anyth
 
 from __future__ import annotations
 
-from collections import Counter, OrderedDict, defaultdict, deque
-from collections.abc import Iterator, Mapping
+from collections import OrderedDict, defaultdict
+from collections.abc import Container, Iterator, Mapping
+from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import numpy as np
 import torch
 
-from baft_torch._device.device_reads import DeviceNumber, DeviceReads
-from baft_torch._device.devices import current_device, is_available
-from baft_torch._device.tensors import is_sparse, local_tensor
+from baft_client.adapter._large_tensors import MIN_TENSOR_BYTES, LiveTensor
+from baft_client.adapter._values import DICTS, Accessors, Walker
+from baft_client.source import Source
+from baft_torch._device.device_reads import DeviceNumber, DeviceReads, state_dict_of
+from baft_torch._device.devices import current_device, has_private_format, is_available
+from baft_torch._device.tensors import is_dense, is_dtensor, is_sparse, local_tensor
 from baft_torch._util.dtypes import dtype_of, tag_of
 from baft_torch._util.resume_step import ResumeStep
+from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.checkpoint.serialization.state_tree import MAX_DEPTH, TreeTensor
 from baftd.errors import FormatError, StateTreeError
+from baftd.formats._extra_tensors import ATOMS, KIND
 
-__all__ = ["KIND", "from_tree", "tensor_from_tree", "tensor_to_tree", "to_tree", "walk_values"]
+__all__ = [
+    "KIND",
+    "TorchWalker",
+    "from_tree",
+    "keeps_factory",
+    "tensor_from_tree",
+    "tensor_to_tree",
+    "to_tree",
+    "walk_values",
+]
 
-KIND = "baft.kind"
-_ATOMS = frozenset({type(None), bool, int, float, str, bytes, complex})
+_BUILT_IN_FACTORIES = (int, float, list, dict, set)
 
 
 def to_tree(value: object, path: str = "", reads: DeviceReads | None = None) -> object:
-    """Convert `value` to plain data that shares no memory with it.
+    """Convert `value` to plain data that shares no memory with it. See `TorchWalker` for `reads`.
 
-    With `reads`, dense tensors on its device become placeholders, so that the host does not wait for them.
     Raises StateTreeError or UnsupportedTensor, with `path` in the message, if it cannot be saved.
     """
-    kind = type(value)
-    if kind in _ATOMS:
-        return value
-    if kind is dict:
-        items = value.items()  # type: ignore[attr-defined]
-        return {key: item if type(item) in _ATOMS else to_tree(item, f"{path}.{key}", reads) for key, item in items}
-    if kind is list:
-        return [to_tree(item, f"{path}[{i}]", reads) for i, item in enumerate(value)]  # type: ignore[arg-type,var-annotated]
-    if kind is tuple:
-        return tuple(to_tree(item, f"{path}[{i}]", reads) for i, item in enumerate(value))  # type: ignore[arg-type,var-annotated]
-    if isinstance(value, torch.Tensor):
-        if is_sparse(value):
-            return _sparse_to_tree(value.detach(), path)
-        if value.device.type == "cpu":
-            return tensor_to_tree(value, path)
-        tree = (reads and reads.enqueue(local_tensor(value, path))) or tensor_to_tree(value, path)
-        return {KIND: "tensor_on", "device": _device_name(value.device), "value": tree}
-    return _rare_to_tree(value, path, reads)
+    return value if type(value) in ATOMS else TorchWalker(reads).pack(value, path)
+
+
+def from_tree(value: object) -> Any:
+    """Invert `to_tree`: return a value with the same types and elements in new memory."""
+    return TorchWalker().unpack(value)
+
+
+class TorchWalker(Walker):
+    """Adds PyTorch's types.
+
+    Args:
+        reads: Turns dense tensors on its device into placeholders, so that the host does not wait for them.
+        devices: The devices from which snapshots copy directly.
+    """
+
+    _in_object = False
+
+    def __init__(self, reads: DeviceReads | None = None, devices: Container[torch.device] = ()) -> None:
+        self._reads, self._devices = reads, devices
+
+    def accessors(self, value: Any) -> Accessors | None:
+        """See `Walker`."""
+        if isinstance(value, torch.amp.GradScaler):
+            return Accessors(partial(state_dict_of, value), value.load_state_dict)
+        return super().accessors(value)
+
+    def pack_state(self, value: Any, path: str) -> Any:
+        """See `Walker`."""
+        if isinstance(value, torch.optim.Optimizer):
+            raise StateTreeError(f"{path} is an optimizer.", hint="Pass it to attach() in the list of optimizers.")
+        if isinstance(value, torch.nn.Module) and any(map(is_dtensor, value.parameters())):
+            raise StateTreeError(f"{path} is a sharded module.", hint="Give it its own name in attach(extra=).")
+        outer, self._in_object = self._in_object, type(value) not in DICTS
+        tree = super().pack_state(value, path)
+        self._in_object = outer
+        return tree
+
+    def pack_collection(self, packed: Any) -> Any:
+        """See `Walker`."""
+        if type(packed) is OrderedDict:
+            return {KIND: "ordered", "value": [list(pair) for pair in packed.items()]}
+        if type(packed) is defaultdict and (self.nested is None or not keeps_factory(packed)):
+            return dict(packed)  # the factory is code, which the owner's load_state_dict() supplies
+        return super().pack_collection(packed)
+
+    def pack_leaf(self, value: Any, path: str) -> Any:
+        """See `Walker`."""
+        if isinstance(value, torch.Tensor):
+            return self._pack_tensor(value, path)
+        if isinstance(value, DeviceNumber):
+            return (self._reads and self._reads.enqueue(value.tensor, as_number=True)) or value.tensor.item()
+        if isinstance(value, ResumeStep):
+            return int(value)
+        if isinstance(value, torch.Size):
+            return {KIND: "size", "value": tuple(value)}
+        if isinstance(value, torch.dtype):
+            return {KIND: "dtype", "value": str(value).removeprefix("torch.")}
+        if isinstance(value, torch.device):
+            return {KIND: "device", "value": str(value)}
+        # Existing load_state_dict() methods expect a generator's state as a tensor.
+        if isinstance(value, torch.Generator) and (self._in_object or not self.can_nest(path)):
+            return {KIND: "generator", "value": tensor_to_tree(value.get_state(), path)}
+        return super().pack_leaf(value, path)
+
+    def _pack_tensor(self, tensor: torch.Tensor, path: str) -> object:
+        if is_sparse(tensor):
+            return _sparse_to_tree(tensor.detach(), path)
+        local = local_tensor(tensor, path)
+        if self.borrows and local.nbytes >= MIN_TENSOR_BYTES:
+            copy, source = partial(self._copy, local), partial(self._source, local)
+            live = LiveTensor(str(tag_of(local.dtype)), tuple(local.shape), local.nbytes, copy, source)
+            tree = super().pack_leaf(live, path)
+            if self._reads is not None and not local.is_cpu:
+                self._reads.may_grow = True
+        else:
+            tree = self._copy(local)
+        return tree if tensor.is_cpu else {KIND: "tensor_on", "device": _device_name(tensor.device), "value": tree}
+
+    def _copy(self, local: torch.Tensor) -> object:
+        return (self._reads and self._reads.enqueue(local)) or _copy_to_tree(local)
+
+    def _source(self, local: torch.Tensor, entry: TensorEntry) -> Source:
+        """Point at the tensor, or at a copy in host memory if snapshots cannot read it as it is."""
+        is_plain = is_dense(local) and not (local.is_conj() or local.is_neg() or has_private_format(local))
+        if not (is_plain and (local.is_cpu or local.device in self._devices)):
+            local = local.resolve_conj().resolve_neg().cpu().contiguous()
+        if not local.is_contiguous():
+            entry = replace(entry, strides=tuple(local.stride()))
+        identity = () if local.is_inference() else (local.data_ptr(), local._version)
+        storage, itemsize = local.untyped_storage(), local.element_size()
+        return Source(entry, local.data_ptr(), storage, itemsize, identity, device=not local.is_cpu)
+
+    def unpack_tensor(self, tensor: TreeTensor) -> torch.Tensor:
+        """See `Walker`."""
+        return tensor_from_tree(tensor)
+
+    def unpack_tagged(self, kind: str, tree: Mapping[str, Any]) -> Any:
+        """See `Walker`."""
+        inner = tree.get("value")
+        if kind == "sparse.v1":
+            return _sparse_from_tree(tree)
+        if kind == "size":
+            return torch.Size(inner or ())
+        if kind == "dtype" and isinstance(found := getattr(torch, str(inner), None), torch.dtype):
+            return found
+        if kind == "device":
+            return torch.device(str(inner))
+        if kind in ("tensor_on", "generator") and isinstance(tensor := self.unpack(inner), torch.Tensor):
+            return tensor.to(_present_device(tree.get("device", "cpu")))
+        if kind == "ordered" and inner is not None:
+            return OrderedDict(self.unpack(inner))
+        return super().unpack_tagged(kind, tree)
+
+
+def keeps_factory(value: defaultdict[Any, Any]) -> bool:
+    """Return whether a defaultdict inside `extra` is restored as one."""
+    return value.default_factory in _BUILT_IN_FACTORIES
 
 
 def _device_name(device: torch.device) -> str:
@@ -94,7 +208,7 @@ def _sparse_to_tree(tensor: torch.Tensor, path: str) -> object:
     }
 
 
-def _sparse_from_tree(value: dict[str, Any]) -> torch.Tensor:
+def _sparse_from_tree(value: Mapping[str, Any]) -> torch.Tensor:
     parts = [*from_tree(value["value"]), value["shape"]]
     options: dict[str, Any] = {"device": parts[0].device, "check_invariants": True}
     if value["layout"] == "sparse_coo":
@@ -102,87 +216,14 @@ def _sparse_from_tree(value: dict[str, Any]) -> torch.Tensor:
     return torch.sparse_compressed_tensor(*parts, layout=getattr(torch, value["layout"]), **options)
 
 
-def _rare_to_tree(value: object, path: str, reads: DeviceReads | None) -> object:
-    if isinstance(value, DeviceNumber):
-        return (reads and reads.enqueue(value.tensor, as_number=True)) or value.tensor.item()
-    if isinstance(value, ResumeStep):
-        return int(value)
-    if isinstance(value, torch.Size):
-        return {KIND: "size", "value": tuple(value)}
-    if isinstance(value, torch.dtype):
-        return {KIND: "dtype", "value": str(value).removeprefix("torch.")}
-    if isinstance(value, torch.device):
-        return {KIND: "device", "value": str(value)}
-    if isinstance(value, torch.Generator):
-        return {KIND: "generator", "value": tensor_to_tree(value.get_state(), path)}
-    if type(value) is Counter:
-        return {KIND: "counter", "value": [[to_tree(k, path), n] for k, n in value.items()]}
-    if type(value) is OrderedDict:
-        return {KIND: "ordered", "value": [[k, to_tree(v, f"{path}.{k}", reads)] for k, v in value.items()]}
-    if type(value) is defaultdict:
-        # The factory is code, so it is not saved. The owner's load_state_dict() supplies it.
-        return {key: to_tree(item, f"{path}.{key}", reads) for key, item in value.items()}
-    if type(value) is deque:
-        items = [to_tree(item, f"{path}[{i}]", reads) for i, item in enumerate(value)]
-        return {KIND: "deque", "maxlen": value.maxlen, "value": items}
-    if type(value) is np.ndarray:
-        return value.copy()
-    if callable(getattr(value, "state_dict", None)):
-        raise StateTreeError(
-            f"{path or 'the value'} is a {type(value).__name__}, not data.",
-            hint="Pass the object itself as a top-level value: attach(extra={'name': the_object}).",
-        )
-    return value  # The tree supports enums, sets and NumPy scalars, and rejects everything else with its path.
-
-
-def from_tree(value: object) -> Any:
-    """Invert `to_tree`: return a value with the same types and elements in new memory."""
-    kind = type(value)
-    if kind in _ATOMS:
-        return value
-    if isinstance(value, TreeTensor):
-        return tensor_from_tree(value)
-    if isinstance(value, dict):
-        return _unwrap(value) if KIND in value else {key: from_tree(item) for key, item in value.items()}
-    if isinstance(value, list):
-        return [from_tree(item) for item in value]
-    if isinstance(value, tuple):
-        return tuple(from_tree(item) for item in value)
-    return value
-
-
-def _unwrap(value: dict[Any, Any]) -> object:
-    kind, inner = value[KIND], value.get("value")
-    if kind == "sparse.v1":
-        return _sparse_from_tree(value)
-    if kind == "size":
-        return torch.Size(inner or ())
-    if kind == "dtype":
-        found = getattr(torch, str(inner), None)
-        if isinstance(found, torch.dtype):
-            return found
-    if kind == "device":
-        return torch.device(str(inner))
-    if kind == "tensor_on" and isinstance(inner, TreeTensor):
-        return tensor_from_tree(inner).to(_present_device(value["device"]))
-    if kind == "generator" and isinstance(inner, TreeTensor):
-        return tensor_from_tree(inner)
-    if kind == "counter" and inner is not None:
-        return Counter({from_tree(k): n for k, n in inner})
-    if kind == "ordered" and inner is not None:
-        return OrderedDict((k, from_tree(v)) for k, v in inner)
-    if kind == "deque" and inner is not None:
-        return deque((from_tree(v) for v in inner), maxlen=value["maxlen"])
-    raise FormatError(
-        f"the auxiliary state has a value of kind {kind!r}, which this version of baft_torch does not support."
-    )
-
-
 def tensor_to_tree(tensor: torch.Tensor, path: str) -> TreeTensor:
     """Copy a tensor into a row-major tree value. `path` names it in an UnsupportedTensor error."""
-    local = local_tensor(tensor, path)
+    return _copy_to_tree(local_tensor(tensor, path))
+
+
+def _copy_to_tree(local: torch.Tensor) -> TreeTensor:
     tag = tag_of(local.dtype)
-    assert tag is not None, path  # an unsupported dtype was rejected above
+    assert tag is not None  # local_tensor() rejects unsupported dtypes
     row_major = local.resolve_conj().resolve_neg().cpu().contiguous()
     data = row_major.reshape(-1).view(torch.uint8).numpy().tobytes() if row_major.numel() else b""
     return TreeTensor(tag, tuple(local.shape), data)

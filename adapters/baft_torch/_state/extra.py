@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 import torch
 
 from baft_client.adapter import rng
 from baft_client.adapter.extra import ExtraState as PlainExtraState
-from baft_torch._device.device_reads import DeviceReads, state_dict_of
-from baft_torch._state.aux_state import from_tree, to_tree
+from baft_torch._state.aux_state import TorchWalker
 from baft_torch._state.rng import HostGenerator, preserved
 from baftd.errors import ModelMismatch, UsageError
 
@@ -34,20 +33,15 @@ class ExtraState(PlainExtraState):
                 raise UsageError(f"extra[{name!r}] is an optimizer.", hint=hint)
         others = {k: v for k, v in given.items() if f"extra.{k}" not in self._generators and k not in self.modules}
         with preserved(self._generators):
-            super().__init__(others, to_tree=to_tree, from_tree=from_tree)
+            super().__init__(others, walker=TorchWalker)
 
     @property
     def objects(self) -> Mapping[str, Any]:
         """Return the attached values by name, without generators and modules."""
         return self._values
 
-    def state(self, reads: DeviceReads | None = None, *, only: Container[str] | None = None) -> dict[str, object]:
-        """Return all values, or `only` the named ones, as plain data. See `to_tree` for `reads`."""
-        return {
-            name: to_tree(value if isinstance(value, dict) else state_dict_of(value), f"extra.{name}", reads)
-            for name, value in self._values.items()
-            if only is None or name in only
-        }
+    def _is_iterator(self, value: object) -> bool:
+        return super()._is_iterator(value) and not isinstance(value, torch.nn.Module)
 
     def load(self, saved: Mapping[str, Any], *, allow_missing: bool = False) -> None:
         """Load the values. A module also loads a `state_dict()` that a wrapper object saved under its name."""
@@ -55,7 +49,7 @@ class ExtraState(PlainExtraState):
         for name, module in self.modules.items():
             if name in saved:
                 try:
-                    module.load_state_dict(from_tree(saved[name]))
+                    module.load_state_dict(self._loader(name).unpack(saved[name]))
                 except RuntimeError as error:
                     raise ModelMismatch(f"the saved extra[{name!r}] is not a state of this module: {error}") from error
 

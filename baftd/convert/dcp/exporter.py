@@ -29,6 +29,7 @@ from baftd.convert.to_safetensors import FILE_LIMIT, ExportResult, group_by_size
 from baftd.convert.torch_state import AUX_KIND, EXTRA_PREFIX, MODEL_PREFIX, TorchState
 from baftd.display import join_limited
 from baftd.errors import UsageError
+from baftd.formats._extra_tensors import OBJECT, REFERENCE
 from baftd.formats.dcp_state import KeyPath, StoredStateDict, flat_key
 from baftd.storage.io.atomic_dir import NewFile
 
@@ -167,7 +168,7 @@ class _StateDictBuilder:
         self._add(("step",), step)
         for name, values in _by_name(aux.get("extra", {}) for aux in self._state.aux_states).items():
             self._add_optional(("extra", name), values)
-        if self._state.names(EXTRA_PREFIX):
+        if any(name not in self._state.values for name in self._state.names(EXTRA_PREFIX)):
             self.notes.append("The modules in attach(extra=) are not exported. --format safetensors includes them.")
         self.notes.append("RNG states and the data position are not exported.")
 
@@ -261,6 +262,9 @@ class _StateDictBuilder:
     def _add(self, path: KeyPath, tree: Any) -> None:
         """Add a value of the auxiliary state. Raise `TypeError`, and add nothing, if a part of it cannot be stored."""
         leaves = list(_flatten(path, _from_tree(tree)))
+        names = (value.name for _, value in leaves if isinstance(value, _SavedName))
+        if any(name.startswith(EXTRA_PREFIX) and len(self._state.values[name]) > 1 for name in names):
+            raise TypeError("it differs between ranks")
         self._inline += [
             _Leaf(where, value if isinstance(value, TreeTensor) else value_archive(value))
             for where, value in leaves
@@ -289,10 +293,10 @@ def _from_tree(value: Any) -> Any:
     if AUX_KIND not in value:
         return {key: _from_tree(item) for key, item in value.items()}
     kind, inner = value[AUX_KIND], value["value"]
-    if kind == "reference":
+    if kind in ("reference", REFERENCE):
         return _SavedName(inner)
-    if kind in ("tensor_on", "generator"):
-        return inner
+    if kind in ("tensor_on", "generator", OBJECT):
+        return _from_tree(inner)
     if kind in ("ordered", "counter"):
         return {key: _from_tree(item) for key, item in inner}
     if kind == "size":

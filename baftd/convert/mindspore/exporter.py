@@ -25,6 +25,7 @@ from baftd.convert.rank_files import PlannedFile, TensorSlice, write_files
 from baftd.convert.shard_files import ExportContext, Progress, ShardLocation, open_export
 from baftd.convert.to_safetensors import ExportResult
 from baftd.errors import FormatError
+from baftd.formats._extra_tensors import stored_names
 from baftd.formats.mindspore_checkpoint import RECORD_BYTES, crc_ending, record_beginning
 from baftd.formats.mindspore_job import JobCuts, deduce_cuts
 from baftd.formats.mindspore_safetensors import render_header
@@ -191,12 +192,13 @@ class _ExportPlanner:
     @cached_property
     def _entries_by_rank(self) -> dict[int, list[tuple[str, TensorEntry]]]:
         """The tensors that each rank held, once per name or alias."""
-        return {
-            image.where.rank: [
-                (name, entry) for entry in image.image.registered for name in (entry.name, *entry.aliases)
-            ]
-            for image in self.export.shards
-        }
+        found = {}
+        for shard in self.export.shards:
+            held = shard.image.registered
+            values = stored_names(shard.aux_state()) if any(one.name.startswith("extra.") for one in held) else ()
+            parameters = (entry for entry in held if entry.name not in values)
+            found[shard.where.rank] = [(name, entry) for entry in parameters for name in (entry.name, *entry.aliases)]
+        return found
 
     @cached_property
     def _names(self) -> set[str]:

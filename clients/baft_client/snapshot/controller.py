@@ -30,7 +30,7 @@ from baft_client.snapshot.results import ResultReporter
 from baft_client.snapshot.shard_writer import ShardWriter
 from baft_client.snapshot.skips import SkipReporter
 from baft_client.snapshot.standby import Standby, StandbyStager
-from baft_client.source import Counters, DeviceCounters, Outcome, OutcomeKind, SourceTable
+from baft_client.source import Counters, DeviceCounters, Outcome, OutcomeKind, Source, SourceTable
 from baft_client.windows.step_timings import StepTimings
 from baft_client.windows.tracker import NO_LIMIT, Windows
 from baftd.checkpoint.model.cadence import crosses
@@ -450,15 +450,18 @@ class SnapshotController:
             self.wait_for_copies()
         return outcome
 
-    def update_aux_state(self, small: object) -> bool:
-        """Put newer auxiliary state into the latest snapshot. Return False if it is too late or too large for that."""
+    def update_aux_state(self, small: object, tensors: Sequence[Source] = ()) -> bool:
+        """Put newer auxiliary state into the latest snapshot. Return False if it is too late or too large for that.
+
+        Those of its volatile `tensors` that are in host memory are copied again with it.
+        """
         newer = AuxState(small)
         newer.complete(wait=True)
         with self._lock:
             writer = self._layout.writer
             fits = len(newer.encoded) <= self._layout.aux_capacity
             if self.steps.snapshot is not None and writer is not None and fits and not self._state.fenced:
-                writer.replace_aux_state(self.steps.snapshot, newer.encoded)
+                writer.replace_aux_state(self.steps.snapshot, newer.encoded, tensors)
                 self._aux_state = newer
         self.wait_for_copies()  # a pending snapshot may still have placeholders
         return self._aux_state is not None and newer.encoded == self._aux_state.encoded

@@ -209,7 +209,8 @@ class ShardWriter:
             salvageable=not self.has_device_tensors,
         )
         self._write_header_and_aux(target, header, snapshot.digests, small)
-        self._copy_volatile(target, snapshot)
+        for i in self._volatile:
+            self._copy_volatile(snapshot, i, snapshot.sources[i])
         self._mark_boundary(target, snapshot)
         return snapshot
 
@@ -326,10 +327,17 @@ class ShardWriter:
         tensors = {each.stored_name: view[each.offset : each.offset + each.nbytes] for each in layout.by_index}
         return tensors, view[layout.aux_offset : layout.aux_offset + aux_length].tobytes()
 
-    def replace_aux_state(self, snapshot: Snapshot, small: bytes) -> None:
-        """Replace the auxiliary state of a snapshot that is not sealed yet. `small` must fit the reserved space."""
+    def replace_aux_state(self, snapshot: Snapshot, small: bytes, tensors: Sequence[Source] = ()) -> None:
+        """Replace the auxiliary state of a snapshot that is not sealed yet. `small` must fit the reserved space.
+
+        The volatile host tensors that have the entries of `tensors` are replaced too.
+        """
+        newer = {source.entry: source for source in tensors}
         with snapshot.header_lock:
             self.invalidate(snapshot)  # The daemon must not salvage a half-written slot.
+            for i in self._volatile:
+                if source := newer.get(snapshot.sources[i].entry):
+                    self._copy_volatile(snapshot, i, source)
             self._rewrite_aux_state(snapshot, small)
             self._mark_boundary(self._slots[snapshot.slot], snapshot)
 
@@ -381,13 +389,11 @@ class ShardWriter:
         digests[: len(found)] = found
         digests[len(self._fixed_digests) :] = _chunk_digests(small)
 
-    def _copy_volatile(self, target: MappedSlot, snapshot: Snapshot) -> None:
-        placements = self.layout.by_index
-        for i in self._volatile:
-            source, placement = snapshot.sources[i], placements[i]
-            found = self._engine.copy_digest(source.address, target.address + placement.offset, placement.nbytes)
-            start = DIGEST_BYTES * placement.first_chunk
-            snapshot.digests[start : start + DIGEST_BYTES * placement.chunk_count] = found
+    def _copy_volatile(self, snapshot: Snapshot, index: int, source: Source) -> None:
+        target, placement = self._slots[snapshot.slot], self.layout.by_index[index]
+        found = self._engine.copy_digest(source.address, target.address + placement.offset, placement.nbytes)
+        start = DIGEST_BYTES * placement.first_chunk
+        snapshot.digests[start : start + DIGEST_BYTES * placement.chunk_count] = found
 
     def seal(self, snapshot: Snapshot, *, updates: int | None, deadline: float) -> Sealed | Torn:
         """Finish the copy of a snapshot without device tensors, run the mutation checks and mark the slot SEALED.

@@ -315,12 +315,13 @@ def test_first_run_reports_restart_problems(daemon: Daemon, job: str, caplog: py
     model.register_buffer("late", None)
     optimizer = Adam(model[0].parameters())
     plateau = lr_scheduler.ReduceLROnPlateau(optimizer)
-    extra = {"average": average, "misc": {"rng": torch.Generator()}, "frozen": plateau.state_dict()}
+    extra = {"average": average, "misc": {}, "frozen": plateau.state_dict()}
     with attach(daemon, job, model, optimizer, extra=extra) as ckpt:
         ckpt.resume()
         scheduler = lr_scheduler.StepLR(optimizer, 1)
         update(model, optimizer)
         scheduler.step()
+        extra["misc"]["rng"] = torch.Generator()
         model.late = average.value = torch.ones(2)
         optimizer.add_param_group({"params": model[2].parameters()})
         ckpt.step()

@@ -9,6 +9,7 @@ from typing import Any
 
 import torch
 
+from baft_client.adapter._large_tensors import LiveState
 from baft_client.adapter.overrides import NOT_SAVED, describe_overrides
 from baft_client.session import Session
 from baft_client.source import Resumed
@@ -285,7 +286,9 @@ class DeepSpeedCheckpointer(Checkpointer):
         """Keep what `save()` and `finish()` need to save this step after further micro-batches have run."""
         try:
             with _rng.preserved(self._generators):
-                aux_state = {**self._data.state(), "extra": self._extra.state(), _KEY: self._engine_entry()}
+                aux_state = {**self._data.state(), _KEY: self._engine_entry()}
+                if self._large_tensors.can_copy:  # otherwise `extra` is saved as it is at that call
+                    aux_state["extra"] = LiveState(self._extra.state(), dict.fromkeys(self._extra.objects, 0))
                 aux_state["rng"] = _rng.capture(self._generators)
             if modules := self._state.models.extra_states():
                 aux_state["modules"] = to_tree(modules, "model")

@@ -4,24 +4,26 @@ from __future__ import annotations
 
 import copy
 from collections import deque
-from collections.abc import Callable, Mapping, Sized
+from collections.abc import Mapping, Sized
 from dataclasses import dataclass
-from functools import partial, reduce
+from functools import reduce
 from typing import Any
 
 import numpy as np
 import torch
 
 from baft_client.adapter import rng
+from baft_client.adapter._large_tensors import as_live_tensor
+from baft_client.adapter._values import DICTS, Accessors, Walker, accessors, restore_in_place
 from baft_torch._state.aux_state import to_tree, walk_values
 from baftd.checkpoint.serialization.state_tree import MAX_DEPTH, validate
 from baftd.errors import StateTreeError, UsageError
+from baftd.formats._extra_tensors import ATOMS
 
 __all__ = ["MISSING", "Attribute", "has_state", "is_data"]
 
 MISSING = object()
 
-_SCALARS = frozenset((type(None), bool, int, float, str, bytes))
 _MAX_CLONED_BYTES = 1 << 20
 """Larger tensors are read only when a snapshot is taken, instead of at every step."""
 
@@ -47,26 +49,22 @@ class Attribute:
     def capture(self) -> dict[str, Any] | None:
         """Return a copy of the state, or None if there is nothing to save. Raise UsageError if it is not data."""
         value = self.get()
-        if accessors := _accessors(value):
-            return {"state": _copy(accessors[0]())}
+        if found := _accessors(value):
+            return {"state": _copy(found.read())}
         return None if value is MISSING or _equals(value, self.initial) else {"value": _copy(value)}
 
     def restore(self, saved: Mapping[str, Any]) -> bool:
         """Restore the result of `capture()`. Return False if the object to load it into does not exist yet."""
         value = self.get()
         if "state" in saved:
-            if accessors := _accessors(value):
-                accessors[1](_copy(saved["state"]))
-            return accessors is not None
+            if found := _accessors(value):
+                found.write(_copy(saved["state"]))
+            return found is not None
         loaded = _copy(saved["value"])
         if isinstance(value, torch.Tensor) and isinstance(loaded, torch.Tensor) and value.shape == loaded.shape:
             value.detach().copy_(loaded)  # an optimizer may hold it
-        elif isinstance(value, dict | set) and isinstance(loaded, dict if isinstance(value, dict) else set):
-            value.clear()
-            value.update(loaded)
-        elif isinstance(value, list | deque) and isinstance(loaded, list | deque):
-            value.clear()
-            value.extend(loaded)
+        elif restore_in_place(value, loaded):
+            return True
         elif isinstance(value, np.ndarray) and value.shape == getattr(loaded, "shape", None):
             value[...] = loaded
         elif self.path and (owner := Attribute(self.root, self.path[:-1]).get()) not in (None, MISSING):
@@ -90,14 +88,10 @@ def is_data(value: Any) -> bool:
     return True
 
 
-def _accessors(value: Any) -> tuple[Callable[[], Any], Callable[[Any], Any]] | None:
-    if isinstance(value, torch.Generator):
-        return value.get_state, value.set_state
-    if rng.is_generator(value):
-        return partial(rng.state_of, value), partial(rng.set_state, value)
-    if all(callable(getattr(type(value), name, None)) for name in ("state_dict", "load_state_dict")):
-        return value.state_dict, value.load_state_dict
-    return None
+def _accessors(value: Any) -> Accessors | None:
+    """Like `accessors`, but only for the kinds of object that are certainly state, since the user listed none."""
+    is_state = isinstance(value, torch.Generator) or rng.is_generator(value) or hasattr(type(value), "state_dict")
+    return accessors(value) if is_state else None
 
 
 def _equals(value: Any, initial: Any) -> bool:
@@ -110,26 +104,35 @@ def _has_arrays(value: Any) -> bool:
     return any(isinstance(item, torch.Tensor | np.ndarray | deque) for _, item in walk_values(value))
 
 
-def _copy(value: Any, depth: int = 0) -> Any:
+def _copy(value: Any) -> Any:
     """Copy plain data, and raise UsageError for anything else."""
-    if type(value) in _SCALARS:
-        return value
-    if depth > MAX_DEPTH // 2:
-        raise StateTreeError("it is nested too deeply.")
-    if isinstance(value, torch.Tensor):
-        if type(value) not in (torch.Tensor, torch.nn.Parameter):
-            raise StateTreeError(f"it holds a {type(value).__name__}.")
-        return value.detach() if value.numel() * value.element_size() > _MAX_CLONED_BYTES else value.detach().clone()
-    if type(value) in (list, tuple):
-        if _SCALARS.issuperset(map(type, value)):  # for example, a long history of losses
-            return value[:]
-        return type(value)(_copy(item, depth + 1) for item in value)
-    if type(value) is deque:
-        return deque((_copy(item, depth + 1) for item in value), value.maxlen)
-    if isinstance(value, dict) and type(value).__module__ in ("builtins", "collections"):
-        result = copy.copy(value)
-        for key, item in value.items():
-            result[_copy(key, depth + 1)] = _copy(item, depth + 1)
-        return result
-    validate({"value": to_tree(value)})
-    return copy.deepcopy(value)
+    return _Copier().pack(value)
+
+
+class _Copier(Walker):
+    """Copies a value with its own types, and leaves tensors on their devices."""
+
+    _depth = 0
+
+    def pack(self, value: Any, path: str = "") -> Any:
+        if self._depth > MAX_DEPTH // 2:
+            raise StateTreeError("it is nested too deeply.")
+        if type(value) in DICTS and not ATOMS.issuperset(map(type, value)):
+            validate(dict.fromkeys(value))
+        self._depth += 1
+        copied = super().pack(value, path)
+        self._depth -= 1
+        return copied
+
+    def pack_collection(self, packed: Any) -> Any:
+        return packed
+
+    def pack_leaf(self, value: Any, path: str) -> Any:
+        if isinstance(value, torch.Tensor):
+            if type(value) not in (torch.Tensor, torch.nn.Parameter):
+                raise StateTreeError(f"it holds a {type(value).__name__}.")
+            is_large = value.numel() * value.element_size() > _MAX_CLONED_BYTES
+            return value.detach() if is_large else value.detach().clone()
+        if as_live_tensor(value) is None:
+            validate({"value": to_tree(value)})
+        return copy.deepcopy(value)
