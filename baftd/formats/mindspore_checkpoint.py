@@ -78,6 +78,7 @@ class CheckpointFile:
         covered: The input of the CRC, as literal bytes and (offset, length) spans of the file.
         left_out: Names of entries that are not tensors (strings from `append_dict`).
         shared: True if parameters that other ranks hold may be missing (`remove_redundancy`).
+        is_marked: False for a safetensors file whose metadata does not show that MindSpore wrote it.
     """
 
     parameters: tuple[Parameter, ...]
@@ -85,6 +86,7 @@ class CheckpointFile:
     covered: tuple[bytes | tuple[int, int], ...]
     left_out: tuple[str, ...] = ()
     shared: bool = False
+    is_marked: bool = True
 
 
 # ---------------------------------------------------------------------------------------------- writing

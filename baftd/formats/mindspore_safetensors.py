@@ -95,7 +95,10 @@ def read_header(read: Reading, size: int, source: str) -> CheckpointFile:
     for entry in parameters:
         covered += [entry.name.encode(), *entry.spans]
     shared = metadata.get("remove_redundancy") == "True"
-    return CheckpointFile(tuple(parameters), None if crc is None else int(crc), tuple(covered), shared=shared)
+    is_marked = metadata.get("format") == "ms" or crc is not None
+    return CheckpointFile(
+        tuple(parameters), None if crc is None else int(crc), tuple(covered), shared=shared, is_marked=is_marked
+    )
 
 
 def _sizes(value: object) -> tuple[int, ...] | None:

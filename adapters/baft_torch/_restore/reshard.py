@@ -104,7 +104,10 @@ def plan_reshard(
     plan = ReshardPlan(shards, saved)
     problems = [f"{what} was saved as opaque state, which cannot be resharded" for what in saved.opaque_optimizers[:4]]
     problems += _plan_contexts(plan, state) + _plan_model(plan, state)
-    if not saved.opaque_optimizers:
+    is_imported = bool(aux_states[0].get("imported"))
+    if is_imported and state.optimizers and not any(each["optimizers"] for each in aux_states.values()):
+        plan.notes.append("the imported checkpoint has only weights, so the optimizer keeps its initial state")
+    elif not saved.opaque_optimizers:
         for tree in state.optimizers:
             if tree.is_wrapper:  # a stateless one needs nothing; a stateful one is reported below
                 continue
@@ -112,10 +115,19 @@ def plan_reshard(
             plan.trees.append(planned)
             problems += tree_problems
     problems += _plan_reads(plan, rank)
-    problems += _plan_aux_state(plan, aux_states, state, extra, extra_loaders, loader)
+    problems += _plan_aux_state(plan, aux_states, state, extra, extra_loaders, loader and not is_imported)
+    if loader and is_imported:
+        plan.common.reasons["dataloader"] = "an imported checkpoint has no data position"
     problems += _find_unclaimed(plan, reducer, failed=bool(problems))
     if problems:
-        raise _mismatch(problems, shards, rank, plan.hint)
+        error = _mismatch(problems, shards, rank, plan.hint)
+        if is_imported:
+            error.hint = (
+                "This step was imported, so baft_torch.attach() needs the model and optimizer that saved it, and the "
+                "names in extra= that `baftd import --extra` was given. Otherwise, and with a trainer's integration, "
+                "use a new job name and load the original checkpoint in the script: see resume(initial_step=)."
+            )
+        raise error
     return plan
 
 

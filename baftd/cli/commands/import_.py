@@ -13,6 +13,8 @@ MindSpore: if there are several steps, the newest complete one is imported, or t
 With strategy files, a job with a different layout can load the step with resume(reshard=True).
 The files contain only parameters: random number generators are not restored, and the data resumes
 after --step batches. All ranks must have saved the same step.
+
+For any other format, load the checkpoint in the training script and call resume(initial_step=N).
 """
 
 from __future__ import annotations
@@ -74,8 +76,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--strategy", type=Path, metavar="PATH", help="directory of strategy files, or a merged strategy file"
     )
     parser.add_argument("--name", metavar="PATTERN", help="pattern of the files or iteration_* directory [the newest]")
+    parser.add_argument(
+        "--for", choices=["attach", "dcp", "mindspore"], help="how the job loads its state [for DCP files: attach]"
+    )
     dcp = parser.add_argument_group("DCP directories")
-    dcp.add_argument("--for", choices=["attach", "dcp"], help="how the job loads its state [attach]")
     dcp.add_argument("--model-key", metavar="KEY", help="dotted path of the model, or '' for the top level [detected]")
     dcp.add_argument("--optimizer-key", metavar="KEY", help="dotted path of the optimizer state [detected]")
     dcp.add_argument("--optimizer-class", metavar="NAME", help="class name of the optimizer [inferred]")
@@ -127,12 +131,14 @@ def run(arguments: argparse.Namespace) -> int:
         return 0
     if not is_dcp:
         print_line(
-            "The job's next resume() loads this step. With a different number of ranks, call resume(reshard=True)."
+            "The job's next resume() loads this step, with baft_mindspore. With a different number of ranks, call "
+            "resume(reshard=True)."
         )
     elif getattr(arguments, "for") == "dcp":
         print_line("The job's next CheckpointStore opens this step.")
     else:
         print_line("The job's next resume(reshard=True) loads this step, with any number of ranks.")
+        print_line("The job must use baft_torch.attach() itself, not a trainer's integration.")
     return 0
 
 
@@ -140,9 +146,14 @@ def run(arguments: argparse.Namespace) -> int:
 def _open_mindspore(
     arguments: argparse.Namespace, check_step: Callable[[int], None], line: ProgressLine
 ) -> Iterator[ImportPlan]:
+    from baftd.convert._unsupported import refuse_unsupported
     from baftd.convert.mindspore.source import open_source
 
-    _refuse_options(arguments, ("for", *_ATTACH_OPTIONS), f"{arguments.dir}, which has no .metadata or .distcp files")
+    is_stated = getattr(arguments, "for") == "mindspore"
+    if not is_stated:
+        refuse_unsupported(arguments.dir)
+    options = _ATTACH_OPTIONS if is_stated else ("for", *_ATTACH_OPTIONS)
+    _refuse_options(arguments, options, f"{arguments.dir}, which has no .metadata or .distcp files")
     with open_source(
         arguments.dir,
         pattern="*" if arguments.name is None else arguments.name,
@@ -150,6 +161,7 @@ def _open_mindspore(
         strategy=arguments.strategy,
         check_step=check_step,
         progress=lambda done, files: line.show("checking", done, files),
+        check_origin=not is_stated,
     ) as source:
         yield source
 
@@ -162,6 +174,8 @@ def _open_dcp(
     from baftd.convert.dcp.reader import DcpDirectory
 
     _refuse_options(arguments, ("strategy", "name"), "a DCP directory")
+    if getattr(arguments, "for") == "mindspore":
+        raise UsageError("a MindSpore job cannot resume a DCP directory.", hint="Pass --for attach or --for dcp.")
     line.show("checking", 0, 1)
     if getattr(arguments, "for") == "dcp":
         _refuse_options(arguments, _ATTACH_OPTIONS, "--for dcp, which imports the entire state dict")

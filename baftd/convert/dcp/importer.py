@@ -238,7 +238,7 @@ class _Planner:
                 )
             key = next(iter(keys), None)
             if key is None:
-                self._notes.append("There is no optimizer state, so a job with an optimizer cannot resume this step.")
+                self._notes.append("There is no optimizer state, so the job's optimizer keeps its initial state.")
                 return []
         found = self._take(key)
         if not any(flat_key(path).startswith("param_groups.") for path, _ in found):
