@@ -12,6 +12,7 @@ from jax.experimental import multihost_utils
 from baft_client import LoopCheckpointer, Outcome, Resumed, Session, Source
 from baft_client._counts import to_count
 from baft_client.adapter import rng
+from baft_client.adapter._unsaved.framework import NEW_JOB_NAME
 from baft_client.adapter.extra import ExtraState
 from baft_client.adapter.loading import load_aux_state
 from baft_client.loop import CaptureReason, StepUpdates
@@ -220,7 +221,7 @@ class Checkpointer(LoopCheckpointer):
             hint = "Give resume() and step() the same tree, and keep values that change their structure in extra."
             if self._since_resume == 1 and not self._session._state.steps.resumed:
                 raise UnsupportedTensor(message, hint=hint)
-            self._warn_once("template_differs", f"{message} {hint}")
+            self._warn_once("template_differs", f"{message} {hint.rstrip('.')}{NEW_JOB_NAME}.")
 
     def _identities(self) -> Iterable[tuple[int, ...]]:
         return [()] * len(self._state.sources)

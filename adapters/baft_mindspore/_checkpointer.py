@@ -10,6 +10,7 @@ from weakref import WeakSet, ref
 
 from baft_client.adapter._last_step import ROUNDING_ULPS
 from baft_client.adapter._requires_grad import RequiresGrad, decode_changes
+from baft_client.adapter._unsaved.framework import NEW_JOB_NAME
 from baft_client.adapter._unsaved.search import SavedObjects, UnsavedStateSearch
 from baft_client.adapter.epoch_loop import EpochLoopChecks
 from baft_client.adapter.extra import ExtraState
@@ -136,7 +137,7 @@ class Checkpointer(LoopCheckpointer):
             lambda: self.steps,
             self._end_of_epoch_state,
             start_hint="Keep progress = {'epoch': 0} in `extra`, start the loop at progress['epoch'], and increment it "
-            "after the end-of-epoch work",
+            "after the end-of-epoch work" + NEW_JOB_NAME,
             limit_hint="shorten the dataset with dataset.take(n)",
         )
         self.callbacks = CallbackState(self._log)
@@ -412,7 +413,7 @@ class Checkpointer(LoopCheckpointer):
                 "rolled_back",
                 f"the optimizer's step counter went back from {setback[0]} to {setback[1]}, but checkpoints "
                 "and resume() keep counting the calls of step(). If the loop has also gone back to an earlier step, "
-                "keep its step number in `extra` and continue from that after resume()",
+                "keep its step number in `extra` and continue from that after resume()" + NEW_JOB_NAME,
             )
 
     def _end_step(self, step: int) -> None:

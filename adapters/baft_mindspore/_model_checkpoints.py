@@ -7,6 +7,7 @@ from typing import Any
 
 from mindspore.train import EarlyStopping, ModelCheckpoint
 
+from baft_client.adapter._unsaved.framework import NEW_JOB_NAME
 from baft_client.adapter.overrides import describe_overrides, saved_names
 
 __all__ = ["find_additions"]
@@ -29,7 +30,7 @@ def find_additions(callbacks: Sequence[Any], tensors: Collection[Any], extra: Ma
             continue
         owner, config = type(callback).__name__, callback._config
         if problem := describe_overrides(callback, r"save|append_dict", ("mindspore", "mindformers")):
-            yield f"{problem}. Pass such state in extra="
+            yield f"{problem}. Pass such state in extra={NEW_JOB_NAME}"
         network = config.saved_network
         if network is not None and any(id(parameter) not in saved for parameter in network.get_parameters()):
             yield (
@@ -40,5 +41,5 @@ def find_additions(callbacks: Sequence[Any], tensors: Collection[Any], extra: Ma
         if names := [name for name in info if name not in known and id(info[name]) not in saved]:
             yield (
                 f"baftd does not save {', '.join(names)} from the append_info of {owner}. Pass the values that change "
-                "during training in extra=, under the same names"
+                "during training in extra= with the same keys" + NEW_JOB_NAME
             )

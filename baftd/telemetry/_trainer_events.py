@@ -49,7 +49,7 @@ SECTIONS: dict[str, dict[str, Entry]] = {
         ),
         "calibration_not_saved": Entry(
             "Training computed tensors once, and they are not in the model's `state_dict()`.",
-            "Compute them before training starts, or register them as buffers.",
+            "Compute them before training starts, or keep them in buffers that exist from the start.",
         ),
         "extra_not_restorable": Entry(
             "An item of `extra` would come back from a restart with another type or value.",

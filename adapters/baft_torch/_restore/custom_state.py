@@ -15,6 +15,7 @@ from typing import Any
 
 import torch
 
+from baft_client.adapter._unsaved.framework import NEW_JOB_NAME
 from baft_torch._device.device_reads import DeviceReads, state_dict_of
 from baft_torch._device.tensors import (
     USE_DEEPSPEED_ATTACH,
@@ -98,7 +99,7 @@ class CustomState:
             self._warn(
                 "state_not_saved",
                 "the DeepSpeed engine's step counters, LR scheduler, loss scale and accumulated gradients are not "
-                f"saved by baft_torch.attach(). {USE_DEEPSPEED_ATTACH}",
+                f"saved by baft_torch.attach(). {USE_DEEPSPEED_ATTACH.rstrip('.')}{NEW_JOB_NAME}",
             )
         self._skipped_keys, self._owners = {}, {}
         for name in self._objects:
@@ -234,7 +235,7 @@ class CustomState:
                 "state_not_saved",
                 f"{len(unsaved)} entries of {owner}.state_dict() are not saved ({unsaved[:5]}): they are large "
                 "computed copies or not plain data. A resume is exact only if they are constant or derived from saved "
-                "state; otherwise store their contents in buffers",
+                "state; otherwise store their contents in buffers" + NEW_JOB_NAME,
             )
         return keys
 

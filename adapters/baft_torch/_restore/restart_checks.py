@@ -15,6 +15,7 @@ import numpy as np
 import torch
 
 from baft_client.adapter._large_tensors import MAX_KEPT_BYTES, LiveState
+from baft_client.adapter._unsaved.framework import NEW_JOB_NAME
 from baft_torch._device.tensors import is_dtensor
 from baft_torch._restore.buffers import resizable_buffers
 from baft_torch._restore.restore import model_items
@@ -81,7 +82,7 @@ class RestartChecks:
                 "structure_changed",
                 f"the model or optimizer changed after resume() ({'; '.join(changes[:5])}). A restart fails unless the "
                 "script builds the same structure before attach(). Create these tensors and groups up front, and "
-                "register caches with persistent=False",
+                "register caches with persistent=False" + NEW_JOB_NAME,
             )
         yield from self._computed_once()
 
@@ -95,7 +96,8 @@ class RestartChecks:
                 "calibration_not_saved",
                 f"training computed {len(kept)} tensors once ({', '.join(kept[:3])}), and they are not in the model's "
                 "state_dict(). A restart computes them again from later weights and data. Compute them before "
-                "attach(), for example with a forward pass on a fixed batch, or register them as buffers",
+                "attach(), for example with a forward pass on a fixed batch, or keep them in buffers that exist from "
+                "the start" + NEW_JOB_NAME,
             )
 
     def extras(self, saved: Mapping[str, Any], nested: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
@@ -173,7 +175,13 @@ def _type_change(value: object) -> str:
     if isinstance(value, Enum):
         return "is an Enum member and is restored as its value. Store member.value instead"
     if isinstance(value, defaultdict) and not keeps_factory(value):
-        return "is a defaultdict and is restored as a dict. Pass it directly: extra={'name': the_defaultdict}"
+        return (
+            "is a defaultdict and is restored as a dict. Pass it directly: extra={'name': the_defaultdict}"
+            + NEW_JOB_NAME
+        )
     if isinstance(value, torch.nn.Parameter) or is_dtensor(value):
-        return f"is a {type(value).__name__} and is restored as a new plain tensor. Register it in an attached module"
+        return (
+            f"is a {type(value).__name__} and is restored as a new plain tensor. Register it in an attached module"
+            + NEW_JOB_NAME
+        )
     return ""

@@ -19,6 +19,7 @@ from torch.distributed.checkpoint.state_dict_saver import async_save, save
 from torchtitan.components.checkpointer import CheckpointManager
 from torchtitan.tools import filesystem
 
+from baft_client.adapter._unsaved.framework import NEW_JOB_NAME
 from baft_client.adapter.overrides import NOT_SAVED, describe_overrides
 from baft_torch.integrations.dcp import CheckpointStore
 from baftd.checkpoint.model.ids import check_job_name
@@ -90,7 +91,7 @@ class BaftCheckpointManager(CheckpointManager):  # type: ignore[misc]
         self._log = get_logger("torch").bind(job=config.job)
         super().__init__(config, **kwargs)
         if config.enable and (problem := describe_overrides(self, _BYPASSED_METHODS, ("torchtitan",))):
-            self._log.warning(NOT_SAVED, reason=f"{problem}. Add such state to the manager's `states`")
+            self._log.warning(NOT_SAVED, reason=f"{problem}. Add such state to the manager's `states`{NEW_JOB_NAME}")
 
     @property
     def store(self) -> CheckpointStore:

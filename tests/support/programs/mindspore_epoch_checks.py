@@ -13,7 +13,7 @@ from mindspore.experimental import optim
 from baft_mindspore import attach
 from tests.support.programs.mindspore_checks import Logged, run
 
-EVENTS = "epoch_not_finished|epoch_loop_not_resumable|epoch_work_repeated|changed_after_save"
+EVENTS = "epoch_not_finished|epoch_loop_not_resumable|epoch_work_repeated|changed_after_save|epoch_start_repeated"
 
 
 def train(style: str, stop: int = -1) -> tuple[set[str], float]:
@@ -27,8 +27,14 @@ def train(style: str, stop: int = -1) -> tuple[set[str], float]:
     with Logged() as log, contextlib.closing(attach(net, optimizer, job=style, extra=extra)) as ckpt:
         ckpt.resume(takeover=True)
         for epoch in range(progress["epoch"], 3):
-            for _ in ckpt.batches(data, epoch + 1):
+            if style == "decay" or (style.startswith("guarded") and not ckpt.epoch_started):
+                ops.assign(optimizer.param_groups[0]["lr"], optimizer.param_groups[0]["lr"] / 2)
+                net.bias.requires_grad = False
+            assert net.bias.requires_grad != style.startswith(("decay", "guarded"))
+            batches = ckpt.batches(data, epoch + 1, prefetch=style == "guarded_prefetch")
+            for _ in list(batches) if style == "guarded_prefetch" else batches:
                 optimizer(tuple(ops.ones_like(one) for one in optimizer.parameters))
+                assert ckpt._session.settle(10.0)  # so that no snapshot is skipped
                 ckpt.step()
                 if ckpt.steps == stop or (style == "break" and ckpt.steps % 3 == 0):
                     break
@@ -49,6 +55,11 @@ def check_epoch_loops_warn_or_resume_exactly() -> None:
     assert train("from_zero")[0] == {"epoch_work_repeated"}
     assert not train("correct", 4)[0] | train("correct", 6)[0]
     assert train("correct") == (set(), 0.125)
+    assert not train("decay", 6)[0]
+    assert train("decay") == ({"epoch_start_repeated"}, 1 / 128)
+    for style in ("guarded", "guarded_prefetch"):
+        assert not train(style, 4)[0] | train(style, 6)[0]
+        assert train(style) == (set(), 1 / 64)
 
 
 def main() -> None:

@@ -7,6 +7,7 @@ from typing import Any
 
 from accelerate.data_loader import SkipBatchSampler
 
+from baft_client.adapter._unsaved.framework import NEW_JOB_NAME
 from baft_client.adapter.overrides import NOT_SAVED
 from baft_client.session import Session
 from baft_client.source import Resumed
@@ -60,7 +61,7 @@ class _PreparedCheckpointer(Checkpointer):
             problem, hint = f"{change} after attach(), so it is not saved", "Call attach() after all such calls"
             if not self._loop_checked:
                 raise UsageError(f"{problem}.", hint=f"{hint}.")
-            self._warn_once(NOT_SAVED, f"{problem}. {hint}")
+            self._warn_once(NOT_SAVED, f"{problem}. {hint}{NEW_JOB_NAME}")
         if self._loop_checked:
             return
         if any(id(loader) not in self._prepared.loaders.training for loader in self._prepared.active_loaders()):

@@ -16,6 +16,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 
+from baft_client.adapter._unsaved.framework import NEW_JOB_NAME
 from baft_client.adapter.overrides import callable_name, describe_overrides, is_own
 from baft_torch._data.loader import (
     base_loader,
@@ -107,6 +108,7 @@ class LoaderStates:
                     yield (
                         f"the state of {type(part).__name__} is not saved, because its loader is not passed to "
                         "ckpt.batches(). If a pass depends on earlier ones, pass it to register_for_checkpointing()"
+                        + NEW_JOB_NAME
                     )
 
     def _state(self, loader: Any) -> dict[str, Any]:
@@ -177,7 +179,7 @@ class Prepared:
 
     def additions(self) -> Iterator[str]:
         """Yield a message for each kind of code that extends `save_state()` or `load_state()`."""
-        advice = "Pass such state to register_for_checkpointing() or in extra="
+        advice = "Pass such state to register_for_checkpointing() or in extra=" + NEW_JOB_NAME
         if problem := describe_overrides(self.accelerator, r"^(save|load)_state$", ("accelerate",)):
             yield f"{problem}. {advice}"
         hooks = [hook for name in _HOOKS for hook in getattr(self.accelerator, name).values()]

@@ -10,6 +10,7 @@ from typing import Any
 import torch
 
 from baft_client.adapter._large_tensors import LiveState
+from baft_client.adapter._unsaved.framework import NEW_JOB_NAME
 from baft_client.adapter.overrides import NOT_SAVED, describe_overrides
 from baft_client.session import Session
 from baft_client.source import Resumed
@@ -107,7 +108,7 @@ class DeepSpeedCheckpointer(Checkpointer):
             state = TrainingState(models, optimizers.optimizers, stable, redundant=partitions.redundant)
             super().__init__(session, state, optimizers, None if self._needs_batches else loader, extras)
         if problem := describe_overrides(engine, _SAVE_PATH, ("deepspeed",)):
-            self._warn_once(NOT_SAVED, f"{problem}. Pass such state in extra=")
+            self._warn_once(NOT_SAVED, f"{problem}. Pass such state in extra={NEW_JOB_NAME}")
         self._saved_elsewhere(lambda: [engine])
         # DeepSpeed has no hook around an update. The inner optimizer's hooks do not fire for a step that overflows,
         # and fire once per sub-group otherwise.
@@ -237,7 +238,7 @@ class DeepSpeedCheckpointer(Checkpointer):
             self._warn_once(
                 NOT_SAVED,
                 f"baftd does not save {', '.join(keys)} from the client_state of engine.save_checkpoint(). Pass the "
-                "values that change during training in extra=, under the same names",
+                "values that change during training in extra= with the same keys" + NEW_JOB_NAME,
             )
         return original(*args, **kwargs)
 

@@ -14,6 +14,7 @@ from typing import Any, TypeAlias
 
 import torch
 
+from baft_client.adapter._unsaved.framework import NEW_JOB_NAME
 from baft_torch._state.aux_state import to_tree
 from baft_torch.integrations.lightning._support import TRACKERS, Warn, is_custom, lightning_of
 from baftd.checkpoint.serialization.state_tree import validate
@@ -108,7 +109,8 @@ class CheckpointHooks:
             self._warn(
                 "state_not_saved",
                 f"baftd does not call {', '.join(found)}, so state that only this code saves or restores is lost at a "
-                "restart. If there is any, pass it as BaftCallback(extra=) or return it from a callback's state_dict()",
+                "restart. If there is any, return it from a callback's state_dict(), or pass it as "
+                f"BaftCallback(extra=){NEW_JOB_NAME}",
             )
 
     def _copy(self, standard: dict[str, Any]) -> dict[str, Any]:
@@ -152,7 +154,7 @@ class CheckpointHooks:
             "state_not_saved",
             f"a value that on_save_checkpoint() puts into checkpoint[{path[0]!r}] is not saved, because {reason}. If "
             "it changes during training, store it as plain data under a key of its own, and read it in "
-            "on_load_checkpoint()",
+            "on_load_checkpoint()" + NEW_JOB_NAME,
         )
 
     def _component_keys(self) -> dict[str, str]:

@@ -11,6 +11,7 @@ from megatron.core import parallel_state
 from megatron.core.optimizer_param_scheduler import OptimizerParamScheduler
 from megatron.core.tensor_parallel.random import get_cuda_rng_tracker
 
+from baft_client.adapter._unsaved.framework import NEW_JOB_NAME
 from baft_client.adapter.overrides import NOT_SAVED
 from baft_client.session import Session
 from baft_client.source import Resumed
@@ -72,7 +73,7 @@ class MegatronCheckpointer(Checkpointer):
                 NOT_SAVED,
                 f"{len(state.unsaved_entries)} entries that the model adds to Megatron's own checkpoints are not saved "
                 f"({', '.join(state.unsaved_entries[:5])}). Keep those that change during training in buffers or in "
-                "get_extra_state()",
+                "get_extra_state()" + NEW_JOB_NAME,
             )
         self._saved_elsewhere(lambda: [parts.wrapper])
         self._prepare_grads = parts.wrapper.prepare_grads

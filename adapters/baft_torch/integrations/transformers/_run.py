@@ -16,6 +16,7 @@ from typing import Any
 from transformers.trainer_utils import has_length
 
 import baft_torch
+from baft_client.adapter._unsaved.framework import NEW_JOB_NAME
 from baft_torch._state.unwrap import unwrap_optimizers
 from baft_torch._util.patching import MethodHooks
 from baft_torch.integrations import deepspeed
@@ -140,7 +141,7 @@ class TrainingRun:
                 name=name,
                 note=f"{name} is part of this trainer's own checkpoints but not of baftd's: {reason}. If it changes "
                 'during training, add enable(trainer, extra={"name": obj}), where obj is a module or has state_dict() '
-                "and load_state_dict()",
+                "and load_state_dict()" + NEW_JOB_NAME,
             )
 
     # ------------------------------------------------------------ wrappers of Trainer methods
