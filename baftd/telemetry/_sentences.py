@@ -62,7 +62,12 @@ def _fill(template: str, texts: dict[str, str]) -> str:
 
 
 def _join(first: str, separator: str, second: str) -> str:
-    return f"{first.removesuffix('.')}{separator}{second}" if first and second else first or second
+    """Join two clauses, or start a new sentence if the first has ended."""
+    if not (first and second):
+        return first or second
+    if first.endswith("."):
+        return f"{first} {second[0].upper()}{second[1:]}"
+    return f"{first}{separator}{second}"
 
 
 def _format_value(key: str, value: object) -> str:

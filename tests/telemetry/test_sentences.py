@@ -70,7 +70,8 @@ def test_the_page_is_current():
 @pytest.mark.parametrize(
     ("name", "fields", "expected"),
     [
-        ("skipped", {"kind": "torn", "why": "a.", "note": "b"}, "this step has no snapshot (torn): a; b."),
+        ("skipped", {"kind": "torn", "why": "a.", "note": "b"}, "this step has no snapshot (torn): a. B."),
+        ("device_stuck", {"why": "a", "note": "b"}, "a; b."),
         ("skipped", {"reason": "a", "hint": "Do b."}, "this step has no snapshot: a. Do b."),
         ("large_buffer", {"name": "<{w}>", "bytes": 3 << 29}, "<{w}> takes 1.50 GiB."),
         ("large_buffer", {"name": "w", "note": "a"}, "a (name: w)."),
