@@ -61,6 +61,7 @@ class BaftCallback(Callback):  # type: ignore[misc]
         takeover: bool = False,
         reshard: bool = False,
         keep: str | Iterable[str] = (),
+        initial_step: int = 0,
         finish: bool = True,
         strict: bool | None = None,
         audit: int | None = None,
@@ -80,6 +81,8 @@ class BaftCallback(Callback):  # type: ignore[misc]
             reshard: Accept a checkpoint saved with a different world size or layout, and reshard it.
             keep: Hyperparameters ("lr", "momentum") for which a value changed in the script replaces the saved one.
                 "epochs" confirms that a changed number of epochs still counts from the start of the job.
+            initial_step: Steps that the network has already completed, because the script loaded a checkpoint of its
+                own. A new job continues after that many batches. `train()` must get the total number of epochs.
             finish: If True, the job finishes when `train()` returns. Pass False to use this callback in several
                 `train()` calls, and call `finish()` after the last one.
             strict: If True, snapshot errors are raised instead of only logged. None uses the setting.
@@ -104,6 +107,9 @@ class BaftCallback(Callback):  # type: ignore[misc]
         }  # fmt: skip
         self._resume: dict[str, Any] = {"fresh": fresh, "takeover": takeover, "reshard": reshard}
         self._keep = parse_keep(keep, also=("epochs",))
+        self._initial_step = initial_step
+        if initial_step and model is None:
+            raise UsageError("BaftCallback(initial_step=) needs the model.", hint="Pass model= as well.")
         self._auto_finish = finish
         self._finished = False
         self._counters, self._device_counters = Counters(), DeviceCounters()
@@ -307,7 +313,10 @@ class BaftCallback(Callback):  # type: ignore[misc]
 
     def _restore(self, ckpt: Checkpointer) -> int:
         """Load the job's checkpoint and return its step."""
-        return ckpt.resume(keep=self._keep - {"epochs"}, **self._resume)
+        step = ckpt.resume(keep=self._keep - {"epochs"}, initial_step=self._initial_step, **self._resume)
+        if step and ckpt.checkpoint_step is None:  # `initial_step` includes whatever the script skips itself
+            ckpt.data.origin = {"init_step": 0, "initial_epoch": 0}
+        return step
 
     def _restore_callbacks(self, run_context: Any) -> None:
         """Start tracking the other callbacks, and give them the state that the checkpoint has for them."""

@@ -128,7 +128,6 @@ class Checkpointer(LoopCheckpointer):
         self._launch_identities: list[tuple[int, ...]] = []
         """Identities of the stable sources when the step was launched."""
         self._count = 1
-        self._initial_step = 0
         self.checkpoint_step: int | None = None
         """The step of the checkpoint that `resume()` found, or None if the job had none."""
         self.data = DataPosition(self._log)
@@ -234,11 +233,10 @@ class Checkpointer(LoopCheckpointer):
             self._hyperparameters = Hyperparameters(self._optimizers, self._parameters.named, parse_keep(keep))
             if self._is_eager:  # a graph keeps the flags with which it was compiled
                 self._requires_grad.track({one.name: one.parameter for one in self._parameters.named if one.weight})
-            self._initial_step = initial_step
-        step = super().resume(fresh=fresh, takeover=takeover, reshard=reshard, timeout=timeout)
-        if step < initial_step:
-            self.data.trained += initial_step - step
-            self._step = step = initial_step
+        step = super().resume(
+            fresh=fresh, takeover=takeover, reshard=reshard, timeout=timeout, initial_step=initial_step
+        )
+        self.data.skip(step - (self.checkpoint_step or 0))
         for event, note in self._hyperparameters.reconcile():
             self._log.warning(event, note=note)
         self._watch_epoch_start()
@@ -552,9 +550,6 @@ class Checkpointer(LoopCheckpointer):
 
     def _load(self, resumed: Resumed) -> None:
         self.checkpoint_step = resumed.step
-        if resumed.step < self._initial_step:
-            self._load_data_order(resumed)
-            return
         # Older releases and imports do not record the groups. Then the script's apply, as far as their values agree.
         groups = self._parameters.shared
         sharing.separate(self._parameters.select(groups))
@@ -589,9 +584,9 @@ class Checkpointer(LoopCheckpointer):
         assert shards is not None
         return self._load_resharded(shards, put)
 
-    def _load_data_order(self, resumed: Resumed) -> None:
+    def _load_superseded(self, resumed: Resumed) -> None:
         """Load only the data position and the seeds, from a checkpoint that is older than the attached state."""
-        image = resumed.image
+        self.checkpoint_step, image = resumed.step, resumed.image
         if image is None:
             assert resumed.shards is not None
             image = resumed.shards.image(self.rank % resumed.shards.world)

@@ -19,7 +19,7 @@ from baft_client.device import script_errors
 from baft_client.loop import CaptureReason, LoopCheckpointer
 from baft_client.session import Session
 from baft_client.source import DeferredAuxState, Outcome, OutcomeKind, Resumed, Source
-from baft_torch._data.data import RUN_SPECIFIC, DataState
+from baft_torch._data.data import RUN_SPECIFIC, DataState, parse_position
 from baft_torch._data.loader import is_data_source
 from baft_torch._device.device_reads import DeviceReads, PinnedBuffers
 from baft_torch._device.devices import (
@@ -184,6 +184,8 @@ class Checkpointer(LoopCheckpointer):
         reshard: bool = False,
         timeout: float | None = None,
         keep: Iterable[str] = (),
+        initial_step: int = 0,
+        initial_position: tuple[int, int] | None = None,
     ) -> int:
         """Load the newest checkpoint that all ranks can restore. Call it once on every rank, before the loop.
 
@@ -196,9 +198,14 @@ class Checkpointer(LoopCheckpointer):
             timeout: Seconds to wait for the daemon. None uses the `connect_timeout` setting.
             keep: Hyperparameters, such as `("lr", "weight_decay")`, for which a value changed in the script replaces
                 the checkpoint's. A scheduler continues from its saved position with the new base rate.
+            initial_step: Steps that the state has already completed, because the script loaded a checkpoint of its own.
+                If the job has no checkpoint, or only older ones, nothing is loaded and counting continues from here.
+                Pass the same value on all ranks.
+            initial_position: Where the data continues at `initial_step`: the epoch, counted from 0, and the number of
+                its batches that are trained. By default, `batches()` assumes one batch per step and logs a warning.
 
         Returns:
-            The number of completed steps, which is the index of the next step to run. A new job returns 0.
+            The number of completed steps, which is the index of the next step to run. A new job returns `initial_step`.
 
         Raises:
             UsageError: `resume()` was already called, or `keep` has a name that no optimizer, scheduler or `extra` dict
@@ -212,6 +219,7 @@ class Checkpointer(LoopCheckpointer):
         """
         if self._step is not None:
             raise UsageError("resume() was called twice.")
+        position = parse_position(initial_position)
         self._state.models.reshard_fsdp()
         self._state.track_changes()
         extra, optimizers = self._extra.objects, [*self._optimizers, *self._wrappers]
@@ -223,9 +231,11 @@ class Checkpointer(LoopCheckpointer):
         self._add_held_generators()
         _RESUMED.add(self)
         self._search = UnsavedStateSearch(TorchObjects(self._state, self._saved_objects), self._log)
-        step = super().resume(fresh=fresh, takeover=takeover, reshard=reshard, timeout=timeout)
+        step = super().resume(
+            fresh=fresh, takeover=takeover, reshard=reshard, timeout=timeout, initial_step=initial_step
+        )
         self._report(self._hyperparameters.reconcile(self._saved_hyperparameters))
-        self._resume_step = self._data.resumed(step)
+        self._resume_step = self._data.resumed(step, position if step == initial_step else None)
         if step and self._pipeline_schedule is not None:
             self._inference_hooks = isolate_shape_inference(
                 self._pipeline_schedule, self._state.models, self._generators
@@ -238,8 +248,7 @@ class Checkpointer(LoopCheckpointer):
         """Mark the end of a training step and start its snapshot if one is due.
 
         Args:
-            count: Number of steps to add, the same on all ranks. Pass more than 1 after running several steps at once,
-                or to follow a step counter that began above zero, for example in another library's checkpoint.
+            count: Number of steps to add, the same on all ranks. Pass more than 1 after running several steps at once.
 
         Raises:
             UsageError: Called before `resume()`, `count` is not a positive integer, or the state can never be saved.

@@ -184,6 +184,18 @@ def test_ddp_job_can_be_resharded(jobs: Jobs) -> None:
     assert (finals(resumed)[0][0], resumed.reports[0]["start"]) == (9, 3)
 
 
+@pytest.mark.full
+def test_a_job_moves_with_its_initial_step(jobs: Jobs) -> None:
+    jobs.run(save_state_at=5)
+    config = {"load_state": "before", "resume": {"initial_step": 3, "initial_position": [1, 0]}}
+    reference = jobs.run(job="reference", **config)
+    assert (reference.reports[0]["resumed"], reference.reports[0]["start"], finals(reference)[0][0]) == (3, 3, 9)
+    jobs.run(job="job", kill_at=7, **config).check_killed()
+    resumed = jobs.run(job="job", **config)
+    assert resumed.reports[0]["start"] > 3
+    assert finals(resumed) == finals(reference)
+
+
 def test_load_state(jobs: Jobs) -> None:
     expected = finals(jobs.run(save_state_at=5))
     jobs.run(job="job", kill_at=2).check_killed()

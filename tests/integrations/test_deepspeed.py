@@ -177,6 +177,17 @@ def test_changed_accumulation_starts_a_full_one(jobs: Jobs) -> None:
     assert values(run, "final")[0]["counters"] == [2, 8 + 16, 8]
 
 
+@pytest.mark.full
+def test_a_job_moves_with_its_initial_step(jobs: Jobs) -> None:
+    jobs.run(job="old", epochs=2, save_native_at=4)
+    config = {"epochs": 2, "load_native": "before", "resume": {"initial_step": 2, "initial_position": [0, 4]}}
+    reference = jobs.run(job="reference", **config)
+    assert [values(reference, key) for key in ("start", "steps")] == [[2], [6]]
+    jobs.run(job="job", kill_at=4, **config).check_killed()
+    run = jobs.run(job="job", **config)
+    assert (values(run, "resumed"), values(run, "final")) == ([4], values(reference, "final"))
+
+
 def test_native_checkpoint(jobs: Jobs) -> None:
     config = {"stage": 3, "precision": "bf16", "epochs": 2}
     reference = jobs.run(**config)

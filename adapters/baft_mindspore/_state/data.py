@@ -39,6 +39,8 @@ class DataPosition:
         self._reader: int | None = None
         """The thread that drew the last batch from `batches`."""
         self._exhausted_at = 0
+        self._skipped = 0
+        """The initial step of a new job, until `batches` has compared it with the dataset's `init_step`."""
         self.epoch_started = False
         """Whether `batches` is inside an epoch, or was when the resumed checkpoint was saved."""
 
@@ -72,6 +74,11 @@ class DataPosition:
                 note=f"the first step drew {surplus} additional batches, which are assumed to be trained. Pass "
                 "prefetch=True to ckpt.batches() if the loop reads ahead, or prefetch=False if it does not",
             )  # fmt: skip
+
+    def skip(self, steps: int) -> None:
+        """Advance past steps that the script's own checkpoint has trained, at one batch each."""
+        self.trained += steps
+        self._skipped = 0 if self.origin else steps
 
     def pin_origin(self, name: str, value: int) -> int:
         """Record where the script starts the data, or return what the job's first run recorded."""
@@ -157,7 +164,10 @@ class DataPosition:
         if prefetch is not None:
             self._prefetch = prefetch
         self.resolve_import(size)
-        start = self.pin_origin("init_step", int(dataset.get_init_step()))
+        init_step, skipped, self._skipped = int(dataset.get_init_step()), self._skipped, 0
+        if 0 < skipped <= init_step:  # the script has moved the dataset past its checkpoint itself
+            self.trained, init_step = self.trained + init_step - skipped, 0
+        start = self.pin_origin("init_step", init_step)
         end = epochs * size - start
         # Batches drawn since the last step count only if a gradient accumulation continues into this call's epochs.
         if self._prefetch or self._drawn >= size or not self.trained + self._drawn == self._exhausted_at < end:

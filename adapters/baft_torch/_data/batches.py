@@ -86,6 +86,8 @@ class BatchCursor:
         self._generators: dict[str, torch.Generator] = {}
         self._restoring = False
         self._checkpoint_rng: Mapping[str, Any] = {}
+        self._is_foreign = False
+        """Whether the position to restore belongs to a checkpoint that has no loader state from baftd."""
         self._seekable = False
         self._yielded = False
         self._in_loop_body = False
@@ -169,15 +171,22 @@ class BatchCursor:
                 "samples may be repeated or skipped"
             )
 
+    def start_at(self, epoch: int, index: int) -> None:
+        """Continue after `index` batches of `epoch`, which were trained without baftd."""
+        self.load({"version": VERSION, "epoch": epoch, "index": index}, {})
+        self._is_foreign = True
+
     def estimate(self, loader: Any, steps: int, saved: Any, rng: Mapping[str, Any]) -> None:
         """Derive a position for a checkpoint written without `batches()`. `saved` is its loader state, if any."""
         length = length_of(loader)
         epoch, last = divmod(steps - 1, length) if length else (0, steps - 1)
         self.load({"version": VERSION, "epoch": epoch, "index": last + 1, "length": length, "loader": saved}, rng)
+        self._is_foreign = saved is None
         self._warn(
             "data_position_estimated",
             f"the checkpoint was saved without ckpt.batches(). Assuming one batch per step, training continues after "
-            f"batch {last + 1} of epoch {epoch}; the rest of that epoch may be shuffled differently",
+            f"batch {last + 1} of epoch {epoch}; the rest of that epoch may be shuffled differently. "
+            "resume(initial_step=, initial_position=) states the position instead",
         )
 
     def validate(self, loader: Any, epochs: int) -> None:
@@ -273,6 +282,8 @@ class BatchCursor:
     def _restore(self) -> None:
         """Restore the loader and the RNGs to the saved position."""
         position, loader = self._position, self.loader
+        if self._is_foreign and position.index:
+            self._complete_foreign_position()
         rng = {**_rng.capture(self._generators), **(self._checkpoint_rng if position.index else {})}
         rng.update(position.rng or {})
         # Between epochs, the script may have drawn from these since resume(), as it did in the saved run.
@@ -312,6 +323,18 @@ class BatchCursor:
         self._set_rng(rng)
         position.loader = position.rng = None
         self._restoring = False
+
+    def _complete_foreign_position(self) -> None:
+        """Add what only the loader knows to a position that was stated or estimated."""
+        position = self._position
+        position.length = length_of(self.loader)
+        if position.length is not None and position.index > position.length:
+            raise UsageError(
+                f"resume(initial_position=) is after batch {position.index}, but an epoch has {position.length}.",
+                hint="Count the batches from the start of that epoch, not of the job.",
+            )
+        if loaded := getattr(self.loader, "next_iter_state", None):  # the script has restored its StatefulDataLoader
+            position.loader = to_tree(loaded, "dataloader")
 
     def _rescale(self) -> None:
         """Keep the completed fraction of the epoch if the number of batches has changed."""

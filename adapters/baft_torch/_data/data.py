@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from torch.utils.data import DataLoader
 
+from baft_client._counts import to_count
 from baft_client.adapter.epoch_loop import is_epoch_name
 from baft_torch._data.attached import LoaderState
 from baft_torch._data.batches import BatchCursor
@@ -24,10 +25,20 @@ from baftd.errors import UsageError
 if TYPE_CHECKING:
     from baft_torch._observe.waits import WaitTracker
 
-__all__ = ["RUN_SPECIFIC", "DataState"]
+__all__ = ["RUN_SPECIFIC", "DataState", "parse_position"]
 
 RUN_SPECIFIC = ("batch_probes.*", "loader.probes.*", "extra.*.loaders*.probes.*")
 """Auxiliary state that differs after an exact resume: the first fetch after a seek is not recorded as a probe."""
+
+
+def parse_position(position: object) -> tuple[int, int] | None:
+    """Validate the `initial_position` argument of `resume()`."""
+    argument = "resume(initial_position=)"
+    if position is None:
+        return None
+    if not isinstance(position, tuple | list) or len(position) != 2:
+        raise UsageError(f"invalid {argument}: expected (epoch, batches trained in it), got {position!r}.")
+    return to_count(position[0], argument), to_count(position[1], argument)
 
 
 class DataState:
@@ -162,8 +173,13 @@ class DataState:
         if not keep_state:
             self.cursor.discard_loader_state(layout_change)
 
-    def resumed(self, step: int) -> int:
-        """Finish `resume()` and return its result, which is a `ResumeStep` at an epoch's last batch."""
+    def resumed(self, step: int, position: tuple[int, int] | None = None) -> int:
+        """Finish `resume()` and return its result, which is a `ResumeStep` at an epoch's last batch.
+
+        `position` is the epoch and batch that the script has stated for `step`. A saved position takes precedence.
+        """
+        if position is not None and not self.cursor.has_position:
+            self.cursor.start_at(*position)
         self._resumed_step = step
         attached = self.attached
         self._started_early = attached is not None and attached.started

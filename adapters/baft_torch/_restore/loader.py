@@ -131,6 +131,8 @@ class CheckpointLoader:
         """Load the shard that this rank saved, without resharding."""
         image = self.view_shard(image)
         aux_state = _check_format(image.small)
+        if aux_state.get("imported"):
+            raise ModelMismatch("an imported checkpoint has no shard for each rank.", hint="Call resume(reshard=True).")
         if not self.data.matches(aux_state):
             had = "a" if "loader" in aux_state else "no"
             raise ModelMismatch(
@@ -257,6 +259,11 @@ class CheckpointLoader:
 
 def _check_format(aux_state: Any) -> dict[str, Any]:
     """Return the auxiliary state, or raise FormatError if this adapter cannot read its version."""
+    if isinstance(aux_state, dict) and ("framework" in aux_state or "dcp" in aux_state):
+        reader = f"baft_{aux_state['framework']}" if "framework" in aux_state else "baft_torch.integrations.dcp"
+        raise ModelMismatch(
+            f"the checkpoint was saved or imported for {reader}.", hint="Resume it with that, or use another job name."
+        )
     if not isinstance(aux_state, dict) or aux_state.get("format") not in (FORMAT, AUX_FORMAT):
         actual = aux_state.get("format") if isinstance(aux_state, dict) else type(aux_state).__name__
         raise FormatError(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import sys
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -54,6 +54,8 @@ class Options:
     """Wait for each step's commit."""
     reshard: bool = False
     save_state_at: int = 0
+    resume: dict[str, Any] = field(default_factory=dict)
+    """Further arguments of ckpt.resume()."""
     load_state: str = ""
     """Call accelerator.load_state() "before" or "after" ckpt.resume()."""
     mistake: str = ""
@@ -211,7 +213,7 @@ def train(args: Options) -> dict[str, Any]:
 
     with attach(accelerator, job=args.job, extra=extra) if args.job else contextlib.nullcontext() as ckpt:
         if ckpt:
-            result.update(resumed=ckpt.resume(reshard=args.reshard), start=ckpt.steps)
+            result.update(resumed=ckpt.resume(reshard=args.reshard, **args.resume), start=ckpt.steps)
             report(**result)
         if args.load_state == "after":
             accelerator.load_state("native")

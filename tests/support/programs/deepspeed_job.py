@@ -47,6 +47,8 @@ class Options:
     model: str = "plain"
     reshard: bool = False
     save_native_at: int = 0
+    resume: dict[str, Any] = field(default_factory=dict)
+    """Further arguments of ckpt.resume()."""
     load_native: str = ""
     """Call engine.load_checkpoint() "before" or "after" ckpt.resume()."""
     weights_to: str = ""
@@ -195,7 +197,7 @@ def train(args: Options, engine: Any, loader: Any) -> dict[str, Any]:
     if args.additions:
         engine.__class__, extra["progress"] = TaggingEngine, {"tokens": 1000}
     with open_checkpointer(args, engine, extra) as ckpt:
-        start = ckpt.resume(reshard=args.reshard) if ckpt else 0
+        start = ckpt.resume(reshard=args.reshard, **args.resume) if ckpt else 0
         result = {"start": start, "resumed": engine.global_steps, "trained": 0}
         if args.load_native == "after":
             engine.load_checkpoint("native")

@@ -59,12 +59,18 @@ class Recorder(RunProbe):
 
 
 def train(
-    job: str, limit: int = -1, *, init_step: int = 0, initial_epoch: int = 0, stops: tuple[int, ...] = (-1,)
+    job: str,
+    limit: int = -1,
+    *,
+    init_step: int = 0,
+    initial_epoch: int = 0,
+    stops: tuple[int, ...] = (-1,),
+    initial_step: int = 0,
 ) -> list[tuple[int, int, float]]:
     """Call `Model.train` for two epochs once per item of `stops`. An empty job name trains without baftd."""
     net, optimizer, data = start(init_step)
     model = Model(net, optimizer=optimizer)
-    baft = BaftCallback(job, model, finish=False, takeover=True) if job else None
+    baft = BaftCallback(job, model, finish=False, takeover=True, initial_step=initial_step) if job else None
     recorder = Recorder(baft, limit)
     with contextlib.suppress(KeyboardInterrupt):
         for stop in stops:
@@ -94,6 +100,26 @@ def check_a_script_with_its_own_resume_logic() -> None:
     with Logged() as log:
         assert train("job", 6) + train("job", init_step=4, initial_epoch=1) == train("")
     assert "init_step=4" in log.text
+
+
+def check_a_new_job_continues_at_its_initial_step() -> None:
+    """Skip the trained batches once, whether or not the script also moves the dataset. Then restart."""
+    expected = [each[:2] for each in train("")[5:]]
+    for init_step in (0, 5):
+        options: dict[str, Any] = {"initial_step": 5, "init_step": init_step, "initial_epoch": init_step // EPOCH}
+        seen = train(f"model{init_step}", 1, **options) + train(f"model{init_step}", **options)
+        assert [each[:2] for each in seen] == expected
+        batches = []
+        for first, limit in ((5, 6), (6, 8)):
+            net, optimizer, data = start(init_step)
+            with attach(net, optimizer, job=f"loop{init_step}") as ckpt:
+                assert ckpt.resume(initial_step=5) == first
+                for (batch,) in ckpt.batches(data, 2):
+                    batches.append(int(batch.asnumpy().item()))
+                    ckpt.step()
+                    if ckpt.steps == limit:
+                        break
+        assert batches == [batch for _, batch in expected]
 
 
 def check_a_callback_of_another_model_is_refused() -> None:

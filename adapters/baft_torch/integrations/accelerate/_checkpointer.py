@@ -99,17 +99,23 @@ class AccelerateCheckpointer(_PreparedCheckpointer):
         reshard: bool = False,
         timeout: float | None = None,
         keep: Iterable[str] = (),
+        initial_step: int = 0,
+        initial_position: tuple[int, int] | None = None,
     ) -> int:
         """Load the newest checkpoint. See `Checkpointer.resume` for the arguments and other errors.
 
         Returns:
             The number of `step()` calls before the checkpoint, which is the index of the loop's next iteration.
+            They are counted from `initial_step`.
 
         Raises:
             ModelMismatch: `accelerator.load_state()` has already loaded a newer checkpoint.
         """
-        super().resume(fresh=fresh, takeover=takeover, reshard=reshard, timeout=timeout, keep=keep)
-        self._calls = self._prepared.counters.calls
+        super().resume(
+            fresh=fresh, takeover=takeover, reshard=reshard, timeout=timeout, keep=keep,
+            initial_step=initial_step, initial_position=initial_position,
+        )  # fmt: skip
+        self._calls = self._prepared.counters.calls if self._restored else self.steps
         return self._calls
 
     def step(self, count: int = 1) -> None:
@@ -164,8 +170,8 @@ class AccelerateCheckpointer(_PreparedCheckpointer):
             raise ModelMismatch(
                 f"the optimizer or scheduler was already at step {loaded}, but at step {saved} in the job's newest "
                 "baftd checkpoint.",
-                hint="To continue from the loaded state, call resume(fresh=True) once. To continue from baftd's, do "
-                "not call accelerator.load_state().",
+                hint="To continue from the loaded state, pass its step as resume(initial_step=). To continue from "
+                "baftd's, do not call accelerator.load_state().",
             )
         if loaded:
             self._warn_once(

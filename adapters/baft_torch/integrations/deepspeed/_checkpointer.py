@@ -130,6 +130,8 @@ class DeepSpeedCheckpointer(Checkpointer):
         reshard: bool = False,
         timeout: float | None = None,
         keep: Iterable[str] = (),
+        initial_step: int = 0,
+        initial_position: tuple[int, int] | None = None,
     ) -> int:
         """Load the newest checkpoint into the engine. See `Checkpointer.resume` for the arguments and other errors.
 
@@ -142,10 +144,15 @@ class DeepSpeedCheckpointer(Checkpointer):
                 already loaded a newer DeepSpeed checkpoint.
         """
         with self._partitions.exposed():
-            step = super().resume(fresh=fresh, takeover=takeover, reshard=reshard, timeout=timeout, keep=keep)
+            step = super().resume(
+                fresh=fresh, takeover=takeover, reshard=reshard, timeout=timeout, keep=keep,
+                initial_step=initial_step, initial_position=initial_position,
+            )  # fmt: skip
         if self._restored:  # on all ranks by now, so a collective cannot hang
             self._partitions.finish_load()
             release_gathered(self._state.models.extra_modules.values())
+        else:
+            self._loop_steps = step
         self._micro_steps, self._updated, self._has_gradients = self._engine.micro_steps, False, False
         self._watch_epoch_start()
         return step if step == self._loop_steps else self._loop_steps
@@ -368,8 +375,8 @@ class DeepSpeedCheckpointer(Checkpointer):
         if loaded > saved:
             raise ModelMismatch(
                 f"the engine is already at step {loaded}, but the job's newest baftd checkpoint is at step {saved}.",
-                hint="To continue from the engine's state, call resume(fresh=True) once. To continue from baftd's, do "
-                "not call engine.load_checkpoint().",
+                hint="To continue from the engine's state, call resume(initial_step=engine.global_steps). To continue "
+                "from baftd's, do not call engine.load_checkpoint().",
             )
         if loaded:
             self._warn_once(

@@ -94,17 +94,21 @@ class MegatronCheckpointer(Checkpointer):
         reshard: bool = False,
         timeout: float | None = None,
         keep: Iterable[str] = (),
+        initial_step: int = 0,
+        initial_position: tuple[int, int] | None = None,
     ) -> int:
         """Load the newest checkpoint. Call it once on every rank, before the first forward pass.
 
         Args:
-            iteration: The iteration that the script has already loaded from one of Megatron's own checkpoints. If it is
-                newer than baftd's checkpoint, nothing is loaded and the job continues from it.
+            iteration: Another name for `initial_step`.
             fresh: See `baft_torch.Checkpointer.resume`, as for the remaining arguments.
             takeover: Fence a previous run of the job that is still alive.
             reshard: Accept a checkpoint that was saved with different parallel sizes.
             timeout: Seconds to wait for the daemon.
             keep: Hyperparameters for which a value changed in the script replaces the checkpoint's.
+            initial_step: The iteration that the script has already loaded from one of Megatron's own checkpoints. If it
+                is newer than baftd's checkpoint, nothing is loaded and the job continues from it.
+            initial_position: Where `batches()` continues at that iteration.
 
         Returns:
             The number of completed iterations.
@@ -117,14 +121,16 @@ class MegatronCheckpointer(Checkpointer):
             raise UsageError(f"invalid resume(iteration=): expected a non-negative integer, got {iteration!r}.")
         keep = [keep] if isinstance(keep, str) else list(keep)
         self._check_scheduler(keep)
-        self._iteration = iteration
-        step = super().resume(fresh=fresh, takeover=takeover, reshard=reshard, timeout=timeout, keep=keep)
+        self._iteration = iteration = iteration or initial_step
+        super().resume(
+            fresh=fresh, takeover=takeover, reshard=reshard, timeout=timeout, keep=keep,
+            initial_step=iteration, initial_position=initial_position,
+        )  # fmt: skip
         if self._loaded:  # Each rank has loaded only its own range of the parameters.
             for chunk in self._parts.distributed_chunks:
                 chunk.start_param_sync(force_sync=True)
             self._watch_epoch_start()
-        if step < iteration:
-            self._resume_step = iteration
+        step = self._session._state.steps.resumed
         if step and iteration and step != iteration:
             self._warn_once(
                 "newer_checkpoint",
@@ -170,7 +176,7 @@ class MegatronCheckpointer(Checkpointer):
         self._step_is_complete, self._optimizer_called = self._optimizer_called, False
         if self._schedule_observer is not None:
             self._schedule_observer.on_step_end()
-        super()._end_step(max(step, self._iteration + 1))
+        super()._end_step(step)
 
     def _has_nonzero_gradients(self) -> bool:
         """Return True if gradients may be accumulating. Those of a step that overflowed are discarded."""
@@ -186,8 +192,6 @@ class MegatronCheckpointer(Checkpointer):
     # ------------------------------------------------------------ restore
 
     def _load(self, resumed: Resumed) -> None:
-        if resumed.step < self._iteration:
-            return
         groups = [group for optimizer in self._optimizers for group in optimizer.param_groups]
         configured = [dict(group) for group in groups]
         override = self._scheduler is not None and self._scheduler.override_opt_param_scheduler
