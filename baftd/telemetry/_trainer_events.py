@@ -179,7 +179,7 @@ SECTIONS: dict[str, dict[str, Entry]] = {
         ),
         "data_position_estimated": Entry(
             "The checkpoint has no data position, so baftd assumes one batch per step.",
-            "Nothing. Later checkpoints have the exact position.",
+            "If that is wrong, pass `initial_step` and `initial_position` to `resume()`.",
         ),
         "data_position_reset": Entry(
             "The data or batch configuration changed, so the training epoch starts again.",
