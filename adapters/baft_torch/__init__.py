@@ -18,9 +18,11 @@ from typing import TYPE_CHECKING, Any
 from baft_torch._checkpointer import Checkpointer
 from baft_torch._dist.group import new_session, resolve_parallel
 from baft_torch._layout.layout import Declared, JobLayout, LayoutSource
+from baft_torch._observe.backward_updates import in_backward_optimizers
 from baft_torch._state.extra import ExtraState
 from baft_torch._state.models import ModelLike, ModelTree
 from baft_torch._state.state import TrainingState
+from baft_torch._state.torchrec_optimizers import KeyedOptimizers
 from baft_torch._state.unwrap import refuse_framework_wrappers, unwrap_optimizers
 from baftd.checkpoint.sharding.mesh import ParallelDescription
 from baftd.pipeline.events import EventKind
@@ -63,6 +65,7 @@ def attach(
         model: A module, or a list or dict of modules (pipeline stages, or a generator and a discriminator). Modules may
             be plain, wrapped in DDP, or sharded with `fully_shard`.
         optimizer: A `torch.optim.Optimizer`, a wrapper or container of optimizers, or a list or dict of these.
+            TorchRec's fused optimizers and those of `_apply_optimizer_in_backward` are saved even if they are omitted.
             For the optimizers of Megatron-Core and DeepSpeed, use `baft_torch.integrations` instead.
         job: Name of the job. A restart with the same name resumes from the job's checkpoints.
         schedule: A `torch.distributed.pipelining` schedule. Its stage indices become part of the tensor names, and
@@ -115,12 +118,17 @@ def attach(
                 ckpt.step()
     """
     refuse_framework_wrappers(optimizer)
-    optimizers = unwrap_optimizers(optimizer)
+    keyed = KeyedOptimizers(optimizer)
+    optimizers = unwrap_optimizers(keyed.others)
+    optimizers.containers = keyed.containers
     extras = ExtraState(extra)
     params = (param for each in optimizers.optimizers for options in each.param_groups for param in options["params"])
     device = next((param.device for param in params if not param.is_cpu), None)
     with new_session(job, group, rank, world, device=device, settings=settings, strict=strict, audit=audit) as session:
         job_layout = JobLayout(session.rank, session.world, resolve_parallel(parallel, session), names, layout)
         models = ModelTree(model, schedule, world=session.world, layout=job_layout, extra=extras.modules)
+        keyed.register(models)
+        optimizers.in_backward = [each for each in in_backward_optimizers(models) if each not in optimizers.optimizers]
+        optimizers.optimizers += optimizers.in_backward
         state = TrainingState(models, optimizers.optimizers, stable)
         return Checkpointer(session, state, optimizers, dataloader, extras, group, schedule=schedule)

@@ -34,6 +34,7 @@ from baft_torch._device.tensors import FreedStorage, has_nonzero_gradients
 from baft_torch._dist.collective_counts import collective_counts
 from baft_torch._dist.collective_errors import CollectiveMonitor
 from baft_torch._dist.flag_reducer import FlagReducer
+from baft_torch._observe.backward_updates import BackwardUpdates, find_unsavable_optimizer
 from baft_torch._observe.hooks import UpdateHooks
 from baft_torch._observe.observe import PipelineObserver
 from baft_torch._observe.waits import WaitTracker, count_collectives
@@ -48,6 +49,7 @@ from baft_torch._state.extra import ExtraState
 from baft_torch._state.pickled_state import find_pickles, refusal_to_load
 from baft_torch._state.schedulers import saved_schedulers
 from baft_torch._state.state import TrainingState
+from baft_torch._state.torchrec_tables import is_model_parallel
 from baft_torch._state.unsaved import TorchObjects
 from baft_torch._state.unwrap import OptimizerSet
 from baft_torch._state.watch import PLAIN_READS
@@ -92,6 +94,8 @@ class Checkpointer(LoopCheckpointer):
 
     _reports_schedule_end = False
     """True in subclasses that call `waits.on_schedule_end()` themselves, so that no autograd hooks are needed."""
+    _watches_backward = True
+    """False in subclasses whose framework moves gradients away during the backward pass, but updates after it."""
 
     def __init__(
         self,
@@ -117,7 +121,9 @@ class Checkpointer(LoopCheckpointer):
         session.run_specific += RUN_SPECIFIC
         session.fences_updates = True
         self._custom = CustomState(state, optimizers, self._warn_once)
-        self._hooks: UpdateHooks = UpdateHooks(optimizers.optimizers, self._before_update, optimizers.wrappers)
+        self._backward_updates = BackwardUpdates(state, self._before_update)
+        stepped = [each for each in optimizers.optimizers if each not in optimizers.in_backward]
+        self._hooks: UpdateHooks = UpdateHooks(stepped, self._before_update, optimizers.wrappers)
         super().__init__(session, self._hooks, framework="torch")
         self._state = state
         self._pipeline_schedule, self._inference_hooks = schedule, MethodHooks()
@@ -128,6 +134,7 @@ class Checkpointer(LoopCheckpointer):
         self._optimizers = optimizers.optimizers
         self._wrappers = optimizers.wrappers
         self._given = optimizers.given
+        self._containers = optimizers.containers
         self._barrier_lock = RLock()
         """Held at step boundaries and staging barriers, because an offloader may run a barrier in its own thread."""
         self._checked_layout: object = None
@@ -222,10 +229,12 @@ class Checkpointer(LoopCheckpointer):
         position = parse_position(initial_position)
         self._state.models.reshard_fsdp()
         self._state.track_changes()
-        extra, optimizers = self._extra.objects, [*self._optimizers, *self._wrappers]
+        fused = [each for table in self._state.models.tables.values() for each in table.optimizers]
+        extra, owners = self._extra.objects, [*self._optimizers, *fused]
+        optimizers = [*owners, *self._wrappers, *self._containers]
         nested = {path.removeprefix("extra."): each for path, each in self._extra.nested.items()}
         schedulers = saved_schedulers({**extra, **nested}, optimizers)
-        self._hyperparameters = Hyperparameters(self._optimizers, schedulers, extra, keep)
+        self._hyperparameters = Hyperparameters(owners, schedulers, extra, keep)
         self._state.requires_grad.mark_configured()
         self._checks = RestartChecks(self._state, extra)
         self._add_held_generators()
@@ -242,6 +251,8 @@ class Checkpointer(LoopCheckpointer):
             )
         self._watch_attributes()
         self._watch_epoch_start()
+        if self._watches_backward:
+            self._backward_updates.watch()
         return self._resume_step
 
     def step(self, count: int = 1) -> None:
@@ -385,6 +396,8 @@ class Checkpointer(LoopCheckpointer):
         holders = [self._data, self._extra, *self._custom.self_saving(), *self._optional_modules.values()]
         holders += [*self._extra.objects.values(), *(each for read in self._indirectly_saved for each in read())]
         holders += [*self._generators.values(), *self._extra.nested.values()]
+        holders += [*self._containers, *(table.collection for table in self._state.models.tables.values())]
+        holders += [each.fused_optimizer for each in self._state.models.given if is_model_parallel(each)]
         for other in _RESUMED - {self}:  # further jobs of this process
             holders += [*other._state.models.given, *other._given, other._data, other._extra]
         return SavedObjects(holders=holders, data=[v for v in self._extra.objects.values() if isinstance(v, dict)])
@@ -429,6 +442,7 @@ class Checkpointer(LoopCheckpointer):
             self._observer.detach()
         self._inference_hooks.close()
         self._hooks.remove()
+        self._backward_updates.remove()
         self._resizes.remove()
         self.waits.close()
         self._data.close()
@@ -438,6 +452,7 @@ class Checkpointer(LoopCheckpointer):
     def _end_step(self, step: int) -> None:
         raise_launch_error(self._state.accelerator)
         self._data.step()
+        self._count_backward_updates()
         problem = self._search.on_step(self._since_resume + 1, step + self._count - 1)
         # If no attached optimizer has run, the snapshots are skipped, and that raises its own error.
         if problem is not None and self._session.strict and self._hooks.updates:
@@ -445,6 +460,19 @@ class Checkpointer(LoopCheckpointer):
         super()._end_step(step + self._count - 1)
         if not self._hooks.updates or self._since_resume <= 2:
             self._watch_attributes()
+
+    def _count_backward_updates(self) -> None:
+        """Count the step's backward passes as its update, unless an optimizer has run or is still accumulating."""
+        updated = self._hooks.hooked or self._fenced_manually
+        if self._backward_updates.has_run and not updated and not self._has_nonzero_gradients():
+            self._hooks.by_hand()
+        self._backward_updates.end_step(updated=updated)
+        is_unchecked = self._backward_updates.found and not self._state_was_read
+        if is_unchecked and (problem := find_unsavable_optimizer(self._state.models.given)):
+            self._refuse(problem)
+
+    def _has_changed(self) -> bool:
+        return self._backward_updates.has_run or super()._has_changed()
 
     def _watch_attributes(self) -> None:
         """Find out before the next update which tensors in the optimizers' attributes other code writes."""
@@ -457,6 +485,8 @@ class Checkpointer(LoopCheckpointer):
         if outcome.kind is OutcomeKind.TORN:  # the version counters miss a write through `.data`
             for tree in self._state.optimizers:
                 tree.on_torn(outcome.name)
+            if self._watches_backward and not self._closed:  # the script may have added a gradient hook
+                self._backward_updates.watch()
         return outcome
 
     def _on_boundary(self) -> None:

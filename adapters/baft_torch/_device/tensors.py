@@ -19,6 +19,7 @@ from torch.utils._python_dispatch import is_traceable_wrapper_subclass
 
 from baft_torch._device.devices import has_private_format
 from baft_torch._device.paged import device_alias, is_paged
+from baft_torch._util.classes import is_sharded_tensor
 from baft_torch._util.dtypes import tag_of
 from baftd.checkpoint.sharding.ranges import row_major_strides
 from baftd.errors import UnsupportedTensor
@@ -113,6 +114,9 @@ def local_tensor(tensor: torch.Tensor, name: str) -> torch.Tensor:
     """
     if is_lazy(tensor):
         raise _unsupported(name, "it has no shape yet (a lazy module)", "Run one forward pass before attach().")
+    if is_sharded_tensor(tensor):
+        hint = "baft_torch.attach() saves those that are parameters or belong to TorchRec's tables."
+        raise _unsupported(name, "it is a ShardedTensor", hint)
     if hasattr(tensor, "ds_tensor"):
         raise _unsupported(name, "DeepSpeed ZeRO-3 has partitioned it", USE_DEEPSPEED_ATTACH)
     tensor = device_alias(tensor) if is_paged(tensor) else unwrap_dtensor(tensor)

@@ -24,6 +24,7 @@ from baft_torch._device.tensors import (
     plain_tensors,
     unwrap_dtensor,
 )
+from baft_torch._layout.local_shards import local_shards
 from baft_torch._restore.model_entries import ModelEntries, differing_keys
 from baft_torch._restore.restore import preserve_containers, undo_casts
 from baft_torch._state.attributes import TensorTrace
@@ -32,6 +33,7 @@ from baft_torch._state.optimizer_attributes import fill_tensor
 from baft_torch._state.optimizers import OptimizerTree
 from baft_torch._state.state import LARGE_BUFFER, TrainingState
 from baft_torch._state.unwrap import OptimizerSet, is_zero
+from baft_torch._util.classes import is_sharded_tensor
 from baft_torch._util.dtypes import dtype_of
 from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.checkpoint.serialization.state_tree import encode
@@ -55,6 +57,7 @@ class CustomState:
                 )
         self._state = state
         self._warn = warn
+        self._containers = optimizers.containers
         self._wrappers = {f"wrapper.{i}": each for i, each in enumerate(optimizers.wrappers)}
         self._trees = {f"optim.{tree.index}": tree for tree in state.optimizers if not tree.is_wrapper}
         # ZeroRedundancyOptimizer.state_dict() needs a collective; its local optimizer's does not.
@@ -188,6 +191,8 @@ class CustomState:
         inherited = getattr(type(owner), "state_dict", None) in (None, torch.optim.Optimizer.state_dict)
         if name in self._wrappers and (inherited or any(is_zero(t.optimizer) for t in self._trees.values())):
             return {}
+        if inherited and name in self._trees and self._has_warmup_state(owner):
+            return {}
         try:
             return self._state_dict(name)
         except Exception as error:  # noqa: BLE001  user code that snapshots do not depend on
@@ -197,11 +202,17 @@ class CustomState:
             )
             return {}
 
+    def _has_warmup_state(self, optimizer: Any) -> bool:
+        """Return True if TorchRec's `WarmupOptimizer` has added a key to `state` on which `state_dict()` fails."""
+        return any(vars(each).get("_warmup_param") in optimizer.state for each in self._containers)
+
     def _state_dict(self, name: str) -> dict[Any, Any]:
         entries = self._objects[name].state_dict()
         return entries if isinstance(entries, dict) else {None: entries}
 
     def _is_registered(self, value: object) -> bool:
+        if is_sharded_tensor(value):
+            return all(map(self._is_registered, local_shards(value)))
         storages = {_storage(tensor) for tensor in _tensors(value)}
         return bool(storages) and storages <= self._registered
 
@@ -425,6 +436,7 @@ def _is_data(value: object) -> bool:
 def _is_state(value: object, registered: Container[int]) -> bool:
     """Return True if `value` holds only plain data, some of which is not a registered tensor."""
     leaves = [item for _, item in walk_values(value) if not isinstance(item, dict | list | tuple | None)]
+    leaves = [item for leaf in leaves for item in (local_shards(leaf) if is_sharded_tensor(leaf) else [leaf])]
     return all(isinstance(item, torch.Tensor | int | float | str) for item in leaves) and any(
         not isinstance(item, torch.Tensor) or _storage(item) not in registered for item in leaves
     )

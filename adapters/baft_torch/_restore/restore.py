@@ -32,6 +32,7 @@ from baft_torch._state.optimizer_attributes import split_attributes
 from baft_torch._state.optimizers import OptimizerTree, map_references, referenced_names
 from baft_torch._state.state import TensorItem, TrainingState
 from baft_torch._state.subclasses import FlatTensor, flatten_if_wrapper
+from baft_torch._state.torchrec_tables import FUSED_PREFIX
 from baft_torch._util.dtypes import dtype_of
 from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.checkpoint.sharding.ranges import row_major_strides
@@ -286,9 +287,9 @@ def _model_differences(saved: _SavedTensors, live: Mapping[str, TensorItem], sta
     found: list[str] = []
     prefixes = tuple(tree.prefix for tree in state.optimizers) or ("optim.",)
     for name in sorted(set(saved.tensors) - set(live)):
-        if name.startswith("optim.") and not name.startswith(prefixes):
+        if name.startswith("optim.") and not name.startswith((*prefixes, FUSED_PREFIX)):
             continue  # belongs to an unattached optimizer, which is reported once by count
-        if not name.startswith(prefixes):
+        if name.startswith(FUSED_PREFIX) or not name.startswith(prefixes):
             found.append(f"{name} was saved but is not in the model")
     for name in sorted(set(live) - set(saved.tensors)):
         found.append(f"{name} is in the model but was not saved")

@@ -12,10 +12,13 @@ from torch import nn
 
 from baft_client.adapter.watch import SlotWatch
 from baft_torch._device.tensors import is_dtensor
-from baft_torch._layout.layout import JobLayout, TensorOrigin
+from baft_torch._layout.layout import JobLayout, ShardSpec, TensorOrigin
+from baft_torch._layout.local_shards import unwrap_sharded
 from baft_torch._layout.pipeline import Pipeline
 from baft_torch._state.attributes import AttributeTensor, converted_parameters
 from baft_torch._state.pretrained import describe_model, find_pretrained
+from baft_torch._state.torchrec_tables import FUSED_PREFIX, Table, find_tables, is_model_parallel
+from baft_torch._util.classes import is_sharded_tensor
 from baftd.errors import UsageError
 from baftd.formats.pretrained import AUX_KEY, PretrainedModel, encode_models
 
@@ -37,6 +40,8 @@ class NamedTensor:
     name: str
     tensor: torch.Tensor
     origin: TensorOrigin
+    spec: ShardSpec | None = None
+    """Its shard, if it is part of a `ShardedTensor` or a TorchRec table."""
 
 
 @dataclass
@@ -92,7 +97,10 @@ class ModelTree:
         self._parameters: dict[str, NamedTensor] = {}
         self._holders: list[dict[str, Any]] = []
         self._slots: list[tuple[dict[str, Any], str, object]] = []
-        self._extra: list[tuple[str, nn.Module]] = []
+        self._extra: list[tuple[str, Any]] = []
+        self._added_extra: list[tuple[str, Any]] = []
+        self.tables: dict[int, Table] = {}
+        """TorchRec's tables, by the `id()` of their parameters."""
         self._buffers: list[tuple[str, dict[str, Any], str, TensorOrigin]] = []
         self._attributes: dict[str, Sequence[AttributeTensor]] = {}
         self._attributes_changed = False
@@ -128,6 +136,11 @@ class ModelTree:
         self._attributes_changed |= old != new
         self._attributes[root] = tensors
 
+    def add_extra_state(self, name: str, owner: Any) -> None:
+        """Save an object's `get_extra_state()` like that of a module."""
+        self._added_extra.append((name, owner))
+        self._extra.append((name, owner))
+
     def reshard_fsdp(self) -> None:
         """Free the unsharded parameters that an earlier forward pass, such as an evaluation, left in FSDP2 modules.
 
@@ -139,7 +152,8 @@ class ModelTree:
     def walk(self) -> None:
         """Rescan the modules. Call this outside the forward pass, when `changed()` returns True."""
         before, self._parameters = self._parameters, {}
-        self._holders, self._slots, self._extra, self._buffers = [], [], [], []
+        self._holders, self._slots, self._extra, self._buffers = [], [], list(self._added_extra), []
+        self.tables = {}
         self.broadcast_buffers = []
         self._paths: dict[str, str] = {}
         for root in self._roots:
@@ -168,6 +182,7 @@ class ModelTree:
         inner = f"{inner}." if inner else ""
         self._holders += module._parameters, module._buffers, module._modules
         self._slots += [(module._modules, key, child) for key, child in module._modules.items()]
+        self.tables.update(find_tables((root.prefix + inner).rstrip("."), module, self.layout.world))
         for key, spec in module._parameters.items():
             if spec is None:
                 self._slots.append((module._parameters, key, None))
@@ -179,6 +194,9 @@ class ModelTree:
                 parameter = known.tensor  # temporarily unsharded; FSDP2 restores the sharded one
             else:
                 self._slots.append((module._parameters, key, parameter))
+            if id(parameter) in self.tables or is_sharded_tensor(parameter):
+                self._add_shards(name, parameter, root.unreplicated_origin)
+                continue
             ignored = f"{path}.{key}".lstrip(".") in root.ignored
             self._parameters[name] = NamedTensor(name, parameter, root.unreplicated_origin if ignored else root.origin)
         for key, buffer in module._buffers.items():
@@ -199,6 +217,23 @@ class ModelTree:
                     hint="Define set_extra_state().",
                 )
             self._extra.append(((root.prefix + inner).rstrip("."), module))
+
+    def _add_shards(self, name: str, parameter: Any, origin: TensorOrigin) -> None:
+        """Add what this rank holds of a `ShardedTensor`, or of a table and its fused optimizer."""
+        table = self.tables.get(id(parameter))
+        if table is None:
+            if local := unwrap_sharded(name, parameter):
+                tensor, spec = local
+                if torch.distributed.get_world_size(parameter._process_group) != self.layout.world:
+                    spec = spec.as_rank_local(remark="its process group covers only some of the ranks")
+                self._parameters[name] = NamedTensor(name, tensor, origin, spec)
+        elif table.spec is not None:
+            self._parameters[name] = NamedTensor(name, parameter, origin, table.spec)
+            fused = FUSED_PREFIX + name.removeprefix("model.")
+            for key, (tensor, spec) in table.state.items():
+                self._parameters[f"{fused}.{key}"] = NamedTensor(f"{fused}.{key}", tensor, origin, spec)
+            if table.kernel is not None:
+                self._extra.append((fused, table))
 
     def _name(self, root: _Root, path: str, tensor: torch.Tensor) -> str:
         name = self.layout.name(root.prefix, path, tensor, root.origin)
@@ -363,6 +398,8 @@ class ModelTree:
                 broadcast = module.broadcast_buffers and size > 1 and (replicated or has_global_names)
                 ignored = frozenset(module.parameters_to_ignore)
                 module = module.module
+            elif is_model_parallel(module):
+                module = module.get_submodule("_dmp_wrapped_module")
             elif isinstance(module, nn.parallel.DataParallel):
                 module = module.module
             elif isinstance(getattr(module, "_orig_mod", None), nn.Module):

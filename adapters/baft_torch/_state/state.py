@@ -144,7 +144,7 @@ class TrainingState:
         layout = self.models.layout
         for named in self.models.parameters():
             shared = self._shard_specs.get(id(named.tensor)) if named.name.startswith(EXTRA_PREFIX) else None
-            spec = shared or layout.shard_spec(named.name, named.tensor, named.origin)
+            spec = shared or named.spec or layout.shard_spec(named.name, named.tensor, named.origin)
             self._shard_specs.setdefault(id(named.tensor), spec)
             add(self._register(known, named.name, named.tensor, spec, "stable"))
         for tree in self.optimizers:
@@ -309,7 +309,8 @@ class TrainingState:
         on_device = [item for item in stable if item.source.device and not item.live.is_inference()]
         if not on_device:
             return []
-        weights = {id(named.tensor) for named in self.models.parameters()}
+        # Fused kernels write tables that do not require gradients, and increment no version counter.
+        weights = {id(named.tensor) for named in self.models.parameters() if named.spec is None}
         weights -= {id(each.param) for tree in self.optimizers for each in tree.tensors}
         owners = [(item.source, item.live if item.outer is None else item.outer.tensor) for item in on_device]
         return [(source, tensor) for source, tensor in owners if id(tensor) in weights]

@@ -40,6 +40,10 @@ class OptimizerSet:
     """Objects that contain optimizers, outermost first. A wrapper with its own `state` is in both lists."""
     given: list[Any] = field(default_factory=list)
     """The objects passed to `attach()`."""
+    in_backward: list[Any] = field(default_factory=list)
+    """Those of `optimizers` that were found on the parameters. Their updates count as one per step."""
+    containers: list[Any] = field(default_factory=list)
+    """TorchRec's containers, whose contents are in `given`."""
 
 
 def unwrap_optimizers(value: Any) -> OptimizerSet:

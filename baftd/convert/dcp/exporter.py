@@ -160,7 +160,7 @@ class _StateDictBuilder:
         state = self._state
         self._saved += [((*root, key), name) for name, key in state.weights().items()]
         for name, values in _by_name(aux.get("modules", {}) for aux in state.aux_states).items():
-            if not name.startswith(EXTRA_PREFIX):
+            if not name.startswith((EXTRA_PREFIX, "optim.")):
                 self._add_optional((*root, state.key_of(f"{name}._extra_state")), values)
 
     def add_extra(self, step: int) -> None:

@@ -73,6 +73,8 @@ class DeepSpeedCheckpointer(Checkpointer):
     both cases checkpoints are taken after updates, and their step numbers and `steps` follow `engine.global_steps`.
     """
 
+    _watches_backward = False
+
     def __init__(
         self,
         session: Session,

@@ -42,6 +42,7 @@ class MegatronCheckpointer(Checkpointer):
     point: `prepare_grads()` changes gradients and the loss scale, which is copied at the step boundary.
     """
 
+    _watches_backward = False
     _reports_schedule_end = True
 
     def __init__(
