@@ -48,6 +48,7 @@ RESUME_WARNINGS = {
     "epoch_start_repeated": Meaning(Effect.DIFFERS, "epoch_loop"),
     "template_differs": Meaning(Effect.DIFFERS, "structure_changed"),
     "cannot_resume": Meaning(Effect.DIFFERS, "restart_failed"),
+    "no_model": Meaning(Effect.DIFFERS, "restart_failed"),
     "dataloader_inexact": Meaning(Effect.DIFFERS_UNLESS_COMPARED, "data_position"),
     "resumed_at_epoch_end": Meaning(Effect.DIFFERS_UNLESS_COMPARED, "data_position"),
     "other_data": Meaning(Effect.DIFFERS_UNLESS_COMPARED, "data_position"),

@@ -14,6 +14,7 @@ from baftd.check.compare import Comparison, Difference, compare, find_lost_objec
 from baftd.check.protocol import Logged
 from baftd.check.trace import Trace
 from baftd.display import join_limited
+from baftd.telemetry._sentences import describe
 
 __all__ = ["Cause", "Verdict", "format_names", "format_warning", "judge", "needs_control_run"]
 
@@ -293,5 +294,4 @@ def format_names(names: Iterable[str]) -> str:
 
 def format_warning(logged: Logged) -> str:
     """Format a logged event on one line."""
-    prose = [logged.fields[key] for key in ("reason", "why", "note", "hint") if key in logged.fields]
-    return f"{logged.event}: {'; '.join(prose or (f'{key}={value}' for key, value in logged.fields.items()))}"
+    return f"{logged.event}: {describe(logged.event, logged.fields)}"

@@ -32,6 +32,7 @@ import numpy.typing as npt
 
 from baft_client._counts import to_count
 from baft_client.adapter._last_step import StepRecorder, has_new_epoch
+from baft_client.adapter._unsaved.live import ArrayObjects, LiveObjects
 from baft_client.adapter.loading import load_own_shard, load_resharded, read_aux_states
 from baft_client.adapter.watch import array_addresses, hash_arrays
 from baft_client.process.exit_reason import current_error, describe_error
@@ -188,6 +189,8 @@ class ArrayCheckpointer:
         self._addresses: list[int] = []
         self._identities: list[tuple[int, ...]] = []
         self._sources = SourceTable(sources)
+        shapes = {array.shape for array in self._in_order}
+        self._live = LiveObjects(ArrayObjects(lambda: shapes), self._log, session._check)
         self._extra = extra
         self._load_extra = load_extra
         self._step = self._resumed_step = 0
@@ -333,6 +336,7 @@ class ArrayCheckpointer:
             BaftError: In strict mode, an earlier snapshot failed.
         """
         self._step += 1
+        self._live.report(self._step)
         self._recorder.begin_boundary()
         state = self._collect(), self._aux_state()
         outcome = self._boundary(*state, force=False)

@@ -97,6 +97,7 @@ def test_a_mismatch_names_the_step_rank_tensor_and_cause(env: dict[str, str]) ->
         pytest.param(["noisy_from=4"], 5, "nondeterministic", [], marks=full),
         pytest.param(["noisy_from=0"], 5, "nondeterministic", [], marks=full),
         pytest.param(["noisy_from=0", "forgets_position=0"], 4, "mismatch", ["data_position"], marks=full),
+        pytest.param(["forgets_average"], 5, "incomplete", ["unsaved_state"], marks=pytest.mark.slow),
         pytest.param(["fresh"], 4, "mismatch", ["not_resumed"], marks=full),
         pytest.param(["fails_to_load"], 4, "mismatch", ["restart_failed"], marks=full),
     ],

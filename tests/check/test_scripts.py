@@ -174,6 +174,7 @@ def test_an_unseeded_loop_with_workers_is_exact_in_all_epochs() -> None:
         ("workers augments", (), "mismatch", "dataloader_inexact"),
         ("starts_over", (), "mismatch", "epoch_loop_not_resumable"),
         ("evaluates", ("--kill-after", "3"), "incomplete", "rng_used_after_step"),
+        ("omits_average", ONE_KILL, "incomplete", "contents of the Average `holder.average`."),
         ("unseeded random_data", (*ONE_KILL, "--seed"), "mismatch", "set a seed in the script"),
     ],
     ids=lambda value: value if isinstance(value, str) else "",

@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 
 from baft_client.process.check_probe import flatten
+from baftd.check._warnings import RESUME_WARNINGS
 from baftd.check.compare import Difference, Value
 from baftd.check.launcher import Run
 from baftd.check.procedure import _explain
@@ -15,6 +16,7 @@ from baftd.check.protocol import Attached, Committed, Finished, LiveObject, Logg
 from baftd.check.trace import Trace
 from baftd.check.verdict import Verdict, judge, needs_control_run
 from baftd.errors import BaftError
+from baftd.telemetry._trainer_events import WARNINGS
 
 Change = Callable[[int, int], dict[str, str]]
 """Returns the items that deviate at a step and rank. Names in upper case are tensors."""
@@ -119,10 +121,10 @@ def test_a_warning_is_a_cause_only_if_the_runs_differ() -> None:
     killed = trace(BEFORE)
     killed.add(Logged("j", 0, "state_not_saved", {"reason": "a hook"}))
     found = judge(trace(ALL), killed, [trace(AFTER, resumed=3)])
-    assert (found.result, found.causes, found.warnings) == ("exact", [], ["state_not_saved: a hook"])
-    assert "state_not_saved: a hook" in [gap.text for gap in found.not_tested]
+    assert (found.result, found.causes, found.warnings) == ("exact", [], ["state_not_saved: a hook."])
+    assert "state_not_saved: a hook." in [gap.text for gap in found.not_tested]
     found = judge(trace(ALL), killed, [trace(AFTER, since(4, W="x"), resumed=3)])
-    assert (kinds(found), found.causes[0].text, found.warnings) == (["unsaved_state"], "state_not_saved: a hook", [])
+    assert (kinds(found), found.causes[0].text, found.warnings) == (["unsaved_state"], "state_not_saved: a hook.", [])
 
 
 @pytest.mark.parametrize(
@@ -157,11 +159,11 @@ def test_a_new_structure_is_exact_only_if_the_restart_loaded_it(is_before_kill: 
 def test_unsaved_state_is_a_cause_and_prevents_exact() -> None:
     reference = trace(ALL)
     for rank in range(2):
-        reference.add(Logged("j", rank, "unsaved_state", {"type": "EMA", "name": "ema", "note": "add `ema`"}))
+        reference.add(Logged("j", rank, "unsaved_state", {"type": "EMA", "name": "ema", "note": "add EMA `ema`"}))
     reference.add(Logged("other", 0, "unsaved_state", {"type": "Other", "name": "", "note": "add it"}))
     for change, result in ((same, "incomplete"), (since(4, W="x"), "mismatch")):
         found = judge(reference, trace(BEFORE), [trace(AFTER, change, resumed=3)])
-        assert (found.result, [cause.text for cause in found.causes]) == (result, ["unsaved_state: add `ema`"])
+        assert (found.result, [cause.text for cause in found.causes]) == (result, ["unsaved_state: add EMA `ema`."])
 
 
 @pytest.mark.parametrize(
@@ -257,3 +259,7 @@ def test_unsavable_state_is_not_taken_for_a_short_training(event: str, field: st
     unsaved.add(Logged("j", 0, event, {field: "a buffer is sparse."}))
     error = _explain(Run(unsaved, "", "", ""), "run 1", None, BaftError("the training ended too early."))
     assert str(error) == "run 1: the command exited without a checkpoint: a buffer is sparse."
+
+
+def test_the_warnings_that_affect_the_verdict_exist() -> None:
+    assert RESUME_WARNINGS.keys() <= WARNINGS.keys()
