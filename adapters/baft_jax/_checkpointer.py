@@ -13,6 +13,7 @@ from baft_client import LoopCheckpointer, Outcome, Resumed, Session, Source
 from baft_client._counts import to_count
 from baft_client.adapter import rng
 from baft_client.adapter._unsaved.framework import NEW_JOB_NAME
+from baft_client.adapter._unsaved.live import LiveObjects
 from baft_client.adapter.extra import ExtraState
 from baft_client.adapter.loading import load_aux_state
 from baft_client.loop import CaptureReason, StepUpdates
@@ -22,6 +23,7 @@ from baft_jax._leaves import ArraySpec
 from baft_jax._placement import can_describe
 from baft_jax._restore import Template, is_promoted, tree_record
 from baft_jax._state import StepState
+from baft_jax._unsaved import JaxObjects
 from baftd.errors import ModelMismatch, UnsupportedTensor, UsageError
 from baftd.settings import Settings
 
@@ -94,6 +96,8 @@ class Checkpointer(LoopCheckpointer):
         extra.saved_tensors = self._saved_tensors
         self._state = StepState(session.world)
         session._rank_info.fetch = self._fetch
+        objects = JaxObjects(lambda: {spec.shape for spec in self._initial.values()})
+        self._live = LiveObjects(objects, self._log, session._check)
         self._template: Template | None = None
         self._restored: Any = None
         self._initial: Mapping[str, ArraySpec] = {}
@@ -175,6 +179,7 @@ class Checkpointer(LoopCheckpointer):
                 self._before_update()
                 self._updates.updates += step - self.steps
             self._raise_pending()
+            self._live.report(step)
             self._end_step(step)
             self._raise_pending()
         if not self._begun:

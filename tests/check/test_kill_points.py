@@ -4,17 +4,18 @@ from __future__ import annotations
 
 import pytest
 
+from baft_client.process.check_probe import flatten
 from baftd.check._kill_points import choose_kills, describe_gaps, find_epoch_ends
 from baftd.check.protocol import Attached, Committed, State
 from baftd.check.trace import Trace
 
 
-def trace(values: list[dict[str, int]]) -> Trace:
+def trace(values: list[dict[str, object]]) -> Trace:
     """Return a run that saves every tenth step and is stopped at its last."""
     run = Trace()
     run.add(Attached("j", 0, 1, 100))
     for index, each in enumerate(values, 1):
-        run.add(State("j", 0, 10 * index, {}, {path: repr(value) for path, value in each.items()}))
+        run.add(State("j", 0, 10 * index, {}, dict(flatten(each))))
         run.add(Committed("j", 0, 10 * index, index == len(values)))
     return run
 
@@ -36,8 +37,12 @@ def test_a_kill_is_in_a_later_epoch_whenever_a_step_can_follow_it() -> None:
             assert (kills[-1] > length) == (length + 1 < steps), (steps, length)
 
 
-def test_a_loader_without_epochs_ends_one_when_it_starts_over() -> None:
-    assert find_epoch_ends(trace([{"loader.position._num_yielded": n} for n in (1, 2, 3, 1, 2)])) == [3]
+@pytest.mark.full
+@pytest.mark.parametrize("workers", [0, 1])
+def test_an_attached_loader_ends_an_epoch_when_it_starts_over(workers: int) -> None:
+    loader = pytest.importorskip("torchdata.stateful_dataloader").StatefulDataLoader(range(3), num_workers=workers)
+    state = pytest.importorskip("baft_torch._data.attached").LoaderState(loader, pytest.fail)
+    assert find_epoch_ends(trace([{"loader": state.state()} for _ in range(2) for _ in loader])) == [3]
 
 
 @pytest.mark.parametrize(
