@@ -239,7 +239,9 @@ class Checkpointer(LoopCheckpointer):
         self._checks = RestartChecks(self._state, extra)
         self._add_held_generators()
         _RESUMED.add(self)
-        self._search = UnsavedStateSearch(TorchObjects(self._state, self._saved_objects), self._log)
+        self._search = UnsavedStateSearch(
+            TorchObjects(self._state, self._saved_objects), self._log, self._session._check
+        )
         step = super().resume(
             fresh=fresh, takeover=takeover, reshard=reshard, timeout=timeout, initial_step=initial_step
         )
