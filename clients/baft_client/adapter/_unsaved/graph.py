@@ -8,7 +8,6 @@ would be slow, find garbage and other threads' objects, and copy every page that
 from __future__ import annotations
 
 import sys
-from argparse import Namespace
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
@@ -24,7 +23,6 @@ from types import (
     MemberDescriptorType,
     MethodType,
     ModuleType,
-    SimpleNamespace,
 )
 from typing import Any, NamedTuple
 
@@ -40,6 +38,7 @@ MAX_ITEMS = 100
 
 ATOMS = frozenset({type(None), bool, int, float, complex, str, bytes})
 _OWN_PACKAGES = frozenset({"baftd", "baft_client", "baft_torch", "baft_mindspore", "baft_jax"})
+_NAMESPACES = (("types", "SimpleNamespace"), ("argparse", "Namespace"))
 _SEQUENCES: tuple[Any, ...] = (list, tuple, deque)
 
 
@@ -196,9 +195,8 @@ class ObjectGraph:
             return edges
         edges = _items(value)
         package = str(class_attribute(kind, "__module__") or "builtins").partition(".")[0]
-        if kind in (SimpleNamespace, Namespace) or not (
-            package in sys.stdlib_module_names or (package in _OWN_PACKAGES and not own)
-        ):
+        is_internal = package in sys.stdlib_module_names or (package in _OWN_PACKAGES and not own)
+        if not is_internal or (kind.__module__, kind.__name__) in _NAMESPACES:
             edges += self.attributes(value).items()
         return edges
 

@@ -48,7 +48,7 @@ class _Watch:
 class UnsavedStateSearch:
     """Reports each object that training changes and the checkpoint lacks, once."""
 
-    def __init__(self, framework: Framework, log: Logger, check: CheckedRunner | None = None) -> None:
+    def __init__(self, framework: Framework, log: Logger, check: CheckedRunner | None) -> None:
         self._live = LiveObjects(framework, log, check)
         self._framework = framework
         self._log = log
