@@ -19,3 +19,8 @@ class Docstrings(griffe.Extension):
                 lambda found: f"**Example:**\n\n```python\n{textwrap.dedent(found[1]).rstrip()}\n```\n\n",
                 obj.docstring.value,
             )
+
+    def on_attribute_instance(self, *, attr: griffe.Attribute, **kwargs: Any) -> None:
+        """List every member of an enumeration. Those without a docstring would be left out."""
+        if attr.name.isupper() and not attr.docstring:
+            attr.docstring = griffe.Docstring("", parent=attr)

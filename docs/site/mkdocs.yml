@@ -19,7 +19,7 @@ validation:
 theme:
   name: material
   font: false  # clusters often have no internet access
-  features: [content.code.copy, navigation.footer, navigation.indexes, navigation.tabs, toc.follow]
+  features: [content.code.copy, navigation.footer, navigation.tabs, toc.follow]
 
 markdown_extensions:
   - pymdownx.highlight
@@ -40,10 +40,9 @@ plugins:
             extensions: [docstrings.py]
             filters: ["!^_"]
             inherited_members: true
-            merge_init_into_class: true
             docstring_section_style: list
             docstring_options: {returns_multiple_items: false, returns_named_value: false}
-            heading_level: 1
+            show_root_full_path: false
             line_length: 80
             separate_signature: true
             show_root_heading: true

@@ -12,6 +12,7 @@ import re
 from pathlib import Path
 from typing import Any
 
+import griffe
 from mkdocs.config.defaults import MkDocsConfig
 from mkdocs.structure.files import File, Files, InclusionLevel
 
@@ -43,6 +44,20 @@ def navigation(files: Files) -> list[Any]:
     return sections
 
 
+def module_page(name: str, path: Path) -> str:
+    """Return the Markdown that documents the names in a module's `__all__`."""
+    exports = map(str, griffe.visit(name, path, path.read_text()).exports)
+    blocks = [
+        f"---\ntitle: {name.rpartition('.integrations.')[2]}\n---",
+        f"::: {name}\n    options: {{members: false, heading_level: 1, show_root_full_path: true}}",
+    ]
+    for export in sorted(exports, key=lambda export: not export.startswith(("attach", "enable"))):  # entry points first
+        # Scripts get their checkpointer from attach(). Only an adapter calls a constructor, that of the base class.
+        has_constructor = not export.endswith("Checkpointer") or export == "LoopCheckpointer"
+        blocks.append(f"::: {name}.{export}\n    options: {{merge_init_into_class: {has_constructor}}}")
+    return "\n\n".join(blocks)
+
+
 def source_page(path: Path) -> str:
     """Return the Markdown that shows a file or a directory of the repository."""
     if path.suffix == ".md":
@@ -69,16 +84,16 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
             if target.is_relative_to(DOCS):
                 uri = str(target.relative_to(DOCS))
             elif page.src_uri == "api.md" and target.suffix == ".py":
-                uri = add_module(link["label"].strip("`"))
+                uri = add_module(link["label"].strip("`"), target)
             else:
                 uri = add_source(target)
             return f"[{link['label']}]({os.path.relpath(uri, Path(page.src_uri).parent)}{link['anchor'] or ''})"
 
         page.content_string = LINK.sub(replace, page.content_string)
 
-    def add_module(name: str) -> str:
-        uri, title = f"api/{name}.md", name.rpartition(".integrations.")[2]
-        files.append(File.generated(config, uri, content=f"---\ntitle: {title}\n---\n::: {name}\n"))
+    def add_module(name: str, path: Path) -> str:
+        uri = f"api/{name}.md"
+        files.append(File.generated(config, uri, content=module_page(name, path)))
         return uri
 
     def add_source(path: Path) -> str:
