@@ -7,6 +7,7 @@ from typing import Any
 
 from mindspore import Tensor, nn
 
+from baft_client.adapter._unsaved.framework import NEW_JOB_NAME
 from baft_mindspore._state.parameters import NamedParameter, Parameters, find_parameters, parameters_in
 from baft_mindspore._state.walk import StateWalk
 from baft_mindspore._util.values import MindSporeWalker, from_tree, to_tree
@@ -91,7 +92,7 @@ class StateRegistry:
                 "nested_parameter",
                 (
                     f"{path} is a Parameter inside plain data, so a restart would replace it with a new Tensor. "
-                    "Give it its own entry in extra= to restore it in place"
+                    "Give it its own entry in extra= to restore it in place" + NEW_JOB_NAME
                 ),
             )
 
