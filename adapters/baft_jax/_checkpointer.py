@@ -49,8 +49,8 @@ def attach(
     Args:
         job: Name of the training job. A run with the same name resumes from its checkpoints.
         extra: State outside the pytree, by name, which `resume()` restores in place. A value is a dict of plain data,
-            a NumPy generator, or an object such as a data iterator with `state_dict()` and `load_state_dict()`, or with
-            `get_state()` and `set_state()`. JAX arrays in it are restored as NumPy arrays.
+            a random generator, or an object such as a data iterator with `state_dict()` and `load_state_dict()`, or
+            with `get_state()` and `set_state()`. These may nest. JAX arrays in them are restored as NumPy arrays.
         rank: Rank of this process. Defaults to `jax.process_index()`, or else to the launcher's variables.
         world: Number of processes.
         settings: Settings to use. By default they are loaded the same way as for the CLI.

@@ -74,7 +74,8 @@ def attach(
             the loop uses `ckpt.batches()`.
         extra: Other state to save, by name: LR schedulers, a `GradScaler`, generators of torch, NumPy or Python, dicts
             of plain data, or further modules such as an EMA model. A module is saved like `model`, with tensor names
-            that begin with `"extra.<name>."`.
+            that begin with `"extra.<name>."`. Dicts and the results of `state_dict()` may hold tensors of any size, and
+            further stateful objects that exist at this call.
         rank: Rank of this process. Defaults to, and is checked against, the process group and the launcher.
         world: World size. Its default and checks are the same as for `rank`.
         strict: If True, snapshot errors are raised by the next call instead of only logged. None uses the setting.

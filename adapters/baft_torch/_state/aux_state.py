@@ -25,13 +25,14 @@ from baft_torch._device.tensors import is_dense, is_dtensor, is_sparse, local_te
 from baft_torch._util.dtypes import dtype_of, tag_of
 from baft_torch._util.resume_step import ResumeStep
 from baftd.checkpoint.serialization.shard import TensorEntry
-from baftd.checkpoint.serialization.state_tree import MAX_DEPTH, TreeTensor
+from baftd.checkpoint.serialization.state_tree import MAX_DEPTH, TreeTensor, validate
 from baftd.errors import FormatError, StateTreeError
-from baftd.formats._extra_tensors import ATOMS, KIND
+from baftd.formats._extra_tensors import ATOMS, KIND, map_leaves
 
 __all__ = [
     "KIND",
     "TorchWalker",
+    "check_data",
     "from_tree",
     "keeps_factory",
     "tensor_from_tree",
@@ -54,6 +55,13 @@ def to_tree(value: object, path: str = "", reads: DeviceReads | None = None) -> 
 def from_tree(value: object) -> Any:
     """Invert `to_tree`: return a value with the same types and elements in new memory."""
     return TorchWalker().unpack(value)
+
+
+def check_data(value: object, path: str = "") -> None:
+    """Raise StateTreeError or UnsupportedTensor unless `value` is data that `extra` can hold."""
+    walker = TorchWalker()
+    walker.borrows = True
+    validate(map_leaves(walker.pack(value, path), path, lambda _, leaf: None if type(leaf) is LiveTensor else leaf))
 
 
 class TorchWalker(Walker):

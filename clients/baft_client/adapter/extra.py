@@ -7,7 +7,7 @@ from functools import cached_property, partial
 from typing import Any
 
 from baft_client.adapter import rng
-from baft_client.adapter._large_tensors import LiveState, LiveTensor
+from baft_client.adapter._large_tensors import MAX_KEPT_BYTES, LiveState, LiveTensor
 from baft_client.adapter._saved_tensors import SavedTensors
 from baft_client.adapter._values import Walker, accessors
 from baftd.checkpoint.serialization.state_tree import validate
@@ -80,6 +80,13 @@ class ExtraState:
             if walker.borrowed_bytes:
                 sizes[name] = walker.borrowed_bytes
         return LiveState(state, sizes) if sizes else state
+
+    def small_values(self) -> dict[str, object]:
+        """Like `state`, without the values that are too large to copy at every step."""
+        state = self.borrow()
+        sizes = state.sizes if isinstance(state, LiveState) else {}
+        small = {name: tree for name, tree in state.items() if sizes.get(name, 0) <= MAX_KEPT_BYTES}
+        return _replace_live(LiveState(small, sizes), lambda tensor: tensor.copy())
 
     def summary(self, only: Iterable[str] | None = None) -> dict[str, object]:
         """Return all values, or `only` the named ones, with a digest in place of each large tensor."""
@@ -188,4 +195,4 @@ def _replace_live(state: dict[str, object], change: Callable[[LiveTensor], objec
         return change(leaf) if isinstance(leaf, LiveTensor) else leaf
 
     names = state.sizes if isinstance(state, LiveState) else ()
-    return {**state, **{name: map_leaves(state[name], name, replace) for name in names}}
+    return {name: map_leaves(tree, name, replace) if name in names else tree for name, tree in state.items()}

@@ -16,6 +16,7 @@ from torch.optim.lr_scheduler import StepLR
 
 from baft_client.adapter import _large_tensors
 from baft_client.adapter.extra import ExtraState
+from baft_torch._state.aux_state import TorchWalker, check_data, from_tree
 from baftd.cli.main import main
 from baftd.errors import StateTreeError
 from scripts.harness.daemon import Daemon, RunDirs
@@ -108,6 +109,20 @@ def test_a_value_that_is_too_large_to_keep_is_saved_whole_at_the_end(
     with attach(daemon, "whole", model, optimizer, extra={"state": state}) as ckpt:
         assert ckpt.resume() == 2
     assert state["bank"][77] == state["writes"] == 1
+
+
+def test_integrations_check_and_record_values_without_their_large_tensors(monkeypatch: pytest.MonkeyPatch) -> None:
+    check_data({"shadow": [torch.zeros(ELEMENTS)]})
+    with pytest.raises(StateTreeError, match=r"shadow\[1\]: object"):
+        check_data({"shadow": [torch.zeros(ELEMENTS), object()]})
+    monkeypatch.setattr("baft_client.adapter.extra.MAX_KEPT_BYTES", ELEMENTS)
+    medium = torch.zeros(ELEMENTS // 4)
+    extra = ExtraState({"large": Holder(torch.zeros(ELEMENTS)), "medium": Holder(medium)}, walker=TorchWalker)
+    kept, summary = extra.small_values(), extra.summary()
+    medium[77] = 1
+    assert list(kept) == ["medium"]
+    assert not from_tree(kept)["medium"]["value"].any()
+    assert [name for name, value in extra.summary().items() if value != summary[name]] == ["medium"]
 
 
 def test_an_adapter_may_pass_its_own_converters() -> None:

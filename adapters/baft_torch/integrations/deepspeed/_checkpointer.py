@@ -296,9 +296,7 @@ class DeepSpeedCheckpointer(Checkpointer):
         """Keep what `save()` and `finish()` need to save this step after further micro-batches have run."""
         try:
             with _rng.preserved(self._generators):
-                aux_state = {**self._data.state(), _KEY: self._engine_entry()}
-                if self._large_tensors.can_copy:  # otherwise `extra` is saved as it is at that call
-                    aux_state["extra"] = LiveState(self._extra.state(), dict.fromkeys(self._extra.objects, 0))
+                aux_state = {**self._data.state(), "extra": self._extra.small_values(), _KEY: self._engine_entry()}
                 aux_state["rng"] = _rng.capture(self._generators)
             if modules := self._state.models.extra_states():
                 aux_state["modules"] = to_tree(modules, "model")
@@ -332,7 +330,9 @@ class DeepSpeedCheckpointer(Checkpointer):
             aux_state = super()._aux_state(reads)
         aux_state[_KEY] = self._engine_entry()
         if self._accumulating and self._boundary_state is not None:
-            aux_state.update(self._boundary_state.aux_state)
+            recorded: Any = self._boundary_state.aux_state
+            extra = aux_state["extra"] | recorded["extra"]
+            aux_state.update(recorded, extra=LiveState(extra, dict.fromkeys(extra, 0)))
             self._data.cursor.saved_rng = None
         return aux_state
 

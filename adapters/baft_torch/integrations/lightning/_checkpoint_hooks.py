@@ -15,9 +15,8 @@ from typing import Any, TypeAlias
 import torch
 
 from baft_client.adapter._unsaved.framework import NEW_JOB_NAME
-from baft_torch._state.aux_state import to_tree
+from baft_torch._state.aux_state import check_data
 from baft_torch.integrations.lightning._support import TRACKERS, Warn, is_custom, lightning_of
-from baftd.checkpoint.serialization.state_tree import validate
 from baftd.errors import UsageError
 
 __all__ = ["CheckpointHooks"]
@@ -141,7 +140,7 @@ class CheckpointHooks:
     def _can_save(self, path: Path, value: object) -> bool:
         if path not in self._is_saved:
             try:
-                validate(to_tree([path, value]))
+                check_data([path, value])
             except UsageError:
                 self._is_saved[path] = False
                 self._warn_not_saved(path, "it is not a tensor or plain data")

@@ -15,7 +15,7 @@ import torch
 
 from baft_client.adapter._requires_grad import RequiresGrad, decode_changes
 from baft_torch._state import rng as _rng
-from baft_torch._state.aux_state import to_tree, walk_values
+from baft_torch._state.aux_state import check_data, to_tree, walk_values
 from baft_torch._state.state import LARGE_BUFFER
 from baft_torch._util.patching import MethodHooks
 from baft_torch.integrations.lightning._components import ComponentState
@@ -23,7 +23,6 @@ from baft_torch.integrations.lightning._data import TrainingData
 from baft_torch.integrations.lightning._metrics import MetricState
 from baft_torch.integrations.lightning._start_hooks import back_up
 from baft_torch.integrations.lightning._support import PACKAGES, TRACKERS, Warn, overrides
-from baftd.checkpoint.serialization.state_tree import validate
 from baftd.errors import FormatError, ModelMismatch, StateTreeError, UsageError
 
 __all__ = ["RUN_SPECIFIC", "TrainerState", "limit_reached"]
@@ -141,7 +140,7 @@ class TrainerState:
         if not resumed:  # reading a loader's state may start a pass that a restore has left unstarted
             self._data.check_savable()
         try:
-            validate(to_tree(state, "trainer"))
+            check_data(state, "trainer")
         except StateTreeError as error:
             raise UsageError(
                 f"BaftCallback cannot save the Trainer's state: {error.message}",

@@ -13,9 +13,8 @@ import numpy as np
 import torch
 
 from baft_client.adapter import rng
-from baft_client.adapter._large_tensors import as_live_tensor
 from baft_client.adapter._values import DICTS, Accessors, Walker, accessors, restore_in_place
-from baft_torch._state.aux_state import to_tree, walk_values
+from baft_torch._state.aux_state import check_data, walk_values
 from baftd.checkpoint.serialization.state_tree import MAX_DEPTH, validate
 from baftd.errors import StateTreeError, UsageError
 from baftd.formats._extra_tensors import ATOMS
@@ -133,6 +132,5 @@ class _Copier(Walker):
                 raise StateTreeError(f"it holds a {type(value).__name__}.")
             is_large = value.numel() * value.element_size() > _MAX_CLONED_BYTES
             return value.detach() if is_large else value.detach().clone()
-        if as_live_tensor(value) is None:
-            validate({"value": to_tree(value)})
+        check_data({"value": value})
         return copy.deepcopy(value)
