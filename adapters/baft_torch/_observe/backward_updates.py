@@ -13,6 +13,7 @@ from typing import Any
 
 import torch
 from torch import nn
+from torch._guards import active_fake_mode
 
 from baft_torch._observe.tail import BackwardEndHook
 from baft_torch._state.aux_state import walk_values
@@ -73,12 +74,12 @@ class BackwardUpdates:
         if not _listeners:
             _patch.close()
 
-    def begin_pass(self, cleanup: ExitStack) -> None:
-        """Handle the start of a pass. `cleanup` is closed at its end."""
+    def begin_pass(self, cleanup: ExitStack, *, accumulates: bool) -> None:
+        """Handle the start of a pass. `cleanup` is closed at its end. `accumulates` is False for `grad()`."""
         if self.found:
             self._fence()
             self.has_run = True
-        elif self._probe is None:  # otherwise this pass is nested in another
+        elif accumulates and self._probe is None:  # a nested pass is part of the outer one
             self._probe = _Probe(self._state)
             cleanup.callback(self._end_probe, self._probe)
 
@@ -138,9 +139,11 @@ def _wrap_engine() -> Callable[[], None]:
     """Wrap the function in which `backward()` and `grad()` end, and return a function that undoes this."""
     original = vars(torch.autograd)["_engine_run_backward"]
 
-    def begin(cleanup: ExitStack) -> None:
+    def begin(cleanup: ExitStack, accumulates: bool) -> None:
+        if active_fake_mode() is not None:  # torch.compile is tracing the pass
+            return
         for each in tuple(_listeners):
-            each.begin_pass(cleanup)
+            each.begin_pass(cleanup, accumulates=accumulates)
 
     disable: Any = torch.compiler.disable
     begin_eagerly, close_eagerly = disable(begin), disable(ExitStack.close)
@@ -148,7 +151,7 @@ def _wrap_engine() -> Callable[[], None]:
     def run_backward(*args: Any, **kwargs: Any) -> Any:
         cleanup = ExitStack()
         try:
-            begin_eagerly(cleanup)
+            begin_eagerly(cleanup, kwargs.get("accumulate_grad", False))
             return original(*args, **kwargs)
         finally:
             close_eagerly(cleanup)
