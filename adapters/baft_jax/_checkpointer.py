@@ -10,7 +10,6 @@ import numpy as np
 from jax.experimental import multihost_utils
 
 from baft_client import LoopCheckpointer, Outcome, Resumed, Session, Source
-from baft_client._counts import to_count
 from baft_client.adapter import rng
 from baft_client.adapter._unsaved.framework import NEW_JOB_NAME
 from baft_client.adapter._unsaved.live import LiveObjects
@@ -95,9 +94,10 @@ class Checkpointer(LoopCheckpointer):
         self._extra, self._iterator_names = extra, extra.iterators
         extra.saved_tensors = self._saved_tensors
         self._state = StepState(session.world)
-        session._rank_info.fetch = self._fetch
+        session.fetch = self._fetch
         objects = JaxObjects(lambda: {spec.shape for spec in self._initial.values()})
         self._live = LiveObjects(objects, self._log, session._check)
+        self._is_new_job = True
         self._template: Template | None = None
         self._restored: Any = None
         self._initial: Mapping[str, ArraySpec] = {}
@@ -166,7 +166,7 @@ class Checkpointer(LoopCheckpointer):
             UnsupportedTensor: At a job's first step, `state` does not have the paths and shapes of the template.
             BaftError: In strict mode, a snapshot failed.
         """
-        step = self._completed_steps() + to_count(count, "step(count=)", minimum=1)
+        step = self._step_after(count)
         with self._state.freeing_in_background():
             self._state.update(state)
             try:
@@ -224,7 +224,7 @@ class Checkpointer(LoopCheckpointer):
             more = f", and {len(problems) - 1} more leaves differ" if len(problems) > 1 else ""
             message = f"this script cannot resume exactly: {problems[0]}{more}."
             hint = "Give resume() and step() the same tree, and keep values that change their structure in extra."
-            if self._since_resume == 1 and not self._session._state.steps.resumed:
+            if self._since_resume == 1 and self._is_new_job:
                 raise UnsupportedTensor(message, hint=hint)
             self._warn_once("template_differs", f"{message} {hint.rstrip('.')}{NEW_JOB_NAME}.")
 
@@ -259,9 +259,14 @@ class Checkpointer(LoopCheckpointer):
 
     def _load(self, resumed: Resumed) -> None:
         assert self._template is not None
+        self._is_new_job = False
         record, carried, self._not_carried = load_aux_state(resumed, self.rank, self.world, ("values", "extra"))
         if record.get("framework") != "jax":
-            raise ModelMismatch(f"job {self.job} was not saved by baft_jax.", hint="Use another job name.")
+            raise ModelMismatch(
+                f"job {self.job} was not saved by baft_jax.",
+                hint="Use another job name, or remove the job with `baftd rm`. To continue from another library's "
+                "checkpoint, load it in the script and call resume(initial_step=).",
+            )
         if record["format"] != _FORMAT:
             raise UsageError(
                 f"job {self.job} has JAX state format {record['format']}, but this baftd reads {_FORMAT}.",

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import os
+import zipfile
 from glob import glob
 from pathlib import Path
 
-from baftd.errors import UsageError
+from baftd.errors import BaftError
 
-__all__ = ["LOAD_IN_SCRIPT", "refuse_unsupported"]
+__all__ = ["LOAD_IN_SCRIPT", "explain_unsupported"]
 
 LOAD_IN_SCRIPT = (
-    "Load it in the training script as before, and pass its step to resume(initial_step=). Transformers' Trainer and "
+    "Load the checkpoint in the training script, and pass its step to resume(initial_step=). Transformers' Trainer and "
     "Lightning need only their own resume_from_checkpoint or ckpt_path."
 )
 _MARKERS = {
@@ -21,21 +22,10 @@ _MARKERS = {
 }
 
 
-def refuse_unsupported(location: Path) -> None:
-    """Raise UsageError if `location` is in the format of another library."""
+def explain_unsupported(location: Path, error: BaftError) -> None:
+    """Replace the hint of a failed import if `location` is in the format of another library."""
     kinds = [kind for kind, names in _MARKERS.items() if any(glob(name, root_dir=location) for name in names)]
-    if os.path.isfile(location) and _is_zip(location):
+    if os.path.isfile(location) and zipfile.is_zipfile(location):
         kinds.append("a zip archive, such as a file of torch.save()")
     if kinds:
-        raise UsageError(
-            f"{location} is {kinds[0]}, but `baftd import` reads only MindSpore and DCP checkpoints.",
-            hint=LOAD_IN_SCRIPT,
-        )
-
-
-def _is_zip(path: Path) -> bool:
-    try:
-        with path.open("rb") as file:
-            return file.read(4) == b"PK\x03\x04"
-    except OSError as error:
-        raise UsageError(f"{path} cannot be read: {error.strerror}.") from error
+        error.hint = f"This is {kinds[0]}, and `baftd import` is for MindSpore and DCP checkpoints. {LOAD_IN_SCRIPT}"

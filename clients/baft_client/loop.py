@@ -333,6 +333,10 @@ class LoopCheckpointer(LegacyHooks, ABC):
             raise UsageError("step() was called before resume().", hint="Call ckpt.resume() once, before the loop.")
         return self._step
 
+    def _step_after(self, count: int) -> int:
+        """Return the step at which `count` more steps end. Raise UsageError unless it is a positive integer."""
+        return self._completed_steps() + to_count(count, "step(count=)", minimum=1)
+
     def _end_step(self, step: int) -> None:
         """Process the boundary of `step`, deferring errors to `_raise_pending`."""
         self._step = step

@@ -117,6 +117,11 @@ class Session:
 
     A device continues with wrong values after an abort, so device tensors have no standby snapshots without it.
     """
+    fetch = _RankField[Callable[[Sequence[Source]], None] | None]()
+    """Function that sets the addresses of sources that were collected without one. It requires `disable_standby`.
+
+    It is called when a snapshot begins, with the sources that this rank saves at least in part.
+    """
     run_specific = _RankField[list[str]]()
     """Glob patterns for auxiliary state that differs even after an exact resume. `baftd check` skips it."""
     fences_updates = _RankField[bool]()

@@ -262,7 +262,9 @@ def _check_format(aux_state: Any) -> dict[str, Any]:
     if isinstance(aux_state, dict) and ("framework" in aux_state or "dcp" in aux_state):
         reader = f"baft_{aux_state['framework']}" if "framework" in aux_state else "baft_torch.integrations.dcp"
         raise ModelMismatch(
-            f"the checkpoint was saved or imported for {reader}.", hint="Resume it with that, or use another job name."
+            f"the checkpoint was saved or imported for {reader}.",
+            hint="Use another job name, or remove the job with `baftd rm`. To continue from another library's "
+            "checkpoint, load it in the script and call resume(initial_step=).",
         )
     if not isinstance(aux_state, dict) or aux_state.get("format") not in (FORMAT, AUX_FORMAT):
         actual = aux_state.get("format") if isinstance(aux_state, dict) else type(aux_state).__name__

@@ -24,7 +24,7 @@ import secrets
 import tempfile
 import time
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -76,10 +76,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--strategy", type=Path, metavar="PATH", help="directory of strategy files, or a merged strategy file"
     )
     parser.add_argument("--name", metavar="PATTERN", help="pattern of the files or iteration_* directory [the newest]")
-    parser.add_argument(
-        "--for", choices=["attach", "dcp", "mindspore"], help="how the job loads its state [for DCP files: attach]"
-    )
     dcp = parser.add_argument_group("DCP directories")
+    dcp.add_argument("--for", choices=["attach", "dcp"], help="how the job loads its state [attach]")
     dcp.add_argument("--model-key", metavar="KEY", help="dotted path of the model, or '' for the top level [detected]")
     dcp.add_argument("--optimizer-key", metavar="KEY", help="dotted path of the optimizer state [detected]")
     dcp.add_argument("--optimizer-class", metavar="NAME", help="class name of the optimizer [inferred]")
@@ -146,23 +144,24 @@ def run(arguments: argparse.Namespace) -> int:
 def _open_mindspore(
     arguments: argparse.Namespace, check_step: Callable[[int], None], line: ProgressLine
 ) -> Iterator[ImportPlan]:
-    from baftd.convert._unsupported import refuse_unsupported
+    from baftd.convert._unsupported import explain_unsupported
     from baftd.convert.mindspore.source import open_source
 
-    is_stated = getattr(arguments, "for") == "mindspore"
-    if not is_stated:
-        refuse_unsupported(arguments.dir)
-    options = _ATTACH_OPTIONS if is_stated else ("for", *_ATTACH_OPTIONS)
-    _refuse_options(arguments, options, f"{arguments.dir}, which has no .metadata or .distcp files")
-    with open_source(
+    _refuse_options(arguments, ("for", *_ATTACH_OPTIONS), f"{arguments.dir}, which has no .metadata or .distcp files")
+    opening = open_source(
         arguments.dir,
         pattern="*" if arguments.name is None else arguments.name,
         step=arguments.step,
         strategy=arguments.strategy,
         check_step=check_step,
         progress=lambda done, files: line.show("checking", done, files),
-        check_origin=not is_stated,
-    ) as source:
+    )
+    with ExitStack() as stack:
+        try:
+            source = stack.enter_context(opening)
+        except BaftError as error:
+            explain_unsupported(arguments.dir, error)
+            raise
         yield source
 
 
@@ -174,8 +173,6 @@ def _open_dcp(
     from baftd.convert.dcp.reader import DcpDirectory
 
     _refuse_options(arguments, ("strategy", "name"), "a DCP directory")
-    if getattr(arguments, "for") == "mindspore":
-        raise UsageError("a MindSpore job cannot resume a DCP directory.", hint="Pass --for attach or --for dcp.")
     line.show("checking", 0, 1)
     if getattr(arguments, "for") == "dcp":
         _refuse_options(arguments, _ATTACH_OPTIONS, "--for dcp, which imports the entire state dict")

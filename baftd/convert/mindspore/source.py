@@ -11,7 +11,7 @@ from baftd.convert._unsupported import LOAD_IN_SCRIPT
 from baftd.convert.importer import ImportPlan
 from baftd.convert.mindspore.importer import OpenCheckpoint, build_shards, opened_checkpoints
 from baftd.convert.mindspore.iteration import open_iteration
-from baftd.convert.mindspore.progress import common_counters, read_progress
+from baftd.convert.mindspore.progress import read_progress
 from baftd.convert.mindspore.steps import SavedStep, default_strategy, list_steps, read_updates
 from baftd.convert.mindspore.strategy_files import StrategyFiles, find_strategy
 from baftd.errors import FormatError, UsageError, VerificationFailed
@@ -40,7 +40,6 @@ def open_source(
     strategy: Path | None,
     check_step: Callable[[int], None],
     progress: Callable[[int, int], None],
-    check_origin: bool = False,
 ) -> Iterator[ImportSource]:
     """Open the newest step at `location` whose files are all present and valid.
 
@@ -51,7 +50,6 @@ def open_source(
         strategy: The strategy files. Defaults to the `strategy` directory of `location`.
         check_step: Called with the step number before CRCs are verified. It may raise to refuse the import.
         progress: Called with the number of files verified and the total.
-        check_origin: Refuse a safetensors file that shows no sign of coming from a MindSpore job.
 
     Raises:
         UsageError: The arguments do not identify a step, or a file cannot be read.
@@ -74,8 +72,6 @@ def open_source(
             continue
         with ExitStack() as stack:
             try:
-                if check_origin and strategy_files is None and len(saved.files) == 1:
-                    _check_origin(saved.files[0])
                 source = (_open_files if saved.files else _open_iteration)(stack, saved, step, strategy_files)
                 check_step(source.step)
                 for number, file in enumerate(source.files):
@@ -94,17 +90,6 @@ def open_source(
         " ".join([f"{location} has no complete step.", *_shortened(skipped)]),
         hint="To see why a step cannot be imported, or to import an unconfirmed one, select it with --name.",
     )
-
-
-def _check_origin(path: Path) -> None:
-    """Raise UsageError for the weights of another framework, whose adapter could not resume the import."""
-    with opened_checkpoints([path]) as (file,):
-        if not (file.file.is_marked or path.parent.name == "rank_0" or common_counters([file])):
-            raise UsageError(
-                f"{path} was not written by MindSpore, and only a MindSpore job can resume an imported safetensors "
-                "file.",
-                hint=f"{LOAD_IN_SCRIPT} If the file has the parameters of a MindSpore network, pass --for mindspore.",
-            )
 
 
 def _further_runs(saved: SavedStep) -> list[str]:
@@ -143,6 +128,11 @@ def _open_files(stack: ExitStack, saved: SavedStep, step: int | None, strategy: 
         if not saved.previous and any(file.file.crc is None for file in files):
             notes.append(
                 "The files could not be checked for truncation: they have no CRC, and there are no strategy files."
+            )
+        if len(files) == 1 and not files[0].file.is_marked:
+            notes.append(
+                f"MindSpore does not appear to have written {files[0].path}, but it was imported for a MindSpore job. "
+                f"A PyTorch or JAX job cannot resume it, so remove such a job with `baftd rm`. {LOAD_IN_SCRIPT}"
             )
     return ImportSource(shards, trained.step, trained.updates, notes, files)
 

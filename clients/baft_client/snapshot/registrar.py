@@ -39,9 +39,6 @@ class RankDescription:
     updates: Callable[[], int] | None = None
     collectives_ok: Callable[[], bool] | None = None
     fetch: Callable[[Sequence[Source]], None] | None = None
-    """Gives an address to those of the sources that have none. Called when a snapshot begins, with the sources that
-    this rank saves at least in part. It requires `Session.disable_standby`.
-    """
     caller_copies: bool = False
     """Whether the caller fills the slots itself (`baft_client.explicit`)."""
     run_specific: list[str] = field(default_factory=lambda: ["extra.baftd.training.record"])  # has the ID of the run

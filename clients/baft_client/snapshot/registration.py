@@ -87,7 +87,7 @@ class RegisteredLayout:
         return self.dedup.apply(sources), self.dedup.recheck(recheck)
 
     def fetch_saved(self, sources: SourceTable, fetch: Callable[[Sequence[Source]], None]) -> SourceTable:
-        """Call `RankDescription.fetch` with the sources that this rank saves, and return all with their addresses."""
+        """Call `Session.fetch` with the sources that this rank saves, and return all with their addresses."""
         fetch(sources if self.dedup is None else [sources[index] for index in self.dedup.indices])
         fetched = SourceTable(sources)
         fetched.identities = sources.identities

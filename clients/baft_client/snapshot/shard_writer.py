@@ -88,7 +88,7 @@ class ShardWriter:
         if on_device is not None and device is None:
             name = on_device.entry.name
             raise UsageError(f"tensor {name!r} is in accelerator memory, but the session has no device copier.")
-        self._has_table = all(sources[i].address for i in self._stable)  # see `RankDescription.fetch`
+        self._has_table = all(sources[i].address for i in self._stable)  # see `Session.fetch`
         self._table = engine.prepare(self._segments_of(sources) if self._has_table else [])
         chunks = [placements[i].first_chunk + n for i in self._stable for n in range(placements[i].chunk_count)]
         self._stable_chunks = array("Q", chunks).tobytes()

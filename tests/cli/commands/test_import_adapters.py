@@ -25,7 +25,7 @@ IMPORTS = {
     "dcp-verbatim": ("dcp", "--for", "dcp"),
     "ms-ckpt": ("ms.ckpt",),
     "ms-safetensors": ("ms.safetensors",),
-    "ms-converted": ("pt.safetensors", "--for", "mindspore"),
+    "ms-converted": ("pt.safetensors",),
 }
 MINDSPORE = [job for job in IMPORTS if job.startswith("ms-")]
 
@@ -67,6 +67,7 @@ def test_each_format_with_each_adapter(cli: Cli, adapter: str, resumable: list[s
         for job, arguments in IMPORTS.items():
             code, document = cli.json("import", *arguments, "--job", job, "--step", "500")
             assert code == 0, document
+            assert ("initial_step" in str(document["notes"])) == (job == "ms-converted")
         command = [sys.executable, str(ROOT / "tests/support/programs/resume_imports.py"), adapter, *IMPORTS]
         run = subprocess.run(command, env=environ, capture_output=True, text=True, timeout=300, check=False)
     assert run.returncode == 0, run.stderr
@@ -76,16 +77,14 @@ def test_each_format_with_each_adapter(cli: Cli, adapter: str, resumable: list[s
 
 
 def test_what_no_adapter_could_resume_is_refused(cli: Cli) -> None:
-    save_file({"weight": WEIGHT}, "torch.safetensors", {"format": "pt"})
-    save_file({"weight": WEIGHT}, "plain.safetensors")
     with zipfile.ZipFile("lightning.ckpt", "w") as archive:
         archive.writestr("archive/data.pkl", b"")
     for name in ("orbax/500/_CHECKPOINT_METADATA", "trainer/training_args.bin", "zero/mp_rank_00_model_states.pt"):
         Path(name).parent.mkdir(parents=True)
         Path(name).touch()
-    for source in ("torch.safetensors", "plain.safetensors", "lightning.ckpt", "orbax", "orbax/500", "trainer", "zero"):
+    for source in ("lightning.ckpt", "orbax", "orbax/500", "trainer", "zero"):
         options = ("--job", "job", "--step", "500", "--durable-dir", str(cli.dirs.durable))
         code, document = cli.json("import", source, *options)
-        assert code == 2, document
+        assert code == (4 if source.endswith(".ckpt") else 2), document
         assert "resume(initial_step=)" in document["error"]["hint"]
     assert not (cli.dirs.durable / "job").exists()
