@@ -1,21 +1,36 @@
-"""Measure incremental durable checkpoints of an embedding table in which a random 1% of the rows change.
+"""Measure the incremental durable checkpoints of TorchRec's DLRM against the embedding rows that changed.
 
-A real daemon persists every step. The bytes written cover whole cycles of patches and one full rewrite. The restore
-time is that of the longest chain of patches, relative to the same shard in one file.
+One rank trains one table with a fused optimizer, and a real daemon persists every step. The bytes written cover a whole
+cycle of patches and one full rewrite. The restore time is that of the longest chain of patches, relative to the same
+shard in one file. TorchRec is taken from the test frameworks if `scripts/test.sh --prepare` has installed them.
 """
 
 from __future__ import annotations
 
 import os
+import sys
 import tempfile
 from functools import partial
 from pathlib import Path
+from statistics import mean
+from typing import Any
 
-import numpy as np
+sys.path.append(str(Path(sys.prefix, "frameworks", "torchrec")))
+
+import torch
+import torch.distributed as dist
+import torchrec
 from _report import Report, interleave, make_parser, median, ratio, timed
 from _service import Service
+from torch.distributed.optim import _apply_optimizer_in_backward
+from torchrec.distributed import DistributedModelParallel
+from torchrec.distributed.sharding_plan import construct_module_sharding_plan, table_wise
+from torchrec.distributed.types import ShardingPlan
+from torchrec.models.dlrm import DLRM
+from torchrec.optim import RowWiseAdagrad
+from torchrec.optim.optimizers import in_backward_optimizer_filter
 
-from baft_client import attach_arrays
+import baft_torch
 from baftd.checkpoint.model.ids import CheckpointId, FencingToken
 from baftd.settings import load_settings
 from baftd.storage.base.forking import copy_shard
@@ -25,7 +40,10 @@ from baftd.storage.io.incremental_writer import MAX_PATCHES
 
 MIB = 1 << 20
 JOB, FULL_JOB = "table", "full"
-TOUCHED = 0.01
+DIM = 64
+FUSED = {"rowwise": RowWiseAdagrad, "adagrad": torch.optim.Adagrad}
+CASES = (("rowwise", 1), ("rowwise", 0.1), ("rowwise", 10), ("adagrad", 1))
+"""The fused optimizer, and the percentage of the rows that are looked up between two checkpoints."""
 CYCLE = MAX_PATCHES + 1
 """Writes from one full copy of a chunk to the next."""
 
@@ -40,22 +58,43 @@ def new_bytes(directory: Path, seen: set[tuple[int, int]]) -> int:
     return total
 
 
-def train(service: Service, nbytes: int, floats: int) -> tuple[list[int], float]:
-    """Persist a full cycle after the first step. Return the bytes written per step and the daemon's peak RSS in MB."""
-    rng = np.random.default_rng(0)
-    table = rng.random((nbytes // (4 * floats), floats), dtype=np.float32)
+def build(rows: int, fused: str) -> tuple[Any, Any]:
+    """Return a DLRM with one table, and its optimizer."""
+    torch.manual_seed(0)
+    config = torchrec.EmbeddingBagConfig(rows, DIM, "item", feature_names=["item"])
+    tables = torchrec.EmbeddingBagCollection([config], device=torch.device("meta"))
+    _apply_optimizer_in_backward(FUSED[fused], tables.parameters(), {"lr": 0.01})
+    placed = construct_module_sharding_plan(tables, {"item": table_wise(0)}, local_size=1, device_type="cpu")
+    plan = ShardingPlan({"sparse_arch.embedding_bag_collection": placed})
+    model = DistributedModelParallel(DLRM(tables, 4, [DIM], [16, 1]), plan=plan)
+    dense = torch.optim.Adagrad([param for _, param in in_backward_optimizer_filter(model.named_parameters())])
+    return model, dense
+
+
+def train(service: Service, rows: int, fused: str, share: float) -> tuple[list[int], list[int], float]:
+    """Persist a full cycle after the first step, looking up a random `share` of the rows in each.
+
+    Returns:
+        The bytes written and the rows whose weights changed in each step, and the daemon's peak RSS in MB.
+    """
+    model, optimizer = build(rows, fused)
+    table = model.module.sparse_arch.embedding_bag_collection.embedding_bags["item"].weight.detach()
     settings = load_settings(environ=service.environ, files=())
-    written, resident = [], 0.0
+    written, changed, resident = [], [], 0.0
     seen: set[tuple[int, int]] = set()
-    with attach_arrays(JOB, {"table": table}, rank=0, world=1, settings=settings) as ckpt:
-        for step in range(ckpt.resume(), CYCLE + 1):
-            with ckpt.update():
-                table[rng.choice(len(table), round(TOUCHED * len(table)), replace=False)] *= np.float32(0.99)
+    with baft_torch.attach(model, optimizer, job=JOB, settings=settings) as ckpt:
+        for _ in range(ckpt.resume(), CYCLE + 1):
+            ids = torch.randperm(rows)[: round(share * rows)]
+            before = table[ids]
+            sparse = torchrec.KeyedJaggedTensor.from_lengths_sync(["item"], ids, torch.ones_like(ids))
+            (model(torch.rand(len(ids), 4), sparse) - torch.rand(len(ids), 1)).square().mean().backward()
+            optimizer.step()
+            optimizer.zero_grad()
             ckpt.step()
-            ckpt.save(timeout=600)
-            written.append(new_bytes(service.durable / JOB / str(CheckpointId(1, step + 1)), seen))
+            written.append(new_bytes(Path(ckpt.save(timeout=600)), seen))
+            changed.append(int((table[ids] != before).any(dim=1).sum()))
             resident = max(resident, service.resident_mb())
-    return written, resident
+    return written, changed, resident
 
 
 def restore_times(root: Path, checkpoint: CheckpointId, rounds: int) -> dict[str, list[float]]:
@@ -75,31 +114,39 @@ def restore_times(root: Path, checkpoint: CheckpointId, rounds: int) -> dict[str
         )
 
 
-def bench_table(report: Report, *, nbytes: int, floats: int, rounds: int, directory: Path) -> None:
-    """Add the results for a table of `nbytes` with rows of `floats` float32 values."""
+def bench_table(report: Report, *, rows: int, fused: str, percent: float, rounds: int, directory: Path) -> None:
+    """Add the results for a table of which `percent` of the rows are looked up between checkpoints."""
     with Service(durable=directory, settings={"durable_incremental": "true", "durable_keep": "2"}) as service:
-        written, resident = train(service, nbytes, floats)
+        (full, *written), (_, *changed), resident = train(service, rows, fused, percent / 100)
         times = restore_times(service.durable, CheckpointId(1, CYCLE), rounds)
-    shares = [100 * count / nbytes for count in written[1:]]
-    table = f"{nbytes / MIB:.0f} MiB table with {floats} floats per row"
+    case, row_bytes = f"{fused}_{percent:g}", 4 * (DIM + (1 if fused == "rowwise" else DIM))
     add = partial(report.add, better="lower")
     add(
-        f"written_percent_{floats}",
-        (sum(shares) / len(shares), 0.0),
+        f"written_percent_{case}",
+        (100 * mean(written) / full, 0.0),
         unit="%",
-        goal=10,
-        how=f"{table}: mean size of the new files of {CYCLE} checkpoints, including a full rewrite",
+        goal=10 if percent <= 1 else None,
+        how=f"{mean(changed):,.0f} of {rows:,} rows changed and {mean(written) / 1e6:.2f} MB were written, relative to "
+        f"the first checkpoint's {full / 1e6:.1f} MB; mean of {CYCLE} checkpoints, including full rewrites",
     )
-    add(f"patch_percent_{floats}", median(shares), unit="%", goal=None, how="the median of the same checkpoints")
     add(
-        f"restore_time_ratio_{floats}",
+        f"bytes_per_row_{case}",
+        (sum(written) / sum(changed), 0.0),
+        unit="B",
+        goal=None,
+        how=f"the same bytes per changed row, which has {row_bytes} bytes of weights and optimizer state",
+    )
+    per_row = [nbytes / count for nbytes, count in zip(written, changed, strict=True)]
+    add(f"median_bytes_per_row_{case}", median(per_row), unit="B", goal=None, how="the median of the same checkpoints")
+    add(
+        f"restore_time_ratio_{case}",
         ratio(times[JOB], times[FULL_JOB]),
         unit="",
         goal=None,
-        how=f"verified read from disk into a slot with {MAX_PATCHES} patches per chunk, relative to a full shard",
+        how=f"verified read from disk into a slot with up to {MAX_PATCHES} patches per chunk, relative to a full shard",
     )
-    add(f"daemon_rss_mb_{floats}", (resident, 0.0), unit="MB", goal=80, how="highest value after a write")
-    report.warn_if_noisy(f"restore_time_ratio_{floats}", times[FULL_JOB])
+    add(f"daemon_rss_mb_{case}", (resident, 0.0), unit="MB", goal=80, how="highest value after a write")
+    report.warn_if_noisy(f"restore_time_ratio_{case}", times[FULL_JOB])
 
 
 def main() -> None:
@@ -108,14 +155,17 @@ def main() -> None:
     parser.add_argument("--directory", help="directory on the disk to measure (default: the temporary directory)")
     options = parser.parse_args()
     report = Report("incremental")
-    for floats in (64,) if options.quick else (64, 128):
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    for fused, percent in CASES[:1] if options.quick else CASES:
         bench_table(
             report,
-            nbytes=(8 if options.quick else 512) * MIB,
-            floats=floats,
-            rounds=2 if options.quick else 11,
+            rows=50_000 if options.quick else 500_000,
+            fused=fused,
+            percent=percent,
+            rounds=2 if options.quick else 7,
             directory=Path(options.directory or tempfile.gettempdir()),
         )
+    dist.destroy_process_group()
     if options.quick:
         report.note("--quick is a smoke test; its times are not meaningful")
     report.print(as_json=options.json)

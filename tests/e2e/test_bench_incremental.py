@@ -5,11 +5,13 @@ from __future__ import annotations
 import pytest
 
 from tests.support.bench import quick
+from tests.support.framework_jobs import framework_path
 
 pytestmark = pytest.mark.full
 
 
 def test_quick_meets_the_goal_for_bytes_written() -> None:
-    by_name = {figure["name"]: figure for figure in quick("incremental", timeout=180)["figures"]}
-    assert set(by_name) == {"written_percent_64", "patch_percent_64", "restore_time_ratio_64", "daemon_rss_mb_64"}
-    assert 1 < by_name["patch_percent_64"]["value"] < by_name["written_percent_64"]["value"] < 10
+    framework_path("torchrec")
+    values = {figure["name"]: figure["value"] for figure in quick("incremental", timeout=180)["figures"]}
+    assert 1 < values["written_percent_rowwise_1"] < 10
+    assert 260 < values["median_bytes_per_row_rowwise_1"] < values["bytes_per_row_rowwise_1"]
