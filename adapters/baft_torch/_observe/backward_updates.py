@@ -24,7 +24,7 @@ from baft_torch._state.watch import PLAIN_READS, TensorWatch
 from baft_torch._state.weight_samples import WeightSamples
 from baft_torch._util.classes import is_instance
 from baft_torch._util.patching import patch_attribute
-from baftd.errors import Degraded, UsageError
+from baftd.errors import UsageError
 
 __all__ = ["BackwardUpdates", "find_unsavable_optimizer", "in_backward_optimizers"]
 
@@ -101,8 +101,8 @@ class _Probe:
             params = [each for each in params if each.requires_grad and each.is_leaf]
             hooked = {id(each) for each in params if _has_script_hook(each)}
             items = [item for item in state.items if item.live.requires_grad and item.entry.kind == "stable"]
-            # Reading a sample from a device makes the host wait, which only a hook justifies.
-            sampled = [item.local for item in items if item.local.is_cpu or id(item.live) in hooked]
+            # Reading a sample from a device would make the host wait, which a graph capture does not allow.
+            sampled = [item.local for item in items if item.local.is_cpu]
             self._samples = WeightSamples([each for each in sampled if each.is_floating_point()])
             self._received: list[torch.Tensor] = []
             register: Any = torch.Tensor.register_post_accumulate_grad_hook
@@ -124,10 +124,7 @@ class _Probe:
             handle.remove()
         if any(each.grad is None or id(each) in self._left_to_hooks for each in self._received):
             return True
-        try:
-            return self._read_versions() != self._versions or self._samples.differ(0, None)
-        except Degraded:  # the device does not answer, and the earlier barrier is safe in any case
-            return True
+        return self._read_versions() != self._versions or self._samples.differ(0, None)
 
 
 def _has_script_hook(param: Any) -> bool:

@@ -7,12 +7,16 @@ from typing import Any
 import torch
 import torch.distributed as dist
 import torchrec
+from fbgemm_gpu.split_embedding_configs import EmbOptimType
 from torch import nn
 from torch.distributed.optim import _apply_optimizer_in_backward
 from torchrec.distributed import DistributedModelParallel
 from torchrec.distributed import sharding_plan as sharding
-from torchrec.distributed.types import ShardedTensor, ShardingPlan
+from torchrec.distributed.embeddingbag import EmbeddingBagCollectionSharder
+from torchrec.distributed.types import ShardedTensor, ShardingEnv, ShardingPlan
 from torchrec.models.dlrm import DLRM
+from torchrec.modules.feature_processor_ import PositionWeightedModule
+from torchrec.modules.fp_embedding_modules import FeatureProcessedEmbeddingBagCollection
 from torchrec.optim import RowWiseAdagrad
 from torchrec.optim.clipping import GradientClipping, GradientClippingOptimizer
 from torchrec.optim.keyed import CombinedOptimizer, KeyedOptimizerWrapper, OptimizerWrapper
@@ -83,7 +87,23 @@ class Training:
             placed["table_column"].sharding_type = "table_column_wise"
         if self.variant == "cached":
             placed["table"].compute_kernel = "fused_uvm_caching"
-        self.model = DistributedModelParallel(module, plan=ShardingPlan({path: placed}))
+        plans, sharders, env = {path: placed}, None, None
+        if self.variant == "ema":
+            for param in tables.parameters():
+                del param._optimizer_classes, param._optimizer_kwargs
+            sharders = [EmbeddingBagCollectionSharder({"optimizer": EmbOptimType.EMAINPLACE_ROWWISE_ADAGRAD})]
+        elif self.variant == "processed":
+            weighted = torchrec.EmbeddingBagCollection(configs, is_weighted=True, device=torch.device("meta"))
+            module.processed = FeatureProcessedEmbeddingBagCollection(weighted, {"table": PositionWeightedModule(4)})
+            plans["processed"] = placed
+        elif self.variant == "2d":  # DMPCollection itself needs a GPU
+            plans[path] = sharding.construct_module_sharding_plan(
+                tables, {"table": sharding.table_wise(0)}, local_size=1, world_size=1, device_type="cpu"
+            )
+            env = ShardingEnv.from_process_group(dist.new_subgroups(1)[0])
+            for shard in plans[path]["table"].sharding_spec.shards:
+                shard.placement._rank = dist.get_rank()
+        self.model = DistributedModelParallel(module, env, plan=ShardingPlan(plans), sharders=sharders)
         self._build_optimizer()
 
     def _build_optimizer(self) -> None:

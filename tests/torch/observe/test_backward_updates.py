@@ -157,6 +157,18 @@ def test_the_barrier_precedes_the_update(daemon: Daemon, set_up: Callable[[Train
     assert resumes_exactly(daemon, set_up)
 
 
+@pytest.mark.parametrize("compiled_autograd", [False, pytest.param(True, marks=pytest.mark.full)])
+@pytest.mark.parametrize("set_up", [decay_in_a_hook, pytest.param(ordinary, marks=pytest.mark.full)])
+def test_a_compiled_step(
+    daemon: Daemon, monkeypatch: pytest.MonkeyPatch, set_up: Callable[[Training], None], compiled_autograd: bool
+) -> None:
+    monkeypatch.setattr("tqdm.tqdm.monitor_interval", 0)  # the compiler would leave its thread running
+    torch._dynamo.reset()
+    with torch._dynamo.config.patch(compiled_autograd=compiled_autograd):
+        monkeypatch.setattr(Training, "backward", torch.compile(Training.backward, backend="aot_eager"))
+        assert resumes_exactly(daemon, set_up)
+
+
 def test_a_held_copy_reveals_a_late_barrier(daemon: Daemon, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(baft_torch.Checkpointer, "_watches_backward", False)
     with pytest.raises(TornSnapshot, match="audit"):
