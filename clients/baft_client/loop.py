@@ -17,7 +17,7 @@ from types import TracebackType
 from typing import Any, Literal, Protocol, TypeVar
 
 from baft_client._counts import to_count
-from baft_client.adapter._large_tensors import TOO_LARGE, LargeTensors
+from baft_client.adapter._large_tensors import LargeTensors
 from baft_client.adapter._last_step import ROUNDING_ULPS, StepRecorder, has_new_epoch
 from baft_client.adapter._legacy_hooks import LegacyHooks
 from baft_client.adapter._saved_tensors import SavedTensors
@@ -646,17 +646,14 @@ class LoopCheckpointer(LegacyHooks, ABC):
             self._record_step(lambda: (sources, small))
 
     def _record_step(self, read: Callable[[], tuple[Sequence[Source], object]]) -> None:
-        """Take a `StepRecord`, with copies of the large tensors in `extra`."""
+        """Take a `StepRecord`. Its budget also covers the large tensors in `extra`."""
 
-        def read_and_copy() -> tuple[Sequence[Source], object]:
+        def read_all() -> tuple[Sequence[Source], object]:
             state = read()
-            self._large_tensors.copy()
+            self._large_tensors.record()
             return state
 
-        if self._large_tensors.can_copy:
-            self._step_recorder.take(read_and_copy)
-        if not self._large_tensors.can_copy:
-            self._step_recorder.why_missing = TOO_LARGE
+        self._step_recorder.take(read_all)
 
     def _update_snapshot(self) -> None:
         """Put the current auxiliary state and tensors of `extra` into this step's snapshot: both or neither."""
@@ -753,13 +750,15 @@ class LoopCheckpointer(LegacyHooks, ABC):
 
     def _rewind_to_boundary(self, sources: Sequence[Source], small: Any) -> tuple[Sequence[Source], object]:
         """Undo in the collected state what the script has done since `step()`. Raise Degraded if that is impossible."""
-        record = self._step_recorder.record
+        record, why_missing = self._step_recorder.record, self._step_recorder.why_missing
+        if record is not None and not self._large_tensors.can_rewind(self._iterator_names):
+            record, why_missing = None, "large tensors in extra may have changed since the last step"
         if record is None:
             if self._save_request == "finish" and (self._iterator_names or self._has_fetched()):
                 self._warn_once(
                     "late_state",
                     f"the final checkpoint has extra, the RNG state and a loader's own position as of now, because "
-                    f"{self._step_recorder.why_missing}. If the loop fetched a batch after its last ckpt.step(), a "
+                    f"{why_missing}. If the loop fetched a batch after its last ckpt.step(), a "
                     "longer run may skip it: test the step limit before the fetch",
                 )
             return sources, small
@@ -772,7 +771,7 @@ class LoopCheckpointer(LegacyHooks, ABC):
             return sources, small
         if not record.matches_layout(sources):
             raise Degraded(_CHANGED.format("the set of tensors"))
-        tree, self._large_tensors.sources = {**now, **before}, self._large_tensors.copies
+        tree = self._large_tensors.rewind(before, now)
         return record.rewind(sources), small._replace(tree=tree) if isinstance(small, DeferredAuxState) else tree
 
     def _should_rewind(self, before: Mapping[str, object], now: Mapping[str, object]) -> bool:

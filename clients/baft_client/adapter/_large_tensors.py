@@ -6,7 +6,7 @@ The sources are volatile, because a script may change these tensors at any time 
 from __future__ import annotations
 
 import ctypes
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
@@ -18,14 +18,12 @@ from baft_client.source import DeferredAuxState, Source, SourceTable
 from baftd.checkpoint.serialization.shard import MAX_NAME, TensorEntry
 from baftd.checkpoint.serialization.state_tree import MAX_TREE_BYTES, TreeTensor
 from baftd.checkpoint.sharding.ranges import row_major_strides
-from baftd.errors import Degraded
 from baftd.formats._extra_tensors import FORMAT_SUFFIX, KIND, NAMES_KEY, REFERENCE, dtype_tag, map_leaves
 from baftd.settings.isolation import check_directory
 
 __all__ = [
     "MAX_KEPT_BYTES",
     "MIN_TENSOR_BYTES",
-    "TOO_LARGE",
     "LargeTensors",
     "LiveState",
     "LiveTensor",
@@ -38,7 +36,6 @@ MIN_TOTAL_BYTES = 16 << 20
 """The other tensors become sources once they add up to this."""
 MAX_KEPT_BYTES = 128 << 20
 """Most bytes of these tensors that are copied for any purpose but a snapshot."""
-TOO_LARGE = "the tensors in extra are too large to copy at every step"
 
 
 @dataclass(slots=True)
@@ -100,10 +97,10 @@ class LargeTensors:
     def __init__(self) -> None:
         self.sources: Sequence[Source] = ()
         """The sources from the last `extract`."""
-        self.can_copy = True
-        """Whether they were few enough, and in host memory, to keep a copy at a step without a snapshot."""
-        self.copies: Sequence[Source] = ()
-        """The result of the last `copy`."""
+        self._holders: set[str] = set()
+        """The names of the values that they belong to."""
+        self._copies: Sequence[Source] | None = ()
+        self._recorded: list[object] = []
         self._appended: list[object] = []
         self._entries: set[TensorEntry] = set()
         self._threshold = MIN_TOTAL_BYTES
@@ -113,7 +110,7 @@ class LargeTensors:
     def extract(self, aux_state: Any, others: Sequence[Source] = ()) -> Any:
         """Return `aux_state` with a copy or a reference for each `LiveTensor`. The names of `others` are avoided."""
         tree = aux_state.tree if isinstance(aux_state, DeferredAuxState) else aux_state
-        self.sources, self.can_copy = (), True
+        self.sources, self._holders = (), set()
         if not isinstance(tree, dict) or not isinstance(extra := tree.get("extra"), LiveState):
             return aux_state
         if others:
@@ -121,18 +118,17 @@ class LargeTensors:
         entries = iter(self._choose(extra))
         sources: list[Source] = []
 
-        def store(_: str, leaf: object) -> object:
+        def store(holder: str, _: str, leaf: object) -> object:
             if (live := as_live_tensor(leaf)) is None:
                 return leaf
             if (entry := next(entries)) not in self._entries:
                 return live.copy()
+            self._holders.add(holder)
             sources.append(live.source(entry))
             return {KIND: REFERENCE, "value": entry.name, "dtype": live.dtype, "numpy": live.is_numpy}
 
-        stored = {name: map_leaves(extra[name], "", store) for name in extra.sizes}
+        stored = {name: map_leaves(extra[name], "", partial(store, name)) for name in extra.sizes}
         self.sources = sources
-        nbytes = sum(each.entry.nbytes for each in sources)
-        self.can_copy = nbytes <= MAX_KEPT_BYTES and not any(each.device for each in sources)
         return _with_items(aux_state, {"extra": {**extra, **stored}})
 
     def _choose(self, extra: LiveState) -> list[TensorEntry]:
@@ -156,13 +152,27 @@ class LargeTensors:
             self._entries, self._threshold = entries, min(4 * self._threshold, MAX_TREE_BYTES * 3 // 4)
         return list(found.values())
 
-    def copy(self) -> None:
-        """Set `copies` to sources that stay as the tensors are now. Raise Degraded unless `can_copy`."""
-        self.copies = ()
-        if not self.can_copy:
-            raise Degraded(TOO_LARGE)
-        if self.sources:
-            self.copies = SourceTable(self.sources).detach()
+    def record(self) -> None:
+        """Prepare for `rewind`. The tensors are copied if they are in host memory and small enough."""
+        sources, self._copies = self.sources, None
+        self._recorded = [(each.entry, each.identity) for each in sources]
+        if sum(each.entry.nbytes for each in sources) <= MAX_KEPT_BYTES and not any(each.device for each in sources):
+            self._copies = sources and SourceTable(sources).detach()
+
+    def can_rewind(self, iterators: Iterable[str]) -> bool:
+        """Return whether `record` copied the tensors, or else they look unchanged and belong to no iterator."""
+        is_same = self._recorded == [(each.entry, each.identity) for each in self.sources]
+        return self._copies is not None or (is_same and self._holders.isdisjoint(iterators))
+
+    def rewind(self, before: Mapping[str, Any], now: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the auxiliary state as it was at `record`, and set `sources` to match.
+
+        A value whose tensors were not copied stays entirely as it is now, because some writes cannot be detected.
+        """
+        if self._copies is None:
+            return {**now, **before, "extra": before["extra"] | {name: now["extra"][name] for name in self._holders}}
+        self.sources = self._copies
+        return {**now, **before}
 
     def can_update_snapshot(self) -> bool:
         """Return whether the sources differ from those of the last `append_to` at most by contents in host memory."""

@@ -67,6 +67,26 @@ def device(flavor: str) -> None:
         assert torch.equal(tensor.cpu(), initial + 304)
 
 
+def last_step() -> None:
+    install("cuda")
+    model, loop = nn.Linear(4, 4).to("cuda"), {"fetched": 0}
+    average = Holder([torch.zeros(size, device="cuda") for size in (ELEMENTS, 2)])
+    optimizer, extra = torch.optim.SGD(model.parameters()), {"average": average, "loop": loop}
+    for start, stop in ((0, 3), (3, None), (6, None)):  # a break, a plain end, and a finished job
+        with baft_torch.attach(model, optimizer, job="last", extra=extra, strict=True) as ckpt:
+            assert ckpt.resume() == loop["fetched"] == start
+            assert [float(each[-1]) for each in average.value] == [start, start]
+            for _ in ckpt.batches(range(6), 1):
+                loop["fetched"] += 1
+                if ckpt.steps == stop:
+                    break
+                optimizer.step()
+                for tensor in average.value:
+                    tensor.add_(1)
+                ckpt.step()
+        average.value = None
+
+
 def main() -> None:
     arguments = options()
     lower_limits(pytest.MonkeyPatch())

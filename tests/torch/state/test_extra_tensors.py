@@ -93,22 +93,29 @@ def test_a_growing_tensor_does_not_reallocate_the_slots_at_every_step(daemon: Da
     assert history.value[-5:].tolist() == [0, 1, 2, 3, 4]
 
 
-def test_a_value_that_is_too_large_to_keep_is_saved_whole_at_the_end(
-    daemon: Daemon, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("write", ["none", "visible", "hidden"])
+def test_finish_after_a_break_with_tensors_that_are_too_large_to_keep(
+    daemon: Daemon, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, write: str
 ) -> None:
     monkeypatch.setattr(_large_tensors, "MAX_KEPT_BYTES", 0)
-    model, state = make_model(), {"bank": torch.zeros(ELEMENTS), "writes": 0}
-    optimizer = SGD(model.parameters())
-    with attach(daemon, "whole", model, optimizer, extra={"state": state}, strict=True) as ckpt:
-        for _ in range(ckpt.resume(), 2):
+    model, state, loop = make_model(), {"bank": torch.zeros(ELEMENTS), "writes": 0}, {"fetched": 0}
+    optimizer, extra = SGD(model.parameters()), {"state": state, "loop": loop}
+    with attach(daemon, write, model, optimizer, extra=extra, strict=True) as ckpt:
+        ckpt.resume()
+        for _ in ckpt.batches(range(9), 1):
+            loop["fetched"] += 1
+            if ckpt.steps == 2:
+                break
             update(model, optimizer)
             ckpt.step()
-        state["bank"].data[77] = state["writes"] = 1
+        if write != "none":
+            (state["bank"].data if write == "hidden" else state["bank"])[77] = state["writes"] = 1
         ckpt.finish()
     state.clear()
-    with attach(daemon, "whole", model, optimizer, extra={"state": state}) as ckpt:
+    with attach(daemon, write, model, optimizer, extra=extra) as ckpt:
         assert ckpt.resume() == 2
-    assert state["bank"][77] == state["writes"] == 1
+    assert state["bank"][77] == state["writes"] == (write != "none")
+    assert (loop["fetched"], "late_state" in caplog.text) == ((3, True) if write == "visible" else (2, False))
 
 
 def test_integrations_check_and_record_values_without_their_large_tensors(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -185,3 +192,8 @@ def test_device_tensors_are_saved_as_of_the_step_boundary(zygote: Zygote, run_di
     with Daemon(run_dirs, durable_dir=str(run_dirs.durable), interval="1 step"):
         run = Jobs(zygote, PROGRAM, run_dirs).run(scenario="device", flavor=flavor).check()
     assert ("stale_state" in run.output) == (flavor != "other")
+
+
+@pytest.mark.full
+def test_finish_saves_device_tensors_of_a_step_without_a_snapshot(daemon: Daemon, zygote: Zygote) -> None:
+    Jobs(zygote, PROGRAM, daemon.dirs).run(scenario="last_step").check()
