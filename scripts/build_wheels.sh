@@ -37,6 +37,8 @@ build() {
     local copy=$scratch/$1 compiler=$1-conda-linux-gnu-gcc extension
     mkdir "$copy"
     git ls-files -z adapters baftd clients pyproject.toml README.md LICENSE | xargs -0 cp --parents -t "$copy"
+    # xxHash is compiled in, so the wheel must carry its license, which is the header's first comment.
+    printf '\nThe C extensions include xxHash:\n\n%s\n' "$(sed '\|\*/|q' "$tools/include/xxhash.h")" >>"$copy/LICENSE"
     # Both architectures are little-endian LP64, so the host's headers describe the stable ABI of either.
     env -C "$copy" CC="$compiler" LDSHARED="$compiler -shared" CFLAGS="-DNDEBUG -fwrapv -Wall" LDFLAGS= \
         CPPFLAGS="-idirafter '$tools/include'" _PYTHON_HOST_PLATFORM="linux-$1" \

@@ -44,6 +44,8 @@ def test_a_wheel_has_both_extensions_and_every_file_of_the_packages(wheels: dict
     sources = {name.removeprefix("adapters/").removeprefix("clients/") for name in tracked.decode().splitlines()}
     with zipfile.ZipFile(wheels[architecture]) as archive:
         packed = {name for name in archive.namelist() if ".dist-info/" not in name and not name.endswith("/")}
+        (license_file,) = (name for name in archive.namelist() if name.endswith("/LICENSE"))
+        assert b"Redistributions in binary form" in archive.read(license_file)  # from xxHash
     assert packed == sources | {"baftd/_digest.abi3.so", "baft_client/_engine.abi3.so"}
 
 
