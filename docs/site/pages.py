@@ -109,3 +109,12 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
         relink(page, (DOCS / page.src_uri).parent)
     config.nav = navigation(files)
     return files
+
+
+def on_page_markdown(markdown: str, **kwargs: Any) -> str:
+    """Unescape the pipes in a table's code spans. GitHub needs the backslash there, but MkDocs would print it."""
+
+    def unescape(row: re.Match[str]) -> str:
+        return re.sub(r"`[^`]*`", lambda code: code[0].replace(r"\|", "|"), row[0])
+
+    return re.sub(r"^\|.*", unescape, markdown, flags=re.MULTILINE)
