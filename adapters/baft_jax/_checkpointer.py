@@ -91,8 +91,8 @@ class Checkpointer(LoopCheckpointer):
         self._updates = StepUpdates()
         super().__init__(session, self._updates, framework="jax")
         session.disable_standby()  # it would prevent donation, or copy from the devices, in every step
-        self._extra, self._iterator_names = extra, extra.iterators
-        extra.saved_tensors = self._saved_tensors
+        self._extra = extra
+        self._register_extra(extra)
         self._state = StepState(session.world)
         session.fetch = self._fetch
         objects = JaxObjects(lambda: {spec.shape for spec in self._initial.values()})
@@ -250,7 +250,7 @@ class Checkpointer(LoopCheckpointer):
 
     def _read_for_record(self) -> tuple[Sequence[Source], object]:
         # The leaves that step() kept cannot change.
-        return (), self._large_tensors.extract({"rng": rng.capture(), "extra": self._extra.borrow()})
+        return (), {"rng": rng.capture(), "extra": self._extra.borrow()}
 
     def _end_copy(self) -> Outcome:
         outcome = super()._end_copy()

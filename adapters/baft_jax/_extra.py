@@ -8,8 +8,7 @@ from typing import Any
 import jax
 import numpy as np
 
-from baft_client.adapter._values import Walker
-from baft_client.adapter.extra import ExtraState
+from baft_client.adapter.extra import ExtraState, Walker
 from baft_jax._leaves import is_key
 from baftd.errors import UsageError
 

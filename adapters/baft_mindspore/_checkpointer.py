@@ -117,8 +117,8 @@ class Checkpointer(LoopCheckpointer):
         self._compared: Parameters | None = None
         self._optional: list[str] = []
         """Names of saved tensors that a restart may lack."""
-        self._extra, self._iterator_names = extra, extra.iterators
-        extra.saved_tensors = self._saved_tensors
+        self._extra = extra
+        self._register_extra(extra)
         self._strategy = strategy
         self._interchangeable = "\n".join(sorted(alike))
         self._launches = launches

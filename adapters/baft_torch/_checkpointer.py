@@ -127,8 +127,8 @@ class Checkpointer(LoopCheckpointer):
         super().__init__(session, self._hooks, framework="torch")
         self._state = state
         self._pipeline_schedule, self._inference_hooks = schedule, MethodHooks()
-        self._extra, self._iterator_names = extra, extra.iterators
-        extra.saved_tensors = self._saved_tensors
+        self._extra = extra
+        self._register_extra(extra)
         self._generators = {**(self._data.attached.generators() if self._data.attached else {}), **extra.generators()}
         self._data.cursor.extra_generators = extra.generators()
         self._optimizers = optimizers.optimizers

@@ -17,11 +17,12 @@ from types import TracebackType
 from typing import Any, Literal, Protocol, TypeVar
 
 from baft_client._counts import to_count
-from baft_client.adapter._large_tensors import LargeTensors
+from baft_client.adapter._large_tensors import LargeTensors, LiveState
 from baft_client.adapter._last_step import ROUNDING_ULPS, StepRecorder, has_new_epoch
 from baft_client.adapter._legacy_hooks import LegacyHooks
 from baft_client.adapter._saved_tensors import SavedTensors
 from baft_client.adapter.accumulation import AccumulationTracker
+from baft_client.adapter.extra import ExtraState
 from baft_client.connection.auto_attach_report import is_auto_attached, record_problem
 from baft_client.device import script_errors
 from baft_client.process.exit_reason import current_error, describe_error
@@ -157,6 +158,13 @@ class LoopCheckpointer(LegacyHooks, ABC):
         self._closed = False
         self._fenced = False
         self._not_carried: tuple[str, ...] = ()
+
+    def _register_extra(self, extra: ExtraState) -> None:
+        """Track the iterators of `extra`, and let it load its large tensors.
+
+        `_capture_aux_state` may then return `extra.borrow()` as the item "extra", beside an integer "format".
+        """
+        self._iterator_names, extra.saved_tensors = extra.iterators, self._saved_tensors
 
     # ------------------------------------------------------------ implemented by adapters
 
@@ -649,9 +657,11 @@ class LoopCheckpointer(LegacyHooks, ABC):
         """Take a `StepRecord`. Its budget also covers the large tensors in `extra`."""
 
         def read_all() -> tuple[Sequence[Source], object]:
-            state = read()
+            sources, small = read()
+            if isinstance(small, dict) and isinstance(small.get("extra"), LiveState):  # not from `_collect_state`
+                small = self._large_tensors.extract(small)
             self._large_tensors.record()
-            return state
+            return sources, small
 
         self._step_recorder.take(read_all)
 
@@ -732,6 +742,7 @@ class LoopCheckpointer(LegacyHooks, ABC):
                 self._save_standby_or_skip(reason)
             else:
                 self._boundary(force=True)
+        self._large_tensors.sources = ()
         self._fence_nothrow()
         self._raise_pending()
 

@@ -14,7 +14,7 @@ from baftd.checkpoint.serialization.state_tree import validate
 from baftd.errors import ModelMismatch, StateTreeError, UsageError
 from baftd.formats._extra_tensors import map_leaves
 
-__all__ = ["TRAINING_RECORD", "ExtraState", "is_iterable"]
+__all__ = ["TRAINING_RECORD", "ExtraState", "Walker", "is_iterable"]
 
 TRAINING_RECORD = "baftd.training"
 """The value that auto-attach adds. It may be missing on either side, so a job can switch to or from auto-attach."""
