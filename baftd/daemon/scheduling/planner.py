@@ -443,7 +443,8 @@ class SnapshotPlanner:
         if held > MAX_PERIOD_NS:  # may exceed the period, which ends at a step boundary that reallocates slots
             raise FormatError(f"{prefix}invalid stall time of {held} ns.")
         copied = message.in_windows + message.outside + message.at_fence
-        if copied > rank.max_snapshot_bytes:
+        # A chunk counts twice if the engine hashed it as probably unchanged, and then had to copy it.
+        if copied > 2 * rank.max_snapshot_bytes:
             raise FormatError(f"{prefix}{copied} bytes copied, but the snapshot has at most {rank.max_snapshot_bytes}.")
         if message.plan > MAX_GENERATION:
             raise FormatError(f"{prefix}invalid copy plan generation {message.plan}.")

@@ -171,6 +171,7 @@ def test_what_cannot_be_is_answered_and_counted_and_changes_nothing(run_dirs: Ru
         train(ranks, 5, 30)
         late = rank.timings(30, copied=True)
         late.held_ns = 10 * late.period  # its boundary laid out anew
+        late.at_fence += rank.nbytes  # every chunk was hashed, had changed, and was copied
         late.id = 78
         rank.say(late)
         assert rank.request(Ping(), Pong).id
