@@ -171,7 +171,10 @@ def _is_special_tensor(value: object) -> bool:
 def _type_change(value: object) -> str:
     """Describe how a value in an `extra` dict differs after a resume, and what to do about it."""
     if isinstance(value, torch.Generator):
-        return "is a Generator that was added after attach(), and is restored as a tensor. Create it before attach()"
+        return (
+            "is a Generator that was added after attach(), and is restored as a tensor. Create it before attach()"
+            + NEW_JOB_NAME
+        )
     if isinstance(value, Enum):
         return "is an Enum member and is restored as its value. Store member.value instead"
     if isinstance(value, defaultdict) and not keeps_factory(value):
