@@ -22,7 +22,7 @@ import torch.distributed as dist
 import torchrec
 from _report import Report, interleave, make_parser, median, ratio, timed
 from _service import Service
-from torch.distributed.optim import _apply_optimizer_in_backward
+from torch.distributed.optim.apply_optimizer_in_backward import _apply_optimizer_in_backward
 from torchrec.distributed import DistributedModelParallel
 from torchrec.distributed.sharding_plan import construct_module_sharding_plan, table_wise
 from torchrec.distributed.types import ShardingPlan
@@ -155,7 +155,7 @@ def main() -> None:
     parser.add_argument("--directory", help="directory on the disk to measure (default: the temporary directory)")
     options = parser.parse_args()
     report = Report("incremental")
-    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)  # type: ignore[attr-defined]
     for fused, percent in CASES[:1] if options.quick else CASES:
         bench_table(
             report,
