@@ -10,7 +10,7 @@ import torch
 from safetensors.numpy import load_file
 
 from baftd.checkpoint.serialization.state_tree import decode
-from scripts.harness.daemon import Daemon
+from scripts.harness.daemon import Daemon, look_for
 from tests.compat.archive import unpack
 from tests.support.programs.values_job import Holder, describe, large
 from tests.support.torch_jobs import attach
@@ -36,7 +36,7 @@ def run(daemon, n):
 
 def test_stored_job_resumes_and_has_a_format_that_older_releases_refuse(run_dirs):
     unpack(ARCHIVE, run_dirs, None)
-    (shard,) = run_dirs.durable.rglob("*.safetensors")
+    (shard,) = look_for(run_dirs.durable, "*.safetensors")
     assert decode(load_file(shard)["baft.small_state"].tobytes())["format"] == "1+tensors.1"
     with Daemon(run_dirs, durable_dir=str(run_dirs.durable)) as daemon:
         assert describe(run(daemon, 2)) == describe(values(1))
