@@ -194,7 +194,7 @@ class LargeTensors:
         """Return the auxiliary state of a snapshot that has these sources."""
         if not self.sources:
             return aux_state
-        tree = aux_state.tree if isinstance(aux_state, DeferredAuxState) else aux_state
+        tree: Any = aux_state.tree if isinstance(aux_state, DeferredAuxState) else aux_state
         names = [each.entry.name for each in self.sources]
         version = str(tree["format"]).removesuffix(FORMAT_SUFFIX)  # the record of a standby snapshot already has it
         return _with_items(aux_state, {"format": version + FORMAT_SUFFIX, NAMES_KEY: names})

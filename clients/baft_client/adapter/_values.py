@@ -60,6 +60,12 @@ def restore_in_place(live: Any, loaded: Any) -> bool:
     return False
 
 
+def _dict_like(original: Any, items: dict[Any, Any]) -> Any:
+    if isinstance(original, defaultdict):
+        return defaultdict(original.default_factory, items)
+    return type(original)(items)
+
+
 class Walker:
     """One conversion of a value. It enters containers and stateful objects, and leaves the rest to the leaf hooks."""
 
@@ -86,7 +92,7 @@ class Walker:
             items = {k: item if type(item) in ATOMS else self.pack(item, f"{path}.{k}") for k, item in value.items()}
             if kind is dict:
                 return items
-            return self.pack_collection(kind(value.default_factory, items) if kind is defaultdict else kind(items))
+            return self.pack_collection(_dict_like(value, items))
         if kind in (list, tuple, deque):
             is_flat = ATOMS.issuperset(map(type, value))  # for example, a long history of losses
             parts = value if is_flat else [self.pack(item, f"{path}[{i}]") for i, item in enumerate(value)]
@@ -151,7 +157,7 @@ class Walker:
             if KIND in tree:
                 return self.unpack_tagged(tree[KIND], tree)
             items = {key: self.unpack(item) for key, item in tree.items()}
-            return kind(tree.default_factory, items) if kind is defaultdict else kind(items)
+            return _dict_like(tree, items)
         if kind in (list, tuple):
             return kind(map(self.unpack, tree))
         if kind is TreeTensor:
