@@ -11,8 +11,6 @@ from jax.experimental import multihost_utils
 
 from baft_client import LoopCheckpointer, Outcome, Resumed, Session, Source
 from baft_client.adapter import rng
-from baft_client.adapter._unsaved.framework import NEW_JOB_NAME
-from baft_client.adapter._unsaved.live import LiveObjects
 from baft_client.adapter.extra import ExtraState
 from baft_client.adapter.loading import load_aux_state
 from baft_client.loop import CaptureReason, StepUpdates
@@ -22,7 +20,7 @@ from baft_jax._leaves import ArraySpec
 from baft_jax._placement import can_describe
 from baft_jax._restore import Template, is_promoted, tree_record
 from baft_jax._state import StepState
-from baft_jax._unsaved import JaxObjects
+from baft_jax._unsaved import sample_array
 from baftd.errors import ModelMismatch, UnsupportedTensor, UsageError
 from baftd.settings import Settings
 
@@ -95,8 +93,7 @@ class Checkpointer(LoopCheckpointer):
         self._register_extra(extra)
         self._state = StepState(session.world)
         session.fetch = self._fetch
-        objects = JaxObjects(lambda: {spec.shape for spec in self._initial.values()})
-        self._live = LiveObjects(objects, self._log, session._check)
+        self._check_arrays(lambda: {spec.shape for spec in self._initial.values()}, jax.Array, sample_array)
         self._is_new_job = True
         self._template: Template | None = None
         self._restored: Any = None
@@ -179,7 +176,6 @@ class Checkpointer(LoopCheckpointer):
                 self._before_update()
                 self._updates.updates += step - self.steps
             self._raise_pending()
-            self._live.report(step)
             self._end_step(step)
             self._raise_pending()
         if not self._begun:
@@ -226,7 +222,8 @@ class Checkpointer(LoopCheckpointer):
             hint = "Give resume() and step() the same tree, and keep values that change their structure in extra."
             if self._since_resume == 1 and self._is_new_job:
                 raise UnsupportedTensor(message, hint=hint)
-            self._warn_once("template_differs", f"{message} {hint.rstrip('.')}{NEW_JOB_NAME}.")
+            hint = f"{hint.rstrip('.')}, under a new job name if this job already has checkpoints."
+            self._warn_once("template_differs", f"{message} {hint}")
 
     def _identities(self) -> Iterable[tuple[int, ...]]:
         return [()] * len(self._state.sources)

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import traceback
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from time import monotonic_ns, perf_counter
 from types import TracebackType
@@ -21,6 +21,7 @@ from baft_client.adapter._large_tensors import LargeTensors, LiveState
 from baft_client.adapter._last_step import ROUNDING_ULPS, StepRecorder, has_new_epoch
 from baft_client.adapter._legacy_hooks import LegacyHooks
 from baft_client.adapter._saved_tensors import SavedTensors
+from baft_client.adapter._unsaved.live import ArrayObjects, LiveObjects
 from baft_client.adapter.accumulation import AccumulationTracker
 from baft_client.adapter.extra import ExtraState
 from baft_client.connection.auto_attach_report import is_auto_attached, record_problem
@@ -155,6 +156,7 @@ class LoopCheckpointer(LegacyHooks, ABC):
         self._is_unsavable = False
         self._warned: set[str] = set()
         self._log = get_logger(framework).bind(job=session.job, rank=session.rank)
+        self._live_objects: LiveObjects | None = None
         self._closed = False
         self._fenced = False
         self._not_carried: tuple[str, ...] = ()
@@ -345,10 +347,24 @@ class LoopCheckpointer(LegacyHooks, ABC):
         """Return the step at which `count` more steps end. Raise UsageError unless it is a positive integer."""
         return self._completed_steps() + to_count(count, "step(count=)", minimum=1)
 
+    def _check_arrays(
+        self, shapes: Callable[[], Collection[tuple[int, ...]]], array_type: type, sample: Callable[[Any], object]
+    ) -> None:
+        """Let `baftd check` look for unsaved arrays in the script's variables. Otherwise this has no effect.
+
+        Args:
+            shapes: Returns the shapes of the saved arrays. An array of another shape is no copy of a weight.
+            array_type: The framework's array class, which has a `shape`.
+            sample: Returns some elements of such an array as a NumPy array, or None if it cannot be read.
+        """
+        self._live_objects = LiveObjects(ArrayObjects(shapes, array_type, sample), self._log, self._session._check)
+
     def _end_step(self, step: int) -> None:
         """Process the boundary of `step`, deferring errors to `_raise_pending`."""
         self._step = step
         self._since_resume += 1
+        if self._live_objects is not None:
+            self._live_objects.report(step)
         self._step_recorder.begin_boundary()
         self._weights_differ, self._paused_since_boundary = None, False
         try:

@@ -76,8 +76,15 @@ class LiveObjects:
 class ArrayObjects(Framework):
     """The objects of a loop over plain arrays: those with a `state_dict()`, and arrays shaped like a saved one."""
 
-    def __init__(self, shapes: Callable[[], Collection[tuple[int, ...]]]) -> None:
-        """Initialize the description. `shapes` returns those of the saved arrays."""
+    def __init__(
+        self,
+        shapes: Callable[[], Collection[tuple[int, ...]]],
+        array_type: type = np.ndarray,
+        sample: Callable[[Any], object] = np.asarray,
+    ) -> None:
+        """Initialize the description. See `LoopCheckpointer._check_arrays`. NumPy's arrays are always included."""
+        self._array_type = array_type
+        self._sample = sample
         self._read_shapes = shapes
         self._shapes: Collection[tuple[int, ...]] = ()
 
@@ -86,18 +93,17 @@ class ArrayObjects(Framework):
         self._shapes = self._read_shapes()
         return SavedObjects()
 
-    def is_array(self, value: object) -> bool:
-        """Return True for the framework's arrays."""
-        return type(value) is np.ndarray
+    def _is_array(self, value: object) -> bool:
+        return issubclass(type(value), (np.ndarray, self._array_type))
 
     def children(self, value: Any) -> Iterable[Edge] | None:
         """Return no edges for an array."""
-        return () if self.is_array(value) else None
+        return () if self._is_array(value) else None
 
     def contents(self, value: Any) -> object:
-        """Return `value`, since a fingerprint samples NumPy's arrays itself."""
-        return value
+        """Return an array's elements as a NumPy array, which a fingerprint samples further."""
+        return self._sample(value) if issubclass(type(value), self._array_type) else value
 
     def candidate(self, node: Node, default: Candidate | None) -> Candidate | None:
         """Return a candidate for an array that may be a copy of a weight."""
-        return Candidate(node) if self.is_array(node.value) and node.value.shape in self._shapes else default
+        return Candidate(node) if self._is_array(node.value) and node.value.shape in self._shapes else default
