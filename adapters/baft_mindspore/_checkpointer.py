@@ -302,9 +302,18 @@ class Checkpointer(LoopCheckpointer):
         counters = [one for one in self._parameters.named if one.name.endswith("last_epoch")]
         return state | {one.name: one.parameter.get_bytes() for one in counters}
 
+    def _is_inside_epoch(self) -> bool:
+        """Return True if a run that resumes from the current state re-enters an epoch that has started.
+
+        A loop that reads ahead exhausts `batches()` early. Its epoch lasts until all batches are trained and the script
+        has changed saved state, as it must to advance its epoch counter.
+        """
+        data = self.data
+        return data.epoch_started or self._in_step or data.has_queued or self._epoch_checks.is_at_last_step()
+
     def _watch_epoch_start(self) -> None:
         """After a resume inside an epoch, record the state that start-of-epoch work may change."""
-        if not self.data.epoch_started:
+        if not (self.data.epoch_started or self.data.reads_ahead):
             return
         weights_differ = self._sample_weights()
 
@@ -314,7 +323,7 @@ class Checkpointer(LoopCheckpointer):
             state["the weights"] = weights_differ is not None and weights_differ(ROUNDING_ULPS, None)
             return {**state, **self._hyperparameters.current_options()}
 
-        self._epoch_checks.record_reentry(read_state, self.data.complete_epochs)
+        self._epoch_checks.record_reentry(read_state, self.data.complete_epochs, expected=self.data.epoch_started)
 
     def launch(self) -> None:
         """Mark the start of the next step. Needed only with `attach(launches=False)`. Never raises."""
@@ -433,6 +442,8 @@ class Checkpointer(LoopCheckpointer):
             self._gate_name, self._compiled_write_first = "launch_callback", False
         elif self._hooks.hooked or self._fenced_manually:
             self._gate_name = self._hook_name if self._hooks.hooked else "manual"
+        if self.data.reads_ahead and self.data.complete_epochs is not None:
+            self._epoch_checks.record_last_step(step)
         self._in_step = True
         try:
             super()._end_step(step)
@@ -531,8 +542,7 @@ class Checkpointer(LoopCheckpointer):
             "shared": self._parameters.shared,
             "hyperparameters": self._hyperparameters.initial,
             "requires_grad": self._requires_grad.record(is_final=self._save_request == "finish"),
-            # A loop that reads ahead exhausts batches() before the epoch's last steps.
-            "epoch_started": self.data.uses_batches and (self.data.epoch_started or self._in_step),
+            "epoch_started": self.data.uses_batches and self._is_inside_epoch(),
             "callbacks": self.callbacks.state(),
             "first_call": self.data.first_call,
             "data_random": self.data_random,

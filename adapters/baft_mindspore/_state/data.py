@@ -144,6 +144,16 @@ class DataPosition:
         return bool(self._drawn) and not self._prefetch
 
     @property
+    def reads_ahead(self) -> bool:
+        """Return True if the loop is known to draw batches before the steps that train them."""
+        return bool(self._prefetch)
+
+    @property
+    def has_queued(self) -> bool:
+        """Return True if the loop has read ahead to the end of `batches`, and has yet to train some of them."""
+        return self.reads_ahead and self.trained < self._exhausted_at
+
+    @property
     def uses_batches(self) -> bool:
         """Return True if this run has drawn a batch from `batches`."""
         return self._reader is not None

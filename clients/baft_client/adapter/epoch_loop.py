@@ -29,6 +29,7 @@ class _Reentry(NamedTuple):
     read_state: Callable[[], Mapping[str, object]]
     digests: dict[str, int]
     complete_epochs: int | None
+    expected: bool
 
 
 class EpochLoopChecks:
@@ -64,6 +65,8 @@ class EpochLoopChecks:
         self._exhausted = False
         self._has_own_counter = False
         self._reentry: _Reentry | None = None
+        self._last_step: tuple[int, dict[str, int]] | None = None
+        """The last step of an epoch, and digests of the state at that step."""
         self._baselines: dict[str, tuple[int, dict[str, int], str]] = {}
         """By event: the step, digests of the state at that step, and the message to log if the state changes."""
 
@@ -117,16 +120,27 @@ class EpochLoopChecks:
                 "end-of-epoch work. Put start-of-epoch work under `if not ckpt.epoch_started:`",
             )
 
-    def record_reentry(self, read_state: Callable[[], Mapping[str, object]], complete_epochs: int | None) -> None:
+    def record_last_step(self, step: int) -> None:
+        """Remember the state at an epoch's last step, for a loop whose iterator does not show when the epoch ends."""
+        self._last_step = step, self._steady_digests(self._read_state)
+
+    def is_at_last_step(self) -> bool:
+        """Return True if neither a step nor end-of-epoch work has followed `record_last_step()`."""
+        if self._last_step is None or self._last_step[0] != self._steps():
+            return False
+        return self._last_step[1].items() <= self._digests(self._read_state).items()
+
+    def record_reentry(
+        self, read_state: Callable[[], Mapping[str, object]], complete_epochs: int | None, *, expected: bool = True
+    ) -> None:
         """Remember the state after a resume inside an epoch, to detect start-of-epoch work that runs again.
 
         Args:
             read_state: Returns the restored state that such work may change, as plain data by name.
             complete_epochs: The number of epochs up to the checkpoint if it is at an epoch's last batch, else None.
+            expected: False if the checkpoint counts its epoch as finished only because `is_at_last_step()` was False.
         """
-        first, second = self._digests(read_state), self._digests(read_state)
-        steady = {name: digest for name, digest in first.items() if second.get(name) == digest}  # not a timer
-        self._reentry = _Reentry(self._steps(), read_state, steady, complete_epochs)
+        self._reentry = _Reentry(self._steps(), read_state, self._steady_digests(read_state), complete_epochs, expected)
 
     def record_epoch_start(self) -> None:
         """Note that start-of-epoch work follows. A run that resumes from an earlier `save()` does not omit that."""
@@ -141,11 +155,16 @@ class EpochLoopChecks:
             return  # the loop went straight to the next epoch, whose work has not run before
         now = self._digests(reentry.read_state)
         if changed := [name for name, digest in reentry.digests.items() if now.get(name, digest) != digest]:
+            hint = "Put start-of-epoch work under `if not ckpt.epoch_started:`, and one-time setup before resume()"
+            if not reentry.expected:
+                hint += (
+                    ". Inside a loop that reads ahead, call ckpt.save() directly after ckpt.step(): at an epoch's last "
+                    "batch, a change of saved state between the two counts as the end of the epoch"
+                )
             self._warn(
                 "epoch_start_repeated",
                 f"{', '.join(changed[:8])} changed between resume() and ckpt.batches(), which continues an epoch that "
-                "had already started, so this run differs from an uninterrupted run. Put start-of-epoch work under "
-                "`if not ckpt.epoch_started:`, and one-time setup before resume()"
+                f"had already started, so this run differs from an uninterrupted run. {hint}"
                 + ("" if self._epochs is None else f". {self._start_hint}"),
             )
 
@@ -174,6 +193,11 @@ class EpochLoopChecks:
                 state[name] = kept = {key: item for key, item in value.items() if not _is_counter(key, item)}
                 self._has_own_counter |= len(kept) < len(value)
         return state
+
+    def _steady_digests(self, read_state: Callable[[], Mapping[str, object]]) -> dict[str, int]:
+        """Hash the items that are equal in two reads, which leaves out timers."""
+        first, second = self._digests(read_state), self._digests(read_state)
+        return {name: digest for name, digest in first.items() if second.get(name) == digest}
 
     def _digests(self, read_state: Callable[[], Mapping[str, object]] | None = None) -> dict[str, int]:
         """Hash each item of the state, by default the end-of-epoch state."""

@@ -5,6 +5,8 @@ from __future__ import annotations
 import contextlib
 import os
 import re
+from collections.abc import Iterator
+from typing import Any
 
 import numpy as np
 from mindspore import dataset, nn, ops
@@ -60,6 +62,50 @@ def check_epoch_loops_warn_or_resume_exactly() -> None:
     for style in ("guarded", "guarded_prefetch"):
         assert not train(style, 4)[0] | train(style, 6)[0]
         assert train(style) == (set(), 1 / 64)
+
+
+def read_ahead(job: str, stop: tuple[str, int] | None = None) -> tuple[list[str], str]:
+    """Train, or save at the place and step in `stop`. Return the work done at the epochs' ends, and the log."""
+    os.environ["BAFTD_INCARNATION"] = os.urandom(16).hex()
+    data = dataset.NumpySlicesDataset(np.zeros((4, 1), np.float32), ["x"], shuffle=False).batch(1)
+    net = nn.Dense(1, 1)
+    optimizer = optim.SGD(net.trainable_params(), lr=1.0)
+    state: dict[str, Any] = {"epoch": 0, "work": [], "metric": 0}
+
+    def places() -> Iterator[str]:
+        for epoch in range(state["epoch"], 3):
+            if not ckpt.epoch_started:
+                state["work"].append("start")
+            for _ in list(ckpt.batches(data, epoch + 1, prefetch=True)):
+                yield "fetch"
+                optimizer(tuple(ops.ones_like(one) for one in optimizer.parameters))
+                ckpt.step()
+                yield "step"
+                state["metric"] += 1
+                yield "metric"
+            state["work"].append("end")
+            state["epoch"] += 1
+            yield "end"
+
+    with Logged() as log, contextlib.closing(attach(net, optimizer, job=job, extra={"state": state})) as ckpt:
+        ckpt.resume(takeover=True)
+        if any((place, ckpt.steps) == stop for place in places()):
+            assert not ckpt._session.taken(ckpt.steps)
+            ckpt.save(durable=False)
+    return state["work"], log.text
+
+
+def check_saves_of_a_loop_that_reads_ahead() -> None:
+    """Save steps that have no scheduled snapshot."""
+    wrong = {}
+    for number, stop in enumerate([("step", 6), ("step", 8), ("end", 8), ("fetch", 8)]):
+        read_ahead(f"job{number}", stop)
+        work, log = read_ahead(f"job{number}")
+        if work != ["start", "end"] * 3 or re.search(EVENTS, log):
+            wrong[stop] = work, log
+    assert not wrong, wrong
+    read_ahead("metric", ("metric", 8))  # this change looks like end-of-epoch work
+    assert "call ckpt.save() directly after ckpt.step()" in read_ahead("metric")[1]
 
 
 def main() -> None:
