@@ -19,9 +19,12 @@ from torch.utils.data import DataLoader, Dataset, IterableDataset, RandomSampler
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 import baft_torch
+from baft_client.engine.base import EngineState
 from baft_torch._state.state import LARGE_BUFFER
+from baftd.pipeline.events import EventKind
 from scripts.harness.daemon import Daemon, RunDirs
 from tests.support.advice import Case, Counter, Table
+from tests.support.engines import soon
 from tests.support.torch_jobs import make_model, update, weights
 
 DATA = torch.arange(24.0).view(8, 3) / 24
@@ -187,6 +190,18 @@ def large_buffer(job: str, edit: str) -> object:
     return train(job, model, optimizer, stable=["*table"] if edit else [])
 
 
+@CASES.add("large_custom_state", "Register them as buffers")
+def large_custom_state(job: str, edit: str) -> object:
+    model, optimizer = build()
+    bank = torch.zeros(LARGE_BUFFER + 1, dtype=torch.uint8)
+    if edit:
+        model.register_buffer("bank", bank)
+    else:
+        model._register_state_dict_hook(lambda module, state, *_: state.update(bank=bank))
+    train(job, model, optimizer, lambda ckpt: bank[ckpt.steps].add_(1), stable=["*bank"] if edit else [])
+    return bank[:12].tolist()
+
+
 # ---------------------------------------------------------------- state that a restart cannot load
 
 
@@ -332,6 +347,24 @@ def swapped_weights(job: str, edit: str) -> object:
             model[0].weight.neg_().neg_()
 
     return train(job, model, optimizer, after=evaluate)
+
+
+@CASES.add("untracked_write", "before ckpt.step()", "with ckpt.paused():", stop=9)
+def untracked_swap(job: str, edit: str) -> object:
+    model, optimizer = build()
+
+    def evaluate(ckpt: Any) -> None:
+        session = ckpt._session
+        if ckpt._since_resume <= 1:
+            session.windows.register("test")  # copies run only in the window below
+        with ckpt.paused() if "paused" in edit else nullcontext():
+            model[0].weight.data.neg_()
+            with session.windows.waiting(EventKind.WAIT_RECV):
+                if writer := session._layout.writer:
+                    soon(lambda: writer.gate.state not in (EngineState.WAITING, EngineState.COPYING), "the copy")
+            model[0].weight.data.neg_()
+
+    return train(job, model, optimizer, **{"before" if "before" in edit else "after": evaluate})
 
 
 @CASES.add("no_hook", "call ckpt.fence() before it")

@@ -254,7 +254,8 @@ class CustomState:
         self._warn(
             "large_custom_state",
             f"{type(self._objects[name]).__name__}.state_dict() has large tensors that are not parameters, buffers or "
-            f"optimizer state ({keys[:5]}); training waits while they are copied",
+            f"optimizer state ({keys[:5]}); training waits while they are copied. Register them as buffers"
+            f"{NEW_JOB_NAME}. If they do not change between ckpt.step() and the next update, name them in stable= too",
         )
 
     def state(self, reads: DeviceReads | None = None) -> dict[str, Any]:
