@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import mindspore as ms
 import numpy as np
 from mindspore import amp, dataset, nn, ops
 from mindspore.experimental import optim
-from mindspore.train import Callback, CheckpointConfig, Model, ModelCheckpoint
+from mindspore.train import Callback, CheckpointConfig, EarlyStopping, Model, ModelCheckpoint
 
 from baft_mindspore import BaftCallback, attach
 from tests.support.advice import Counter, Table
+from tests.support.programs.mindspore_sink import emulate_sink_mode
 
 CASES = Table()
 DATA = np.arange(12, dtype=np.float32).reshape(4, 3) / 12
@@ -271,6 +275,79 @@ def appended_state(job: str, edit: str) -> object:
     files = Files(directory=job, config=CheckpointConfig(100, append_info=[{"count": 0}]))
     fit(job, EachStep(counter.advance), files, **({"count": counter} if edit else {}))
     return counter.count
+
+
+@CASES.add("state_not_saved", "Write them to a file instead")
+def best_weights(job: str, edit: str) -> object:
+    """Treat the highest loss as the best, so that the best epoch precedes the crash."""
+
+    class KeepBest(Callback):  # type: ignore[misc]
+        def __init__(self) -> None:
+            self.best = 0.0
+
+        def on_train_epoch_end(self, run_context: Any) -> None:
+            params = run_context.original_args()
+            if float(params.net_outputs) > self.best:
+                self.best = float(params.net_outputs)
+                ms.save_checkpoint(params.network, f"{job}.ckpt")
+
+    stopping = EarlyStopping("loss", patience=5, mode="max", restore_best_weights=not edit)
+    last = fit(job, stopping, *([KeepBest()] if edit else []))
+    return last, values(ms.load_checkpoint(f"{job}.ckpt").values())
+
+
+def make_model() -> tuple[Any, Any]:
+    net = build()[0]
+    return net, Model(net, nn.MSELoss(), nn.Adam(net.trainable_params()))
+
+
+@CASES.add("own_resume", "Remove the script's own resume", at_resume=True)
+def own_resume(job: str, edit: str) -> object:
+    (net, model), path = make_model(), f"{job}.ckpt"
+    if not edit and Path(path).exists():
+        ms.load_checkpoint(path, model.train_network)
+    files = EachStep(lambda: ms.save_checkpoint(model.train_network, path))
+    model.train(3, batches(), callbacks=[files, BaftCallback(job, model)])
+    return values(net.get_parameters())
+
+
+@contextmanager
+def sinking() -> Iterator[None]:
+    """Run whole sinks in graph mode, as on Ascend."""
+    with mock.patch.dict(vars(ms.train.model)), mock.patch.dict(vars(ms.train.dataset_helper)):
+        emulate_sink_mode([], build=False)
+        ms.set_context(mode=ms.GRAPH_MODE)
+        try:
+            yield
+        finally:
+            ms.set_context(mode=ms.PYNATIVE_MODE)
+
+
+def train_sinks(job: str, epochs: int, sink_size: int) -> object:
+    with sinking():
+        net, model = make_model()
+        model.train(epochs, batches(), [BaftCallback(job, model)], dataset_sink_mode=True, sink_size=sink_size)
+    return values(net.get_parameters())
+
+
+@CASES.add("sinks", "train(6, ..., sink_size=2)", stop=8)
+def whole_epoch_sinks(job: str, edit: str) -> object:
+    return train_sinks(job, 6, 2) if edit else train_sinks(job, 3, -1)
+
+
+@CASES.add("sinks", "train(12, ..., sink_size=1)")
+def long_sinks(job: str, edit: str) -> object:
+    return train_sinks(job, 12, 1) if edit else train_sinks(job, 4, 3)
+
+
+@CASES.add("dataset_started", "Create the BaftCallback before calling model.build()")
+def early_build(job: str, edit: str) -> object:
+    with sinking():
+        (net, model), data = make_model(), batches()
+        callback = BaftCallback(job, model) if edit else None
+        model.build(data, sink_size=1, epoch=12)
+        model.train(12, data, callbacks=[callback or BaftCallback(job, model)], dataset_sink_mode=True, sink_size=1)
+    return values(net.get_parameters())
 
 
 if __name__ == "__main__":
