@@ -454,6 +454,8 @@ class Checkpointer(LoopCheckpointer):
     def _end_step(self, step: int) -> None:
         raise_launch_error(self._state.accelerator)
         self._data.step()
+        if not self._since_resume:
+            self._data.check_extra(self._extra.objects)
         self._count_backward_updates()
         problem = self._search.on_step(self._since_resume + 1, step + self._count - 1)
         # If no attached optimizer has run, the snapshots are skipped, and that raises its own error.

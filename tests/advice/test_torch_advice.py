@@ -1,4 +1,8 @@
-"""Each edit that a warning of the PyTorch adapter suggests leads to an exact resume."""
+"""Each edit that a warning of the PyTorch adapter suggests leads to an exact resume.
+
+Only `baftd check` logs `unfenced_update`, so its case is in `tests/check/test_scripts.py`. The cases of auto-attach are
+in `tests/integrations/test_auto_attach.py`.
+"""
 
 from __future__ import annotations
 
@@ -512,6 +516,18 @@ def stateless_stream(job: str, edit: str) -> object:
 def last_batch(job: str, edit: str) -> object:
     torch.manual_seed(0)
     return direct_loop(job, edit, StatefulDataLoader(DATA, 2, shuffle=True))
+
+
+@CASES.add("random_numbers", "Pass it as attach(dataloader=)")
+def loader_in_extra(job: str, edit: str) -> object:
+    (model, optimizer), loader = build(), StatefulDataLoader(DATA)
+    options: dict[str, Any] = {"dataloader": loader} if edit else {"extra": {"loader": loader}}
+    with baft_torch.attach(model, optimizer, job=job, **options) as ckpt:
+        ckpt.resume()
+        for batch in loader:
+            update(model, optimizer, batch)
+            ckpt.step()
+    return weights(model)
 
 
 @CASES.add("dataloader_inexact", "Set it to True")

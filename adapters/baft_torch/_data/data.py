@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 from torch.utils.data import DataLoader
 
 from baft_client._counts import to_count
+from baft_client.adapter._unsaved.framework import NEW_JOB_NAME
 from baft_client.adapter.epoch_loop import is_epoch_name
 from baft_torch._data.attached import LoaderState
 from baft_torch._data.batches import BatchCursor
@@ -126,6 +127,19 @@ class DataState:
                 )
         for problem in problems:
             self._warn("dataloader_not_resumable", f"{problem}. {USE_BATCHES} instead")
+
+    def check_extra(self, extra: Mapping[str, object]) -> None:
+        """Report a training loader in `extra`: nothing undoes the seed that its iterator draws after a resume."""
+        if self.attached is not None or self.cursor.has_position:
+            return
+        for name, value in extra.items():
+            is_iterated = isinstance(value, DataLoader) and getattr(value, "_iterator", None) is not None
+            if is_iterated and getattr(value, "generator", None) is None:
+                self._warn(
+                    "random_numbers",
+                    f"extra.{name} is a DataLoader, whose iterator draws a seed again after a restart, so later random "
+                    f"numbers on the CPU differ. Pass it as attach(dataloader=) instead{NEW_JOB_NAME}",
+                )
 
     def _has_stateless_stream(self) -> bool:
         iterator = getattr(self._loader, "_iterator", None)
