@@ -96,7 +96,7 @@ SECTIONS: dict[str, dict[str, Entry]] = {
         ),
         "unfenced_update": Entry(
             "`baftd check` found a change of the state at a time when snapshots are normally copied.",
-            "Make the change before `ckpt.step()`.",
+            "Call `ckpt.fence()` before the change, and `ckpt.step()` after it.",
         ),
         "write_after_fence": Entry(
             "Weights changed between `ckpt.fence()` and the optimizer update.",
@@ -539,7 +539,7 @@ SECTIONS: dict[str, dict[str, Entry]] = {
         ),
         "large_custom_state": Entry(
             "Training waits while large tensors from a `state_dict()` or a hook are copied.",
-            "Register them in a module that baftd saves.",
+            "Register them in a module that baftd saves. Use a new job name if the job already has checkpoints.",
         ),
         "plain_observation": Entry(
             "baftd cannot trace the waits of this pipeline schedule, so it estimates them.",

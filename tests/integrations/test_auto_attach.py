@@ -38,10 +38,10 @@ class Script:
         self._jobs = Jobs(zygote, PROGRAM, dirs)
         self.new_command()
 
-    def new_command(self) -> None:
+    def new_command(self, job: str = "gpt") -> None:
         """Continue as another `baftd run`."""
         shutil.rmtree(self.dirs.base / "records", ignore_errors=True)
-        self._auto = AutoAttach("gpt", self.dirs.base / "records")
+        self._auto = AutoAttach(job, self.dirs.base / "records")
 
     def run(self, kill_at: str = "", **env: str) -> Run:
         return self._run("work", self._auto.environment({}) | {"KILL_AT": kill_at, **env})
@@ -211,6 +211,46 @@ def test_other_inputs_resume_with_a_warning(script: Any, name: str, option: str,
     job.run().check()
     assert_resumed(job.steps[0])
     assert "resumes with other data" in job.report.summary()
+
+
+@full
+def test_advice_to_seed_the_split_gives_an_exact_resume(script: Any) -> None:
+    job = script("lightning", unseeded_split=True)
+    job.run(kill_at="0:9").check_killed()
+    assert "set a seed first" in job.run().check().output
+    shutil.rmtree(job.dirs.base / "work")  # a script is killed once per directory
+    job.new_command("seeded")
+    job.scenario["split_seed"] = 0
+    job.run(kill_at="0:9").check_killed()
+    assert "set a seed first" not in job.run().check().output
+    assert_resumed(job.steps[0])
+    assert job.weights == job.reference()
+
+
+@full
+def test_advice_to_match_by_order_gives_an_exact_resume(script: Any) -> None:
+    job = script("lightning", rates=[0.01])
+    expected = job.reference()
+    job.run(kill_at="0:9").check_killed()
+    job.scenario["rates"] = [0.02]
+    assert "BAFT_AUTO_ATTACH_BY_ORDER=1" in job.run().check().output
+    job.new_command()
+    job.run(BAFT_AUTO_ATTACH_BY_ORDER="1").check()
+    assert_resumed(job.steps[0])
+    assert job.weights == expected
+
+
+@full
+@pytest.mark.parametrize(("fault", "warning"), [("state", "is NOT checkpointed"), ("optimizer_state", "cannot_resume")])
+def test_advice_to_save_plain_data_gives_an_exact_resume(script: Any, fault: str, warning: str) -> None:
+    job = script("lightning", fault=fault)
+    assert warning in job.run().check().output
+    job.new_command()
+    job.scenario["plain_options"] = True
+    job.run(kill_at="0:9").check_killed()
+    assert warning not in job.run().check().output
+    assert_resumed(job.steps[0])
+    assert job.weights == job.reference()
 
 
 @full

@@ -13,6 +13,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 from torchmetrics.classification import BinaryAUROC
 
+from baft_torch._state.state import LARGE_BUFFER
 from baft_torch.integrations.accelerate import attach
 from baft_torch.integrations.lightning import BaftCallback
 from baft_torch.integrations.transformers import enable
@@ -43,7 +44,7 @@ def fit(job: str, module: Module, *callbacks: Any, kind: Any = lightning.Trainer
         enable_checkpointing=False, enable_progress_bar=False, enable_model_summary=False,
     )  # fmt: skip
     trainer.fit(module, DataLoader(DATA, 2, shuffle=True))
-    return weights(module)
+    return weights(module.net)
 
 
 @CASES.add("epoch_start_repeated", "in __init__() or setup()", at_resume=True, stop=9)
@@ -102,6 +103,22 @@ def overridden_save(job: str, edit: str) -> object:
     callbacks = [module.counter] if "callback's" in edit else []
     fit(job, module, *callbacks, kind=Saving, extra={"counter": module.counter} if "extra" in edit else {})
     return module.counter.count
+
+
+@CASES.add("large_custom_state", "Register them in the LightningModule", "BaftCallback(extra={name: module})")
+def large_callback_state(job: str, edit: str) -> object:
+    class Filling(lightning.Callback):
+        def on_train_batch_end(self, trainer: Any, *args: Any) -> None:
+            bank.weight[trainer.global_step] = torch.rand(())
+
+        def state_dict(self) -> dict[str, Any]:
+            return {} if edit else bank.state_dict()
+
+    module, bank = Module(), nn.Embedding.from_pretrained(torch.zeros(LARGE_BUFFER // 4 + 1, 1))
+    if "Register" in edit:
+        module.bank = bank
+    fit(job, module, Filling(), extra={"bank": bank} if "extra" in edit else {})
+    return weights(module.net), bank.weight[:13].tolist()
 
 
 @CASES.add("metric_not_restored", "`thresholds`")

@@ -14,6 +14,7 @@ from typing import Any
 import torch
 
 from baft_client.adapter._requires_grad import RequiresGrad, decode_changes
+from baft_client.adapter._unsaved.framework import NEW_JOB_NAME
 from baft_torch._state import rng as _rng
 from baft_torch._state.aux_state import check_data, to_tree, walk_values
 from baft_torch._state.state import LARGE_BUFFER
@@ -151,7 +152,8 @@ class TrainerState:
             self._warn(
                 "large_custom_state",
                 "callbacks or checkpoint hooks save large tensors, and training waits while they are copied. Register "
-                "them in the LightningModule, or pass the module that holds them as BaftCallback(extra={name: module})",
+                "them in the LightningModule, or pass the module that holds them as BaftCallback(extra={name: module})"
+                + NEW_JOB_NAME,
             )
 
     @contextmanager

@@ -2,7 +2,7 @@
 
 import argparse
 import importlib
-import os
+import random
 
 import probe
 import torch
@@ -12,6 +12,7 @@ options = probe.scenario()
 pl = importlib.import_module(options.get("package", "lightning.pytorch"))
 fault = options.get("fault")
 """The part of baftd's set-up that fails."""
+saved_options = {} if options.get("plain_options") else argparse.Namespace()
 
 
 class Model(pl.LightningModule):
@@ -27,9 +28,11 @@ class Model(pl.LightningModule):
 
     def on_save_checkpoint(self, checkpoint):
         if fault == "state" or (fault == "state_of_rank_1" and self.global_rank == 1):
-            checkpoint["options"] = argparse.Namespace()
+            checkpoint["options"] = saved_options
 
     def training_step(self, batch, batch_idx):
+        if fault == "optimizer_state":
+            self.trainer.optimizers[0].param_groups[0]["options"] = saved_options
         return (self.net(batch[0]) - batch[0]).square().mean()
 
     def configure_optimizers(self):
@@ -80,7 +83,7 @@ def main():
             continue
         indices = [*range(24 * stage, 24 * stage + 24)] if options.get("folds") else [*range(24)]
         if options.get("unseeded_split"):
-            indices = [byte % 96 for byte in os.urandom(24)]
+            indices = random.Random(options.get("split_seed")).sample(range(96), 24)
         pl.seed_everything(0)
         model = Model(options.get("rates", [1e-2] * 4)[stage])
         loader = DataLoader(Subset(dataset, indices), 4 // world, shuffle=True, num_workers=options.get("workers", 0))
