@@ -65,6 +65,8 @@ class EpochLoopChecks:
         self._exhausted = False
         self._has_own_counter = False
         self._reentry: _Reentry | None = None
+        self._start_read_at: int | None = None
+        """The step at which the script has read `epoch_started` ahead of the next call."""
         self._last_step: tuple[int, dict[str, int]] | None = None
         """The last step of an epoch, and digests of the state at that step."""
         self._baselines: dict[str, tuple[int, dict[str, int], str]] = {}
@@ -89,7 +91,7 @@ class EpochLoopChecks:
         self._report_changes()
         if not already_trained:
             self._report_repeated_start(epochs)
-        self._epochs, self._exhausted = epochs, False
+        self._epochs, self._exhausted, self._start_read_at = epochs, False, None
         yield from batches
         self._exhausted = True
         if already_trained:
@@ -112,7 +114,13 @@ class EpochLoopChecks:
 
     def record_save(self) -> None:
         """Remember the state at a `save()` between two calls, to detect end-of-epoch work that follows it."""
-        if self._exhausted:
+        if self._exhausted and self._start_read_at == self._steps():
+            self._warn(
+                "epoch_loop_not_resumable",
+                "ckpt.save() was called between ckpt.epoch_started and the epoch's first batch, so a run that resumes "
+                "from this checkpoint may repeat the start-of-epoch work. Save at the end of the previous epoch",
+            )
+        elif self._exhausted:
             self._record_baseline(
                 "changed_after_save",
                 "changed between ckpt.save() and the next ckpt.batches() call. A run that resumes from this "
@@ -144,6 +152,8 @@ class EpochLoopChecks:
 
     def record_epoch_start(self) -> None:
         """Note that start-of-epoch work follows. A run that resumes from an earlier `save()` does not omit that."""
+        if self._epochs is None or self._exhausted:
+            self._start_read_at = self._steps()
         if "changed_after_save" in self._baselines:
             self._report_changes()
 
@@ -152,7 +162,14 @@ class EpochLoopChecks:
         if reentry is None or reentry.step != self._steps():
             return
         if reentry.complete_epochs is not None and epochs > reentry.complete_epochs:
-            return  # the loop went straight to the next epoch, whose work has not run before
+            # The loop went straight to the next epoch, whose work has not run before.
+            if reentry.expected and self._start_read_at == reentry.step:
+                self._warn(
+                    "epoch_loop_not_resumable",
+                    "ckpt.epoch_started was true for the saved epoch, but the loop began with a later one, so this run "
+                    f"has skipped that epoch's start-of-epoch work. {self._start_hint}",
+                )
+            return
         now = self._digests(reentry.read_state)
         if changed := [name for name, digest in reentry.digests.items() if now.get(name, digest) != digest]:
             hint = "Put start-of-epoch work under `if not ckpt.epoch_started:`, and one-time setup before resume()"

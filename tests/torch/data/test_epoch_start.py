@@ -43,14 +43,16 @@ class Script:
         self.group, self.values = self.optimizer.param_groups[0], {"epoch": 0}
         self.model[0].requires_grad_(False)
 
-    def run(self, daemon: Daemon, job: str, stop: tuple[str, int] | None = None) -> Any:
+    def run(self, daemon: Daemon, job: str, stop: tuple[str, int] | None = None, first_epoch: int = 0) -> Any:
         """Train, or save and return at the place and step in `stop`."""
         loader = DataLoader(DATA, 2, shuffle=True)
         with attach(daemon, job, self.model, self.optimizer, extra={"values": self.values, "timer": Timer()}) as ckpt:
             ckpt.resume()
-            for self.epoch in range(ckpt.epoch, 3):
+            for self.epoch in range(first_epoch or ckpt.epoch, 3):
                 if not (self.guarded and ckpt.epoch_started):
                     self.work(self)
+                if stop == ("start", ckpt.steps):
+                    return ckpt.save(durable=False)
                 for batch in ckpt.batches(loader, self.epoch + 1):
                     if stop == ("fetch", ckpt.steps):
                         return ckpt.save(durable=False)
@@ -110,6 +112,20 @@ def test_guarded_work_runs_once(daemon: Daemon, stop: tuple[str, int], caplog: p
     Script(work, guarded=True).run(daemon, job, stop)
     assert Script(work, guarded=True).run(daemon, job) == Script(work).run(daemon, uuid4().hex)
     assert "epoch_start_repeated" not in caplog.text
+    assert "epoch_loop_not_resumable" not in caplog.text
+
+
+def test_saving_after_guarded_work_warns(daemon: Daemon, caplog: pytest.LogCaptureFixture) -> None:
+    Script(set_lr, guarded=True).run(daemon, uuid4().hex, ("start", 8))
+    assert "may repeat the start-of-epoch work" in caplog.text
+
+
+@pytest.mark.parametrize("guarded", [False, True])
+def test_skipping_guarded_work_warns(daemon: Daemon, guarded: bool, caplog: pytest.LogCaptureFixture) -> None:
+    job = uuid4().hex
+    Script(set_lr, guarded).run(daemon, job, ("step", 8))
+    Script(set_lr, guarded).run(daemon, job, first_epoch=2)
+    assert ("has skipped that epoch's start-of-epoch work" in caplog.text) == guarded
 
 
 def test_edited_script_keeps_its_flags(daemon: Daemon) -> None:
