@@ -545,7 +545,7 @@ class DurableWriter:
                 note = f"the step could not be made durable ({self.requests.failure})"
             else:
                 note = f"nothing was trained since step {step} was restored, so nothing new was written"
-            note += f"; the slots stay in {job.arena.path} for memory_retention. {job.divergence.problem}".rstrip()
+            note += f"; the slots stay in {job.arena.path} until they expire. {job.divergence.problem}".rstrip()
             job.log.warning("finished", step=step, tier="memory", note=note)
             self.requests.on_finished(Outcome("memory", event.checkpoint, note=note))
         self.advance()
