@@ -138,6 +138,7 @@ class Checkpointer(LoopCheckpointer):
             start_hint="Keep progress = {'epoch': 0} in `extra`, start the loop at progress['epoch'], and increment it "
             "after the end-of-epoch work" + NEW_JOB_NAME,
             limit_hint="shorten the dataset with dataset.take(n)",
+            saves_epoch=False,
         )
         self.callbacks = CallbackState(self._log)
         """The state of the other callbacks of `Model.train`. It is saved with each snapshot."""

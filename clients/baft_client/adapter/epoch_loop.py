@@ -43,6 +43,7 @@ class EpochLoopChecks:
         *,
         start_hint: str,
         limit_hint: str,
+        saves_epoch: bool = True,
     ) -> None:
         """Initialize the checks.
 
@@ -52,6 +53,7 @@ class EpochLoopChecks:
             read_state: Returns the state that end-of-epoch work may change, as plain data by name.
             start_hint: How to start the epoch loop at the saved epoch.
             limit_hint: How to shorten an epoch without `break`.
+            saves_epoch: False if a checkpoint counts only batches, which leaves the epoch open at a boundary.
         """
         self.epoch_was_read = False
         """Whether the script asked for the current epoch, presumably to start its loop there."""
@@ -60,6 +62,7 @@ class EpochLoopChecks:
         self._read_state = read_state
         self._start_hint = start_hint
         self._limit_hint = limit_hint
+        self._saves_epoch = saves_epoch
         self._epochs: int | None = None
         """The `epochs` argument of the latest call."""
         self._exhausted = False
@@ -163,7 +166,7 @@ class EpochLoopChecks:
             return
         if reentry.complete_epochs is not None and epochs > reentry.complete_epochs:
             # The loop went straight to the next epoch, whose work has not run before.
-            if reentry.expected and self._start_read_at == reentry.step:
+            if self._saves_epoch and self._start_read_at == reentry.step:
                 self._warn(
                     "epoch_loop_not_resumable",
                     "ckpt.epoch_started was true for the saved epoch, but the loop began with a later one, so this run "
