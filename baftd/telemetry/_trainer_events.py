@@ -153,9 +153,13 @@ SECTIONS: dict[str, dict[str, Entry]] = {
             "The resumed loader may yield other batches than an uninterrupted run would.",
             "Keep the data and the number of ranks unchanged, and derive any shuffling from `set_epoch()`.",
         ),
+        "batches_read_ahead": Entry(
+            "The loop seems to fetch from `ckpt.batches()` ahead of training, so a restart would skip batches.",
+            "Pass the prefetcher to `ckpt.batches()`, instead of wrapping that call in it.",
+        ),
         "epoch_loop_not_resumable": Entry(
-            "A restart would repeat the end-of-epoch work of finished training epochs.",
-            "Start the loop at the saved training epoch, as the message shows.",
+            "A restart would repeat or skip work that the loop does between training epochs.",
+            "Start the loop at the saved training epoch, and call `ckpt.save()` only at the end of one.",
         ),
         "epoch_not_finished": Entry(
             "The loop left `ckpt.batches()` early, which does not end the training epoch.",
@@ -547,7 +551,7 @@ SECTIONS: dict[str, dict[str, Entry]] = {
         ),
         "python_engine": Entry(
             "The native copy engine is missing, and a slower one is used.",
-            "Install a C compiler and the xxHash headers, and then install baftd again.",
+            "Reinstall baftd from a wheel, or with a C compiler and the headers of Python and xxHash.",
             lead="the native copy engine is unavailable: {why}; {note}. To fix this, {next}",
         ),
     },

@@ -12,6 +12,7 @@ import os
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import closing, nullcontext
+from itertools import chain, pairwise
 from typing import Any
 from unittest import mock
 
@@ -303,6 +304,30 @@ def nested_parameter(job: str, edit: str) -> object:
 
 
 # ---------------------------------------------------------------- code in the wrong place
+
+
+class Prefetcher:
+    def __init__(self, source: Any) -> None:
+        self.source = source
+
+    def __iter__(self) -> Iterator[Any]:
+        return (batch for batch, _ in pairwise(chain(self.source, [None])))
+
+
+@CASES.add("batches_read_ahead", "pass that to ckpt.batches()", "start the data at the step")
+def reading_ahead(job: str, edit: str) -> object:
+    model, optimizer = build()
+    data = DATA.split(2) * 3
+    with baft_torch.attach(model, optimizer, job=job) as ckpt:
+        start = ckpt.resume()
+        if "pass that" in edit:
+            batches: Any = ckpt.batches(Prefetcher(data), 1)
+        else:
+            batches = Prefetcher(data[start:] if edit else ckpt.batches(data, 1))
+        for batch in batches:
+            update(model, optimizer, batch)
+            ckpt.step()
+    return weights(model)
 
 
 @CASES.add("rng_used_after_step", "Move that code before ckpt.step()", "torch.random.fork_rng()")

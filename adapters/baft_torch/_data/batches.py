@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
+from itertools import pairwise
 from typing import Any
 
 import numpy as np
@@ -37,6 +38,8 @@ __all__ = ["BatchCursor"]
 
 VERSION = 1
 """Version of the saved position."""
+WATCHED_STEPS = 4
+"""Number of steps whose batches are counted, to recognize a loop that reads ahead."""
 
 
 @dataclass
@@ -89,7 +92,9 @@ class BatchCursor:
         self._is_foreign = False
         """Whether the position to restore belongs to a checkpoint that has no loader state from baftd."""
         self._seekable = False
-        self._yielded = False
+        self._yielded = 0
+        """Number of batches that this run has yielded."""
+        self._yielded_by_step = [0]
         self._in_loop_body = False
         self.entered_epoch: int | None = None
         """The epoch whose first batch the saved run had fetched and not yet trained, if any."""
@@ -128,6 +133,20 @@ class BatchCursor:
         """Mark all yielded batches as trained."""
         self._rewind = None
         self._checkpoint_rng = {}
+        if len(self._yielded_by_step) <= WATCHED_STEPS:
+            self._yielded_by_step.append(self._yielded)
+            self._check_read_ahead()
+
+    def _check_read_ahead(self) -> None:
+        """Warn if the first step took more batches than the following ones, as when it fills a queue."""
+        first, *later = (after - before for before, after in pairwise(self._yielded_by_step))
+        if len(later) == WATCHED_STEPS - 1 and first > max(later) == min(later):
+            self._warn(
+                "batches_read_ahead",
+                f"the first step took {first} batches from ckpt.batches(), and the next steps {later[0]} each. If the "
+                "loop reads ahead, a restart skips the batches that it has not trained yet. Wrap the loader in the "
+                "prefetcher and pass that to ckpt.batches(), or start the data at the step that resume() returns",
+            )
 
     def close(self) -> None:
         """Release the iterator, which stops its workers."""
@@ -251,7 +270,8 @@ class BatchCursor:
                 position.first_batch = batch_digest(batch)
             position.index = index = position.index + 1
             position.prefetch_rng = rng if prefetches else None
-            self._yielded = self._in_loop_body = True
+            self._yielded += 1
+            self._in_loop_body = True
             self.saved_rng = None
             try:
                 yield batch
