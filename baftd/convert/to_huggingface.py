@@ -203,6 +203,8 @@ def _plan_without_config(state: TorchState, module: str, reason: str) -> tuple[l
         )
     if any(key.startswith("base_model.") for key, _ in tensors):
         remedy = "These are the weights of a PEFT model: build the same model and pass them to load_state_dict()."
+    elif all(key.rpartition(".")[2].isdecimal() for key, _ in tensors):
+        remedy = "These weights are numbered, so from_pretrained() cannot load them: copy them into a model in order."
     else:
         remedy = "Add it with config.save_pretrained(DIR). If the model is a submodule, select it with --module."
     return [_Directory(tensors=tensors)], [f"The config is missing: {reason}. {remedy}"]

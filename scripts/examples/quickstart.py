@@ -81,7 +81,8 @@ def demo(steps: int, env: dict[str, str], runs: list[Run]) -> None:
     echo(f"restore time              {restore_seconds + resume_seconds:.2f} s  ({took})")
     echo(f"overhead of snapshots     {100 * cost:+.1f} % +- {100 * error:.1f} of a step  (median of {samples} samples)")
     echo(f"losses                    bit-identical  ({steps - first} after the restart, {complete} before the crash)")
-    echo(f"\nFinished in {time.monotonic() - start:.0f} s. Logs are in {LOGS}")
+    echo("\nThis demo forces a snapshot at every short step. By default, the interval keeps the overhead within 1%.")
+    echo(f"Finished in {time.monotonic() - start:.0f} s. Logs are in {LOGS}")
 
 
 def main() -> int:

@@ -399,6 +399,8 @@ def _nothing_restorable_message(highest: int, step: int | None, at_most: int | N
         if reasons
         else "no verified shard was found on any node or in durable storage"
     )
+    if step is not None or at_most is not None:
+        return f"{summary}: {details}. The job had reached step {highest}."
     return f"{summary}: the job had reached step {highest}. {details[0].upper()}{details[1:]}."
 
 

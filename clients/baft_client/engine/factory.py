@@ -61,7 +61,7 @@ def load_engine(
                 "python_engine",
                 why=native.UNAVAILABLE_REASON,
                 note="falling back to a Python copy thread, which is slow while the trainer holds the GIL",
-                next="install a C compiler and libxxhash-dev, then install baftd again",
+                next="reinstall baftd from a wheel, or with a C compiler, python3-dev and libxxhash-dev",
             )
         engine = PythonEngine(control, hooks=hooks)
     _engines.add(engine)
