@@ -39,4 +39,4 @@ def test_out_and_in_again(world: int, daemon: Daemon, launcher: Launcher, tmp_pa
     for rank in range(world):
         assert weights(tmp_path, "b", rank)[first] == weights(tmp_path, "a", rank)[first]
         assert len(losses(tmp_path, "b", rank)) == 18 - first
-    assert "[imported]" in again.outputs[0], "seeds begin anew, and that is said"
+    assert "[imported]" in again.outputs[0], "the reset of the seeds is logged"
