@@ -26,7 +26,7 @@ __all__ = ["build_parser", "main"]
 _GROUPS = {
     "train": {
         "run": "run a training command, restart it on failure and save its last step",
-        "check": "prove that a training command resumes exactly after a kill",
+        "check": "test whether a training command resumes exactly after a kill",
         "status": "show the state of the jobs and the daemon",
         "save": "save the newest finished step of a job now",
     },
@@ -43,7 +43,7 @@ _GROUPS = {
     },
     "replace nodes": {
         "nodes": "list the members, spares and evicted nodes of each job",
-        "drain": "move a node's ranks to a spare without losing a step",
+        "drain": "save the current step and move a node's ranks to a spare",
         "readmit": "let an evicted or drained node return",
     },
     "set up a node": {

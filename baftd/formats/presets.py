@@ -8,10 +8,9 @@ Sources of the dimensions and of the reference parameter counts:
   counts are those of the released weights.
 - mixtral-8x7b: Jiang et al. 2024 (arXiv 2401.04088), table 1. The count is that of the released weights.
 - pangu-alpha-*: Zeng et al. 2021 (arXiv 2104.12369) for the totals of 13.1 and 207.0 billion parameters. Widths and
-  layer counts (40 and 64) come from MindSpore's model zoo, because the paper's table was not available. Only the totals
-  show whether these counts include the final query layer: 13.1 billion matches 40 layers plus a query layer, and 207.0
-  billion matches 63 plus a query layer (206.9). MindSpore's `PanguAlpha_Model` builds `num_layers - 1` layers plus a
-  query layer.
+  layer counts (40 and 64) come from MindSpore's model zoo. Only the totals show whether these counts include the final
+  query layer: 13.1 billion matches 40 layers plus a query layer, and 207.0 billion matches 63 plus a query layer
+  (206.9). MindSpore's `PanguAlpha_Model` builds `num_layers - 1` layers plus a query layer.
 """
 
 from __future__ import annotations

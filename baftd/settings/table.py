@@ -222,7 +222,7 @@ def _rate(value: object) -> int:
 
 
 def _copies_rate(value: object) -> int:
-    """Parse the replication rate limit. Two transfers share it, and a sender aborts a transfer below 1 MB/s."""
+    """Parse the replication rate limit. All transfers share it, and a sender aborts one that is too slow."""
     rate = _rate(value)
     if 0 < rate < 4_000_000:
         raise ValueError(f"{value!r} is less than 4 MB/s; other nodes would abort such slow transfers")

@@ -1,4 +1,4 @@
-"""Move a node's ranks to a spare without losing a step, and wait until the node can be shut down.
+"""Save the current step, move a node's ranks to a spare, and wait until the node can be shut down.
 
 The command works on any node of the cluster, for jobs under `baftd run --nnodes`. The drain continues if the command is
 interrupted. The node gets no node rank until `baftd readmit`.

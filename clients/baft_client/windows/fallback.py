@@ -63,7 +63,7 @@ class PythonRecorder:
     def windows(self, from_outside: Callable[[], bool], /) -> PythonWindowState:
         """Create a window state that records here.
 
-        `is_native_thread` returns whether the caller is a non-Python thread.
+        `from_outside` returns whether the caller is a non-Python thread.
         """
         return PythonWindowState(self, from_outside)
 
