@@ -22,6 +22,8 @@ class Spec:
     """Whether the state is on accelerators. The daemon digests such shards; host ranks digest their own."""
     data_parallel: bool = False
     """Whether all ranks hold the same tensors, which allows deduplication and salvage."""
+    twins: int = 1
+    """Otherwise, how many consecutive ranks hold the same tensors."""
     step_seconds: float = 3.0
     skew: float = 0.1
     """Seconds by which the last rank ends a step after the first."""
@@ -32,6 +34,11 @@ class Spec:
     steps: int = 1_000_000
     save_at: int = 0
     """The step after which the script calls `save()`."""
+    finishes: bool = True
+    """Whether the script ends with `finish()`, as opposed to `close()`."""
+    defect: str = ""
+    """What goes wrong on the last rank from step `defect_at`: its weights "differ" or turn "nan", or it "skips"."""
+    defect_at: int = 1
     hang_timeout: float | None = None
     rates: Rates = field(default_factory=Rates)
     devices_share_memory: bool = False
@@ -39,11 +46,19 @@ class Spec:
     settings: dict[str, str] = field(default_factory=dict)
     trainer_settings: dict[str, str] = field(default_factory=dict)
     """Settings that `baftd run` and the ranks have, and the daemons do not."""
+    node_settings: dict[str, dict[str, str]] = field(default_factory=dict)
+    """Settings of single nodes, by name."""
+
+    def stage(self, rank):
+        return 0 if self.data_parallel else rank // self.twins
 
     @property
     def shard_bytes(self):
         """The real size. Moving a piece takes at most 4 s, so that it never looks like a stall."""
         return PIECE * max(4, math.ceil(self.shard_gb / min(astuple(self.rates)) / 4))
+
+    def has_defect(self, defect, step, rank=None):
+        return defect == self.defect and step >= self.defect_at and rank in (None, self.world - 1)
 
     @property
     def world(self):
