@@ -102,16 +102,30 @@ def _write_redis_files(settings: Settings) -> str:
         raise UsageError(f"{path} is empty.", hint=_KEPT)
     data.mkdir(mode=0o700, exist_ok=True)
     is_address = re.fullmatch(r"localhost|[\d.]+|.*:.*", host)
+    is_shared = _may_share_file_system(data, settings.durable_dir)
     _create(
         _CONF,
         f"bind {host if is_address else '* -::*'}\nport {port}\nrequirepass {_quote(password)}\ndir {_quote(data)}\n"
-        'appendonly yes\nsave ""\nmaxmemory-policy noeviction\ndaemonize yes\npidfile redis.pid\nlogfile redis.log\n',
+        f"appendonly {'no' if is_shared else 'yes'}\n"
+        'save ""\nmaxmemory-policy noeviction\ndaemonize yes\npidfile redis.pid\nlogfile redis.log\n',
     )
     if (_read_directive("requirepass"), _read_directive("port") or "6379") != (password, str(port)):
         raise UsageError(f"redis.conf must have port {port} and the password in {path}.", hint=_KEPT)
     if not {host, "*", "0.0.0.0", "::", "::*"} & set((_read_directive("bind") or "*").split()) and is_address:
         raise UsageError(f"redis.conf does not bind {host}, the address in baftd.toml.", hint=_KEPT)
+    if is_shared and (_read_directive("appendonly"), _read_directive("dir")) == ("yes", str(data)):
+        print_line(
+            "warning: Redis may keep its data on the checkpoints' file system, and no job can restart while that is "
+            "full. In redis.conf, set `appendonly no`, or set `dir` to a directory on another disk."
+        )
     return host
+
+
+def _may_share_file_system(data: Path, durable_dir: Path | None) -> bool:
+    """Return whether checkpoints could fill the disk of `data`. Redis rejects writes while it cannot append there."""
+    if durable_dir is None:
+        return False
+    return not os.path.exists(durable_dir) or durable_dir.stat().st_dev == data.stat().st_dev
 
 
 def _quote(text: str | Path) -> str:

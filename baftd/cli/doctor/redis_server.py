@@ -8,12 +8,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hashlib
+import os
 import re
 import secrets
 import statistics
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from pathlib import Path
 from urllib.parse import urlsplit
 
 from redis.exceptions import OutOfMemoryError, ReadOnlyError
@@ -98,10 +100,10 @@ def check_redis(settings: Settings) -> list[Finding]:
         )
     except UsageError as error:
         return [Finding("redis", "fail", error.message, error.hint or "Use a file that this user can read.")]
-    return asyncio.run(_check(address))
+    return asyncio.run(_check(address, settings.durable_dir))
 
 
-async def _check(address: Address) -> list[Finding]:
+async def _check(address: Address, durable_dir: Path | None) -> list[Finding]:
     try:
         sentinel = address.sentinel_client()
     except UsageError as error:
@@ -109,7 +111,7 @@ async def _check(address: Address) -> list[Finding]:
     link = RedisLink(address, clock=time.monotonic, sentinel=sentinel)
     try:
         try:
-            findings = evaluate_readings(address, await take_readings(link))
+            findings = evaluate_readings(address, await take_readings(link), durable_dir)
         except BaftError as error:
             findings = [Finding("redis", "fail", error.message, _connection_advice(link, error))]
         return findings + (await check_sentinels(sentinel) if sentinel is not None else [])
@@ -150,10 +152,10 @@ async def take_readings(link: RedisLink) -> Readings:
         await _try_command(link, "PING")  # a rejected PING measures the round trip too
         pings.append(time.perf_counter() - begin)
     config: dict[str, str] = {}
-    for name in ("appendfsync", "save"):
+    for name in ("appendfsync", "save", "dir"):
         with contextlib.suppress(BaftError):
             reply = await link.request("CONFIG", "GET", name)
-            config |= {name: reply[1].decode()} if reply else {}
+            config |= {name: os.fsdecode(reply[1])} if reply else {}
     temporary_key = f"baft:{{doctor-{secrets.token_hex(8)}}}:state"
     refused: dict[str, str] = {}
     for command in _required_commands(link.address):
@@ -184,11 +186,11 @@ async def _try_command(link: RedisLink, *command: str) -> str:
     return ""
 
 
-def evaluate_readings(address: Address, readings: Readings) -> list[Finding]:
+def evaluate_readings(address: Address, readings: Readings, durable_dir: Path | None = None) -> list[Finding]:
     """Turn the readings into one finding per topic."""
     return [
         _check_server(address, readings),
-        _check_persistence(readings),
+        _check_persistence(readings, durable_dir),
         _check_memory(readings.info),
         _check_permissions(address, readings.refused),
         _check_encryption(address),
@@ -211,14 +213,22 @@ def _check_server(address: Address, readings: Readings) -> Finding:
     return Finding("redis", "ok", text)
 
 
-def _check_persistence(readings: Readings) -> Finding:
+def _check_persistence(readings: Readings, durable_dir: Path | None) -> Finding:
     name = "redis persistence"
+    # The server's mounts are unknown here, so only the layout of `baftd init` is recognized.
+    is_shared = durable_dir is not None and readings.config.get("dir") == str(durable_dir.parent / "redis-data")
     if readings.info.get("aof_enabled") != "1":
         scope = "since its last snapshot " if readings.config.get("save") else ""
         text = f"off: coordinator state {scope}is lost when Redis restarts, until the daemons report it again"
-        return Finding(name, "warn", text, "Set `appendonly yes` in redis.conf, or run `CONFIG SET appendonly yes`.")
+        if is_shared:
+            return Finding(name, "ok", text)
+        advice = "Set `appendonly yes` in redis.conf, with a `dir` that is not on the checkpoints' file system."
+        return Finding(name, "warn", text, advice)
     if readings.info.get("aof_last_write_status", "ok") != "ok":
         return Finding(name, "fail", "its append-only file cannot be written", "Check its disk space and its log.")
+    if is_shared:
+        text = "its data is next to the checkpoints, and no job can restart while that file system is full"
+        return Finding(name, "warn", text, "In redis.conf, set `appendonly no`, or set `dir` to another disk.")
     fsync_policy = readings.config.get("appendfsync")
     loss_by_policy = {
         "always": "nothing is lost",

@@ -4,6 +4,7 @@ import os
 import socket
 import stat
 import subprocess
+import tempfile
 from ipaddress import ip_address
 from pathlib import Path
 
@@ -52,6 +53,37 @@ def test_redis_and_doctor_accept_the_files_in_an_odd_directory(cli, monkeypatch,
             server.kill()
     assert [one for one in findings if one.state != "ok" and not one.text.endswith("slow")] == []
     assert settings.durable_dir.samefile("checkpoints")
+
+
+def test_redis_persists_only_where_checkpoints_cannot_fill_its_disk(cli, tmp_path, monkeypatch):
+    other = next(path for path in ("/dev/shm", "/var/tmp") if os.stat(path).st_dev != tmp_path.stat().st_dev)
+    with tempfile.TemporaryDirectory(dir=other) as elsewhere:
+        cases = {
+            (): "no",
+            ("--durable-dir", str(tmp_path)): "no",
+            ("--durable-dir", f"{elsewhere}/mounted-only-on-nodes"): "no",
+            ("--durable-dir", elsewhere): "yes",
+            ("--durable-url", "s3://bucket/prefix"): "yes",
+        }
+        for options, persists in cases.items():
+            monkeypatch.chdir(tempfile.mkdtemp(dir=tmp_path))
+            code, out, _ = cli("init", *options)
+            assert (code, "warning" in out) == (0, False)
+            assert f'appendonly {persists}\nsave ""\n' in Path("redis.conf").read_text(), options
+
+
+def test_init_and_doctor_warn_about_redis_data_next_to_the_checkpoints(cli):
+    cli("init", "--redis", f"redis://127.0.0.1:{free_port()}")
+    conf, log = Path("redis.conf"), Path("redis-data/redis.log")
+    conf.write_text(conf.read_text().replace("appendonly no", "appendonly yes"))
+    assert "set `appendonly no`" in cli("init")[1]
+    with subprocess.Popen([needs_server(), "redis.conf", "--daemonize", "no"]) as server:
+        try:
+            wait_until(lambda: log.exists() and "Ready to accept" in log.read_text(), "Redis starts")
+            findings = check_redis(load_settings())
+        finally:
+            server.kill()
+    assert [one.state for one in findings if "next to the checkpoints" in one.text] == ["warn"]
 
 
 def test_secrets_are_private_and_the_next_commands_are_printed(cli):
