@@ -155,6 +155,9 @@ def test_kustomize_builds_the_manifests() -> None:
     command = [find_tool("kubectl"), "kustomize", str(KUBERNETES)]
     built = subprocess.run(command, capture_output=True, text=True, timeout=60, check=True).stdout
     assert {"DaemonSet", "StatefulSet", "ConfigMap"} <= {one["kind"] for one in yaml.safe_load_all(built)}
+    [binding] = [one for one in yaml.safe_load_all(built) if one["kind"] == "ClusterRoleBinding"]
+    account = load_pod("daemonset.yaml", "DaemonSet")["serviceAccountName"]
+    assert binding["subjects"] == [{"kind": "ServiceAccount", "name": account, "namespace": "baftd"}]
 
 
 def test_shellcheck_accepts_the_scripts() -> None:
@@ -168,7 +171,7 @@ def test_the_batch_scripts_use_existing_settings() -> None:
 
 
 def submit(
-    directory: Path, script: Path, *options: str, launcher: str = "exit 0", state: str = "RUNNING"
+    directory: Path, script: Path, *options: str, launcher: str = "exit 0", state: str = "RUNNING", **variables: str
 ) -> subprocess.CompletedProcess[str]:
     """Run a batch script for four nodes, with stand-ins for Slurm's commands, baftd and Redis."""
     programs = {
@@ -185,7 +188,7 @@ def submit(
         (directory / name).write_text(f"#!/bin/sh\n{body}\n")
         (directory / name).chmod(0o755)
     environ = {"PATH": f"{directory}:{os.defpath}", "SLURM_JOB_ID": "12", "SLURM_JOB_NUM_NODES": "4"}
-    environ |= {"SLURMD_NODENAME": "a", "SLURM_ARRAY_JOB_ID": "10", "SLURM_ARRAY_TASK_ID": "2"}
+    environ |= {"SLURMD_NODENAME": "a", "SLURM_ARRAY_JOB_ID": "10", "SLURM_ARRAY_TASK_ID": "2"} | variables
     arguments = ["my run"] if script == SBATCH else ["--job=train", "--nnodes=4", "--", "torchrun"]
     command = ["bash", str(script), *options, *arguments, "train.py", "a $b; 'c'"]
     return subprocess.run(command, cwd=directory, env=environ, capture_output=True, text=True, timeout=60, check=False)
@@ -205,6 +208,23 @@ def test_options_reach_baftd_run(script: Path, options: list[str], expected: obj
     assert (run.job, run.nnodes, run.health_check) == expected
     assert run.command[-2:] == ["train.py", "a $b; 'c'"]
     assert run.hang_timeout
+
+
+@pytest.mark.parametrize("script", [SBATCH, ARRAY])
+def test_the_domain_comes_from_the_topology(script: Path, tmp_path: Path) -> None:
+    def domain(address: str, pattern: str, **variables: str) -> str:
+        variables |= {"SLURM_TOPOLOGY_ADDR": address, "SLURM_TOPOLOGY_ADDR_PATTERN": pattern}
+        done = submit(tmp_path, script, launcher='echo "domain=${BAFTD_DOMAIN-unset}"; exit 7', **variables)
+        return SETTINGS["domain"].parse(re.findall("domain=(.*)", done.stdout)[0])
+
+    assert domain("spine[0-3].leaf7.a", "switch.switch.node") == "leaf7"
+    assert domain("top.s[1-2,5].a", "switch.switch.node") == "s_1-2_5_"
+    assert domain("b2.a.example.org", "block.node", SLURMD_NODENAME="a.example.org") == "b2"
+    assert domain("..a", "switch.switch.node") == ""
+    assert domain("a.example.org", "node", SLURMD_NODENAME="a.example.org") == "unset"
+    assert domain("leaf7.a", "switch.node", BAFTD_DOMAIN="none") == ""
+    (tmp_path / "baftd.toml").write_text('domain = "mine"\n')
+    assert domain("leaf7.a", "switch.node") == "unset"
 
 
 def test_the_value_of_an_option_is_not_mistaken_for_the_directory(tmp_path: Path) -> None:

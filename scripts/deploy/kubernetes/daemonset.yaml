@@ -29,6 +29,7 @@ spec:
       priorityClassName: system-node-critical
       # Keep this above the time of a final save, which `baftd status` shows.
       terminationGracePeriodSeconds: 660
+      serviceAccountName: baftd
       automountServiceAccountToken: false
       # A Service named baftd-something would add BAFTD_* variables, which baftd rejects as unknown settings.
       enableServiceLinks: false
@@ -64,10 +65,36 @@ spec:
             - {name: checkpoints, mountPath: /checkpoints}
             - {name: secret, mountPath: /secret, readOnly: true}
             - {name: secrets, mountPath: /secrets}
+        - name: domain
+          image: baftd
+          command: [python3, /etc/baftd/node_domain.py, /api, /node/baftd.toml]
+          # The first of these labels that the node has names its failure domain.
+          args:
+            - baftd/domain
+            - fabric.topograph.run/tier-0
+            - network.topology.nvidia.com/leaf
+            - topology.kubernetes.io/zone
+          env:
+            - name: NODE_NAME
+              valueFrom:
+                fieldRef: {fieldPath: spec.nodeName}
+          securityContext:
+            runAsNonRoot: true
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities:
+              drop: [ALL]
+          resources:
+            requests: {cpu: 10m, memory: 32Mi}
+          volumeMounts:
+            - {name: settings, mountPath: /etc/baftd, readOnly: true}
+            - {name: api, mountPath: /api, readOnly: true}
+            - {name: node, mountPath: /node}
       containers:
         - name: baftd
           image: baftd
           args: [start, --foreground]
+          workingDir: /node  # the daemon also reads ./baftd.toml
           env:
             - name: BAFTD_NODE
               valueFrom:
@@ -104,6 +131,7 @@ spec:
             - {name: checkpoints, mountPath: /checkpoints}
             - {name: settings, mountPath: /etc/baftd, readOnly: true}
             - {name: secrets, mountPath: /secrets, readOnly: true}
+            - {name: node, mountPath: /node, readOnly: true}
             - {name: tmp, mountPath: /tmp}
       volumes:
         # These three are on the host, so that they outlive the pod. Trainers mount the first two.
@@ -121,5 +149,12 @@ spec:
           secret: {secretName: baftd, defaultMode: 0400}
         - name: secrets
           emptyDir: {medium: Memory}
+        - name: api
+          projected:
+            sources:
+              - serviceAccountToken: {path: token}
+              - configMap: {name: kube-root-ca.crt}
+        - name: node
+          emptyDir: {}
         - name: tmp
           emptyDir: {}

@@ -5,6 +5,7 @@ namespace: baftd
 resources:
   - namespace.yaml
   - resource-quota.yaml
+  - rbac.yaml
   - daemonset.yaml
   - redis.yaml
   - checkpoints.yaml
@@ -14,6 +15,7 @@ configMapGenerator:
   - name: baftd
     files:
       - baftd.toml
+      - node_domain.py
 images:
   - name: baftd
     newName: registry.example.com/baftd

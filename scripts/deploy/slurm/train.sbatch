@@ -37,6 +37,13 @@ run_node() {
     trap 'rm -rf "$node_dir"' EXIT
     export BAFTD_NODE=$SLURMD_NODENAME BAFTD_SHM_DIR=$node_dir
     export BAFTD_RUN_DIR=$node_dir/run BAFTD_STATE_DIR=$node_dir/state
+    # The node's leaf switch or block is its failure domain, unless one is configured.
+    if [[ ${SLURM_TOPOLOGY_ADDR_PATTERN:-} == *.node ]] && ! grep -qs '^ *domain *=' /etc/baftd/baftd.toml baftd.toml; then
+        leaf=${SLURM_TOPOLOGY_ADDR%".$SLURMD_NODENAME"}
+        leaf=${leaf##*.}
+        leaf=${leaf//[^A-Za-z0-9_-]/_} # a node on several switches has a list, such as s[1-2]
+        export BAFTD_DOMAIN=${BAFTD_DOMAIN-${leaf:0:128}}
+    fi
     baftd run "$@" &
     wait $!
     status=$?
