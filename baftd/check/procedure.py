@@ -56,7 +56,7 @@ def run_check(
     """
 
     def require(run: Run, name: str, problem: BaftError | None) -> None:
-        if run.failure or problem is not None:
+        if run.failure or problem is not None or run.trace.failures:
             show_output(run.output)
             raise _explain(run, name, options.job, problem)
 
@@ -83,7 +83,8 @@ def run_check(
             last_step = step + (is_last and not reference.trace.reached_limit)
             restarted = launcher.run(replace(plan, last_step=last_step), end - start)
             restarts.append(restarted.trace)
-            failure = restarted.failure and f"The restart {restarted.failure}."
+            ended = " and ".join(filter(None, (restarted.failure, _describe_unsaved(restarted.trace))))
+            failure = ended and f"The restart {ended}."
             verdict = judge(reference.trace, killed.trace, restarts, failure=failure, seed=options.seed)
             is_decided = verdict.result == "mismatch" and not needs_control_run(verdict)
             if is_decided or not restarted.trace.reached_limit:
@@ -120,9 +121,24 @@ def _not_repeatable(steps: list[int], expected: list[int], kill_step: int) -> Ba
     )
 
 
+def _describe_unsaved(trace: Trace) -> str:
+    """Say why a run has stopped saving, or return "" if it has not."""
+    if not trace.failures:
+        return ""
+    first = trace.failures[0].fields
+    return f"could not save step {first['step']} or any later one: {first['why'].rstrip('.')}"
+
+
 def _explain(run: Run, name: str, job: str | None, problem: BaftError | None) -> BaftError:
     """Return the most specific error for a run that failed, or that has `problem`."""
     trace, ended = run.trace, run.failure or "exited"
+    if not trace.attached and run.real_jobs:
+        return BaftError(
+            f"{name}: the command {ended} without attaching to the check's daemon, and meanwhile job "
+            f"{format_names(run.real_jobs)} started on your real daemon.",
+            hint="A running service, such as a Ray cluster, starts trainers outside the check. See `baftd status` and "
+            "`baftd list` for what they have done, and check a command that starts the trainers itself.",
+        )
     if not trace.attached and name == "run 1":
         hint = run.auto_attach or (
             "The script must call attach() or use an integration, from this version of baftd and on this node. For an "
@@ -140,6 +156,8 @@ def _explain(run: Run, name: str, job: str | None, problem: BaftError | None) ->
     if unsavable and not trace.steps:
         cause = unsavable[0].fields.get("reason") or unsavable[0].fields["why"]
         return BaftError(f"{name}: the command {ended} without a checkpoint: {cause}")
+    if unsaved := _describe_unsaved(trace):
+        return BaftError(f"{name}: the command {run.failure and f'{run.failure} and '}{unsaved}.")
     warnings = list({each.event: format_warning(each) for each in trace.warnings}.values())
     logged = f"baftd logged: {' | '.join(warnings[-3:])}" if warnings else ""
     for sessions in trace.attached.values():

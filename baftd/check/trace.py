@@ -8,6 +8,9 @@ from baftd.check.protocol import Attached, Committed, Finished, LiveObject, Logg
 
 __all__ = ["Trace"]
 
+MAX_REFUSALS = 3
+"""A run ends after the daemon has refused this many steps in a row."""
+
 
 @dataclass
 class Trace:
@@ -25,6 +28,7 @@ class Trace:
     _committed: set[int] = field(default_factory=set)
     _finished: set[int] = field(default_factory=set)
     _last_step: int | None = None
+    _failures: dict[tuple[str, int], Logged] = field(default_factory=dict)
 
     def add(self, record: Record) -> None:
         """Apply a record. Those of one session must arrive in order."""
@@ -44,6 +48,8 @@ class Trace:
                     self._last_step = record.step
             case Finished():
                 self._finished.add(record.rank)
+            case Logged(event="not_checked"):
+                self._failures.setdefault((record.job, int(record.fields["step"])), record)
             case Logged():
                 self.warnings.append(record)
 
@@ -73,6 +79,12 @@ class Trace:
         return sorted(step for step in self._committed if len(self.states.get(step, ())) == world > 0)
 
     @property
+    def failures(self) -> list[Logged]:
+        """The reports of the failed steps that no saved step has followed, in order."""
+        last = max(self._committed, default=0)
+        return [one for (job, step), one in sorted(self._failures.items()) if self.job in ("", job) and step > last]
+
+    @property
     def reached_limit(self) -> bool:
         """Whether the run has saved the last step of its plan."""
         return self._last_step is not None and self._last_step in self.steps
@@ -80,4 +92,5 @@ class Trace:
     @property
     def is_waiting(self) -> bool:
         """Whether the run has nothing more to report and waits for SIGKILL."""
-        return self.reached_limit or len(self._finished) == self.world > 0
+        refusals = sum(one.fields["kind"] == "refused" for one in self.failures)
+        return self.reached_limit or refusals >= MAX_REFUSALS or len(self._finished) == self.world > 0

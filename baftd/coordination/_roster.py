@@ -12,9 +12,9 @@ import hashlib
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 
-from baftd.checkpoint.model._roster import Blame, Eviction, Roster, RunReport
+from baftd.checkpoint.model._roster import SAVING, Blame, Eviction, Roster, RunReport
 from baftd.display import join_limited, pluralize
-from baftd.errors import TryAgain, UsageError
+from baftd.errors import Degraded, TryAgain, UsageError
 
 UNRESPONSIVE = 2.5
 """Seconds without a report after which a node gets no new node rank, and a spare prepares to take its old one."""
@@ -115,6 +115,7 @@ class _Turn:
 
     def run(self) -> None:
         roster = self._roster
+        roster.status = 0 if roster.status == SAVING else roster.status
         self._find_lost()
         if roster.phase == "running":
             self._watch()
@@ -198,7 +199,7 @@ class _Turn:
                     eviction.has_moved = True
                     self._log(f"the job no longer needs the memory of node {node}, which can be shut down.")
         if not unfinished:
-            self._finish(0, "")
+            self._collect_saves()
         elif drained := [node for node in roster.members if node in roster.evicted]:
             self._end(f"an operator drained {_name(drained)}", is_planned=True)
         elif ended := [n for n in unfinished if self._has_left(n) or self._state(n) not in ("", "running")]:
@@ -207,6 +208,21 @@ class _Turn:
             len(unfinished) < len(roster.members) or len(_usable(roster)) >= roster.nnodes[0]
         ):
             self._end(f"the job lost {_name(unfinished)}", is_planned=False)
+
+    def _collect_saves(self) -> None:
+        """End a run whose command has succeeded, once its members have saved the last step or failed to."""
+        roster = self._roster
+        reports = {node: self._seen.reports[node] for node in roster.members}
+        present = (n for n in reports if not self._is_gone(n) and self._seen.silent[n] < LONG_SILENCE * self._lease)
+        if any(reports[node].status == SAVING for node in present):
+            roster.status = SAVING
+        # Up to 0.4.0, a report that is "done" can have the status of an earlier attempt, but no detail.
+        elif losses := [one.detail for one in reports.values() if one.status == Degraded.exit_code and one.detail]:
+            roster.cause = "the command has succeeded, but its last step is not safe"
+            self._log(f"{roster.cause}.")
+            self._finish(Degraded.exit_code, losses[0])
+        else:
+            self._finish(0, "")
 
     def _end(self, cause: str, *, is_planned: bool) -> None:
         self._roster.phase, self._roster.cause, self._roster.is_planned = "ending", cause, is_planned

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from baftd.display import format_age, join_limited, pluralize
 from baftd.inspection._final_save import final_save_warning
-from baftd.inspection._node_loss import node_loss_line
+from baftd.inspection._node_loss import node_loss_line, survival_line
 
 if TYPE_CHECKING:
     from baftd.wire.messages import HostFault, JobStatus, StatusReply
@@ -72,13 +72,18 @@ def job_issues(status: StatusReply, name: str) -> Iterator[Issue]:
         yield from (Issue("warning", text) for text in progress.warnings)
         if progress.run is not None and progress.run.detail:
             yield Issue("warning", progress.run.detail, progress.run.state)
+        if (survival := progress.survival) is not None:
+            yield Issue("warning" if survival.problem else "note", survival_line(survival))
         if slow := [
             f"rank {one.rank} on {one.node} computes for {one.seconds:.3g} s per step "
             f"instead of {one.expected_seconds:.3g} s"
             for one in progress.stragglers
         ]:
             yield Issue("warning", f"{join_limited(slow, 3, '; ')}. Check the node, or `baftd drain` it.", "straggler")
-    if (job := next((job for job in status.jobs if job.job == name), None)) is None:
+    job = next((job for job in status.jobs if job.job == name), None)
+    if (unsaved := status.unsaved.get(name)) and (job is None or unsaved not in job.problems):
+        yield Issue("warning", unsaved)
+    if job is None:
         return
     if loss := node_loss_issue(status, job):
         yield loss
@@ -86,7 +91,8 @@ def job_issues(status: StatusReply, name: str) -> Iterator[Issue]:
     # SIGTERM also kills a rank, but only after it has saved.
     if dead := [str(client.rank) for client in job.clients if client.state == "dead" and job.outcome != "stopped"]:
         yield Issue("warning", f"died on this node: rank{'s' * (len(dead) > 1)} {join_limited(dead, 16)}")
-    if (stall := job.incomplete) is not None:
+    stall = job.incomplete
+    if stall is not None and not any(stall.why.rpartition(": ")[2] in text for text in job.problems):
         yield Issue(
             "degraded" if stall.late else "warning",
             f"no snapshot has completed for {format_age(stall.seconds)} ({stall.steps} in a row); latest failure: "

@@ -11,9 +11,9 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from math import inf
 
-from baftd.checkpoint.model._roster import Roster
+from baftd.checkpoint.model._roster import SAVING, Roster
 from baftd.display import join_limited, pluralize
-from baftd.errors import TryAgain, Unreachable, UsageError
+from baftd.errors import Degraded, TryAgain, Unreachable, UsageError
 from baftd.launch._launchers import Assignment
 from baftd.launch._preflight import check_health, choose_endpoint
 from baftd.launch._roster_link import RosterLink
@@ -129,16 +129,23 @@ class Member:
             detail = detail[:300].encode(errors="replace").decode().rstrip(".")
             self._link.update(state="stopping", status=status, steps=steps, failed_at=at, detail=detail)
 
-    def wait_for_conclusion(self) -> Roster | None:
+    def wait_for_conclusion(self, save: Callable[[], str]) -> Roster | None:
         """Wait for the attempt to end on all nodes, and return the roster unless this node is to exit.
 
         A node whose command has succeeded waits too, because the job needs it if the command fails elsewhere.
+        Once it has succeeded everywhere, `save` runs. If that returns a loss, the run fails on all nodes.
         """
         is_done = self._link.report.state == "running"
-        self._link.update(state="done" if is_done else "ended")
+        if is_done:
+            self._link.update(state="done", status=SAVING)
+        else:
+            self._link.update(state="ended")
         for roster in self._wait(EXIT_TIMEOUT if is_done else inf):
             if roster.phase == "forming" or roster.attempt_id != self._attempt_id:
                 return roster
+            if is_done and roster.phase == "running" and roster.status == self._link.report.status == SAVING:
+                loss = save()[:4000].encode(errors="replace").decode().rstrip(".")
+                self._link.update(status=Degraded.exit_code if loss else 0, detail=loss)
         return None
 
     def quit(self, reason: str) -> None:

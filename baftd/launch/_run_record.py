@@ -47,9 +47,9 @@ class RunRecord:
                 self.epochs[rank.job] = max(rank.epoch, self.epochs.get(rank.job, 0))
                 self.resumed.setdefault(rank.job, rank.resumed_step)
 
-    def reached(self, job: str | None = None) -> int:
-        """Return the last step that all ranks of a job, or of all jobs, have finished."""
-        return min((rank.step for rank in self.ranks if job in (None, rank.job)), default=0)
+    def reached(self) -> int:
+        """Return the last step that all ranks have finished."""
+        return min((rank.step for rank in self.ranks), default=0)
 
     @property
     def is_catching_up(self) -> bool:

@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 from math import inf
 
 from baftd.errors import BaftError, NothingRestorable, TryAgain, Unreachable, UsageError
+from baftd.launch._last_step import ExpectedStep
 from baftd.launch.hang_detection import RemoteRank
 from baftd.launch.liveness import AskFailures, Failures
 from baftd.settings import Settings
@@ -127,11 +128,11 @@ def save_last_step(
     job: str,
     epoch: int | None,
     *,
-    reached: int = 0,
+    expected: ExpectedStep,
     report: Callable[[str], None],
     check: Callable[[], None],
-) -> bool:
-    """Make the newest checkpoint of a job durable after its local ranks have exited, and report the result.
+) -> tuple[str, bool]:
+    """Make the newest checkpoint of a job durable after its local ranks have exited.
 
     A daemon outage, and ranks that are still exiting on other nodes, are waited for up to `connect_timeout`. A daemon
     that is stopping saves the step by itself, and is waited for until it exits.
@@ -140,12 +141,13 @@ def save_last_step(
         settings: Selects the daemon.
         job: The job.
         epoch: The epoch in which this run last trained it, or None if none of its trainers was seen.
-        reached: The last step that its local ranks finished, or 0 if that is unknown.
-        report: Prints a message.
+        expected: What its local ranks have trained.
+        report: Prints a message about the progress.
         check: Called regularly. It may raise to cancel the wait.
 
     Returns:
-        False if the job may have a newer step than the durable tier, although that tier is configured.
+        A description of the result, and False if the last step is unsaved, fenced or not finite, or may be missing
+        from a configured durable tier.
     """
     deadline, announced = inf, False
 
@@ -168,13 +170,12 @@ def save_last_step(
                 continue
             status = next(iter(daemon.jobs), None)
             if status is not None and _belongs_to_another_run(status, epoch):
-                report(f"job {job} now belongs to another run, and was left alone.")
-                return True
-            report(_describe(_save(settings, job, on_wait), reached))
-            return True
+                where = f"job {job} now belongs to another run, and was left alone."
+                return _judge(settings, job, expected, where, status.restored or 0)
+            saved = _save(settings, job, on_wait)
+            return _judge(settings, job, expected, _describe(saved), saved.step, saved.divergence)
         except (NothingRestorable, UsageError):  # UsageError: the daemon does not know the job
-            report(f"job {job} has no checkpoint to save.")
-            return True
+            return _judge(settings, job, expected, f"job {job} has no checkpoint to save.", 0)
         except BaftError as error:
             deadline = min(deadline, time.monotonic() + settings.connect_timeout)  # the first try may write for long
             if isinstance(error, TryAgain | Unreachable) and time.monotonic() < deadline:
@@ -183,10 +184,35 @@ def save_last_step(
                 continue
             if read_last_step(settings, job, epoch) is None:  # The daemon may have exited instead of replying.
                 retry = f"To retry, run `baftd save --job {job}`."
-                report(f"the last step of job {job} may not be durable: {error} {retry}")
-                return False
-    report(_describe(SaveReply(job, last.step, last.epoch, "durable", last.path), reached))
-    return True
+                return f"the last step of job {job} may not be durable: {error} {retry}", False
+    saved = SaveReply(job, last.step, last.epoch, "durable", last.path)
+    return _judge(settings, job, expected, _describe(saved), saved.step)
+
+
+def _judge(
+    settings: Settings, job: str, expected: ExpectedStep, text: str, saved: int, divergence: str | None = None
+) -> tuple[str, bool]:
+    """Add to `text` what a job has lost if its newest step is `saved`, and return whether the run has succeeded."""
+    if divergence := expected.divergence if divergence is None else divergence:
+        hint = f"`baftd list --job {job}` shows the finite checkpoints."
+        return f"{text} The state is not finite: {divergence.rstrip('.')}. {hint}", False
+    if not expected.is_known:
+        status = try_request(settings, StatusRequest(job=job))
+        unsaved = status.unsaved.get(job) if isinstance(status, StatusReply) else None
+        return (f"{text} Its daemon reports: {unsaved.rstrip('.')}.", False) if unsaved else (text, True)
+    is_met = expected.is_met_by(saved)
+    if is_met and (saved >= expected.step or not expected.reason):
+        return text, True
+    reason = f"its trainers were fenced: {expected.fenced}" if expected.fenced else expected.reason
+    reason = reason or _ask_why_unsaved(settings, job) or "not all ranks have a snapshot of it"
+    return f"{text} Training had reached step {expected.step}, which was not saved: {reason.rstrip('.')}.", is_met
+
+
+def _ask_why_unsaved(settings: Settings, job: str) -> str:
+    """Return the daemon's reason, for a step that failed after its trainers had exited."""
+    if not isinstance(status := try_request(settings, StatusRequest(job=job)), StatusReply):
+        return ""
+    return status.unsaved.get(job) or next((one.last_skip for one in status.jobs), "")
 
 
 def _belongs_to_another_run(status: JobStatus, epoch: int | None) -> bool:
@@ -202,9 +228,8 @@ def _save(settings: Settings, job: str, on_wait: Callable[[], None]) -> SaveRepl
     return reply
 
 
-def _describe(reply: SaveReply, reached: int) -> str:
+def _describe(reply: SaveReply) -> str:
     subject = f"step {reply.step} of job {reply.job}"
-    behind = f" Training had reached step {reached}, which was not saved." if reached > reply.step else ""
     if reply.tier != "durable":
-        return f"{subject} is only in memory: {reply.note}.{behind}"
-    return f"{subject} is durable in {reply.path}.{behind}" if reply.path else f"{subject} is durable.{behind}"
+        return f"{subject} is only in memory: {reply.note}."
+    return f"{subject} is durable in {reply.path}." if reply.path else f"{subject} is durable."

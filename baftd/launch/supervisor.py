@@ -5,7 +5,7 @@
 3. `_end` terminates the remaining processes, which save their last step, and notifies the other nodes.
 4. `_decide` asks the daemon what the attempt achieved, and restarts or stops (`RestartPolicy`).
 5. `_wait` lets the delay pass and the old rank 0 exit (`RankZeroWait`). The next attempt then begins at 1.
-6. After the last attempt, `_save_jobs` makes the newest step of each job durable.
+6. After the last attempt, `_save_jobs` makes the newest step of each job durable, and checks it (`ExpectedStep`).
 
 With `--nnodes`, `_run_as_member` waits for a node rank before 1, and for the other nodes before 4 (`Member`).
 
@@ -26,6 +26,7 @@ from functools import partial
 from baftd.errors import BaftError, Degraded
 from baftd.launch import jobs
 from baftd.launch._first_failure import FirstFailure
+from baftd.launch._last_step import ExpectedStep
 from baftd.launch._launchers import Assignment, configure
 from baftd.launch._member import Member
 from baftd.launch._run_record import RunRecord
@@ -129,6 +130,8 @@ class Supervisor:
         self._heads: dict[str, HeadReply] = {}
         """How far each job had come in the cluster when that was last asked."""
         self._reported: set[str] = set()
+        self._loss: str | None = None
+        """The result of `_save_jobs` for the last attempt."""
         self._restart_costs = RestartCostReporter(settings, report, suggest_warm=warm is None)
         self._notice_at = time.monotonic() + ATTACH_NOTICE_DELAY
 
@@ -153,7 +156,7 @@ class Supervisor:
                 self._report(line)
         elif not self._record.attached:
             self._report("no process of the command attached to baftd on this node.")
-        return status if self._save_jobs() else status or Degraded.exit_code
+        return (status or Degraded.exit_code) if self._save_jobs() else status
 
     def _run_attempts(self) -> int:
         initial = self._committed_steps()
@@ -175,7 +178,7 @@ class Supervisor:
             self._policy.restarts = member.roster.failures
             self._notice_at = time.monotonic() + ATTACH_NOTICE_DELAY
             outcome = self._run_attempt(member.roster.attempts - 1, assignment)
-            if (roster := member.wait_for_conclusion()) is None:
+            if (roster := member.wait_for_conclusion(self._save_jobs)) is None:
                 status = outcome.status
                 break
             if roster.is_planned or member.was_replaced or member.node in roster.evicted:
@@ -191,7 +194,7 @@ class Supervisor:
         if member.result is None:
             return 128 + (self._signals.termination or 0) if status is None else status
         status, reason = member.result
-        if status or member.was_replaced:
+        if (status and not self._loss) or member.was_replaced:
             self._report(f"job {self._options.job} has {f'stopped: {reason}' if status else 'finished'}.")
         return status
 
@@ -224,6 +227,7 @@ class Supervisor:
         for job in self._expected_jobs():
             jobs.request_prefetch(self._settings, job)
         self._record.begin_attempt()
+        self._loss = None
         directory = self._directory.path()
         probes = options.hang_timeout is not None or options.start_timeout is not None
         name = f"attempt-{restarts if assignment is None else assignment.attempt_id}"
@@ -398,9 +402,11 @@ class Supervisor:
 
     # ------------------------------------------------------------ 6. save the last step
 
-    def _save_jobs(self) -> bool:
-        """Make the last step of every job durable, and return whether that succeeded. Another Ctrl-C stops waiting."""
-        interrupts, reached = self._signals.interrupts, self._record.reached
+    def _save_jobs(self) -> str:
+        """Make the last step of every job durable, once. Return what is lost, or "". Another Ctrl-C stops waiting."""
+        if self._loss is not None:
+            return self._loss
+        interrupts, self._loss = self._signals.interrupts, ""
 
         def check() -> None:
             if self._signals.interrupts > interrupts:
@@ -408,14 +414,17 @@ class Supervisor:
 
         self._daemon.expedite()
         try:
-            results = [
-                jobs.save_last_step(self._settings, job, epoch, reached=reached(job), report=self._report, check=check)
-                for job, epoch in sorted(self._jobs().items())
-            ]
+            for job, epoch in sorted(self._jobs().items()):
+                expected = ExpectedStep(rank for rank in self._record.ranks if rank.job == job)
+                text, is_saved = jobs.save_last_step(
+                    self._settings, job, epoch, expected=expected, report=self._report, check=check
+                )
+                self._report(text)
+                self._loss = self._loss if is_saved else text
         except KeyboardInterrupt:
-            self._report("interrupted before the last step was durable. `baftd list` shows what the daemon has saved.")
-            return False
-        return all(results)
+            self._loss = "interrupted before the last step was durable. `baftd list` shows what the daemon has saved."
+            self._report(self._loss)
+        return self._loss
 
     # ------------------------------------------------------------ queries and notices
 

@@ -6,6 +6,7 @@ This works without a daemon and in any container that holds both processes, and 
     NAME.rank    the words below, followed by the rank's identity as JSON
     NAME.probe   the rank's answer to a probe, as JSON
     NAME.error   the rank's first failure, as JSON
+    NAME.result  what became of its last step, as JSON
     probes       exists if `baftd run` may ask for probes
     JOB.audited  exists if the job's ranks on this node passed their audits in an earlier attempt
 """
@@ -19,11 +20,12 @@ import mmap
 import os
 import secrets
 from collections.abc import Iterable
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass, fields, replace
 from pathlib import Path
+from typing import TypeVar
 
 from baftd.deadline import call_with_deadline
-from baftd.supervision.rank_state import Phase, Probe, RankError, RankState
+from baftd.supervision.rank_state import Phase, Probe, RankError, RankResult, RankState
 from baftd.system.processes import Process, find_process
 
 __all__ = [
@@ -43,8 +45,9 @@ AUDITED_SUFFIX = ".audited"
 
 _STEP, _PHASE, _RESUMED_STEP, _EPOCH, _PROBE_REQUESTED, _IMPORT_MILLISECONDS, _BOUNDARIES = range(7)
 _HEADER_BYTES = 64
-_HAS_ERROR = 63
-"""The offset of a byte that is set once NAME.error exists."""
+_HAS_RESULT, _HAS_ERROR = 62, 63
+"""The offsets of the bytes that are set once NAME.result and NAME.error exist."""
+_Record = TypeVar("_Record", RankError, RankResult)
 _WORD_MASK = (1 << 64) - 1
 
 
@@ -77,6 +80,7 @@ class RankFile:
         """Map an existing file."""
         self._path = path
         self._error: RankError | None = None
+        self._result: RankResult | None = None
         with path.open("r+b") as file:
             self.identity = RankIdentity(**json.loads(file.read()[_HEADER_BYTES:]))
             self._map = mmap.mmap(file.fileno(), _HEADER_BYTES)
@@ -117,6 +121,22 @@ class RankFile:
         _write_atomically(self._path.with_suffix(".error"), json.dumps(asdict(error)).encode())
         self.set_flag(_HAS_ERROR)
 
+    def set_result(self, result: RankResult) -> None:
+        """Record the end of the rank's session. Raises `OSError`."""
+        _write_atomically(self._path.with_suffix(".result"), json.dumps(asdict(result)).encode())
+        self.set_flag(_HAS_RESULT)
+
+    def _take(self, flag: int, suffix: str, kind: type[_Record]) -> _Record | None:
+        """Read and remove a record, if its flag is set. A newer trainer may have written further fields."""
+        record = None
+        if self._map[flag]:
+            with contextlib.suppress(OSError):  # the daemon reports a broken directory
+                path = self._path.with_suffix(suffix)
+                values = json.loads(call_with_deadline(path.parent, path.read_bytes, _SCAN_TIMEOUT))
+                record = kind(**{one.name: values[one.name] for one in fields(kind) if one.name in values})
+                call_with_deadline(path.parent, path.unlink, _SCAN_TIMEOUT)
+        return record
+
     @property
     def process(self) -> Process | None:
         """The rank's process, or None if it has exited."""
@@ -127,18 +147,15 @@ class RankFile:
         """Return the rank's current state."""
         who, words, process = self.identity, self._words, self.process
         epoch = words[_EPOCH] - 1 if words[_EPOCH] else None
-        if self._error is None and self._map[_HAS_ERROR]:
-            with contextlib.suppress(OSError):  # the daemon reports a broken directory
-                path = self._path.with_suffix(".error")
-                self._error = RankError(**json.loads(call_with_deadline(path.parent, path.read_bytes, _SCAN_TIMEOUT)))
-                call_with_deadline(path.parent, path.unlink, _SCAN_TIMEOUT)
+        self._error = self._error or self._take(_HAS_ERROR, ".error", RankError)
+        self._result = self._result or self._take(_HAS_RESULT, ".result", RankResult)
         state = RankState(
             who.job, who.attempt_id, who.rank, who.world, who.pid, Phase(words[_PHASE]), words[_STEP],
             words[_RESUMED_STEP], epoch, process.state if process is not None else "",
-            *(bool(self._map[flag]) for flag in RankFlag),
+            *(bool(self._map[flag]) for flag in RankFlag), error=self._error, result=self._result,
         )  # fmt: skip
         import_seconds = words[_IMPORT_MILLISECONDS] / 1000
-        return replace(state, import_seconds=import_seconds, boundaries=words[_BOUNDARIES], error=self._error)
+        return replace(state, import_seconds=import_seconds, boundaries=words[_BOUNDARIES])
 
     @property
     def probe_requested(self) -> bool:

@@ -6,7 +6,7 @@ import enum
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
-__all__ = ["MAX_TRACEBACK", "Phase", "Probe", "RankError", "RankState"]
+__all__ = ["MAX_TRACEBACK", "Phase", "Probe", "RankError", "RankResult", "RankState"]
 
 MAX_TRACEBACK = 1 << 16
 
@@ -33,6 +33,27 @@ class RankError:
 
 
 @dataclass(frozen=True)
+class RankResult:
+    """What a rank knew about its last step when its session ended.
+
+    Attributes:
+        step: That step.
+        required: The job needs a checkpoint of at least this step. It is lower if `step` was left out on purpose.
+        final_step: The step that `finish()` has stored in the most durable configured tier, or 0.
+        reason: Why `step` may be missing.
+        fenced: Why the rank was fenced, if it was.
+        divergence: The daemon's last report that the state is not finite.
+    """
+
+    step: int
+    required: int
+    final_step: int = 0
+    reason: str = ""
+    fenced: str = ""
+    divergence: str = ""
+
+
+@dataclass(frozen=True)
 class RankState:
     """One rank of a job on this node.
 
@@ -55,6 +76,7 @@ class RankState:
         import_seconds: An estimate of the time that its imports took before it attached, or 0.
         boundaries: How often `step` has advanced, which a launch of several steps does once. 0 up to baftd 0.3.0.
         error: What ended its session or its script before any SIGTERM. Older trainers do not report this.
+        result: Set once its session has ended, except by trainers up to 0.4.0.
     """
 
     job: str
@@ -75,6 +97,7 @@ class RankState:
     import_seconds: float = 0.0
     boundaries: int = 0
     error: RankError | None = field(default=None, kw_only=True)
+    result: RankResult | None = field(default=None, kw_only=True)
 
     @property
     def has_died(self) -> bool:

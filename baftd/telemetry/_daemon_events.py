@@ -27,6 +27,7 @@ LEADS = {
     "diverged": "the parameters are no longer finite",
     "divergence_ended": "the parameters are finite again",
     "divided": "the ranks share the saving of {bytes}",
+    "domain_not_covered": "losing domain {domain} would lose the checkpoints in memory",
     "durable": "the checkpoint is durable< at {path}>",
     "durable_dir_changed": "{path} now holds another durable store",
     "durable_dir_recreated": "{path} was created again",

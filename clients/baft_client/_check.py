@@ -44,7 +44,9 @@ class CheckedRunner(StepRunner):
     def _advance(self, step: int, decision: Capture | Omit, force: bool = False, gathered: float = 0.0) -> Outcome:
         """Force a snapshot of the checked job, seal it at once, and report its contents and its commit."""
         if not (isinstance(decision, Capture) and self.state.is_active and self.probe.claim()):
-            return super()._advance(step, decision, force, gathered)
+            outcome = super()._advance(step, decision, force, gathered)
+            self._report_failure(step)
+            return outcome
         outcome = super()._advance(step, decision, True, gathered)
         deadline = self.clock() + self.probe.timeout / 2
         while outcome.code in ("no_slot", "not_divided") and self.clock() < deadline:
@@ -56,8 +58,15 @@ class CheckedRunner(StepRunner):
         self.snapshots.wait_for_copies()
         if snapshot is not None and self.state.steps.last_sealed == snapshot.step:
             self._report(snapshot)
+        else:
+            self._report_failure(step)
         self.await_commit()
         return outcome
+
+    def _report_failure(self, step: int) -> None:
+        """Report why this rank has no snapshot of `step`, unless that is normal."""
+        if (failure := self.state.progress.failure) is not None and failure[0] == step:
+            self.probe.failed(*failure, is_refused=False)
 
     def _report(self, snapshot: Snapshot) -> None:
         """Report the contents of a sealed snapshot."""
@@ -88,7 +97,9 @@ class CheckedRunner(StepRunner):
             return
         try:
             self.saver.save(step, durable=False, timeout=self.probe.timeout, pin=None)
-        except Degraded as error:  # another rank has skipped the step, and has logged why
+        except Degraded as error:  # if another rank has skipped the step, that rank reports why
             self.log.info("not_checked", step=step, why=str(error))
+            if self.state.refusal[0] == step:
+                self.probe.failed(*self.state.refusal, is_refused=True)
         else:
             self.probe.committed(step)

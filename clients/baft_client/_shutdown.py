@@ -19,13 +19,14 @@ from baft_client.snapshot.registrar import RankDescription
 from baft_client.snapshot.save_log import log_finished
 from baft_client.windows.tracker import Windows
 from baftd.errors import BaftError, Degraded
-from baftd.supervision.rank_state import Phase
+from baftd.supervision.rank_state import Phase, RankResult
 from baftd.telemetry import Logger
 from baftd.wire.messages import Leave, Saved
 
 __all__ = ["Shutdown"]
 
 LEAVE_TIMEOUT = 2.0
+_FINISH_HINT = "End the script with ckpt.finish(), or use `with attach(...) as ckpt`."
 
 _retained: list[object] = []
 """Objects that outlive their session, because freeing them would call a stuck device, or the parent's device."""
@@ -42,6 +43,10 @@ class Shutdown:
     windows: Windows
     rank_info: RankDescription
     log: Logger
+    is_accumulating: bool = False
+    """Set by an adapter that cannot read its state inside a gradient accumulation."""
+    uncounted: str = ""
+    """Set by an adapter whose script has trained without ending any step: the error."""
 
     def finish(self, timeout: float | None, *, strict: bool) -> Saved | None:
         """Seal the last step, wait for the job's final checkpoint and end the session."""
@@ -54,32 +59,81 @@ class Shutdown:
             runner.close_step()
             if state.phase == "training":
                 runner.seal(None)
-            saved = self.saver.finish(state.steps.current, timeout)
+            saved = self.saver.finish(state.steps.current, timeout, is_optional=self._is_optional())
         except BaftError as error:
             self.log.error("finish_failed", step=state.steps.current, why=str(error))
+            self._report_result(str(error))
             self._end()
             if strict:
                 raise
             return None
+        with state.changed:
+            state.progress.record_commit(saved.step)
+        state.record_failed_steps(saved)
+        self._report_result("", saved)
         runner.run_reporter.close(Phase.FINISHED)
-        log_finished(self.log, saved, state.steps.current)
+        log_finished(self.log, saved, state.steps.current, self._why_unsaved())
         self._check_finished(saved)
         self._end()
         runner.skips.raise_pending()
         return saved
 
+    def _is_optional(self) -> bool:
+        """Return whether the job may end without its last step: the script has left it, and nothing else has failed."""
+        state = self.runner.state
+        steps, progress = state.steps, state.progress
+        if steps.current <= max(steps.resumed, steps.initial):
+            return not self.uncounted
+        is_omitted = self.is_accumulating or self.runner.skips.omitted_step == steps.current
+        has_earlier = 0 < max(steps.resumed, steps.last_sealed) < steps.current
+        return is_omitted and has_earlier and progress.stall is None and progress.first_failed_step >= steps.current
+
+    def _why_unsaved(self) -> str:
+        """Return this rank's best explanation in case its last step is not committed, or "" if it has none."""
+        state, skip = self.runner.state, self.runner.skips.last_skip
+        step, failure = state.steps.current, state.progress.failure
+        if state.refusal[0] > state.progress.committed:
+            return state.refusal[1]
+        if skip[0] >= step and state.steps.last_sealed < skip[0]:
+            is_consequence = failure is not None and self.runner.skips.omitted_step == step != failure[0]
+            return state.progress.reason if is_consequence else skip[1]
+        if state.aborted is not None and state.aborted[0] == step:
+            return state.aborted[1]
+        return state.progress.reason if failure or state.progress.stall else ""
+
+    def _report_result(self, fallback: str, saved: Saved | None = None) -> None:
+        """Tell `baftd run` which step the job must have. `fallback` is the reason if this rank knows no better one."""
+        state, plan = self.runner.state, self.handshake.plan
+        steps = state.steps
+        required = steps.current + bool(self.uncounted)
+        if self._is_optional():  # any checkpoint will do, and none is needed if nothing was trained
+            required = int(steps.current > max(steps.resumed, steps.initial))
+        is_final = saved is not None and (saved.tier == "durable" or (plan is not None and not plan.durable))
+        result = RankResult(
+            step=steps.current,
+            required=required,
+            final_step=saved.step if saved is not None and is_final else 0,
+            reason=self.uncounted or self._why_unsaved() or fallback,
+            fenced=state.fenced,
+            divergence=next((one.message for one in state.problems() if one.kind == "diverged"), ""),
+        )
+        self.runner.run_reporter.ended(result)
+
     def _check_finished(self, saved: Saved) -> None:
         """Report a run that ends unprotected, which a short run can do before any problem is detected."""
         state, plan = self.runner.state, self.handshake.plan
         job, progress, resumed, step = state.identity.job, state.progress, state.steps.resumed, state.steps.current
-        if saved.step <= resumed < step and progress.failures:
+        if saved.step <= resumed < step and (progress.failures or not self._is_optional()):
             note = "the job has finished without a checkpoint" + (f" after step {saved.step}" if saved.step > 0 else "")
-            self.log.error("nothing_saved", step=step, why=progress.reason, note=note)
+            self.log.error("nothing_saved", step=step, why=self._why_unsaved() or progress.reason, note=note)
             if saved.step <= 0:
                 record_no_checkpoint(job)
-            with state.changed:
-                progress.mark_stalled(step)
-            self.runner.report_problems()
+            if progress.failures:
+                with state.changed:
+                    progress.mark_stalled(step)
+                self.runner.report_problems()
+        elif state.refusal[0] > saved.step:
+            self.runner.skips.defer_error(Degraded(f"job {job}: {saved.note}"))
         elif saved.step > resumed and saved.tier != "durable" and plan is not None and plan.durable:
             error = Degraded(f"job {job}: final step {saved.step} is only in memory: {saved.note}")
             self.runner.skips.defer_error(error)
@@ -97,8 +151,7 @@ class Shutdown:
                 runner.on_demand.before_leave()
                 is_unsaved = state.steps.current > max(state.steps.last_sealed, state.steps.resumed)
                 if is_unsaved and reason == UNFINISHED_EXIT:
-                    hint = "End the script with ckpt.finish(), or use `with attach(...) as ckpt`."
-                    self.log.warning("last_step_not_saved", step=state.steps.current, why=reason, hint=hint)
+                    self.log.warning("last_step_not_saved", step=state.steps.current, why=reason, hint=_FINISH_HINT)
                 runner.close_step()
                 try:
                     sigterm.wait_if_signaled(self.session)
@@ -109,6 +162,9 @@ class Shutdown:
                         message = Leave(token=state.token, rank=state.identity.rank, reason=reason, orderly=orderly)
                         runner.link.request(message, LEAVE_TIMEOUT)
         finally:
+            hint = f" {_FINISH_HINT}" if reason in ("closed", UNFINISHED_EXIT) else ""
+            unsealed = f"rank {state.identity.rank} left without a snapshot of it ({reason}).{hint}"
+            self._report_result(unsealed if state.steps.last_sealed < state.steps.current else "")
             self._end()
 
     def _end(self) -> None:

@@ -13,6 +13,6 @@ from baftd.wire.messages import Saved
 @pytest.mark.parametrize(("kept", "lost"), [(20, False), (10, True)])
 def test_steps_that_are_not_kept_are_said_whatever_else_there_is_to_say(note: str, kept: int, lost: bool) -> None:
     saved = Saved(step=kept, tier="memory", note=note)
-    log_finished(get_logger("test"), saved, 20)
-    assert ("since step 10 is not saved" in saved.note) == lost
+    log_finished(get_logger("test"), saved, 20, "no room.")
+    assert ("since step 10 is not saved; no room" in saved.note) == lost
     assert note in saved.note

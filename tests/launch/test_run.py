@@ -74,7 +74,7 @@ def test_a_script_that_does_not_finish_is_told_what_it_lost(launch: Launch, run_
     )
     settings = {"BAFTD_INTERVAL": "1000 steps", "BAFTD_ON_DEMAND": "false"}
     run = launch([sys.executable, "-c", script], durable(run_dirs), env=settings)
-    assert run.wait() == 0
+    assert run.wait() == 5
     assert re.search(r"last_step_not_saved.*step 2:.*ckpt\.finish\(\)", run.output)
     assert re.search(r"step 1 of job demo is durable .* Training had reached step 2, which was not saved", run.output)
 

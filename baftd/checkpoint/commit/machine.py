@@ -133,6 +133,7 @@ class JobCoordinator:
         self._world = head.world if head else 0
         self._cadences.begin_epoch(self.history.epoch)
         self._ranks: dict[int, RankProgress] = {}
+        self._last_skips: dict[int, SkipReport] = {}
         self._progress_groups: dict[RankProgress, _ProgressGroup] = {}
         self._steps: dict[int, _UncommittedStep] = {}
         self._loaded: dict[int, tuple[str, str]] = {}
@@ -481,6 +482,8 @@ class JobCoordinator:
         events: list[CoordinatorEvent] = []
         verdict, detail = refusal or (Verdict.DEAD, "")
         if refusal is None:
+            if skipped.step:
+                self._last_skips[skipped.rank] = skipped
             events = self._update_progress(skipped.rank, skipped.passed, skipped.held, skipped.reason)
             events += self._abort_unreported(skipped)
             records = (*self.history.observe_step(skipped.step), *self._apply_deferred_cadence(events))
@@ -630,9 +633,17 @@ class JobCoordinator:
         if rank is None or not any(step in progress.held for progress in self._progress_groups):
             return []
         rank = rank if step in skipped.held else skipped.rank
-        self._steps[step] = _UncommittedStep((rank, b""), abort_reason=f"rank {rank}: {skipped.reason}")
+        reason = self._why_missed(rank, step)
+        self._steps[step] = _UncommittedStep((rank, b""), abort_reason=f"rank {rank}: {reason}")
         self._invalidate_view()
-        return [StepAborted(checkpoint, rank, skipped.reason)]
+        return [StepAborted(checkpoint, rank, reason)]
+
+    def _why_missed(self, rank: int, step: int) -> str:
+        """Return why a rank has passed `step` without holding it. A skip usually arrives before any shard."""
+        skip, unknown = self._last_skips.get(rank), "the rank passed this step without a snapshot"
+        if skip is None or skip.step < step:
+            return unknown
+        return skip.reason if skip.step == step else f"{unknown}, and skipped step {skip.step}: {skip.reason}"
 
     def _regroup(self, rank: int, before: RankProgress | None, after: RankProgress) -> None:
         self._ranks[rank] = after
@@ -680,7 +691,7 @@ class JobCoordinator:
             state = self._steps[shard.step] = _UncommittedStep((shard.rank, job_plan(shard.plan)))
             if missed is not None:
                 state.abort_reason = f"rank {missed} passed this step without a snapshot"
-                events.append(StepAborted(checkpoint, missed, "the rank passed this step without a snapshot"))
+                events.append(StepAborted(checkpoint, missed, self._why_missed(missed, shard.step)))
             self._invalidate_view()
         if state.abort_reason is not None:
             return Verdict.DEAD, state.abort_reason

@@ -1,4 +1,4 @@
-"""Detect a job whose steps repeatedly fail to commit in memory.
+"""Record why a job's steps fail to commit in memory, and detect when that lasts.
 
 One rank whose node has no space for its slots prevents every commit. Only that node sees the cause, while all others
 keep saving their shards.
@@ -7,10 +7,11 @@ keep saving their shards.
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from baftd.checkpoint.model.ids import CheckpointId
 
-__all__ = ["CommitStall", "CommitStallTracker"]
+__all__ = ["CommitStall", "CommitStallTracker", "StepFailure"]
 
 MIN_STALLED_STEPS = 3
 """Shorter runs of aborted steps are ignored, because a briefly slow rank misses one or two."""
@@ -28,32 +29,68 @@ class CommitStall:
     late: bool
 
 
+class StepFailure(NamedTuple):
+    """A step that will never be committed."""
+
+    step: int
+    reason: str
+
+
 class CommitStallTracker:
-    """Counts consecutive aborted steps from coordinator events. `now` is monotonic time in seconds."""
+    """Keeps the failed steps of the newest attempt. `now` is monotonic time in seconds."""
 
     def __init__(self) -> None:
-        self._epoch = self._steps = 0
+        self._begin(0)
+
+    def _begin(self, epoch: int) -> None:
+        self._epoch, self._steps, self._committed = epoch, 0, 0
         self._since = self._until = 0.0
-        self._reason = ""
+        self._aborted: StepFailure | None = None
+        self._refused: StepFailure | None = None
+        self._fault: StepFailure | None = None
 
-    def on_aborted(self, checkpoint: CheckpointId, reason: str, now: float) -> None:
-        """Count an aborted step."""
-        if checkpoint.epoch != self._epoch or not self._steps:
-            self._epoch, self._steps, self._since = checkpoint.epoch, 0, now
-        self._steps += 1
-        self._until = now
-        self._reason = f"step {checkpoint.step}, {reason}"
+    def _enter(self, epoch: int) -> bool:
+        if epoch > self._epoch:
+            self._begin(epoch)
+        return epoch == self._epoch
 
-    def on_committed(self) -> None:
+    def on_aborted(self, checkpoint: CheckpointId, reason: str, now: float, *, is_fault: bool = False) -> None:
+        """Count an aborted step once. The reason of a fault outranks routine ones, such as a busy slot."""
+        if not self._enter(checkpoint.epoch):
+            return
+        failure = StepFailure(checkpoint.step, reason[:4000])
+        if is_fault and (self._fault is None or failure.step >= self._fault.step):
+            self._fault = failure
+        if self._aborted is None or failure.step > self._aborted.step:
+            self._since = self._since if self._steps else now
+            self._aborted, self._until = failure, now
+            self._steps += 1
+        elif is_fault and failure.step == self._aborted.step:
+            self._aborted = failure
+
+    def on_refused(self, checkpoint: CheckpointId, reason: str, now: float) -> None:
+        """Count a step whose sealed snapshot was refused or quarantined. No trainer knows of that by itself."""
+        self.on_aborted(checkpoint, reason, now, is_fault=True)
+        if checkpoint.epoch == self._epoch and (self._refused is None or checkpoint.step >= self._refused.step):
+            self._refused = StepFailure(checkpoint.step, reason[:4000])
+
+    def on_committed(self, checkpoint: CheckpointId) -> None:
         """Reset the count because a step has committed."""
-        self._steps = 0
+        if self._enter(checkpoint.epoch):
+            self._steps, self._committed = 0, checkpoint.step
+
+    def newest(self, epoch: int) -> tuple[StepFailure | None, StepFailure | None]:
+        """Return the newest aborted and the newest refused step of `epoch`, even if a commit has followed."""
+        return (self._aborted, self._refused) if epoch == self._epoch else (None, None)
 
     def current(self, epoch: int) -> CommitStall | None:
-        """Return the stall of `epoch`, or None if too few steps were aborted.
+        """Return the stall of `epoch`, if enough steps were aborted. Before its first commit, one fault is enough.
 
         The duration ends at the last aborted step, because the attempt may have ended since.
         """
-        if self._steps < MIN_STALLED_STEPS or epoch != self._epoch:
+        fault = self._fault if self._fault is not None and self._fault.step > self._committed else None
+        enough = 1 if fault and not self._committed else MIN_STALLED_STEPS
+        if epoch != self._epoch or self._steps < enough or (cause := fault or self._aborted) is None:
             return None
         seconds = self._until - self._since
-        return CommitStall(self._steps, seconds, self._reason, seconds >= ALERT_SECONDS)
+        return CommitStall(self._steps, seconds, f"step {cause.step}, {cause.reason}", seconds >= ALERT_SECONDS)

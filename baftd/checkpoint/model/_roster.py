@@ -10,6 +10,8 @@ from typing import Literal, TypeAlias
 from msgspec import Struct, field
 
 ROSTER_FORMAT = 1
+SAVING = -1
+"""The `status` of a report that is "done" but has yet to save the last step, and of a roster that waits for that."""
 
 RunState: TypeAlias = Literal["checking", "unhealthy", "ready", "running", "stopping", "ended", "done", "quit", "left"]
 Role: TypeAlias = Literal["member", "spare", "unhealthy", "evicted", "drained", "lost"]

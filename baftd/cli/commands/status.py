@@ -82,6 +82,7 @@ def run(arguments: argparse.Namespace) -> int:
             reply = request_reply(connection, StatusRequest(job=arguments.job, remains=True), StatusReply)
             # --watch waits for the job to appear, and a fault, a stall or a role matters more than its absence.
             is_notable = any(one.stall or (one.run and one.run.state != "over") for one in reply.progress.values())
+            is_notable |= bool(reply.unsaved)
             if arguments.job and not (reply.jobs or arguments.watch or is_notable or health.describe_faults(reply)):
                 raise _no_job(arguments.job, reply, request_reply(connection, StatusRequest(job=None), StatusReply))
             if arguments.json:
@@ -126,7 +127,7 @@ def _print_status(reply: StatusReply, job: str | None, *, verbose: bool) -> None
     local = {status.job for status in reply.jobs}
     others = {name: progress for name, progress in reply.progress.items() if name not in local}
     for name, progress in others.items():
-        if progress.state in (*health.RUNNING_STATES, "failed"):
+        if progress.state in (*health.RUNNING_STATES, "failed") or name in reply.unsaved:
             print_wrapped(_headline(reply, name, progress.state, progress.step, progress.world))
             for line in (*_progress_lines(progress, reply.node, name), *map(str, health.job_issues(reply, name))):
                 print_wrapped(line, indent=2)

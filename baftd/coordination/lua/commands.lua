@@ -64,6 +64,9 @@ function command.report()
           rank_progress[report.rank], moved[report.rank] = progress, progress
         end
         if report.kind == 'skip' then
+          if report.step > 0 then
+            call('HSET', key('ranks'), 'skip ' .. report.rank, report.step .. ' ' .. report.reason)
+          end
           abort_unreported(report)
         end
         retry_deferred_cadence()

@@ -178,6 +178,16 @@ local function rank_that_missed(step)
   return missed
 end
 
+-- Return why a rank has passed the step without holding it. A skip usually arrives before any shard.
+local function why_missed(rank, step)
+  local skipped, reason = string.match(call('HGET', key('ranks'), 'skip ' .. rank) or '', '^(%d+) (.*)$')
+  local unknown = 'the rank passed this step without a snapshot'
+  if not skipped or tonumber(skipped) < step then
+    return unknown
+  end
+  return tonumber(skipped) == step and reason or unknown .. ', and skipped step ' .. skipped .. ': ' .. reason
+end
+
 -- Abort the rank's newest step if one rank holds it and another has missed it, before any shard is reported.
 local function abort_unreported(report)
   local step = report.passed
@@ -188,7 +198,8 @@ local function abort_unreported(report)
   if rank and is_held(step) then
     rank = holds(',' .. table.concat(report.held, ',') .. ',', step) and rank or report.rank
     open[step] = { parts = 0, plan = '', first = rank }
-    abort_step(step, rank, 'rank ' .. rank .. ': ' .. report.reason, report.reason)
+    local reason = why_missed(rank, step)
+    abort_step(step, rank, 'rank ' .. rank .. ': ' .. reason, reason)
   end
 end
 
@@ -288,7 +299,7 @@ local function on_memory_report(report, rank_progress)
     touch()
     local missed = rank_that_missed(step)
     if missed then
-      abort_step(step, missed, 'rank ' .. missed .. ' passed this step without a snapshot', 'the rank passed this step without a snapshot')
+      abort_step(step, missed, 'rank ' .. missed .. ' passed this step without a snapshot', why_missed(missed, step))
     end
   end
   if entry.dead then

@@ -5,7 +5,8 @@
 --   history          record key -> epoch, quarantine or bad-source record; Python writes and reads these
 --   nodes            node -> the instance ID that it joined with
 --   seats            node -> the ranks whose shards it may hold: ",0,1,"
---   ranks            rank -> its progress: the latest step it has reached, and the steps it holds: "7:,6,7,"
+--   ranks            rank -> its progress: the latest step it has reached, and the steps it holds: "7:,6,7,";
+--                    'skip <rank>' -> the step that it skipped last, and the reason
 --   standings        progress -> the number of ranks with that progress, and one of them: "32 5"
 --   steps            uncommitted step -> {shard count, plan, a rank that used this plan, abort reason}
 --   parts:<e>.<s>    rank -> node and digests of its verified shard

@@ -73,18 +73,14 @@ class CoordinatorHandler:
         elif isinstance(event, CheckpointCommitted):
             self._on_committed(job, event)
         elif isinstance(event, StepAborted):
-            job.counters.add("dead")
-            job.recorder.on_commit_failure("memory")
-            job.incomplete.on_aborted(event.checkpoint, f"rank {event.rank}: {event.reason}", self._context.clock())
-            job.log.info("dead", rank=event.rank, step=event.checkpoint.step, why=event.reason)
-            self._on_step_aborted(job, event.checkpoint, f"rank {event.rank}: {event.reason}")
+            self._on_step_aborted(job, event)
         elif isinstance(event, CheckpointQuarantined):
             job.counters.add("quarantined")
             where = [f"rank {rank} on node {node}" if node else f"rank {rank}, durable" for rank, node in event.ranks]
             step, epoch = event.checkpoint.step, event.checkpoint.epoch
             job.log.error("quarantined", step=step, epoch=epoch, ranks=where, why=event.reason)
-            if job.token is not None and epoch == job.token.epoch:
-                self._on_step_aborted(job, event.checkpoint, event.reason)
+            job.refuse_step(event.checkpoint, event.reason)
+            job.durable.advance()
         elif isinstance(event, CommitWithdrawn):
             job.withdrawn_in = job.token
             job.log.warning("withdrawn", step=event.checkpoint.step, ranks=list(event.ranks), why=event.reason)
@@ -112,7 +108,7 @@ class CoordinatorHandler:
         if event.tier != "durable":
             job.withdrawn_in = None  # a commit needs every rank, so the node is back
         if event.tier == "memory":
-            job.incomplete.on_committed()
+            job.incomplete.on_committed(event.checkpoint)
             job.counters.add("snapshots")
             sealed_at = job.stats.record_commit(event.checkpoint)
             if sealed_at is not None:
@@ -134,8 +130,13 @@ class CoordinatorHandler:
         if job.machine.allocator.is_paced and (view.durable is None or view.durable <= view.peer):
             self._context.tasks.start(job.durable.request(view.token, checkpoint.step), f"durable write of {job.name}")
 
-    def _on_step_aborted(self, job: LocalJob, checkpoint: CheckpointId, reason: str) -> None:
-        if job.stats.aborted is None or checkpoint > job.stats.aborted[0]:
-            job.stats.aborted = (checkpoint, reason)
-        job.durable.requests.on_step_aborted(checkpoint.step, reason)
+    def _on_step_aborted(self, job: LocalJob, event: StepAborted) -> None:
+        step, reason = event.checkpoint.step, f"rank {event.rank}: {event.reason}"
+        job.counters.add("dead")
+        job.recorder.on_commit_failure("memory")
+        job.incomplete.on_aborted(event.checkpoint, reason, self._context.clock())
+        if not job.is_registered(event.rank):  # otherwise the rank has reported it here
+            job.stats.record_skip(event.rank, step, event.reason[:4000])
+        job.log.info("dead", rank=event.rank, step=step, why=event.reason)
+        job.durable.requests.on_step_aborted(step, reason)
         job.durable.advance()

@@ -26,6 +26,7 @@ from baftd.daemon.runtime.clients import Client, ClientState
 from baftd.daemon.runtime.context import DaemonContext
 from baftd.daemon.runtime.wire_convert import read_token, wire_cadence, wire_token
 from baftd.daemon.scheduling.schedules import schedule_from_record, schedule_to_record
+from baftd.daemon.status.health import final_problem
 from baftd.errors import Degraded, Fenced, FormatError, RankError, UsageError, VerificationFailed
 from baftd.memory.slot_file import IMAGE_OFFSET, file_size
 from baftd.wire.messages import (
@@ -55,6 +56,8 @@ __all__ = ["SnapshotHandler", "layout_record", "to_entry"]
 
 SCHEDULE_RESEND_DELAY = 1.0
 """Seconds that a rank may follow an outdated snapshot schedule before it is resent. An update may be in flight."""
+_ROUTINE_SKIPS = frozenset({"no_slot", "no_daemon", "not_divided", "late", "cadence", "pinning", "paused", "asked"})
+"""Kinds of skipped snapshots that a healthy job has too. The trainer reports it if they last."""
 
 
 def to_entry(entry: Entry) -> TensorEntry:
@@ -350,6 +353,7 @@ class SnapshotHandler:
             job.counters.add("torn")
             job.log.warning("seal_refused", rank=rank, step=message.step, why=str(error))
             if plausible:
+                job.refuse_step(CheckpointId(token.epoch, message.step), str(error))
                 job.apply(
                     job.machine.skip(rank, writer, token, message.step, str(error), slot, generation, damaged=True)
                 )
@@ -395,6 +399,9 @@ class SnapshotHandler:
             )
         )  # fmt: skip
         self.authorize(job, client, message.token, message.rank)
+        if message.kind not in _ROUTINE_SKIPS:  # the coordinator aborts nothing if all ranks skip
+            checkpoint, reason = CheckpointId(token.epoch, message.step), f"rank {client.rank}: {message.reason}"
+            job.incomplete.on_aborted(checkpoint, reason, self._context.clock(), is_fault=True)
         if no_slot:
             job.planner.turnaround.on_miss(client.rank, growing=job.machine.allocator.is_growing(client.rank))
 
@@ -464,7 +471,11 @@ class SnapshotHandler:
         client.state = ClientState.FINISHED
         job.apply(job.machine.finish(client.rank, client.writer))
         outcome = await job.durable.wait(Request(Reason.FINISH, token, message.step, client.rank))
-        self._context.server.send(client.peer, job.durable.reply(outcome, message.id))
+        if isinstance(reply := job.durable.reply(outcome, message.id), Saved):
+            if reply.step < message.step:
+                reply.aborted, reply.refused = job.incomplete.newest(token.epoch)
+            job.recorder.record.unsaved = final_problem(job, message, reply) or job.recorder.record.unsaved
+        self._context.server.send(client.peer, reply)
 
     def leave(self, job: LocalJob, client: Client, message: Leave) -> None:
         """Record that the rank exits without finishing. Its slots are kept."""

@@ -15,7 +15,7 @@ from typing import NamedTuple, Protocol
 
 from baftd.checkpoint.health.node_loss import ReplicationMonitor
 from baftd.checkpoint.health.stalls import CommitStallTracker
-from baftd.checkpoint.model.ids import FencingToken, WriterId
+from baftd.checkpoint.model.ids import CheckpointId, FencingToken, WriterId
 from baftd.checkpoint.model.metadata import EpochMetadata, ShardInventory
 from baftd.checkpoint.model.records import Effects, Record, token_from_record
 from baftd.checkpoint.model.slot_state import SlotState
@@ -279,6 +279,21 @@ class LocalJob:
         """Return the job's highest known step, with or without a snapshot. Lost steps are counted from it."""
         return max(self.machine.history.highest_step, self.planner.latest_step + 1)
 
+    def refuse_step(self, checkpoint: CheckpointId, reason: str) -> None:
+        """Report to the trainers and to `baftd status` that a sealed snapshot of the current attempt is unusable."""
+        if self.token is None or checkpoint.epoch != self.token.epoch:
+            return
+        self.durable.requests.on_step_aborted(checkpoint.step, reason)
+        if checkpoint.step > self.committed_step:  # otherwise one copy of an existing checkpoint is damaged
+            self.incomplete.on_refused(checkpoint, reason, self.context.clock())
+            self.stats.last_skip = f"step {checkpoint.step}: {reason[:4000]}"
+
+    @property
+    def committed_step(self) -> int:
+        """Return the newest step that is committed in any tier, or 0."""
+        view = self.view
+        return max((one.step for one in (view.committed, view.peer, view.durable) if one), default=0) if view else 0
+
     def _execute(self, command: NodeCommand) -> None:
         if isinstance(command, CoordinatorCommand):
             self._outbox.put(command)
@@ -324,6 +339,10 @@ class LocalJob:
             self.log.warning(
                 "shard_dropped", rank=command.rank, step=step, epoch=command.checkpoint.epoch, why=command.reason
             )
+            table = self.machine.tables.get(command.rank)
+            is_duplicate = table is not None and self.token is not None and step in table.live_steps(self.token)
+            if step > self.committed_step and not is_duplicate:
+                self.refuse_step(command.checkpoint, command.reason)
         elif isinstance(command, NodeSuperseded):
             self.log.error("superseded", why="another daemon is running with this node name", node=self.context.node)
         else:

@@ -116,7 +116,7 @@ class ActivityRecorder:
         record = self.record
         record.enter_epoch(self._machine.history.epoch)
         record.outcome, record.step, record.step_wait = None, step, 0.0
-        record.stepped_at, record.failure = None, None
+        record.stepped_at, record.failure, record.unsaved = None, None, ""
         farthest = next((tier for tier in reversed(TIERS) if tier in tiers), None)
         event = ResumeEvent(time.time(), step, farthest or "none", seconds)
         if farthest is None:  # a removed job's name may be reused, and with it the IDs of its checkpoints
@@ -240,7 +240,8 @@ class ActivityRecorder:
             error: The reason that it gave, which is usually an exception.
         """
         if client.token is None:
-            if any(one.is_training for one in self._clients.of_job(client.job)):
+            running = (ClientState.TRAINING, ClientState.FINISHED) if self.outcome is None else (ClientState.TRAINING,)
+            if any(one.alive and one.state in running for one in self._clients.of_job(client.job)):
                 return  # a second start of a running job, which was refused
             if orderly and not client.resume.requested_at:
                 return  # it only attached

@@ -178,6 +178,7 @@ class JobSaver:
                 hint=f"`baftd list --job {name}` shows what it has left.",
             )
         reply.running = False
+        reply.divergence = str(history.divergence(CheckpointId(reply.epoch, reply.step)) or "")[:4000]
         return reply
 
     # ------------------------------------------------------------------ durable tier

@@ -115,6 +115,8 @@ class JobActivity(Struct, kw_only=True):
     """The most seconds between two steps of the attempt, without pauses."""
     failure: RankDeath | None = None
     """The first rank that failed in the newest attempt."""
+    unsaved: str = ""
+    """Why the last step of a finished attempt is unsaved or not finite."""
     step_seconds: float = 0.0
     stride: int = 1
     """The typical number of steps from one step boundary to the next."""
@@ -150,7 +152,7 @@ class JobActivity(Struct, kw_only=True):
         """Record that ranks of `epoch` run on this node."""
         if epoch != self.epoch:
             self.epoch, self.outcome, self.step, self.paused_ranks = epoch, None, 0, set()
-            self.stepped_at, self.longest_gap, self.failure = None, 0.0, None
+            self.stepped_at, self.longest_gap, self.failure, self.unsaved = None, 0.0, None, ""
 
     def record_snapshot_time(self, checkpoint: CheckpointId, saved_at: float) -> None:
         """Remember when a snapshot was taken."""

@@ -22,8 +22,6 @@ class StepStats:
     skip_reasons: dict[int, str] = field(default_factory=dict)
     first_sealed_at: dict[CheckpointId, int] = field(default_factory=dict)
     """Uncommitted step -> time of its first seal on this node, in CLOCK_MONOTONIC nanoseconds."""
-    aborted: tuple[CheckpointId, str] | None = None
-    """The newest checkpoint that can no longer be committed, and the reason."""
     failed_attempt: tuple[FencingToken | None, BaftError] | None = None
     """The job's token when an attempt last failed to start, and the error. Cleared by the next commit."""
 

@@ -11,9 +11,10 @@ from baftd.checkpoint.recovery.planner import format_ranks
 from baftd.daemon.job.local_job import LocalJob
 from baftd.daemon.runtime.clients import ClientState
 from baftd.daemon.runtime.faults import FaultTable
+from baftd.wire.messages import Finish, Saved
 from baftd.wire.messages.training import Problem
 
-__all__ = ["host_problems", "job_problems"]
+__all__ = ["final_problem", "host_problems", "job_problems"]
 
 DURABLE_GRACE = 60.0
 """Seconds after which a single failed durable write is reported, unless a later write has succeeded."""
@@ -37,8 +38,30 @@ def host_problems(faults: FaultTable) -> list[Problem]:
     ]
 
 
+def final_problem(job: LocalJob, request: Finish, saved: Saved) -> str:
+    """Return why a job that has finished with `saved` lacks its last step, or "" if it does not."""
+    if divergence := job.divergence.problem:
+        return divergence[:4000]
+    refusal = _refusal(job)
+    if saved.step >= request.step or (request.is_optional and not refusal):
+        return ""
+    cause = saved.aborted[1] if saved.aborted and saved.aborted[0] == request.step else job.stats.last_skip
+    return (refusal or f"the last step, {request.step}, was not saved: {cause or 'it had no snapshot'}")[:4000]
+
+
+def _refusal(job: LocalJob) -> str:
+    """Describe the newest refused step, unless a commit has followed it."""
+    _, refused = job.incomplete.newest(job.machine.history.epoch)
+    if refused is None or refused.step <= job.committed_step:
+        return ""
+    return f"step {refused.step} was not saved: {refused.reason}"
+
+
 def _commit_problems(job: LocalJob) -> Iterator[Problem]:
-    """Yield the stall that ranks of the current attempt have reported, unless a commit has ended it."""
+    """Yield a refused step, or the stall that ranks of the current attempt have reported, until a commit follows."""
+    if refusal := _refusal(job):
+        yield Problem("no_commit", refusal)
+        return
     view = job.view
     committed = view.committed.step if view is not None and view.committed is not None else 0
     stalls = {

@@ -31,6 +31,7 @@ from baftd.wire.messages import (
 )
 from baftd.wire.messages._roster import RosterReply
 from baftd.wire.server import Peer
+from baftd.wire.messages.training import Problem
 
 __all__ = ["QueryHandler"]
 
@@ -70,9 +71,10 @@ class QueryHandler:
             return pong
         client.stall, client.waiting = ping.stall, ping.waiting
         job.recorder.on_heartbeat(client, ping)
-        aborted = job.stats.aborted
-        if aborted is not None and aborted[0].epoch == client.token.epoch:
-            pong.aborted = (aborted[0].step, aborted[1][:4000])
+        if (placement := job.replicas.placement).warning:
+            pong.problems.append(Problem("host_domain", placement.warning, fatal=False))
+            placement.warning = ""
+        pong.aborted, pong.refused = job.incomplete.newest(client.token.epoch)
         try:
             if (effects := job.machine.allocator.set_unpinned(client.rank, ping.unpinned)) is not None:
                 job.apply(effects)

@@ -177,6 +177,8 @@ class StatusReporter:
         for name, record in self._context.activity.records.items():
             if name in found:
                 found[name] = replace(found[name], goodput=record.ledger.goodput, restarts=record.ledger.restarts)
+                if record.unsaved and here in found[name].nodes and record.state == "finished":
+                    reply.unsaved[name] = record.unsaved
         remote = [name for name in found if here not in by_job[name] and found[name].state in RUNNING_STATES]
         remote += [name for name in found if here not in by_job[name] and found[name].state == "failed"]
         reply.progress = {name: one for name, one in found.items() if here in by_job[name] or name in remote[:MAX_JOBS]}

@@ -241,6 +241,9 @@ class Saved(Message, tag="saved"):
     tier: Tier
     path: Text = ""
     note: Text = ""
+    aborted: tuple[Count, Text] | None = None
+    refused: tuple[Count, Text] | None = None
+    """As in `Pong`. They are set only if `Finish` gets an earlier step than it has asked for."""
 
 
 # Names from release 0.1.0, kept for compatibility.

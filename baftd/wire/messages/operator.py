@@ -333,6 +333,8 @@ class StatusReply(Message, tag="status_reply"):
     """With those too: the nodes that count as alive but did not report their faults and jobs, and why."""
     progress: dict[Job, JobProgress] = {}
     """Whether each job trains: those that this node knows, and those that run or have failed on other nodes."""
+    unsaved: dict[Job, Text] = {}
+    """The jobs that have finished on this node with a last step that is unsaved or not finite, and the reason."""
 
 
 class ShardLocations(Struct):

@@ -64,3 +64,5 @@ class SaveReply(Message, tag="save_reply"):
     pin: Text = ""
     note: Text = ""
     """Why less was done than requested."""
+    divergence: Text | None = None
+    """Which tensor is not finite, or "" if none. None for a running job, and from daemons up to 0.4.0."""

@@ -246,6 +246,8 @@ class Finish(Message, tag="finish"):
     token: WireToken
     rank: Rank
     step: Count
+    is_optional: bool = False
+    """The step was left out on purpose, so the job may end with an earlier checkpoint."""
 
 
 class TerminationNotice(Message, tag="told"):
@@ -324,6 +326,8 @@ class Pong(Message, tag="pong"):
     problems: list[Problem] = []
     aborted: tuple[Count, Text] | None = None
     """The newest step that can no longer be committed, and the reason."""
+    refused: tuple[Count, Text] | None = None
+    """The newest step whose sealed snapshot was refused or quarantined, and the reason."""
 
 
 # Names from release 0.1.0, kept for compatibility.

@@ -41,20 +41,29 @@ class StallDetector:
 
     def __init__(self) -> None:
         self.shard_bytes = 0
+        self.failure: tuple[int, str] | None = None
+        """The newest failed snapshot that no commit has followed, and its description."""
         self._reset(0)
 
     def _reset(self, committed: int) -> None:
         self.stall: Stall | None = None
         self.failures = 0
-        self._committed = committed
-        self.reason = _NOT_COMMITTED
-        """Why the last due snapshot was not committed."""
+        self.committed = committed
+        self.first_failed_step = inf
+        if self.failure is not None and self.failure[0] <= committed:
+            self.failure = None
+        self._abort = self._backpressure = ""
         self._waited = 0.0
         self._first_due = self._last_due = self._first_failure = inf
 
+    @property
+    def reason(self) -> str:
+        """Why snapshots are not committed. A busy slot comes last, because the other causes lead to one."""
+        return self.failure[1] if self.failure else self._abort or self._backpressure or _NOT_COMMITTED
+
     def record_commit(self, step: int) -> None:
         """Record the newest step that can be restored."""
-        if step > self._committed:
+        if step > self.committed:
             self._reset(step)
 
     def record_due(self, step: int, now: float) -> None:
@@ -70,21 +79,27 @@ class StallDetector:
 
     def record_skip(self, step: int, kind: str, reason: str, now: float) -> None:
         """Record that the snapshot of `step` was skipped or dropped."""
-        failed = kind not in BACKPRESSURE
-        if failed or not self.failures:
-            self.reason = f"step {step} was skipped ({kind}): {reason}"
-        if failed:
-            self.failures += 1
-            self._first_failure = min(self._first_failure, now)
-            is_lasting = self.failures >= MIN_FAILURES and now - self._first_failure >= FAILURE_SECONDS
-            if is_lasting or kind in PERMANENT:
-                self.mark_stalled(step)
+        description = f"step {step} was skipped ({kind}): {reason}"
+        if kind in BACKPRESSURE:
+            self._backpressure = description
+            return
+        self.failure = (step, description)
+        self.failures += 1
+        self._first_failure, self.first_failed_step = min(self._first_failure, now), min(self.first_failed_step, step)
+        is_lasting = self.failures >= MIN_FAILURES and now - self._first_failure >= FAILURE_SECONDS
+        if is_lasting or kind in PERMANENT:
+            self.mark_stalled(step)
+
+    def record_abort(self, step: int, reason: str) -> None:
+        """Record the daemon's reason why `step` cannot be committed, which may concern another rank."""
+        if step > self.committed:
+            self._abort = f"step {step} was aborted: {reason}"
 
     def mark_stalled(self, step: int) -> None:
         """Consider the job stalled until its next commit."""
-        since = f" since step {self._committed}" if self._committed else ""
+        since = f" since step {self.committed}" if self.committed else ""
         message = f"no checkpoint has been committed{since} and training is at step {step}: {self.reason}"
-        self.stall = Stall(self._committed, message[:4000])
+        self.stall = Stall(self.committed, message[:4000])
 
 
 class ProblemReporter:

@@ -6,6 +6,7 @@ The I/O thread updates it. The training thread reads it under a lock that is hel
 from __future__ import annotations
 
 import os
+import re
 import threading
 import time
 from collections import OrderedDict
@@ -49,6 +50,7 @@ from baftd.wire.messages import (
     Restored,
     Resume,
     ResumePlan,
+    Saved,
     Seal,
     Skip,
     SnapshotRequest,
@@ -135,6 +137,8 @@ class SessionState(ConnectionHandler):
         """Guarded by `changed`."""
         self.aborted: tuple[int, str] | None = None
         """The newest step that can no longer be committed, and the reason."""
+        self.refusal = (0, "")
+        """The newest step whose sealed snapshot the daemon has refused or quarantined, and the reason."""
         self._daemon_problems: list[Problem] = []
         self.refused = 0
         """Number of one-way messages that the daemon rejected."""
@@ -387,8 +391,22 @@ class SessionState(ConnectionHandler):
         with self.changed:
             # Every rank detects a stall itself, and learns of its end sooner than from a heartbeat.
             self._daemon_problems = [problem for problem in problems if problem.kind != "no_commit"]
-            self.aborted = pong.aborted
+        self.record_failed_steps(pong)
+
+    def record_failed_steps(self, reply: Pong | Saved) -> None:
+        """Record why steps were not committed. Warn about a refused one, unless the last had the same reason."""
+        with self.changed:
+            known, self.aborted = self.refusal, reply.aborted
+            if reply.aborted is not None:
+                self.progress.record_abort(*reply.aborted)
+            if reply.refused is not None and reply.refused[0] >= known[0]:
+                self.refusal = reply.refused
+            step, reason = self.refusal
+            if step > max(known[0], self.progress.committed):
+                self.progress.record_skip(step, "refused", reason, time.monotonic())
             self.changed.notify_all()
+        if re.sub(r"[0-9]+", "#", reason) != re.sub(r"[0-9]+", "#", known[1]):
+            self._log.warning("skipped", step=step, kind="refused", why=reason)
 
     def on_connected(self, welcome: Welcome) -> None:
         self._hold_lock(welcome.lock_path and self._mount.path(welcome.lock_path))

@@ -87,6 +87,12 @@ class CheckProbe:
         if is_last:
             self._wait_for_kill()
 
+    def failed(self, step: int, reason: str, *, is_refused: bool) -> None:
+        """Report why `step` was not saved. An older check shows this record as a warning."""
+        fields = {"step": str(step), "why": _valid(reason), "kind": "refused" if is_refused else "skipped"}
+        if self._plan.job in (None, self._job):
+            self._write(protocol.Logged(self._job, self._rank, "not_checked", fields))
+
     def finishing(self) -> None:
         """End the run if the checked job is complete. What follows, such as exporting the model, is not needed."""
         if self._is_checked():

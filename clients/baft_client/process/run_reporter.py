@@ -24,7 +24,7 @@ from baftd.supervision.rank_file import (
     RankFlag,
     RankIdentity,
 )
-from baftd.supervision.rank_state import MAX_TRACEBACK, Phase, Probe, RankError
+from baftd.supervision.rank_state import MAX_TRACEBACK, Phase, Probe, RankError, RankResult
 from baftd.system.fast_exit import exit_after_handlers, has_crashed
 from baftd.telemetry import Logger, get_logger
 
@@ -116,6 +116,14 @@ class RunReporter:
             call_with_deadline("rank error", partial(file.set_error, record), FLAG_TIMEOUT)
         except OSError as problem:
             self._log.warning("run_unreachable", why=str(problem), note="`baftd run` cannot keep the traceback")
+
+    def ended(self, result: RankResult) -> None:
+        """Report what became of the last step. Call this before `close`."""
+        if self._file is not None:
+            try:
+                call_with_deadline("rank result", partial(self._file.set_result, result), FLAG_TIMEOUT)
+            except OSError as error:
+                self._log.warning("run_unreachable", why=str(error), note="`baftd run` knows only this rank's step")
 
     def audited(self, passed: bool) -> None:
         """Report the first audit that has passed, or has found an untracked write. Any thread may call this."""

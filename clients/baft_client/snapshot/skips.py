@@ -32,6 +32,8 @@ class SkipReporter:
         self._warned: set[str] = set()
         self.last_skip = (-1, "")
         """Step and reason of the latest skipped snapshot."""
+        self.omitted_step = -1
+        """The latest step that was skipped because the script's state was not, or no longer, that of a whole step."""
         self._outages = 0
         self._pending: BaftError | None = None
         self._log = get_logger("client").bind(job=state.identity.job, rank=state.identity.rank)
@@ -66,6 +68,8 @@ class SkipReporter:
             warn: If False, log at debug level only. A later skip of this kind still warns.
         """
         self.last_skip = (step, reason)
+        if state_changed or (expected and kind in ("asked", "paused")):
+            self.omitted_step = step
         if not expected:
             with self._state.changed:
                 self._state.progress.record_skip(step, kind, reason, time.monotonic())

@@ -15,8 +15,8 @@ def test_steps_in_a_row_are_counted_until_one_is_complete() -> None:
     )
     steps.on_aborted(CheckpointId(1, 9), "rank 3: torn", 1 + ALERT_SECONDS)
     assert steps.current(1) == CommitStall(MIN_STALLED_STEPS + 1, ALERT_SECONDS, "step 9, rank 3: torn", True)
-    steps.on_committed()
-    steps.on_aborted(CheckpointId(1, 10), "rank 2: no room", 80.0)
+    steps.on_committed(CheckpointId(1, 10))
+    steps.on_aborted(CheckpointId(1, 11), "rank 2: no room", 80.0)
     assert steps.current(1) is None
 
 

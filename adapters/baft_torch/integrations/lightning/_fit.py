@@ -196,7 +196,10 @@ class FitHooks:
         with self._defer_sigterm():
             on_advance_end(fetcher)
         stepped, self._previous_global_step = trainer.global_step > self._previous_global_step, trainer.global_step
-        if self._accumulation.in_progress() or not stepped:
+        is_accumulating = self._accumulation.in_progress() or not stepped
+        if self.checkpointer is not None:
+            self.checkpointer._session._shutdown.is_accumulating = is_accumulating
+        if is_accumulating:
             if not trainer.global_step and self.checkpointer is not None and self.checkpointer.updates:
                 self._warn(
                     "no_global_step",
