@@ -53,7 +53,7 @@ from baft_torch._state.torchrec_tables import is_model_parallel
 from baft_torch._state.unsaved import TorchObjects
 from baft_torch._state.unwrap import OptimizerSet
 from baft_torch._state.watch import PLAIN_READS
-from baft_torch._state.weight_samples import WeightSamples
+from baft_torch._state.weight_samples import WeightSampler
 from baft_torch._util.patching import MethodHooks
 from baftd.errors import Degraded, UsageError
 from baftd.pipeline.events import EventKind
@@ -146,6 +146,7 @@ class Checkpointer(LoopCheckpointer):
         self._resume_step = 0
         self._count = 1
         self._pinned_buffers = PinnedBuffers()
+        self._weight_sampler = WeightSampler()
         self._accumulates = False
         """True if the last step without an update ended with nonzero gradients."""
         self._epoch_checks = EpochLoopChecks(
@@ -462,6 +463,8 @@ class Checkpointer(LoopCheckpointer):
         if problem is not None and self._session.strict and self._hooks.updates:
             self._pending = problem
         super()._end_step(step + self._count - 1)
+        if self._begun:
+            self._weight_sampler.release()
         if not self._hooks.updates or self._since_resume <= 2:
             self._watch_attributes()
 
@@ -596,7 +599,7 @@ class Checkpointer(LoopCheckpointer):
 
     def _sample_weights(self) -> Callable[[int, float | None], bool]:
         with self._barrier_lock:
-            return WeightSamples(self._state.sampled_weights).differ
+            return self._weight_sampler.take(self._state.sampled_weights).differ
 
     def _has_fetched(self) -> bool:
         return self._data.cursor.has_fetched or (self._data.attached is not None and self._data.attached.has_fetched)

@@ -5,7 +5,7 @@ The check writes one `Plan`. Each session appends records to a file of its own, 
 
 from __future__ import annotations
 
-from typing import TypeAlias
+from typing import Literal, TypeAlias
 
 from msgspec import Struct
 
@@ -15,6 +15,7 @@ __all__ = [
     "RECORDS_SUFFIX",
     "Attached",
     "Committed",
+    "EpochLoop",
     "Finished",
     "LiveObject",
     "Logged",
@@ -42,6 +43,8 @@ class Plan(Struct, frozen=True, kw_only=True):
     """Stop after this many saved steps."""
     last_step: int | None = None
     """Stop at the first saved step that is not below this one."""
+    epoch_loop: Literal["", "report", "skip"] = ""
+    """Send `EpochLoop`, which older checks cannot read; or yield nothing from `batches()` and stop at its next call."""
 
 
 class _Record(Struct, frozen=True, tag=True):
@@ -91,6 +94,10 @@ class Committed(_Record, frozen=True):
     is_last: bool
 
 
+class EpochLoop(_Record, frozen=True):
+    """The script calls `batches()` once per epoch."""
+
+
 class Finished(_Record, frozen=True):
     """The rank is about to finish the job, and waits for SIGKILL instead."""
 
@@ -102,4 +109,4 @@ class Logged(_Record, frozen=True):
     fields: dict[str, str]
 
 
-Record: TypeAlias = Attached | Resumed | State | Observed | Committed | Finished | Logged
+Record: TypeAlias = Attached | Resumed | State | Observed | Committed | EpochLoop | Finished | Logged

@@ -129,9 +129,17 @@ SECTIONS: dict[str, dict[str, Entry]] = {
             "After a resume within a training epoch, the code at the top of the loop changed the state a second time.",
             "Put that code under `if not ckpt.epoch_started:`.",
         ),
+        "empty_epoch": Entry(
+            "The script failed after resuming a training epoch with no batch left, so the loop body assigned nothing.",
+            "Skip the code that needs those values, as in [this loop](pytorch.md#work-at-the-end-of-an-epoch).",
+        ),
         "late_state": Entry(
             "The final checkpoint may count a batch that was fetched but not trained.",
             "Test the step limit before fetching the next batch.",
+        ),
+        "epoch_counter_inferred": Entry(
+            "A key in `extra` is named like an epoch counter, so the final checkpoint has changes from after its step.",
+            "End the last training epoch with `ckpt.save(durable=False)`, or test the step limit before each fetch.",
         ),
         "rolled_back": Entry(
             "The optimizer's step counter went back, but baftd's step did not.",

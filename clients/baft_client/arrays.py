@@ -31,7 +31,7 @@ import numpy as np
 import numpy.typing as npt
 
 from baft_client._counts import to_count
-from baft_client.adapter._last_step import StepRecorder, has_new_epoch
+from baft_client.adapter._last_step import LastStep, SaveRequest, StateChanged
 from baft_client.adapter._unsaved.live import ArrayObjects, LiveObjects
 from baft_client.adapter.loading import load_own_shard, load_resharded, read_aux_states
 from baft_client.adapter.watch import array_addresses, hash_arrays
@@ -196,7 +196,7 @@ class ArrayCheckpointer:
         self._step = self._resumed_step = 0
         self._updates = 0
         self._changed = True  # since the last boundary
-        self._recorder = StepRecorder(session._state, session.settings.overhead_budget)
+        self._newest_step = LastStep(session, lambda event, reason: self._log.warning(event, reason=reason), None)
 
     @property
     def counters(self) -> Counters:
@@ -272,6 +272,7 @@ class ArrayCheckpointer:
         self.session.restored()
         self._step = self._resumed_step = max(resumed.step, initial_step)
         self._updates, self._changed = resumed.updates, False
+        self._newest_step.counters.start(self.extra_restored or self._extra)  # a function may not be callable yet
         return self._step
 
     def _load(self, image: ShardReader | DedupShardReader) -> None:
@@ -337,11 +338,12 @@ class ArrayCheckpointer:
         """
         self._step += 1
         self._live.report(self._step)
-        self._recorder.begin_boundary()
+        self._newest_step.begin()
         state = self._collect(), self._aux_state()
         outcome = self._boundary(*state, force=False)
+        self._newest_step.observe(state[1])
         if outcome.kind is not OutcomeKind.BEGAN:
-            self._recorder.take(lambda: state)
+            self._newest_step.record(lambda: state)
         return outcome
 
     def _collect(self) -> Sequence[Source]:
@@ -389,7 +391,8 @@ class ArrayCheckpointer:
         check_pin(pin, durable=durable)
         if pin is not None and self.session.taken(self._step):
             self.session.update_small(self._aux_state())
-        self._force_snapshot(timeout, rewind=pin is None and current_error() is not None)
+        request: SaveRequest = "save" if current_error() is None else "finish"  # a handler ends the run
+        self._force_snapshot(timeout, request if pin is None else "pin")
         return self.session.save(durable=durable, timeout=timeout, pin=pin)
 
     def finish(self, timeout: float | None = None) -> Saved | None:
@@ -404,15 +407,11 @@ class ArrayCheckpointer:
         Raises:
             BaftError: In strict mode, finishing failed.
         """
-        self._force_snapshot(timeout, rewind=True)
+        self._force_snapshot(timeout, "finish")
         return self.session.finish(timeout)
 
-    def _force_snapshot(self, timeout: float | None, *, rewind: bool) -> None:
-        """Snapshot the current step if it was not due or had no slot or daemon.
-
-        All ranks call this at the same step. With `rewind`, `extra` and the volatile arrays are saved as they were at
-        `step()`, unless the script has completed an epoch since.
-        """
+    def _force_snapshot(self, timeout: float | None, request: SaveRequest) -> None:
+        """Snapshot the current step if it was not due or had no slot or daemon. All ranks call this at that step."""
         step, session = self._step, self.session
         if not step or session.taken(step) or session.gone(step):
             return
@@ -420,19 +419,16 @@ class ArrayCheckpointer:
             return  # the checkpoint that was loaded, baftd's or the script's, already holds this step
         session.reach(timeout)
         if self._changed:
-            session.skip(step, "the arrays have changed since the step boundary", force=True)
+            session.skip(step, "the arrays have changed since the step boundary", force=True, expected=True)
             return
-        sources, aux_state, record = self._collect(), self._aux_state(), self._recorder.record
-        if record is not None:
-            rewind = rewind and not has_new_epoch(record.aux_state(), aux_state)
-            if name := record.find_write(sources, stable_only=not rewind):
-                if not session.save_standby():
-                    reason = f"array {name!r} has changed since the step boundary. Save the step before changing it"
-                    session.skip(step, reason, force=True)
-                return
-            if rewind:
-                sources, aux_state = record.rewind(sources), record.aux_state()
-        self._boundary(sources, aux_state, force=True)
+        try:
+            sources, aux_state = self._newest_step.select(request, self._collect(), self._aux_state())
+        except StateChanged as changed:
+            if not session.save_standby():
+                reason = f"{changed} has changed since the step boundary. Save the step before changing it"
+                session.skip(step, reason, force=True, expected=True)
+        else:
+            self._boundary(sources, aux_state, force=True)
 
     def close(self) -> None:
         """Disconnect without finishing the job. In-memory checkpoints are kept."""

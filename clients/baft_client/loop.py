@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import traceback
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from time import monotonic_ns, perf_counter
 from types import TracebackType
@@ -18,7 +18,7 @@ from typing import Any, Literal, Protocol, TypeVar
 
 from baft_client._counts import to_count
 from baft_client.adapter._large_tensors import LargeTensors, LiveState
-from baft_client.adapter._last_step import ROUNDING_ULPS, StepRecorder, has_new_epoch
+from baft_client.adapter._last_step import LastStep, SaveRequest, StateChanged
 from baft_client.adapter._legacy_hooks import LegacyHooks
 from baft_client.adapter._saved_tensors import SavedTensors
 from baft_client.adapter._unsaved.live import ArrayObjects, LiveObjects
@@ -26,7 +26,7 @@ from baft_client.adapter.accumulation import AccumulationTracker
 from baft_client.adapter.extra import ExtraState
 from baft_client.connection.auto_attach_report import is_auto_attached, record_problem
 from baft_client.device import script_errors
-from baft_client.process.exit_reason import current_error, describe_error
+from baft_client.process.exit_reason import describe_error
 from baft_client.restore.dedup_reader import DedupShardReader
 from baft_client.restore.shard_reader import ShardReader
 from baft_client.session import Session, check_pin
@@ -44,7 +44,6 @@ from baft_client.source import (
     Source,
     freeze_identities,
 )
-from baftd.checkpoint.serialization.state_tree import encode
 from baftd.errors import BaftError, Degraded, StateTreeError, UnsupportedTensor, UsageError
 from baftd.pipeline.events import EventKind
 from baftd.pipeline.schedules import build
@@ -56,7 +55,6 @@ FENCE_CHECK_STEPS = 100
 """Number of steps at the start of a run that are checked for writes after a manual `fence()`."""
 
 CaptureReason = Literal["scheduled", "unscheduled", "pin"]
-_Request = Literal["finish", "save", "pin"]
 _CHANGED = (
     "{} has changed since the step boundary. Call ckpt.save() or ckpt.finish() before loading averaged or other "
     "weights, or swap them in and back inside ckpt.paused()"
@@ -141,11 +139,9 @@ class LoopCheckpointer(LegacyHooks, ABC):
         self._accumulation = AccumulationTracker()
         self._fingerprint: object = None
         """Fingerprint of the tensors at the last step boundary. While it is unchanged, that step can still be saved."""
-        self._step_recorder = StepRecorder(session._state, session.settings.overhead_budget)
         self._large_tensors, self._saved_tensors = LargeTensors(), SavedTensors()
-        self._weights_differ: Callable[[int, float | None], bool] | None = None
-        self._paused_since_boundary = False
-        self._save_request: _Request = "save"
+        self._newest_step = LastStep(session, self._warn_once, self._large_tensors)
+        self._save_request: SaveRequest = "save"
         """The call that is forcing a snapshot."""
         self._iterator_names: Sequence[str] = ()
         """The items of the auxiliary state's "extra" that hold a data position."""
@@ -167,6 +163,7 @@ class LoopCheckpointer(LegacyHooks, ABC):
         `_capture_aux_state` may then return `extra.borrow()` as the item "extra", beside an integer "format".
         """
         self._iterator_names, extra.saved_tensors = extra.iterators, self._saved_tensors
+        self._newest_step.counters = extra._counters
 
     # ------------------------------------------------------------ implemented by adapters
 
@@ -365,12 +362,11 @@ class LoopCheckpointer(LegacyHooks, ABC):
         self._since_resume += 1
         if self._live_objects is not None:
             self._live_objects.report(step)
-        self._step_recorder.begin_boundary()
-        self._weights_differ, self._paused_since_boundary = None, False
+        self._newest_step.begin()
         try:
             self._boundary()
             if not self._begun:
-                self._weights_differ = self._sample_weights()
+                self._newest_step.weights_differ = self._sample_weights()
         except BaftError as problem:
             self._handle_error(problem)
         self._large_tensors.sources = ()  # they may be temporary results of a state_dict()
@@ -414,7 +410,7 @@ class LoopCheckpointer(LegacyHooks, ABC):
             same = self._state_fingerprint() == self._fingerprint
             yield
         if same:  # the block has restored the swapped weights
-            self._fingerprint, self._paused_since_boundary = self._state_fingerprint(), True
+            self._fingerprint, self._newest_step.was_paused = self._state_fingerprint(), True
         self._raise_pending()
 
     def save(self, *, durable: bool = True, timeout: float | None = None, pin: str | None = None) -> str:
@@ -461,10 +457,14 @@ class LoopCheckpointer(LegacyHooks, ABC):
         if self._step is not None:
             self._save_request = "finish"
             self._force_snapshot(timeout)
-            self._session.finish(timeout)
+            uncounted = None
             if not self._since_resume and self._hooks.updates != self._updates_at_boundary:
                 hint = "Call ckpt.step() at the end of every training step."
-                self._handle_error(Degraded("the optimizer ran, but no checkpoint was taken.", hint=hint))
+                uncounted = Degraded("the optimizer ran, but no checkpoint was taken.", hint=hint)
+                self._session._shutdown.uncounted = str(uncounted)
+            self._session.finish(timeout)
+            if uncounted is not None:
+                self._handle_error(uncounted)
                 self._raise_pending()
 
     def close(self) -> None:
@@ -630,7 +630,7 @@ class LoopCheckpointer(LegacyHooks, ABC):
             session.pass_by(self._step)
             is_readable = self._state_was_read and not self._is_unsavable and session._on_demand.enabled
             if is_readable and session._state.is_active and self._can_record():
-                self._record_step(self._read_for_record)
+                self._newest_step.record(self._read_unscheduled)
             return
         reason = "an optimizer update started but did not finish" if interrupted else self._skip_reason()
         if reason and not due:
@@ -640,7 +640,7 @@ class LoopCheckpointer(LegacyHooks, ABC):
             expected = not interrupted and self._accumulation.explains_skip(self._identities, began)
             if not (expected or hooks.updates):
                 reason += ". Check that the optimizer passed to attach() is the one that the loop steps"
-            self._skip(reason, force=force, expected=expected)
+            self._skip(reason, force=force, expected=expected or (force and not interrupted))
             return
         if due:
             self._accumulation.record_snapshot()
@@ -657,29 +657,29 @@ class LoopCheckpointer(LegacyHooks, ABC):
             return
         if force:
             try:
-                sources, small = self._rewind_to_boundary(sources, small)
-            except (Degraded, StateTreeError) as error:
-                self._save_standby_or_skip(error.message)
+                sources, small = self._newest_step.select(
+                    self._save_request, sources, small, iterators=self._iterator_names,
+                    has_fetched=self._has_fetched(), is_between_epochs=self._is_between_epochs(),
+                )  # fmt: skip
+            except (StateChanged, Degraded, StateTreeError) as error:
+                self._save_standby_or_skip(error)
                 return
+        else:
+            self._newest_step.observe(small)
         outcome = session.boundary(
             self._step, hooks.updates, self._large_tensors.append_to(sources), self._large_tensors.describe_in(small),
             recheck=self._identities, force=force, gathered=perf_counter() - began, stopwatch=stopwatch,
         )  # fmt: skip
         self._begun = outcome.kind is OutcomeKind.BEGAN
         if not (self._begun or force):
-            self._record_step(lambda: (sources, small))
+            self._newest_step.record(lambda: (sources, small))
 
-    def _record_step(self, read: Callable[[], tuple[Sequence[Source], object]]) -> None:
-        """Take a `StepRecord`. Its budget also covers the large tensors in `extra`."""
-
-        def read_all() -> tuple[Sequence[Source], object]:
-            sources, small = read()
-            if isinstance(small, dict) and isinstance(small.get("extra"), LiveState):  # not from `_collect_state`
-                small = self._large_tensors.extract(small)
-            self._large_tensors.record()
-            return sources, small
-
-        self._step_recorder.take(read_all)
+    def _read_unscheduled(self) -> tuple[Sequence[Source], object]:
+        sources, small = self._read_for_record()
+        if isinstance(small, dict) and isinstance(small.get("extra"), LiveState):  # not from `_collect_state`
+            small = self._large_tensors.extract(small)
+        self._newest_step.observe(small)
+        return sources, small
 
     def _update_snapshot(self) -> None:
         """Put the current auxiliary state and tensors of `extra` into this step's snapshot: both or neither."""
@@ -754,67 +754,25 @@ class LoopCheckpointer(LegacyHooks, ABC):
         session, step = self._session, self.steps
         if self._since_resume and not session.taken(step) and not session.gone(step):
             session.reach(timeout)
-            if reason := self._find_change(timeout):
-                self._save_standby_or_skip(reason)
+            try:
+                if self._has_changed():
+                    raise StateChanged("the state")
+                self._newest_step.check_weights(timeout)
+            except (StateChanged, Degraded) as error:
+                self._save_standby_or_skip(error)
             else:
                 self._boundary(force=True)
         self._large_tensors.sources = ()
         self._fence_nothrow()
         self._raise_pending()
 
-    def _save_standby_or_skip(self, reason: str) -> None:
-        if not self._session.save_standby():  # an interrupted forward pass changes only what that has already copied
-            self._skip(reason, force=True)
-
-    def _find_change(self, timeout: float | None) -> str:
-        """Return why the live tensors cannot be saved as the last step, or an empty string."""
-        ulps = ROUNDING_ULPS if self._paused_since_boundary else 0
-        try:
-            changed = self._has_changed() or (self._weights_differ is not None and self._weights_differ(ulps, timeout))
-        except Degraded as error:
-            return error.message
-        return _CHANGED.format("the state") if changed else ""
-
-    def _rewind_to_boundary(self, sources: Sequence[Source], small: Any) -> tuple[Sequence[Source], object]:
-        """Undo in the collected state what the script has done since `step()`. Raise Degraded if that is impossible."""
-        record, why_missing = self._step_recorder.record, self._step_recorder.why_missing
-        if record is not None and not self._large_tensors.can_rewind(self._iterator_names):
-            record, why_missing = None, "large tensors in extra may have changed since the last step"
-        if record is None:
-            if self._save_request == "finish" and (self._iterator_names or self._has_fetched()):
-                self._warn_once(
-                    "late_state",
-                    f"the final checkpoint has extra, the RNG state and a loader's own position as of now, because "
-                    f"{why_missing}. If the loop fetched a batch after its last ckpt.step(), a "
-                    "longer run may skip it: test the step limit before the fetch",
-                )
-            return sources, small
-        before = record.aux_state()
-        now: Any = small.tree if isinstance(small, DeferredAuxState) else small
-        rewinds = self._should_rewind(before.get("extra", {}), now.get("extra", {}))
-        if not self._paused_since_boundary and (name := record.find_write(sources, stable_only=not rewinds)):
-            raise Degraded(_CHANGED.format(f"tensor {name!r}"))
-        if not rewinds:
-            return sources, small
-        if not record.matches_layout(sources):
-            raise Degraded(_CHANGED.format("the set of tensors"))
-        tree = self._large_tensors.rewind(before, now)
-        return record.rewind(sources), small._replace(tree=tree) if isinstance(small, DeferredAuxState) else tree
-
-    def _should_rewind(self, before: Mapping[str, object], now: Mapping[str, object]) -> bool:
-        """Decide from `extra` at the boundary and now whether the code since `step()` is left out of the checkpoint.
-
-        That code may complete the step instead, like the work at the end of an epoch. A script says so by calling
-        `save()` or by advancing its own epoch counter, unless the next step has visibly begun.
-        """
-        if self._save_request == "pin":
-            return False
-        if self._has_fetched() or any(encode(before[name]) != encode(now[name]) for name in self._iterator_names):
-            return True
-        if self._save_request == "save":
-            return current_error() is not None
-        # Another rank may have no record. If only some ranks repeated an epoch's work, its collectives would hang.
-        return not (has_new_epoch(before, now) or (self.world > 1 and self._is_between_epochs()))
+    def _save_standby_or_skip(self, error: StateChanged | BaftError) -> None:
+        if self._session.save_standby():  # an interrupted forward pass changes only what that has already copied
+            return
+        if isinstance(error, StateChanged):
+            self._skip(_CHANGED.format(error), force=True, expected=True)
+        else:
+            self._skip(error.message, force=True)
 
     def _has_changed(self) -> bool:
         """Return whether parameters, optimizer state or buffers may have changed since the last step boundary."""

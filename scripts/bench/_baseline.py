@@ -1,25 +1,51 @@
-"""Compare the snapshot stall of this checkout with another one, in alternating steps of one run."""
+"""Compare the stall of this checkout with another one, in alternating steps of one run."""
 
 from __future__ import annotations
 
 import statistics
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack, closing
+from functools import partial
 from pathlib import Path
 
+from _host_time import STANDBY_SETTINGS
 from _report import Report, interleave, median, ratio
 from _service import ROOT, Service
 from _training import Trainer
 
-__all__ = ["compare_stall"]
+from baft_client.loop import FENCE_CHECK_STEPS
+
+__all__ = ["compare_stall", "compare_standby"]
 
 
 def compare_stall(report: Report, baseline: Path, *, nbytes: int, rounds: int, work: float, disk: Path) -> None:
-    """Report `stall_ratio` and each checkout's median and mean stall. Each gets its own daemon and trainer."""
+    """Compare steps that take a snapshot of `nbytes`."""
+    trainer = partial(Trainer, mode="steps", nbytes=nbytes, work=work)
+    _add_figures(report, _alternate(baseline, trainer, {}, disk, rounds=rounds, warm_up=6), goal=None)
+
+
+def compare_standby(report: Report, baseline: Path, *, quick: bool, disk: Path) -> None:
+    """Compare steps without a snapshot, for a model with many tensors."""
+    trainer = partial(Trainer, script="ranks/many_tensors.py", paced=True)
+    rounds, warm_up = (3, 3) if quick else (200, FENCE_CHECK_STEPS + 1)
+    series = _alternate(baseline, trainer, STANDBY_SETTINGS, disk, rounds=rounds, warm_up=warm_up)
+    _add_figures(report, series, goal=1.1)
+
+
+def _alternate(
+    baseline: Path,
+    start_trainer: Callable[[Service], Trainer],
+    settings: Mapping[str, str],
+    disk: Path,
+    *,
+    rounds: int,
+    warm_up: int,
+) -> dict[str, list[float]]:
+    """Return each checkout's stalls in milliseconds. Each gets its own daemon and trainer."""
 
     def start(root: Path) -> Callable[[], float]:
-        service = stack.enter_context(Service(durable=disk, root=root))
-        trainer = stack.enter_context(closing(Trainer(service, mode="steps", nbytes=nbytes, work=work)))
+        service = stack.enter_context(Service(durable=disk, root=root, settings=settings))
+        trainer = stack.enter_context(closing(start_trainer(service)))
         lines = trainer.lines()
 
         def step() -> float:
@@ -29,10 +55,13 @@ def compare_stall(report: Report, baseline: Path, *, nbytes: int, rounds: int, w
         return step
 
     with ExitStack() as stack:
-        series = interleave({"current": start(ROOT), "baseline": start(baseline.resolve())}, rounds, warm_up=6)
+        return interleave({"current": start(ROOT), "baseline": start(baseline.resolve())}, rounds, warm_up=warm_up)
+
+
+def _add_figures(report: Report, series: Mapping[str, list[float]], *, goal: float | None) -> None:
     measured = ratio(series["current"], series["baseline"])
-    report.add("stall_ratio", measured, unit="", goal=None, better="lower", how="median stall / the baseline's")
+    report.add("stall_ratio", measured, unit="", goal=goal, better="lower", how="median stall / the baseline's")
     for name, stalls in series.items():
-        mean = statistics.fmean(stalls), statistics.stdev(stalls) / rounds**0.5
+        mean = statistics.fmean(stalls), statistics.stdev(stalls) / len(stalls) ** 0.5
         report.add(f"{name}_median", median(stalls), unit="ms", goal=None, better="lower", how="step() and fence()")
         report.add(f"{name}_mean", mean, unit="ms", goal=None, better="lower", how="includes occasional audits")

@@ -11,11 +11,13 @@ from _training import Trainer
 
 from baft_client.loop import FENCE_CHECK_STEPS
 
-__all__ = ["bench_host_time"]
+__all__ = ["STANDBY_SETTINGS", "bench_host_time"]
 
 STEP_SECONDS = 0.47
 STANDBY_MS = 1e3 * STEP_SECONDS * 0.005
 """Standby snapshots stay on while they take at most half of the default overhead budget."""
+STANDBY_SETTINGS = {"interval": "1000000 steps", "overhead_budget": "50%"}
+"""The large budget keeps standby snapshots on, whatever they cost."""
 
 
 def bench_host_time(report: Report, *, rounds: int, quick: bool, disk: Path) -> None:
@@ -37,8 +39,7 @@ def bench_host_time(report: Report, *, rounds: int, quick: bool, disk: Path) -> 
                how="step() and fence() of a 24-layer GPT-2 with tiny tensors, relative to state_dict()")  # fmt: skip
     report.add("floor_state_dict_ratio", ratio(seconds["floor"], seconds["state_dict"]), unit="", goal=None,
                better="lower", how="the same for only the reads that the mutation checks need")  # fmt: skip
-    # The large budget keeps standby snapshots on, whatever they cost.
-    seconds = measure({"interval": "1000000 steps", "overhead_budget": "50%"}, standby=True)
+    seconds = measure(STANDBY_SETTINGS, standby=True)
     report.add("standby_state_dict_ratio", ratio(seconds["baftd"], seconds["state_dict"]), unit="", goal=0.5,
                better="lower", how="the same for a step that only stages a standby snapshot")  # fmt: skip
     report.add("standby_floor_state_dict_ratio", ratio(seconds["floor"], seconds["state_dict"]), unit="", goal=None,

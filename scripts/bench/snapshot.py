@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from _baseline import compare_stall
+from _baseline import compare_stall, compare_standby
 from _copy_engine import bench_copy_engine
 from _host_time import bench_host_time
 from _report import Report, make_parser
@@ -18,7 +18,11 @@ def main() -> None:
     parser = make_parser(__doc__ or "")
     parser.add_argument("--disk", type=Path, default=Path("/var/tmp"), help="directory on the disk to measure")
     parser.add_argument("--only", choices=["copying", "training", "host"], help="run only this part")
-    parser.add_argument("--baseline", type=Path, help="only compare the stall with this other, built checkout")
+    parser.add_argument(
+        "--baseline",
+        type=Path,
+        help="only compare the stall with this other, built checkout; with --only host, for a step without a snapshot",
+    )
     options = parser.parse_args()
     quick: bool = options.quick
     report = Report("snapshot")
@@ -26,7 +30,11 @@ def main() -> None:
     if options.baseline is not None:
         if not (options.baseline / "clients" / "baft_client").is_dir():
             parser.error(f"--baseline: {options.baseline} is not a checkout of baftd")
-        compare_stall(report, options.baseline, nbytes=nbytes, rounds=3 if quick else 100, work=work, disk=options.disk)
+        if options.only == "host":
+            compare_standby(report, options.baseline, quick=quick, disk=options.disk)
+        else:
+            rounds = 3 if quick else 100
+            compare_stall(report, options.baseline, nbytes=nbytes, rounds=rounds, work=work, disk=options.disk)
     parts = [] if options.baseline else [options.only] if options.only else ["copying", "training", "host"]
     if "copying" in parts:
         bench_copy_engine(report, nbytes=(32 if quick else 1024) * MIB, rounds=3 if quick else 60)

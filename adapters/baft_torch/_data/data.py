@@ -202,13 +202,14 @@ class DataState:
         result = ResumeStep(step)
         finished = {step // n - 1 for n in attached.steps_per_epoch() if n}
         # A script that saved the number of the finished epoch re-enters it, whatever else it does with the step.
-        saves_epoch = any(
-            type(value) is int and value in finished and is_epoch_name(path)
+        counters = [
+            path
             for path, value in walk_values(self._loaded.get("extra", {}))
-        )
+            if type(value) is int and value in finished and is_epoch_name(path)
+        ]
 
         def skip_empty_pass() -> bool:
-            skip = not saves_epoch and result.advanced_epoch(attached.steps_per_epoch())
+            skip = not counters and result.advanced_epoch(attached.steps_per_epoch())
             if skip:
                 effect = (
                     "the data loader starts the next epoch, because the script divides the step by the epoch's length. "
@@ -216,6 +217,8 @@ class DataState:
                 )
             else:
                 effect = "the first pass over the data loader may be empty. A loop that counts it as new loses an epoch"
+                if counters:
+                    effect += f". Because of its name, baftd takes extra{counters[0]} for that epoch's number"
             self._warn(
                 "resumed_at_epoch_end",
                 f"the checkpoint is at an epoch's last batch, so {effect}. ckpt.batches(loader, epochs) avoids this",

@@ -40,7 +40,7 @@ from baft_torch._state.items import TensorItem, items_of
 from baft_torch._state.models import EXTRA_PREFIX, ModelTree
 from baft_torch._state.optimizers import OptimizerTree
 from baft_torch._state.subclasses import FlatTensor, check_rebuildable, flatten_if_wrapper, inner_spec
-from baft_torch._state.watch import PLAIN_READS, Identities, TensorWatch
+from baft_torch._state.watch import PLAIN_READS, Identities, TensorWatch, make_flag_reader
 from baftd.checkpoint.serialization.shard import TensorEntry
 from baftd.errors import UsageError
 from baftd.formats.tensor_subclasses import AUX_FORMAT, Description, encode_subclasses
@@ -93,7 +93,7 @@ class TrainingState:
         self.registrations = 0
         """Number of times the set of tensor names, types or shapes has changed."""
         self._incomplete = False
-        self.requires_grad = RequiresGrad()
+        self.requires_grad = RequiresGrad(make_flag_reader)
         self.rebuild()
         models.layout.check_used([item.entry.name for item in self.items])
         buffers = [buffer.name for buffer in models.buffers()]

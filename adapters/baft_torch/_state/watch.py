@@ -9,15 +9,15 @@ from __future__ import annotations
 
 import ctypes
 from array import array
-from collections.abc import Iterator, Sequence
-from functools import cache
+from collections.abc import Callable, Iterator, Sequence
+from functools import cache, partial
 from typing import Any
 
 import torch
 
-from baft_client.adapter.watch import read_tensors
+from baft_client.adapter.watch import read_requires_grad, read_tensors
 
-__all__ = ["PLAIN_READS", "Identities", "TensorWatch"]
+__all__ = ["PLAIN_READS", "Identities", "TensorWatch", "make_flag_reader"]
 
 PLAIN_READS = torch._C.DisableTorchFunction
 """Without it, each read of metadata is a Python call for a subclass such as bitsandbytes' `Params4bit`, and for every
@@ -78,34 +78,60 @@ def _read_slowly(tensors: Sequence[torch.Tensor]) -> tuple[bytes, ...]:
         )
 
 
+def make_flag_reader(leaves: list[torch.Tensor]) -> Callable[[], bytes] | None:
+    """Return a function that reads `requires_grad` of these leaf tensors, or None if torch itself must be asked."""
+    with PLAIN_READS():
+        # A view also requires gradients if its base does.
+        if not read_requires_grad or not (offsets := _find_flag_offsets()) or any(t._is_view() for t in leaves):
+            return None
+        read = partial(read_requires_grad, leaves, offsets)
+        return read if read() == bytes(t.requires_grad for t in leaves) else None
+
+
+def _words(address: int, count: int) -> list[int]:
+    return list((ctypes.c_uint64 * count).from_address(address))
+
+
+@cache
+def _find_flag_offsets() -> tuple[int, ...] | None:
+    """Return the argument `offsets` of `read_requires_grad`, or None if this build of torch has an unknown layout."""
+    if (offsets := _find_offsets()) is None:
+        return None
+    with torch.inference_mode(False), PLAIN_READS():
+        probe = torch.empty(1, device="cpu")
+        before, after = (_words(probe.requires_grad_(flag)._cdata, offsets[-1]) for flag in (False, True))
+        created = [i for i, word in enumerate(after) if word >= 4096 and not before[i]]  # the autograd metadata
+        for flag_at in range(256) if len(created) == 1 else ():
+            byte = ctypes.c_uint8.from_address(after[created[0]] + flag_at)
+            if all(probe.requires_grad_(flag).requires_grad == byte.value for flag in (False, True)):
+                return offsets[0], created[0], flag_at
+    return None
+
+
 @cache
 def _find_offsets() -> tuple[int, ...] | None:
     """Return the argument `offsets` of `read_tensors`, or None if this build of torch has an unknown layout."""
-
-    def words(address: int, count: int) -> list[int]:
-        return list((ctypes.c_uint64 * count).from_address(address))
-
     if read_tensors is None:
         return None
     with torch.inference_mode(False), PLAIN_READS():
         base = torch.empty(999, dtype=torch.float16, device="cpu")
         probe = base.as_strided((2, 3, 5), (101, 19, 3), 7)
         alias, unversioned, storage = probe.detach(), probe.data, probe.untyped_storage()
-        fields, same_counter, other_counter = (words(t._cdata, 20) for t in (probe, alias, unversioned))
+        fields, same_counter, other_counter = (_words(t._cdata, 20) for t in (probe, alias, unversioned))
         try:
             sizes = fields.index(101) - 5
             (counter,) = (i for i in range(2, sizes) if fields[i] == same_counter[i] != other_counter[i])
             offsets = (
-                words(id(probe), 4).index(probe._cdata),
+                _words(id(probe), 4).index(probe._cdata),
                 fields.index(storage._cdata),
-                words(storage._cdata, 5).index(storage.data_ptr()),
+                _words(storage._cdata, 5).index(storage.data_ptr()),
                 counter,
                 sizes,
             )
         except ValueError:
             return None
         wide = base.as_strided((1, 1, 1, 1, 2, 3), (1, 1, 1, 1, 11, 13))
-        outside = words(wide._cdata, 20)[sizes - 1 : sizes + 1]
+        outside = _words(wide._cdata, 20)[sizes - 1 : sizes + 1]
         if fields[sizes - 1 : sizes + 3] != [3, 2, 3, 5] or outside[0] != 6 or outside[1] < 4096:
             return None
         base.zero_().zero_().zero_()

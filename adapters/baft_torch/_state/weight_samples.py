@@ -10,10 +10,10 @@ from baft_client.saving import SAVE_TIMEOUT
 from baft_torch._device.cuda import raises_degraded
 from baft_torch._device.devices import ASYNCHRONOUS_TYPES, wait_for_stream
 from baft_torch._device.tensors import is_freed
-from baft_torch._state.watch import PLAIN_READS
+from baft_torch._state.watch import PLAIN_READS, TensorWatch
 from baftd.errors import Degraded
 
-__all__ = ["WeightSamples"]
+__all__ = ["WeightSampler", "WeightSamples"]
 
 ELEMENTS = 8
 
@@ -21,10 +21,10 @@ ELEMENTS = 8
 class WeightSamples:
     """A few elements of some weights. They stay on their device, so the host waits only in `differ`."""
 
-    def __init__(self, weights: Sequence[torch.Tensor]) -> None:
+    def __init__(self, weights: Sequence[torch.Tensor], views: Sequence[torch.Tensor | None] | None = None) -> None:
         self._weights = weights
         with PLAIN_READS():
-            self._samples = list(map(_sample, weights))
+            self._samples = [None if view is None else view.clone() for view in views or map(_view, weights)]
 
     @raises_degraded
     def differ(self, ulps: int, timeout: float | None) -> bool:
@@ -41,7 +41,33 @@ class WeightSamples:
         return False
 
 
-def _sample(weight: torch.Tensor) -> torch.Tensor | None:
+class WeightSampler:
+    """Samples the same weights at every step. It keeps their views, which cost more to create than to copy."""
+
+    def __init__(self) -> None:
+        self._watch = TensorWatch([])
+        self._storages: list[torch.UntypedStorage] = []
+        self._views: list[torch.Tensor | None] = []
+        self._memory: object = None
+
+    def take(self, weights: list[torch.Tensor]) -> WeightSamples:
+        """Sample `weights`, which should be the same list as long as its tensors are."""
+        if weights is not self._watch.tensors or self._memory != self._describe_memory():
+            with PLAIN_READS():
+                self._watch, self._storages = TensorWatch(weights), [each.untyped_storage() for each in weights]
+                self._views, self._memory = list(map(_view, weights)), self._describe_memory()
+        return WeightSamples(weights, self._views)
+
+    def release(self) -> None:
+        """Let go of the memory, which the weights may leave before the next `take`."""
+        self._storages, self._views, self._memory = [], [], None
+
+    def _describe_memory(self) -> object:
+        addresses, _, _, geometry = self._watch.read(len(self._storages))
+        return addresses, geometry, [each.nbytes() for each in self._storages]
+
+
+def _view(weight: torch.Tensor) -> torch.Tensor | None:
     if not weight.numel() or 0 in weight.stride() or is_freed(weight):
         return None
-    return weight.detach().as_strided((ELEMENTS,), ((weight.numel() - 1) // (ELEMENTS - 1),)).clone()
+    return weight.detach().as_strided((ELEMENTS,), ((weight.numel() - 1) // (ELEMENTS - 1),))

@@ -1,155 +1,186 @@
 """Keep a step that has no snapshot savable for `finish()` and `save()`, although the script has moved on.
 
-By the time of those calls, a loop may have fetched the next batch, drawn random numbers or loaded averaged weights. A
-`StepRecord` holds what is cheap to copy at the step boundary, and samples of the rest. Unlike a standby snapshot, it
-needs no slot and outlasts the staging barrier.
+By the time of those calls, a loop may have fetched the next batch, drawn random numbers or loaded averaged weights.
+`LastStep` holds a `StepRecord` and decides what is saved. Unlike a standby snapshot, a record needs no slot and
+outlasts the staging barrier. If the step has both, they share the auxiliary state, the samples and the budget.
 """
 
 from __future__ import annotations
 
-import ctypes
 import time
-from bisect import bisect_right
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
-from itertools import accumulate
-from typing import Any
+from collections.abc import Callable, Sequence
+from typing import Any, Literal
 
-import numpy as np
-
-from baft_client.adapter.epoch_loop import is_epoch_name
-from baft_client.connection.state import SessionState
+from baft_client.adapter._counters import ScriptCounters
+from baft_client.adapter._large_tensors import LargeTensors
+from baft_client.adapter._step_record import HostReader, StepRecord
+from baft_client.process.exit_reason import current_error
+from baft_client.session import Session
 from baft_client.snapshot.aux_state import AuxState
 from baft_client.snapshot.standby_budget import BUDGET_SHARE, StandbyBudget, Stopwatch
-from baft_client.source import Source, SourceTable
-from baftd.checkpoint.serialization import state_tree
+from baft_client.source import DeferredAuxState, Source, SourceTable
+from baftd.checkpoint.serialization.state_tree import encode
 
-__all__ = ["ROUNDING_ULPS", "SAMPLED_WEIGHTS", "StepRecord", "StepRecorder", "has_new_epoch"]
+__all__ = ["ROUNDING_ULPS", "SAMPLED_WEIGHTS", "LastStep", "SaveRequest", "StateChanged"]
 
-MAX_COPIED_BYTES = 1 << 20
-"""The smallest volatile tensors are copied up to this total. The others are sampled like stable ones."""
 MIN_ALLOWANCE = 0.001
 """Seconds that a record may take however short the steps are."""
-SAMPLES = 4
-SAMPLE_BYTES = 8
 SAMPLED_WEIGHTS = 4
 """Number of weights that an adapter samples through its framework, which needs no record and reaches a device."""
 ROUNDING_ULPS = 4
 """Error allowed to a `paused()` block that restores the weights arithmetically, as schedule-free optimizers do."""
 
-
-class _HostReader:
-    """Reads the host tensors of one table. Use it only while their addresses are known to be valid."""
-
-    def __init__(self, table: SourceTable) -> None:
-        self.entries, self.addresses = table.entries, table.addresses
-        sizes = [entry.nbytes for entry in table.entries]
-        host = [i for i, size in enumerate(sizes) if size and table.addresses[i] and not table.on_device[i]]
-        volatile = sorted((i for i in host if table.entries[i].kind == "volatile"), key=sizes.__getitem__)
-        self.copied = volatile[: bisect_right(list(accumulate(sizes[i] for i in volatile)), MAX_COPIED_BYTES)]
-        self.sampled = sorted(set(host).difference(self.copied))
-        self._copies = [table.addresses[i] for i in self.copied], [sizes[i] for i in self.copied]
-        starts, lengths = np.array([table.addresses, sizes], np.int64)[:, self.sampled, None]
-        offsets = np.maximum(lengths - SAMPLE_BYTES, 0) * np.arange(SAMPLES) // (SAMPLES - 1)
-        positions = starts[..., None] + np.minimum(offsets[..., None] + np.arange(SAMPLE_BYTES), lengths[..., None] - 1)
-        # One gather reads all samples from an array that spans the tensors. The gaps between them are never touched.
-        low, high = (int(positions.min()), int(positions.max())) if self.sampled else (1, 0)
-        self.__array_interface__ = {"data": (low, True), "shape": (high - low + 1,), "typestr": "|u1", "version": 3}
-        self._positions = positions - low
-
-    def copy(self) -> list[bytes]:
-        return list(map(ctypes.string_at, *self._copies))
-
-    def sample(self) -> np.ndarray[Any, Any]:
-        return np.asarray(np.asarray(self).take(self._positions))
+SaveRequest = Literal["finish", "save", "pin"]
 
 
-@dataclass(eq=False)
-class StepRecord:
-    """The auxiliary state and the small volatile tensors at a step boundary, and samples of the other host tensors."""
-
-    _aux_state: AuxState
-    _reader: _HostReader
-    _copies: list[bytes]
-    _samples: np.ndarray[Any, Any]
-
-    def aux_state(self) -> dict[str, Any]:
-        """Return the auxiliary state. Raise Degraded if a device does not deliver its part."""
-        self._aux_state.complete(wait=True)
-        return dict(state_tree.decode_lossless(self._aux_state.encoded))
-
-    def matches_layout(self, sources: Sequence[Source]) -> bool:
-        """Return whether `sources` are the tensors that were recorded, if any were."""
-        return not self._reader.entries or self._reader.entries == SourceTable.of(sources).entries
-
-    def find_write(self, sources: Sequence[Source], *, stable_only: bool) -> str:
-        """Return the name of a sampled tensor that has changed, or "". `sources` must have just been collected."""
-        reader = _HostReader(SourceTable.of(sources))
-        samples = zip(self._reader.sampled, self._samples, strict=True)
-        before = {self._reader.entries[index]: sample for index, sample in samples}
-        for index, sample in zip(reader.sampled, reader.sample(), strict=True):
-            entry = reader.entries[index]
-            if (entry.kind == "stable" or not stable_only) and (before.get(entry, sample) != sample).any():
-                return entry.name
-        return ""
-
-    def rewind(self, sources: Sequence[Source]) -> Sequence[Source]:
-        """Return `sources`, which must match the layout, with the recorded copies in place of the live tensors."""
-        rewound = list(sources)
-        for index, data in zip(self._reader.copied, self._copies, strict=True):
-            rewound[index] = replace(sources[index], keep=data, address=np.frombuffer(data, np.uint8).ctypes.data)
-        table = SourceTable(rewound)
-        table.identities = SourceTable.of(sources).identities
-        return table
+class StateChanged(Exception):
+    """The script has changed something that a record cannot bring back. The message names it."""
 
 
-class StepRecorder:
-    """Takes a `StepRecord` at step boundaries, as long as that fits the overhead budget."""
+class LastStep:
+    """The newest step of one checkpointer.
 
-    def __init__(self, state: SessionState, overhead_budget: float) -> None:
-        self.record: StepRecord | None = None
-        self.why_missing = ""
-        """Why the last step has no record."""
-        self._state, self._overhead_budget = state, overhead_budget
+    At each boundary, call `begin`, then `observe` if the state was read, and `record` unless a snapshot has begun. To
+    save the step later, call `check_weights`, collect the state, and pass it through `select`.
+    """
+
+    def __init__(self, session: Session, warn: Callable[[str, str], None], large_tensors: LargeTensors | None) -> None:
+        """Initialize the step. Without `large_tensors`, the auxiliary state is `extra` itself."""
+        self.counters = ScriptCounters()
+        self.weights_differ: Callable[[int, float | None], bool] | None = None
+        """The adapter's samples. See `LoopCheckpointer._sample_weights`."""
+        self.was_paused = False
+        """Whether a `paused()` block has restored the weights since the boundary."""
+        self._session, self._warn, self._large_tensors = session, warn, large_tensors
+        self._record: StepRecord | None = None
+        self._why_missing = ""
         self._budget = StandbyBudget(1 / BUDGET_SHARE)  # it is given each step's allowance instead of its duration
-        self._reader = _HostReader(SourceTable())
+        self._reader = HostReader(SourceTable())
         self._last_boundary, self._step_seconds = time.monotonic(), 0.0
 
-    def begin_boundary(self) -> None:
+    # ------------------------------------------------------------ at the step boundary
+
+    def begin(self) -> None:
         """Forget the previous step."""
         now = time.monotonic()
-        self.record, self._step_seconds, self._last_boundary = None, now - self._last_boundary, now
-        self.why_missing = "this job's state_dict() methods are called only for snapshots"
+        self._step_seconds, self._last_boundary = now - self._last_boundary, now
+        self._record, self.weights_differ, self.was_paused = None, None, False
+        self._why_missing = "this job's state_dict() methods are called only for snapshots"
 
-    def _exceeds_budget(self) -> bool:
-        state = self._state
-        share = BUDGET_SHARE * (state.overhead_budget or self._overhead_budget)
-        self._budget.record_step(max(MIN_ALLOWANCE, share * self._step_seconds), fixed_interval=state.fixed_interval)
-        return self._budget.exceeded
+    def observe(self, aux_state: object) -> None:
+        """Follow the script's counters."""
+        self.counters.observe(self._extra_of(aux_state))
 
-    def take(self, read: Callable[[], tuple[Sequence[Source], object]]) -> None:
-        """Record the sources and the auxiliary state that `read` returns. Never raises."""
-        standby = self._state.steps.standby
+    def record(self, read: Callable[[], tuple[Sequence[Source], object]]) -> None:
+        """Record the sources and the auxiliary state that `read` returns, if that fits the budget. Never raises."""
+        standby = self._session.standby
         if standby is None and self._exceeds_budget():
-            self.why_missing = "reading the state at every step exceeds overhead_budget"
+            self._why_missing = "reading the state at every step exceeds overhead_budget"
             return
         stopwatch = Stopwatch() if standby is None else None
         try:
             sources, aux_state = read()
+            if self._large_tensors is not None:
+                self._large_tensors.record()
             encoded = AuxState(aux_state) if standby is None else standby.aux_state
         except Exception as error:  # noqa: BLE001  raised by a user's state_dict(); a snapshot reports a lasting one
-            self.why_missing = f"reading the state failed: {type(error).__name__}: {error}"
+            self._why_missing = f"reading the state failed: {type(error).__name__}: {error}"
         else:
-            table = SourceTable.of(sources)
-            if (table.entries, table.addresses) != (self._reader.entries, self._reader.addresses):
-                self._reader = _HostReader(table)
-            self.record = StepRecord(encoded, self._reader, self._reader.copy(), self._reader.sample())
+            canary, engine = (standby.canary, standby.sampled_by) if standby and standby.canary else (b"", None)
+            table, reader = SourceTable.of(sources), self._reader
+            if (table.entries, table.addresses, engine) != (reader.entries, reader.addresses, reader.engine):
+                reader = self._reader = HostReader(table, engine)
+            self._record = StepRecord(encoded, reader, reader.copy(), canary, reader.sample())
         if stopwatch is not None:
             self._budget.record_staging(stopwatch.elapsed())
 
+    def _exceeds_budget(self) -> bool:
+        state = self._session._state
+        share = BUDGET_SHARE * (state.overhead_budget or self._session.settings.overhead_budget)
+        self._budget.record_step(max(MIN_ALLOWANCE, share * self._step_seconds), fixed_interval=state.fixed_interval)
+        return self._budget.exceeded
 
-def has_new_epoch(before: object, now: object, name: str = "") -> bool:
-    """Return whether a script's own epoch counter, in nested dicts, is one higher than before."""
-    if isinstance(before, Mapping) and isinstance(now, Mapping):
-        return any(has_new_epoch(value, now.get(key), str(key)) for key, value in before.items())
-    return type(before) is int and type(now) is int and now == before + 1 and is_epoch_name(name)
+    # ------------------------------------------------------------ in save() and finish()
+
+    def check_weights(self, timeout: float | None) -> None:
+        """Raise StateChanged if the adapter's samples have changed, or Degraded if their device does not answer."""
+        if self.weights_differ is not None and self.weights_differ(ROUNDING_ULPS if self.was_paused else 0, timeout):
+            raise StateChanged("the state")
+
+    def select(
+        self,
+        request: SaveRequest,
+        sources: Sequence[Source],
+        aux_state: Any,
+        *,
+        iterators: Sequence[str] = (),
+        has_fetched: bool = False,
+        is_between_epochs: bool = False,
+    ) -> tuple[Sequence[Source], object]:
+        """Return the state to save: that of the boundary, unless the code since then has completed the step.
+
+        Args:
+            request: The call that saves the step.
+            sources: The tensors, which must have just been collected.
+            aux_state: The current auxiliary state.
+            iterators: The items of `extra` that hold a data position.
+            has_fetched: Whether a loader has yielded a batch since the boundary.
+            is_between_epochs: Whether a resume from the boundary would repeat the closing work of an epoch.
+
+        Raises:
+            StateChanged: The tensors are no longer those of the step.
+            Degraded, StateTreeError: The auxiliary state cannot be read.
+        """
+        record, why_missing, large = self._record, self._why_missing, self._large_tensors
+        if record is not None and large is not None and not large.can_rewind(iterators):
+            record, why_missing = None, "large tensors in extra may have changed since the last step"
+        if record is None:
+            if request == "finish" and (iterators or has_fetched):
+                self._warn(
+                    "late_state",
+                    f"the final checkpoint has extra, the RNG state and a loader's own position as of now, because "
+                    f"{why_missing}. If the loop fetched a batch after its last ckpt.step(), a "
+                    "longer run may skip it: test the step limit before the fetch",
+                )
+            return sources, aux_state
+        tree = record.aux_state()
+        before, now = self._extra_of(tree), self._extra_of(aux_state)
+        if request == "pin":
+            rewinds = False
+        elif has_fetched or any(encode(before[name]) != encode(now[name]) for name in iterators):
+            rewinds = True
+        elif request == "save":
+            rewinds = current_error() is not None
+        elif is_between_epochs and self._session.world > 1:
+            rewinds = False  # another rank may have no record, and repeating the work on only some ranks would hang
+        else:
+            rewinds = not self._has_new_epoch(before, now)
+        if not self.was_paused and (name := record.find_write(sources, stable_only=not rewinds)):
+            raise StateChanged(f"tensor {name!r}")
+        if not rewinds:
+            return sources, aux_state
+        if not record.matches_layout(sources):
+            raise StateChanged("the set of tensors")
+        if large is not None:
+            tree = large.rewind(tree, _tree_of(aux_state))
+        is_deferred = isinstance(aux_state, DeferredAuxState)
+        return record.rewind(sources), aux_state._replace(tree=tree) if is_deferred else tree
+
+    def _has_new_epoch(self, before: object, now: object) -> bool:
+        if name := self.counters.find_new_epoch(before, now):
+            self._warn(
+                "epoch_counter_inferred",
+                f"extra.{name} rose by 1 after the last ckpt.step(). Because of its name, baftd assumes that an epoch "
+                "has ended, and saves extra and the RNG state as they are now. If that is right, end the last epoch "
+                "with ckpt.save(durable=False). If the loop has fetched another batch instead, a longer run skips it: "
+                "test the step limit before the fetch",
+            )
+        return bool(name)
+
+    def _extra_of(self, aux_state: object) -> Any:
+        tree = _tree_of(aux_state)
+        return tree.get("extra", {}) if self._large_tensors is not None and isinstance(tree, dict) else tree
+
+
+def _tree_of(aux_state: object) -> Any:
+    return aux_state.tree if isinstance(aux_state, DeferredAuxState) else aux_state

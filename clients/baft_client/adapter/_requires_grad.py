@@ -6,7 +6,7 @@ restart therefore repeats what training did, and every other flag follows the sc
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from operator import attrgetter
 from typing import Any
 
@@ -24,15 +24,19 @@ _read_flag = attrgetter("requires_grad")
 class RequiresGrad:
     """Tracks the `requires_grad` flags of named parameters of any framework."""
 
-    def __init__(self) -> None:
+    def __init__(self, make_reader: Callable[[list[Any]], Callable[[], bytes] | None] = lambda _: None) -> None:
+        """Initialize the tracker. `make_reader` may return a faster way to read the flags, as one byte each."""
+        self._make_reader = make_reader
+        self._reader: Callable[[], bytes] | None = None
         self._parameters: Mapping[str, Any] = {}
         self._configured: dict[str, bool] = {}
-        self._recorded_flags: list[bool] | None = None
+        self._recorded_flags: bytes | None = None
         self._record = b""
 
     def track(self, parameters: Mapping[str, Any]) -> None:
         """Replace the parameters. For a name that is new, the current flag counts as the script's."""
         self._parameters, self._recorded_flags = parameters, None
+        self._reader = self._make_reader(list(parameters.values()))
         for name, parameter in parameters.items():
             self._configured.setdefault(name, parameter.requires_grad)
 
@@ -53,7 +57,7 @@ class RequiresGrad:
             is_final: The loop has ended. If the script has frozen everything since, as for an export, the previous
                 record is returned, so that the job can still be extended.
         """
-        flags = list(map(_read_flag, self._parameters.values()))
+        flags = self._reader() if self._reader else bytes(map(_read_flag, self._parameters.values()))
         if flags != self._recorded_flags and (not is_final or any(flags)):
             changes = self.changes()
             self._recorded_flags = flags

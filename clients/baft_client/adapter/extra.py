@@ -7,6 +7,7 @@ from functools import cached_property, partial
 from typing import Any
 
 from baft_client.adapter import rng
+from baft_client.adapter._counters import ScriptCounters
 from baft_client.adapter._large_tensors import MAX_KEPT_BYTES, LiveState, LiveTensor
 from baft_client.adapter._saved_tensors import SavedTensors
 from baft_client.adapter._values import Walker, accessors
@@ -62,7 +63,9 @@ class ExtraState:
                     f"extra[{name!r}] is a {type(value).__name__}, which has no state_dict() and load_state_dict().",
                     hint="A plain value would not be read again at the next step: keep it in a dict.",
                 )
-        validate(_replace_live(self.borrow(), lambda _: None))
+        validate(state := _replace_live(self.borrow(), lambda _: None))
+        self._counters = ScriptCounters()
+        self._counters.start(state)
 
     def state(self) -> dict[str, object]:
         """Return a copy of all values as plain data."""
@@ -159,6 +162,7 @@ class ExtraState:
             if self._nested[name]:
                 self.borrow(only=[name])  # the script may have replaced an object since attach()
             self._loader(name).load_state(self._values[name], state)
+        self._counters.start(saved)
 
     def _loader(self, name: str) -> Walker:
         walker = self._walker()

@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-__all__ = ["SlotWatch", "array_addresses", "has_members", "hash_arrays", "read_tensors"]
+__all__ = ["SlotWatch", "array_addresses", "has_members", "hash_arrays", "read_requires_grad", "read_tensors"]
 
 
 def _get(holder: Any, key: Any) -> object:
@@ -25,13 +25,21 @@ def _read_addresses(arrays: list[Any], /) -> list[int]:
 
 
 hash_arrays: Callable[[list[Any]], int] | None
+read_requires_grad: Callable[[list[Any], tuple[int, ...]], bytes] | None
 read_tensors: Callable[[list[Any], int, bytes, tuple[int, ...]], tuple[bytes, ...]] | None
 same_members: Callable[[Any, tuple[Any, ...]], bool] | None
 try:
-    from baft_client._engine import hash_arrays, read_addresses, read_tensors, same_members, same_slots
+    from baft_client._engine import (
+        hash_arrays,
+        read_addresses,
+        read_requires_grad,
+        read_tensors,
+        same_members,
+        same_slots,
+    )
 except ImportError:  # `engine.native` records the reason
     hash_arrays, read_tensors, same_members, same_slots = None, None, None, _same_slots
-    read_addresses = _read_addresses
+    read_addresses, read_requires_grad = _read_addresses, None
 
 
 def array_addresses(arrays: list[Any]) -> list[int]:

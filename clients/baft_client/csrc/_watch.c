@@ -102,6 +102,22 @@ static PyObject *read_tensors(PyObject *Py_UNUSED(module), PyObject *args) {
     return result;
 }
 
+static PyObject *read_requires_grad(PyObject *Py_UNUSED(module), PyObject *args) {
+    PyObject *tensors;
+    int impl_at, meta_at, flag_at; /* two words and a byte */
+    if (!PyArg_ParseTuple(args, "O!(iii)", &PyList_Type, &tensors, &impl_at, &meta_at, &flag_at)) return NULL;
+    Py_ssize_t n = PyList_Size(tensors);
+    PyObject *result = PyBytes_FromStringAndSize(NULL, n);
+    if (!result) return NULL;
+    char *flags = PyBytes_AsString(result);
+    for (Py_ssize_t i = 0; i < n; i++) {
+        words impl = (words)((words)PyList_GetItem(tensors, i))[impl_at];
+        const char *meta = (const char *)impl[meta_at];
+        flags[i] = meta ? meta[flag_at] : 0;
+    }
+    return result;
+}
+
 /* The start of an ndarray in NumPy's stable ABI. */
 typedef struct {
     PyObject_HEAD
@@ -140,5 +156,6 @@ PyMethodDef baft_watch_functions[] = {
     {"same_slots", same_slots, METH_VARARGS, "same_slots(sized, lengths, holders, keys, values) -> bool"},
     {"same_members", same_members, METH_VARARGS, "same_members(list | dict, members) -> bool"},
     {"read_tensors", read_tensors, METH_VARARGS, "read_tensors(tensors, count, itemsizes, offsets) -> four columns"},
+    {"read_requires_grad", read_requires_grad, METH_VARARGS, "read_requires_grad(tensors, offsets) -> a byte each"},
     {NULL, NULL, 0, NULL},
 };

@@ -21,6 +21,7 @@ from functools import partial
 from baft_client.connection._step_state import StepPhase, StepState
 from baft_client.connection.state import SessionState
 from baft_client.device.streams import Marker
+from baft_client.engine.base import CopyEngine
 from baft_client.snapshot.audit import AuditPolicy
 from baft_client.snapshot.aux_state import AuxState
 from baft_client.snapshot.device_shard import DeviceShard
@@ -57,12 +58,14 @@ class Standby:
     snapshot: Snapshot | None = None
     """None while no slot is granted. `sources` then points to private copies of the volatile tensors."""
     canary: bytes | None = None
-    """The samples of the stable tensors at the step boundary, if there was no slot."""
+    """The samples of the stable tensors at the step boundary."""
     reference: list[bytes] | None = None
     """Digests of the stable tensors at the step boundary, if this step is audited."""
     boundary: Marker | None = None
     """The step boundary in the compute stream, if there are device tensors."""
     promoted: bool = False
+    sampled_by: CopyEngine | None = None
+    """The engine that took the canary, unless deduplication has left tensors out."""
 
 
 class StandbyStager:
@@ -185,6 +188,7 @@ class StandbyStager:
                 self._write(standby, grant)
                 if self._needs_audit and not self._counters.audits and not self._audit.is_postponed:
                     standby.reference = self._writer.digest_stable()
+            standby.sampled_by = self._writer.gate if self._layout.dedup is None else None
             self._steps.standby = standby
 
     def withdraw(self) -> None:
@@ -307,8 +311,7 @@ class StandbyStager:
             writer=(identity.pid, identity.pid_start),
             now=standby.began,
         )
-        if standby.canary is not None:
-            snapshot.canary = standby.canary
+        snapshot.canary = standby.canary = standby.canary or snapshot.canary  # it is older if there was no slot
         self._clear_mark = partial(writer.clear_mark, snapshot.slot, snapshot.header)
         return snapshot
 

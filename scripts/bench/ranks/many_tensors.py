@@ -1,6 +1,7 @@
 """A trainer of snapshot.py: a GPT-2 with 24 layers and tiny tensors, so that only the cost per tensor counts.
 
 It takes a JSON spec with `warmup`, `rounds`, `standby` and `work`, the seconds of a step, and prints one JSON line.
+With `paced`, it instead trains one step for each line of its input, and prints that step's stall.
 """
 
 from __future__ import annotations
@@ -18,15 +19,25 @@ from transformers import GPT2Config, GPT2LMHeadModel
 import baft_torch
 
 
-def timed(work: Callable[[], object]) -> float:
+def timed(work: Callable[[], object], clock: Callable[[], float] = time.perf_counter) -> float:
     """Return the seconds that a call takes."""
-    began = time.perf_counter()
+    began = clock()
     work()
-    return time.perf_counter() - began
+    return clock() - began
 
 
 def nothing() -> None:
     """Stand in for a part that a method does not have."""
+
+
+def serve_steps(ckpt: baft_torch.Checkpointer, backward: Callable[[], None], optimizer: torch.optim.Optimizer) -> None:
+    """Report the CPU time of the training thread in `fence()` and `step()`. A step without a snapshot never waits."""
+    for _ in sys.stdin:
+        backward()
+        stall = timed(ckpt.fence, time.thread_time)
+        optimizer.step()
+        optimizer.zero_grad()
+        print(json.dumps({"stall": stall + timed(ckpt.step, time.thread_time)}), flush=True)
 
 
 def main() -> None:
@@ -39,6 +50,9 @@ def main() -> None:
     ckpt = baft_torch.attach(model, optimizer, job="many-tensors", strict=True)
     ckpt.resume()
     tokens = torch.randint(64, (1, 8))
+    if spec.get("paced"):
+        serve_steps(ckpt, lambda: model(tokens, labels=tokens).loss.backward(), optimizer)
+        return
     seconds: dict[str, list[float]] = {"state_dict": [], "floor": [], "baftd": []}
     floor = None
 
