@@ -106,6 +106,7 @@ class Checkpointer(LoopCheckpointer):
         super().__init__(session, self._hooks, framework="mindspore")
         session.clock_windows.update_skipped = self._is_update_skipped
         session.run_specific.append("rng.op_seeds*")  # a restart compiles again, which draws them
+        session.run_specific.append("reader.*")
         self._registry = parameters
         self._optimizers = optimizers
         self._hyperparameters = Hyperparameters((), ())
@@ -537,6 +538,7 @@ class Checkpointer(LoopCheckpointer):
             "alike": self._interchangeable,
             "epoch_steps": self.epoch_steps,
             "data": self.data.state_dict(),
+            "reader": self.data.rank_state(),
             "cells": self._registry.state_dict(),
             **({"generators": self._registry.generator_states()} if self._registry.generator_paths else {}),
             "optional": self._optional,
@@ -620,6 +622,8 @@ class Checkpointer(LoopCheckpointer):
         self._report_unloaded(first, selected, ignored)
         aux_state, dropped = split_aux_state(aux_states, _PER_ITEM)
         aux_state["imported"] = first.get("imported", False)
+        if "reader" in first:  # this rank may now get other batches
+            aux_state["reader"] = {"stop": first["reader"]["stop"]}
         if shards.world != self.world:
             aux_state.pop("epoch_and_batch", None)  # an epoch had a different number of batches
         bookkeeping = (
@@ -629,6 +633,7 @@ class Checkpointer(LoopCheckpointer):
             "shared",
             "hyperparameters",
             "first_call",
+            "reader",
             "requires_grad",
             "epoch_started",
         )

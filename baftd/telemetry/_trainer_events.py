@@ -197,6 +197,14 @@ SECTIONS: dict[str, dict[str, Entry]] = {
             "The data or batch configuration changed, so the training epoch starts again.",
             "Undo the change if you need an exact resume.",
         ),
+        "data_reread": Entry(
+            "MindSpore cannot skip to the resumed position exactly, so the data is read again from its beginning.",
+            "Allow for the time in `--start-timeout` and in the timeout of collectives.",
+        ),
+        "other_batches": Entry(
+            "A MindSpore dataset no longer yields the batches that were trained, so samples may repeat or be omitted.",
+            "Keep the files, their sharding and `num_parallel_workers` unchanged, and seed the source.",
+        ),
         "other_data": Entry(
             "The dataset's length differs from that in the checkpoint.",
             "Check that this is the intended dataset.",
@@ -374,6 +382,10 @@ SECTIONS: dict[str, dict[str, Entry]] = {
             "The daemon has not accepted the rank's tensors yet, often for lack of memory.",
             "If it persists, run `baftd doctor` and see [Memory](memory.md).",
             lead="the state could not be registered with the daemon",
+        ),
+        "per_rank_state": Entry(
+            "Optimizer state differs between data-parallel ranks, so each rank saves its own.",
+            "Nothing, if the optimizer keeps state per rank by design, as Dion does.",
         ),
         "small_state_grew": Entry(
             "The auxiliary state has outgrown its space, so the slots are allocated again.",
