@@ -116,6 +116,7 @@ class Supervisor:
         self._options = options
         self._settings = settings
         self._environment = environment
+        self._started = time.time()
         self._directory = directory
         self._signals = signals
         self._daemon = daemon
@@ -247,7 +248,7 @@ class Supervisor:
 
     def _command(self, restarts: int, assignment: Assignment | None) -> tuple[Sequence[str], dict[str, str], list[int]]:
         """Return the arguments, the environment and the ignored signals of an attempt."""
-        environment = {**self._environment, RESTART_VARIABLE: str(restarts)}
+        environment = {**self._environment, RESTART_VARIABLE: str(restarts), "BAFT_RUN_STARTED": str(self._started)}
         if self._grace > TORCHRUN_GRACE:
             environment.setdefault("TORCH_ELASTIC_SHUTDOWN_TIMEOUT", str(math.ceil(self._grace)))
         if self._auto_attach is not None:

@@ -43,6 +43,7 @@ class CheckProbe:
         self._claim = directory / "job"
         self._path = directory / f"{time.monotonic_ns():020}-{os.getpid()}{protocol.RECORDS_SUFFIX}"
         self._saved_steps = self._warnings = 0
+        self._has_skipped_epoch = False
         self._write(protocol.Attached(job, rank, world, os.getpid()))
         log.warning_observer = self._on_warning
 
@@ -92,6 +93,15 @@ class CheckProbe:
         fields = {"step": str(step), "why": _valid(reason), "kind": "refused" if is_refused else "skipped"}
         if self._plan.job in (None, self._job):
             self._write(protocol.Logged(self._job, self._rank, "not_checked", fields))
+
+    def enter_epoch(self, *, is_first_of_loop: bool) -> bool:
+        """Return whether this call of `batches()` must yield nothing. The run ends at the call after such a one."""
+        if self._has_skipped_epoch:
+            self.finishing()
+        if is_first_of_loop and self._plan.epoch_loop == "report":
+            self._write(protocol.EpochLoop(self._job, self._rank))
+        self._has_skipped_epoch = self._plan.epoch_loop == "skip" and self.claim()
+        return self._has_skipped_epoch
 
     def finishing(self) -> None:
         """End the run if the checked job is complete. What follows, such as exporting the model, is not needed."""

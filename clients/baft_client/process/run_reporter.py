@@ -14,6 +14,7 @@ from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
+from baft_client.process._empty_loop import EmptyLoop
 from baft_client.process.exit_reason import current_error, describe_error
 from baftd.deadline import call_with_deadline
 from baftd.supervision.rank_file import (
@@ -61,6 +62,7 @@ class RunReporter:
         self._closed = threading.Event()
         self._thread: threading.Thread | None = None
         self._log = get_logger("client").bind(job=identity.job, rank=identity.rank)
+        self.empty_loop = EmptyLoop(self._log)
         if not (directory := os.environ.get(DIRECTORY_VARIABLE)):
             return
         try:
@@ -87,6 +89,7 @@ class RunReporter:
 
     def stepped(self, step: int) -> None:
         """Report a finished step."""
+        self.empty_loop.resumed_step = 0
         if self._file is not None:
             self._file.set_step(step)
             if self._thread is not None:
@@ -106,12 +109,13 @@ class RunReporter:
     def failed(self, reason: str = "") -> None:
         """Report that the current exception, or else `reason`, ends the session. Call this before any slow cleanup."""
         now, error = time.monotonic(), current_error()
+        note = self.empty_loop.explain(error)
         file, self._error_file = self._error_file, None
         if file is None or file.identity.pid != os.getpid():
             return
         what = f"left: {reason or 'no reason given'}" if error is None else f"raised {describe_error(error)}"
         trace = "" if error is None else "".join(traceback.format_exception(error))[-MAX_TRACEBACK:]
-        record = RankError(now, " ".join(f"rank {file.identity.rank} {what}".split())[:500], trace)
+        record = RankError(now, " ".join(f"rank {file.identity.rank} {what}".split())[: 500 - len(note)] + note, trace)
         try:
             call_with_deadline("rank error", partial(file.set_error, record), FLAG_TIMEOUT)
         except OSError as problem:
