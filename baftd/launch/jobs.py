@@ -205,7 +205,8 @@ def _judge(
         return text, True
     reason = f"its trainers were fenced: {expected.fenced}" if expected.fenced else expected.reason
     reason = reason or _ask_why_unsaved(settings, job) or "not all ranks have a snapshot of it"
-    return f"{text} Training had reached step {expected.step}, which was not saved: {reason.rstrip('.')}.", is_met
+    what = f"Training had reached step {expected.step}, which" if expected.step else "The training"
+    return f"{text} {what} was not saved: {reason.rstrip('.')}.", is_met
 
 
 def _ask_why_unsaved(settings: Settings, job: str) -> str:

@@ -6,7 +6,7 @@ import pytest
 from msgspec import msgpack
 from msgspec.structs import replace
 
-from baftd.checkpoint.model._roster import Roster, RunReport
+from baftd.checkpoint.model._roster import SAVING, Roster, RunReport
 from baftd.coordination._roster import Observation, advance, drain, readmit
 from baftd.errors import TryAgain, UsageError
 
@@ -68,6 +68,29 @@ def test_spares_take_the_ranks_that_they_prepared_for():
     run.lose("a")
     assert (run.roster.phase, run.roster.successors) == ("running", {"e": 2, "f": 0})
     assert (run.fail("b"), run.roster.host, run.roster.blame.suspect) == ("fbed", "f", "")
+
+
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_a_run_ends_with_the_result_of_the_final_saves(is_lost):
+    run = Run("abc", 2)
+    run.report("a", "done", status=SAVING)
+    run.turn()
+    assert run.roster.status != SAVING
+    run.report("b", "done", status=SAVING)
+    run.report("a", "done", status=5, detail="the disk is full")
+    run.turn()
+    assert (run.roster.phase, run.roster.status) == ("running", SAVING)
+    run.lose("b" * is_lost)
+    run.report("b", "done", status=0)
+    run.turn()
+    assert (run.roster.result, run.roster.status) == ((1, 5, "the disk is full"), 0)
+
+
+def test_an_older_member_that_is_done_may_keep_the_status_of_a_failed_attempt():
+    run = Run("ab", 2)
+    run.report("ab", "done", status=5)
+    run.turn()
+    assert run.roster.result == (1, 0, "")
 
 
 def test_only_the_last_node_moves_when_the_job_shrinks():

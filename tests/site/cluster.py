@@ -28,7 +28,7 @@ class Node:
     def __init__(self, site, name):
         self.site, self.name, self.powered = site, name, True
         self.hardware = Hardware(site.spec)
-        self.daemon = self.supervisor = None
+        self.daemon = self.service = self.supervisor = None
         self.is_broken = False
         """Whether its ranks raise an exception in their next step."""
         self.health_problem = ""
@@ -37,6 +37,7 @@ class Node:
         """Whether a firewall refuses connections to its bulk port."""
         flags = {f"{kind}_dir": str(site.root / name / kind) for kind in ("run", "state", "shm", "keys")}
         flags |= {"node": name, "durable_dir": str(site.root / "durable"), **site.spec.settings}
+        flags |= site.spec.node_settings.get(name, {})
         if site.spec.nodes > 1 or site.spec.nnodes:
             flags |= {"redis": f"unix://{site.root}/redis", "listen": f"127.0.1.{name[1:]}:7411"}
         self.settings = load_settings(flags, {}, files=[])
@@ -50,7 +51,8 @@ class Node:
     def _serve(self):
         kernel.sleep(kernel.random.uniform(0.3, 0.6))
         try:
-            EventLoop().run_until_complete(Service(self.settings).serve())
+            self.service = Service(self.settings)
+            EventLoop().run_until_complete(self.service.serve())
         except TryAgain as error:  # systemd would start it again
             self.site.log.add("daemon_refused", why=str(error))
             kernel.sleep(2)

@@ -149,6 +149,7 @@ def supervise(site):
         status = supervisor.Supervisor(options, settings, {}, directory, signals, daemon, report, None, member).run()
         if member is not None:
             member.close()
+        site.oracle.on_run_exit(status, settings)
         return status
 
 

@@ -4,12 +4,19 @@
 - No abandoned step is restored, and no epoch is given to two attempts.
 - A restart finds the newest committed step. If one node has lost its memory, it finds the newest replicated step, and
   in any case the newest durable one. A node that a spare has replaced counts as lost while it does not answer.
-- Nothing is quarantined, since nothing is ever damaged.
+- Nothing is quarantined, unless the scenario makes replicas differ.
 - Every complete durable checkpoint holds the right bytes, and the newest one is never deleted.
+- A daemon never calls a job healthy after a quarantined step, or three aborted ones, that no commit has followed.
+- `baftd run` exits with 0 only if the last step is finite and stored in the most durable tier.
+- If the last step was quarantined, `baftd run` and every rank that finishes print the daemon's reason.
 """
+
+import asyncio
+from collections import defaultdict
 
 import numpy as np
 
+from baftd.inspection.health import job_health
 from baftd.storage.base.interface import BufferSink
 from baftd.storage.factory import open_tier
 from tests.site.kernel import kernel
@@ -32,17 +39,59 @@ class Oracle:
         self._losses_before = {}
         """For each attempt, the number of nodes that had lost their memory when it began to resume."""
         self._silent = {}
+        self._failed_steps = defaultdict(set)
+        """For each daemon and epoch, the steps that have failed since the last commit."""
+        self._quarantine_reasons = {}
+        self._printed = defaultdict(str)
+        """The output of each `baftd run`."""
 
     def on_memory_lost(self):
         self._losses += 1
 
     def on_event(self, event):
+        process, fields = kernel.process, event.fields
+        if process.name == "daemon" and event.name in ("dead", "quarantined", "committed"):
+            self._on_decision(event)
         if event.name == "quarantined":
-            kernel.errors.append(f"an intact checkpoint was quarantined: {event}")
+            self._quarantine_reasons[fields["step"]] = fields["why"]
+            if not self._spec.has_defect("differ", fields["step"]):
+                kernel.errors.append(f"an intact checkpoint was quarantined: {event}")
+        elif event.name == "run":
+            self._printed[process] += fields["text"]
+        elif event.name == "finished" and process.name != "daemon":
+            self._check_reason(fields["note"])
         elif event.name in ("committed", "durable"):
             tier, step = event.fields.get("tier", "durable"), event.fields["step"]
             if self.lineage[step : step + 1] == [self._attempts[event.fields["epoch"]]]:
                 self.committed[tier] = max(self.committed[tier], step)
+
+    def _on_decision(self, event):
+        service = kernel.process.node.service
+        epoch = service.jobs[JOB].machine.history.epoch
+        failed = self._failed_steps[service, epoch]
+
+        def check_status():
+            status = service.queries.reporter.local_status()
+            if failed and [job.epoch for job in status.jobs] == [epoch] and job_health(status, JOB) == "healthy":
+                kernel.errors.append(f"the job is called healthy after {event}")
+
+        if event.name != "committed":
+            failed.add(event.fields["step"])
+            if event.name == "quarantined" or len(failed) >= 3:
+                asyncio.get_running_loop().call_soon(check_status)
+        elif event.fields["tier"] == "memory":
+            failed.clear()
+
+    def _check_reason(self, text):
+        if (reason := self._quarantine_reasons.get(self._spec.steps, "").rstrip(".")) not in text:
+            kernel.errors.append(f"{kernel.process.name} printed {text!r}, without the reason {reason!r}")
+
+    def on_run_exit(self, status, settings):
+        self._check_reason(self._printed[kernel.process])
+        if not status:
+            step, saved = len(self.lineage) - 1, self.committed["durable" if settings.durable_place else "memory"]
+            assert saved == step, f"baftd run has succeeded with step {saved} saved, but {step} trained"
+            assert not self._spec.has_defect("nan", step), "baftd run has succeeded with weights that are not finite"
 
     def on_resume(self, attempt, silent=0):
         self._silent.setdefault(attempt, silent)
@@ -73,6 +122,7 @@ class Oracle:
         """Read every checkpoint back, and return their steps. No daemon may be running."""
         tier, image = open_tier(settings, cluster=bool(settings.redis)), bytearray(2 * self._spec.shard_bytes)
         complete = [stored for stored in tier.list(JOB) if stored.state == "complete"]
+        is_shared = self._spec.data_parallel or self._spec.twins > 1
         for stored in complete:
             checkpoint, words = stored.checkpoint, []
             for rank in range(stored.world):
@@ -80,7 +130,7 @@ class Oracle:
                 words.append(np.frombuffer(image, np.int64).copy())
             for rank in range(stored.world):  # deduplication spreads a rank's tensors over the shards
                 expected = weights(self._spec, self._attempts[checkpoint.epoch], checkpoint.step, rank)
-                assert np.isin(expected, words if self._spec.data_parallel else words[rank]).all(), (
+                assert np.isin(expected, words if is_shared else words[rank]).all(), (
                     f"rank {rank} of {checkpoint} has wrong bytes"
                 )
         steps = [stored.checkpoint.step for stored in complete]

@@ -18,6 +18,7 @@ from tests.site.kernel import kernel
 from tests.site.spec import JOB
 
 UPDATE_SHARE = 0.1
+SKIP_REASON = "state_dict() raised an error"
 
 
 class CollectiveFailed(Exception):
@@ -29,9 +30,12 @@ class StepFailed(Exception):
 
 
 def weights(spec, attempt, step, rank):
-    first = attempt << 52 | step << 32 | (0 if spec.data_parallel else rank) << 20
+    first = attempt << 52 | step << 32 | spec.stage(rank) << 20
     nbytes = spec.shard_bytes + 3 * PIECE * (spec.uneven and rank == 0)
-    return np.arange(first, first + nbytes // 8, dtype=np.int64).reshape(-1, PIECE // 8)
+    words = np.arange(first, first + nbytes // 8, dtype=np.int64)
+    if spec.has_defect("differ", step, rank) or spec.has_defect("nan", step, rank):
+        words |= 0x7FF << 52
+    return words.reshape(-1, PIECE // 8)
 
 
 def main(site, group, rank):
@@ -58,8 +62,9 @@ def main(site, group, rank):
 
 def _train(site, group, rank, session):
     spec, state = site.spec, weights(site.spec, 0, 0, rank)
-    shape, prefix = state.shape[1:], "" if spec.data_parallel else f"stage{rank}."
-    entry = partial(TensorEntry, dtype="I64", shape=shape, nbytes=PIECE, global_shape=shape, ranges=((0, shape[0]),))
+    shape, prefix = state.shape[1:], "" if spec.data_parallel else f"stage{spec.stage(rank)}."
+    dtype = "F64" if spec.defect == "nan" else "I64"
+    entry = partial(TensorEntry, dtype=dtype, shape=shape, nbytes=PIECE, global_shape=shape, ranges=((0, shape[0]),))
     sources = SourceTable(
         Source(entry(f"{prefix}w{index}"), row.ctypes.data, row, 8, device=spec.device)
         for index, row in enumerate(state)
@@ -97,10 +102,15 @@ def _train(site, group, rank, session):
         state[:] = weights(spec, group.attempt, step, rank)
         kernel.sleep(spec.step_seconds * UPDATE_SHARE + lag)
         site.oracle.on_step(group.attempt, step)
-        if (force := step in (spec.steps, spec.save_at)) or session.needs_state(step):
+        force = step in (spec.steps, spec.save_at)
+        if spec.has_defect("skips", step, rank):
+            session.skip(step, SKIP_REASON, force=force)
+        elif force or session.needs_state(step):
             session.boundary(step, step, sources, {"attempt": group.attempt}, force=force)
         else:
             session.pass_by(step)
         if step == spec.save_at:
             assert session.save().tier == "durable"
-    session.finish()
+    if spec.finishes:
+        session.finish()
+    session.close()

@@ -30,8 +30,8 @@ from baftd.wire.messages import (
     VerifyRequest,
 )
 from baftd.wire.messages._roster import RosterReply
-from baftd.wire.server import Peer
 from baftd.wire.messages.training import Problem
+from baftd.wire.server import Peer
 
 __all__ = ["QueryHandler"]
 

@@ -334,7 +334,7 @@ class StatusReply(Message, tag="status_reply"):
     progress: dict[Job, JobProgress] = {}
     """Whether each job trains: those that this node knows, and those that run or have failed on other nodes."""
     unsaved: dict[Job, Text] = {}
-    """The jobs that have finished on this node with a last step that is unsaved or not finite, and the reason."""
+    """Why the work of a job that has finished on this node, or is fenced, is unsaved or not finite."""
 
 
 class ShardLocations(Struct):

@@ -20,6 +20,17 @@ def test_steps_in_a_row_are_counted_until_one_is_complete() -> None:
     assert steps.current(1) is None
 
 
+def test_a_fault_before_the_first_commit_shows_at_once_and_outranks_its_consequences() -> None:
+    steps = CommitStallTracker()
+    for _ in range(MIN_STALLED_STEPS):
+        steps.on_refused(CheckpointId(1, 4), "replicas differ", 0.0)
+    assert steps.current(1) == CommitStall(1, 0.0, "step 4, replicas differ", False)
+    steps.on_aborted(CheckpointId(1, 5), "no slot", 1.0)
+    assert steps.current(1) == CommitStall(2, 1.0, "step 4, replicas differ", False)
+    steps.on_committed(CheckpointId(1, 6))
+    assert (steps.current(1), steps.newest(1)) == (None, ((5, "no slot"), (4, "replicas differ")))
+
+
 def test_what_an_earlier_start_lacked_does_not_count() -> None:
     steps = CommitStallTracker()
     for epoch in (1, 2):
